@@ -138,12 +138,12 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("names", nargs="*", metavar="BUG", help="update only these bugs' rows (default: all)")
     parser.add_argument("--processes", type=int, default=2)
-    asked = parser.parse_args()
+    options = parser.parse_args()
     every = [*planted.BUGS, *REGISTER_BUGS, *REAL_BUGS]
-    names = asked.names or every
-    rows = rows_of(TABLE.read_text()) if asked.names and TABLE.exists() else {}
+    names = options.names or every
+    rows = rows_of(TABLE.read_text()) if options.names and TABLE.exists() else {}
     missing = []
-    with ProcessPoolExecutor(asked.processes, max_tasks_per_child=1) as pool:
+    with ProcessPoolExecutor(options.processes, max_tasks_per_child=1) as pool:
         kinds = {**dict.fromkeys(REGISTER_BUGS, register_row), **dict.fromkeys(REAL_BUGS, real_row)}
         runs = [pool.submit(kinds.get(name, row), name) for name in names]
         for name, run in zip(names, runs, strict=True):

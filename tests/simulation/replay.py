@@ -30,16 +30,16 @@ from simulated.shrink import anomalies_of, kind_of, shrink, shrunk
 
 def replay(seed: int, profile: str, only: set[int] | None) -> bool:
     """Print the trace of one seeded run, and return whether it violated a guarantee."""
-    story = PartitionRun(seed, profile, only)
-    story.keep_trace = True
-    print(f"seed {seed}, profile {story.profile}, the plan:")
-    for step in story.steps:
+    run = PartitionRun(seed, profile, only)
+    run.keep_trace = True
+    print(f"seed {seed}, profile {run.profile}, the plan:")
+    for step in run.steps:
         print("   ", step)
     outcome = None
     try:
-        outcome = story.play()
+        outcome = run.play()
     finally:
-        print("\n".join(story.trace))
+        print("\n".join(run.trace))
     print(f"seed {seed}: trace {outcome.fingerprint}")
     for anomaly in outcome.anomalies:
         print("ANOMALY", anomaly)
@@ -95,9 +95,9 @@ def replay_real(first: int, last: int | None, bug: str | None, only: set[int] | 
 
 def replay_handlers(seed: int) -> bool:
     """Replay one seed of the handler simulation."""
-    story = handled.HandlerRun(seed)
-    anomalies = story.play()
-    print(*story.trace(), *(f"ANOMALY {anomaly}" for anomaly in anomalies), sep="\n")
+    run = handled.HandlerRun(seed)
+    anomalies = run.play()
+    print(*run.trace(), *(f"ANOMALY {anomaly}" for anomaly in anomalies), sep="\n")
     return bool(anomalies)
 
 
@@ -111,21 +111,21 @@ def main() -> int:
     parser.add_argument("--bug", choices=sorted([*BUGS, *REAL_BUGS]))
     parser.add_argument("--shrink", action="store_true")
     parser.add_argument("--only", help="comma-separated step numbers")
-    asked = parser.parse_args()
-    only = {int(number) for number in asked.only.split(",")} if asked.only is not None else None
-    first, _, last = asked.seed.partition("-")
-    if asked.handlers:
+    options = parser.parse_args()
+    only = {int(number) for number in options.only.split(",")} if options.only is not None else None
+    first, _, last = options.seed.partition("-")
+    if options.handlers:
         return int(replay_handlers(int(first)))
-    if asked.real:
-        return int(replay_real(int(first), int(last) if last else None, asked.bug, only, asked.shrink))
-    if asked.bug:
-        plant(BUGS[asked.bug].patches)
-        asked.profile = asked.profile or BUGS[asked.bug].profile
+    if options.real:
+        return int(replay_real(int(first), int(last) if last else None, options.bug, only, options.shrink))
+    if options.bug:
+        plant(BUGS[options.bug].patches)
+        options.profile = options.profile or BUGS[options.bug].profile
     if last:
-        return int(play_many(int(first), int(last), asked.profile))
-    if asked.shrink:
-        return int(shrink_and_replay(int(first), asked.profile))
-    return int(replay(int(first), asked.profile, only))
+        return int(play_many(int(first), int(last), options.profile))
+    if options.shrink:
+        return int(shrink_and_replay(int(first), options.profile))
+    return int(replay(int(first), options.profile, only))
 
 
 if __name__ == "__main__":

@@ -31,7 +31,7 @@ from simulated.seeded_run import PartitionRun
 from simulated.shrink import anomalies_of
 
 CHUNK = 20
-SAY_EVERY_S = 30.0
+PROGRESS_INTERVAL_S = 30.0
 REPLAY = ".venv/bin/python tests/simulation/replay.py"
 
 
@@ -48,14 +48,14 @@ def play_chunk(first: int, count: int) -> SoakResult:
     covered: Counter[str] = Counter()
     failed: list[tuple[int, str]] = []
     for seed in range(first, first + count):
-        story = PartitionRun(seed)
+        run = PartitionRun(seed)
         try:
-            anomalies = story.play().anomalies
+            anomalies = run.play().anomalies
         except Exception:
             anomalies = anomalies_of(seed)  # Rerun the seed to format its exception as an anomaly.
-        covered.update(story.covered)
-        covered["simulated ms in all"] += story.now
-        covered.update(f"history: {fact[0]}" for fact in story.history)
+        covered.update(run.covered)
+        covered["simulated ms in all"] += run.now
+        covered.update(f"history: {fact[0]}" for fact in run.history)
         if anomalies:
             failed.append((seed, anomalies[0]))
     return SoakResult(count, covered, failed)
@@ -98,7 +98,7 @@ def report(seeds: int, covered: Counter[str], failed: int, took_s: float) -> str
 
 def soak(first: int, seeds: int | None, minutes: float | None, processes: int, option: str) -> bool:
     """Run until the seed or time limit, or Ctrl-C. Return whether any run violated a guarantee."""
-    began = said = time.monotonic()
+    began = reported_at = time.monotonic()
     end = began + 60 * minutes if minutes is not None else None
     last = first + seeds if seeds is not None else None
     covered: Counter[str] = Counter()
@@ -123,9 +123,9 @@ def soak(first: int, seeds: int | None, minutes: float | None, processes: int, o
                     failed += len(one.failed)
                     for seed, anomaly in one.failed:
                         print(f"seed {seed}: {anomaly}\n    {REPLAY} {seed}{option}", flush=True)
-                if time.monotonic() - said > SAY_EVERY_S:
-                    said = time.monotonic()
-                    print(f"{played} runs, {failed} failed, {said - began:.0f} s", flush=True)
+                if time.monotonic() - reported_at > PROGRESS_INTERVAL_S:
+                    reported_at = time.monotonic()
+                    print(f"{played} runs, {failed} failed, {reported_at - began:.0f} s", flush=True)
         except (KeyboardInterrupt, BrokenProcessPool) as stopped:
             print(f"stopped: {type(stopped).__name__}", flush=True)
             for future in running:
@@ -143,10 +143,10 @@ def main() -> int:
     parser.add_argument("--minutes", type=float)
     parser.add_argument("--first", type=int, help="the first seed")
     parser.add_argument("--processes", type=int, default=os.cpu_count() or 1)
-    asked = parser.parse_args()
-    fresh = 0 if asked.seeds is not None else int(time.time()) % 1_000_000 * 1_000
-    first = asked.first if asked.first is not None else fresh
-    return int(soak(first, asked.seeds, asked.minutes, asked.processes, asked.option))
+    options = parser.parse_args()
+    fresh = 0 if options.seeds is not None else int(time.time()) % 1_000_000 * 1_000
+    first = options.first if options.first is not None else fresh
+    return int(soak(first, options.seeds, options.minutes, options.processes, options.option))
 
 
 if __name__ == "__main__":

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 from bug_table import TABLE, known_seeds
-from real_shells.bugs import A_STORE_IS_GIVEN_UP, REAL_BUGS, first_real_anomaly
+from real_shells.bugs import A_STORE_IS_DROPPED, REAL_BUGS, first_real_anomaly
 from real_shells.gateways import GATEWAY_BUGS, GatewaySystemRun, first_anomaly_with
 from real_shells.handlers import HandlerSystemRun
 from real_shells.recent import CACHE_BUGS, RecentReadsRun, first_anomaly_with_cache_bug
@@ -22,7 +22,7 @@ from soak import play_real_chunk
 CHUNKS, CHUNK_SEEDS = 4, 7
 HANDLERS_SEEDS = int(os.environ.get("TRILOGUE_SEEDS", "14"))
 REPLAY = Path(__file__).with_name("replay.py")
-MET = ["takeover", "ack: 2 copies", "ack: 3 copies"]
+EXPECTED_COVERAGE = ["takeover", "ack: 2 copies", "ack: 3 copies"]
 
 
 @pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5", "G6", "G7", "G8", "G9", "G10", "G11")
@@ -35,7 +35,7 @@ def test_no_seeded_run_of_the_real_processes_violates_a_guarantee(
         covered.update(played.covered)
         broken += [f"seed {seed}: {anomaly}\n    .venv/bin/python {REPLAY} {seed} --real" for seed, anomaly in played.failed]
     assert not broken, "\n" + "\n".join(broken)
-    assert [name for name in (*(f"fault: {fault}" for fault in FAULTS), *MET) if not covered[name]] == []
+    assert [name for name in (*(f"fault: {fault}" for fault in FAULTS), *EXPECTED_COVERAGE) if not covered[name]] == []
 
 
 @pytest.mark.guarantee("G5")
@@ -69,7 +69,7 @@ def test_reads_of_recent_messages_reflect_edits_and_trims_under_faults(pool) -> 
 @pytest.mark.guarantee("G1", "G8")
 def test_first_ack_after_a_store_is_dropped_reports_the_actual_number_of_copies(pool: ProcessPoolExecutor) -> None:
     """With some seeds the store returns before the writer drops it."""
-    outcomes = [*pool.map(play, range(3), [A_STORE_IS_GIVEN_UP] * 3)]
+    outcomes = [*pool.map(play, range(3), [A_STORE_IS_DROPPED] * 3)]
     assert [one.anomalies for one in outcomes] == [[], [], []]
     assert any(one.covered.get("ack: 2 copies") and one.covered.get("ack: 3 copies") for one in outcomes)
 

@@ -27,9 +27,14 @@ def test_schedules_cover_every_kind_of_fault() -> None:
     for seed in range(80):
         world = World(seed)
         world.play()
-        judge = world.judge
-        done, refused, reads, moves = done + judge.done, refused + judge.refused, reads + judge.reads, moves + judge.moves
-        voter_sets_seen += len(judge.voter_sets)
+        checker = world.checker
+        done, refused, reads, moves = (
+            done + checker.done,
+            refused + checker.refused,
+            reads + checker.reads,
+            moves + checker.moves,
+        )
+        voter_sets_seen += len(checker.voter_sets)
     assert min(done, refused, reads) > 100
     assert moves > 50
     assert voter_sets_seen > 100
@@ -39,8 +44,8 @@ def test_same_seed_makes_the_same_schedule() -> None:
     first, second = World(5), World(5)
     first.play()
     second.play()
-    assert first.judge.votes == second.judge.votes
-    assert first.judge.votes
+    assert first.checker.votes == second.checker.votes
+    assert first.checker.votes
 
 
 @pytest.mark.parametrize("name", REGISTER_BUGS)
@@ -55,11 +60,11 @@ def test_planted_bug_is_detected_by_the_checker_alone(name: str, monkeypatch: py
 B1, B2 = (1, "p"), (2, "q")
 
 
-def judged(*facts: tuple[Any, ...]) -> str:
-    judge = RegisterChecker({"a", "b", "c"})
+def first_anomaly_of(*facts: tuple[Any, ...]) -> str:
+    checker = RegisterChecker({"a", "b", "c"})
     for kind, *parts in facts:
-        getattr(judge, kind)(*parts)
-    return judge.anomalies[0] if judge.anomalies else ""
+        getattr(checker, kind)(*parts)
+    return checker.anomalies[0] if checker.anomalies else ""
 
 
 def in_force(key: str, version: int, data: bytes, ballot: Any = B1, number: int = 1) -> list[tuple[Any, ...]]:
@@ -67,8 +72,8 @@ def in_force(key: str, version: int, data: bytes, ballot: Any = B1, number: int 
 
 
 def test_checker_finds_nothing_in_a_good_history() -> None:
-    told = [("found", "x", 1, b"d", 1), ("set", "x", 0, b"d", 1), ("not_in_force", "x", 0, b"e", 1, b"d", False, 0)]
-    assert judged(*in_force("x", 1, b"d"), *told) == ""
+    results = [("found", "x", 1, b"d", 1), ("set", "x", 0, b"d", 1), ("not_in_force", "x", 0, b"e", 1, b"d", False, 0)]
+    assert first_anomaly_of(*in_force("x", 1, b"d"), *results) == ""
 
 
 @pytest.mark.parametrize(
@@ -80,10 +85,10 @@ def test_checker_finds_nothing_in_a_good_history() -> None:
         ("without a majority", [*in_force("x", 1, b"d", number=2), ("set", "x", 0, b"d", 1)]),
         ("never chosen", [("found", "x", 1, b"d", 0)]),
         ("had been chosen before", [*in_force("x", 1, b"d"), ("found", "x", 0, None, 1)]),
-        ("never applied, but is chosen", [("said_never", b"d"), *in_force("x", 1, b"d")]),
-        ("never applied, but was chosen", [*in_force("x", 1, b"d"), ("said_never", b"d")]),
+        ("never applied, but is chosen", [("reported_never_chosen", b"d"), *in_force("x", 1, b"d")]),
+        ("never applied, but was chosen", [*in_force("x", 1, b"d"), ("reported_never_chosen", b"d")]),
         ("which is current", [*in_force("x", 1, b"d"), ("not_in_force", "x", 1, b"e", 1, b"d", True, 1)]),
     ],
 )
 def test_checker_finds_each_kind_of_anomaly(what: str, facts: list[tuple[Any, ...]]) -> None:
-    assert what in judged(*facts)
+    assert what in first_anomaly_of(*facts)

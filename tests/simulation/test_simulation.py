@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from bug_table import TABLE, first_anomaly, known_seeds
 from real_shells.bugs import REAL_BUGS
-from simulated.bugs import ABSENT, BUGS, CAUGHT_BY_THE_JUDGE_ALONE, LOG_MODEL
+from simulated.bugs import ABSENT, BUGS, DETECTED_WITHOUT_INVARIANTS, LOG_MODEL
 from simulated.checker import check_run
 from simulated.plan import FAULTS
 from simulated.register_bugs import REGISTER_BUGS, REGISTER_MODEL
@@ -49,12 +49,12 @@ def test_no_seeded_run_violates_a_guarantee(pool: ProcessPoolExecutor) -> None:
         covered.update(played.covered)
         broken += [f"seed {seed}: {anomaly}\n    .venv/bin/python {REPLAY} {seed} --shrink" for seed, anomaly in played.failed]
     assert not broken, "\n" + "\n".join(broken)
-    assert_as_bad_as_claimed(covered)
+    assert_full_coverage(covered)
 
 
 TRANSITIONS = [
-    "founding: done", "takeover: 1 of the last range answered", "takeover: 3 of the last range answered",
-    "takeover: by stores that cannot tell", "takeover: the tails differed", "takeover: with a tail",
+    "partition created", "takeover: 1 of the last range answered", "takeover: 3 of the last range answered",
+    "takeover: only by stores that may have lost data", "takeover: the tails differed", "takeover: with a tail",
     "takeover: of more than one range", "register: compare-and-set lost", "register: ensemble replaced",
     "register: ensemble reduced", "register: ensemble made whole again", "register: ranges merged",
     "register: three ranges or more", "register: a last range replaced in place", "join: the chain was cut",
@@ -63,18 +63,18 @@ TRANSITIONS = [
     "gave up: its writer is alive", "fault: the source of a tail was lost",
     "fault: the connection to a joining store was half open", "fault: an owner was paused during a change",
     "client: a number given up", "client: a number too early", "client: an old retry",
-    "client: a delivery for several readers", "client: a head was told", "states: a session went",
-    "states: some senders of a session went", "states: a run waits for a look-up", "states: told",
-    "states: told of the senders asked for", "states: told in parts", "states: no store told them",
-    "keys: a number stands for an earlier message", "keys: one came again after its time",
-    "client: a message was cancelled", "client: told that it is not stored",
-    "client: told that it may be stored", "client: given up, and stored after all",
-    "client: a reader was told of a trim", "client: a trim was answered", "owner: a low watermark was logged",
+    "client: a delivery for several readers", "client: a head was received", "states: a session was evicted",
+    "states: some senders of a session were evicted", "states: a run waits for a look-up", "states: loaded",
+    "states: loaded for the requested senders", "states: loaded in parts", "states: no store responded",
+    "keys: a number stands for an earlier message", "keys: one was reused after it expired",
+    "client: a message was cancelled", "client: notified that it is not stored",
+    "client: notified that it may be stored", "client: given up, and stored after all",
+    "client: a reader was notified of a trim", "client: a trim was answered", "owner: a low watermark was logged",
     "serving: a subscription ended at a trim", "store: a frame was compacted", "log time: a jump was logged",
 ]  # fmt: skip
 
 
-def assert_as_bad_as_claimed(covered: Counter[str]) -> None:
+def assert_full_coverage(covered: Counter[str]) -> None:
     """Assert that the runs covered every kind of fault and every branch of the state machines."""
     faults = [f"fault: {fault.replace('_', ' ')}" for fault in FAULTS]
     assert [name for name in (*faults, *TRANSITIONS) if not covered[name]] == []
@@ -115,20 +115,20 @@ def test_shrinking_keeps_the_required_steps_and_few_others() -> None:
 @pytest.mark.guarantee("G4", "G5")
 def test_steady_sending_survives_a_link_that_flaps_for_5_minutes() -> None:
     """The link is up for 2 s and down for 5 s. The checker counts failed connection attempts and stored messages."""
-    story = PartitionRun(0, "weather", only=())
+    run = PartitionRun(0, "weather", only=())
     up_ms, down_ms, end_ms = 2_000, 5_000, 300_000
     for when in range(0, end_ms, up_ms + down_ms):
-        for client in story.clients:
-            story.at(when + up_ms, None, story.weather.down, client)
-            story.at(when + up_ms + down_ms, None, story.weather.up, client.name)
+        for client in run.clients:
+            run.at(when + up_ms, None, run.client_network.down, client)
+            run.at(when + up_ms + down_ms, None, run.client_network.up, client.name)
     for when in range(0, end_ms, 500):
-        for client in story.clients:
-            story.at(when, client, client.hand_over, story.dice)
-    outcome = story.play(end_ms)
+        for client in run.clients:
+            run.at(when, client, client.enqueue, run.step_rng)
+    outcome = run.play(end_ms)
     readers_need_longer = [anomaly for anomaly in outcome.anomalies if anomaly.startswith("behind: ")]
     assert outcome.anomalies == readers_need_longer
-    handed = sum(fact[0] == "handed" for fact in story.history)
-    begun = [fact[1] for fact in story.history if fact[0] == "begun" and fact[2] == "c1"]
+    handed = sum(fact[0] == "handed" for fact in run.history)
+    begun = [fact[1] for fact in run.history if fact[0] == "begun" and fact[2] == "c1"]
     assert handed == 2 * end_ms // 500
     assert len(begun) <= (end_ms // (up_ms + down_ms) + 1) * (attempts_max(down_ms / 1000) + 1)
     assert len(begun) >= end_ms // (up_ms + down_ms) * 10, "the client must keep reconnecting"
@@ -148,7 +148,7 @@ def test_each_planted_bug_is_detected_within_its_seed_limit(pool: ProcessPoolExe
 
 @pytest.mark.timeout(5_400)
 def test_the_checker_detects_the_bug_without_the_products_invariants(pool: ProcessPoolExecutor) -> None:
-    names = CAUGHT_BY_THE_JUDGE_ALONE
+    names = DETECTED_WITHOUT_INVARIANTS
     found = dict(zip(names, pool.map(first_anomaly, names, [True] * len(names)), strict=True))
     assert [name for name in names if not found[name].seeds] == []
 

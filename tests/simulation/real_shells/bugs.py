@@ -22,10 +22,10 @@ from trilogue.actors.store.reader import StoreReader
 from trilogue.client.outbox.sqlite_file import OutboxFile, OutboxOnDisk
 from trilogue.client.reading.subscriptions import PartitionReader
 
-A_STORE_IS_GIVEN_UP = Plan(3, 2, DEFAULT_LIMITS, [Step(0, 2.0, "vanish", "store-2", 4.0)])
+A_STORE_IS_DROPPED = Plan(3, 2, DEFAULT_LIMITS, [Step(0, 2.0, "vanish", "store-2", 4.0)])
 """A plan that allows two copies. One of three stores is unresponsive for a few seconds, and then its connections close."""
 
-CLIENTS_ARE_KILLED = Plan(3, 3, DEFAULT_LIMITS, [Step(k, 1 + k / 2, "kill_at_work", CLIENTS[k % 2], dice=k) for k in range(14)])
+CLIENTS_ARE_KILLED = Plan(3, 3, DEFAULT_LIMITS, [Step(k, 1 + k / 2, "kill_at_work", CLIENTS[k % 2], seed=k) for k in range(14)])
 
 
 class RealBug(NamedTuple):
@@ -50,7 +50,7 @@ def _count_behind(self: Any, machine: Any, effects: Any, run: Any = ReplicatedLo
     self.counted = self._log.copies if self._log is not None else self._config.copies
 
 
-def _numbered_anew(self: Any, load: Any = OutboxFile.load) -> Any:
+def _renumbered(self: Any, load: Any = OutboxFile.load) -> Any:
     stored = load(self)
     renamed = [(number, [[*run[:2], "0" * 32, *run[3:]] for run in runs]) for number, runs in stored.batches]
     first: dict[Any, int] = {}
@@ -108,14 +108,14 @@ REAL_BUGS: dict[str, RealBug] = {
             (ReplicatedLog, "_run", _count_behind),
             (ReplicatedLog, "copies", property(lambda self: getattr(self, "counted", self._config.copies))),
         ],
-        seeds=5, plan=A_STORE_IS_GIVEN_UP,
+        seeds=5, plan=A_STORE_IS_DROPPED,
     ),
     "old_member_answers": RealBug(
         "G3", "session states are read from a store that may lack frames",
         [(ReplicatedLog, "ask", _ask_anybody), (StoreReader, "_ask", _answer_with_what_is_there)],
     ),
     "numbered_anew": RealBug(
-        "G5", "a restarted client renumbers the messages in its outbox", [(OutboxFile, "load", _numbered_anew)]
+        "G5", "a restarted client renumbers the messages in its outbox", [(OutboxFile, "load", _renumbered)]
     ),
     "votes_written_later": RealBug(
         "G9", "a store sends a register vote before it is on disk",

@@ -16,12 +16,11 @@ from real_shells.world import BEGIN_S, Process
 from trilogue.actors.index.disk_index import DiskIndex
 from trilogue.actors.protocol import ids
 from trilogue.actors.protocol.messages import NO_PROPERTIES
-from trilogue.actors.protocol.sequencing import mutations as relays
-from trilogue.actors.protocol.sequencing import sequencer
+from trilogue.actors.protocol.sequencing import mutations, sequencer
 from trilogue.actors.session import actor
 from trilogue.actors.session.readers import Readers
 from trilogue.client import Client, Limits
-from trilogue.client.direct import mutation_requests as relaying
+from trilogue.client.direct import mutation_requests
 from trilogue.cluster.files import SUPERVISOR
 from trilogue.cluster.gateway import Gateway
 
@@ -41,7 +40,7 @@ class GatewaySystemRun(SystemRun):
     def play(self) -> list[str]:
         self._found: list[str] = []
         user = Process(self.world, "user", lambda _: None, self.system.network).create_task(self._use())
-        self.suffer()
+        self.inject_faults()
         self.world.run(4 * PATIENCE_S, until=lambda: user.done() or bool(self._found))
         return [*self.world.problems, *(self._found[:1] or (user.result() if user.done() else ["stuck: no answer"]))]
 
@@ -59,25 +58,25 @@ class GatewaySystemRun(SystemRun):
 
     def _ask(self, *request: Any, **headers: object) -> AsgiRequest:
         self.world.covered["requests"] += 1
-        return AsgiRequest(self.world.dice.choice(self._gateways), *request, **headers)
+        return AsgiRequest(self.world.rng.choice(self._gateways), *request, **headers)
 
     def _expect(self, what: str, found: Any, wanted: Any) -> None:
         if found != wanted:
             self._found.append(f"{what}: {found} instead of {wanted}")
 
-    async def _goes_on(self) -> bool:
-        await asyncio.sleep(self.world.dice.uniform(0, 0.2))
+    async def _should_continue(self) -> bool:
+        await asyncio.sleep(self.world.rng.uniform(0, 0.2))
         return self.world.now < BEGIN_S + FAULTS_END_S + 1 and not self._found
 
     async def _race(self) -> int:
         won, offset = 0, "0" * 16
-        while await self._goes_on():
+        while await self._should_continue():
             answer = await self._ask("POST", "stream/race", int(offset), if_match=offset)
             won, offset = won + (answer.status == 204), answer.headers["stream-next-offset"]
         return won
 
     async def _own(self, name: str) -> None:
-        dice, path, texts = self.world.dice, f"stream/{name}", itertools.count()
+        rng, path, texts = self.world.rng, f"stream/{name}", itertools.count()
         state, values, head, position, epoch, sent = "missing", dict[int, Any](), 0, 0, 0, list[int]()
 
         async def ask(status: int, *request: Any, **headers: object) -> AsgiRequest:
@@ -85,8 +84,8 @@ class GatewaySystemRun(SystemRun):
             self._expect(f"{request} {headers} when it is {state}", answer.status, status)
             return answer
 
-        while await self._goes_on():
-            what, text, seq = dice.choice("ppppaarrexxucd"), next(texts), dice.choice([*values] or [head + 1])
+        while await self._should_continue():
+            what, text, seq = rng.choice("ppppaarrexxucd"), next(texts), rng.choice([*values] or [head + 1])
             if state == "missing":
                 await ask(404, "POST", path, text)
                 await ask(201, "PUT", path)
@@ -101,7 +100,7 @@ class GatewaySystemRun(SystemRun):
                 head, sent = head + 1, sent + [text] * (what != "a")
                 values[head] = text
             elif what == "r" and sent:
-                await ask(204, "POST", path, sent[k := dice.randrange(len(sent))], **producer(k, epoch))
+                await ask(204, "POST", path, sent[k := rng.randrange(len(sent))], **producer(k, epoch))
                 await ask(403 if epoch else 409, "POST", path, text, **producer(len(sent) + 1, max(epoch - 1, 0)))
             elif what == "x" and seq in values and (state == "open" or text % 2 == 0):
                 await (
@@ -109,7 +108,7 @@ class GatewaySystemRun(SystemRun):
                 )
                 values.update({seq: text}) if text % 2 else values.pop(seq)
             elif what == "u":
-                await ask(204, "POST", "read", {name: (seq := dice.randint(0, head))})
+                await ask(204, "POST", "read", {name: (seq := rng.randint(0, head))})
                 position = max(position, seq)
                 self._expect("unread", (await ask(200, "GET", "unread")).json, {name: head - position})
             elif what in "cd":
@@ -122,9 +121,17 @@ class GatewaySystemRun(SystemRun):
 GATEWAY_BUGS = {
     "the index's file has no properties": (DiskIndex, "properties", lambda *_: NO_PROPERTIES),
     "the index's file has no edits": (DiskIndex, "edits_below", lambda *_: []),
-    "If-Match is ignored": (sequencer, "decide", lambda relay, *more: relays.decide(relay._replace(if_head=-1), *more)),
-    "numbers outlive a deletion": (relaying, "producer_id_of", lambda name, producer, _: ids.producer_id_of(name, producer, 0)),
-    "a lost response causes a duplicate": (actor, "resolve_duplicate", lambda _relay, duplicate, _original: duplicate),
+    "If-Match is ignored": (
+        sequencer,
+        "decide",
+        lambda mutation, *more: mutations.decide(mutation._replace(if_head=-1), *more),
+    ),
+    "numbers outlive a deletion": (
+        mutation_requests,
+        "producer_id_of",
+        lambda name, producer, _: ids.producer_id_of(name, producer, 0),
+    ),
+    "a lost response causes a duplicate": (actor, "resolve_duplicate", lambda _mutation, duplicate, _original: duplicate),
     "readers are not notified of revisions": (Readers, "changed", lambda *_: None),
 }
 

@@ -25,18 +25,18 @@ class HandlersSystem(System):
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self.diary, self.group = RecordingHandler(self.world.dice, longest_s=2), Group("g")
-        self.group.add("room-*", dict, self.diary.handle, RetryPolicy(None, first_delay_s=0.1, max_delay_s=1))
-        self._are_rivals = self.world.dice.random() < 0.5
+        self.handler, self.group = RecordingHandler(self.world.rng, longest_s=2), Group("g")
+        self.group.add("room-*", dict, self.handler.handle, RetryPolicy(None, first_delay_s=0.1, max_delay_s=1))
+        self._compete = self.world.rng.random() < 0.5
 
     def client(self) -> Client:
-        limits = Limits(commits_kept_max=3, call_tries_max=100 if self._are_rivals else 2)
+        limits = Limits(commits_kept_max=3, call_tries_max=100 if self._compete else 2)
         return Client("user", address=f"{SUPERVISOR}:{PORT}", token=TOKEN, limits=limits, connect_timeout_s=100)
 
     async def _run_program(self, name: str) -> None:
         async with self.client() as client:
             await HandlerWorker(
-                self.group, client, WorkerSlot(name if self._are_rivals else "g", name, CLIENTS.index(name), 2)
+                self.group, client, WorkerSlot(name if self._compete else "g", name, CLIENTS.index(name), 2)
             ).run()
 
 
@@ -48,24 +48,24 @@ class HandlerSystemRun(SystemRun):
 
     def play(self) -> list[str]:
         user = Process(self.world, "user", lambda _: None, self.system.network).create_task(self._use())
-        self.suffer()
+        self.inject_faults()
         self.world.run(4 * PATIENCE_S, until=user.done)
         return [*self.world.problems, *(user.result() if user.done() else ["stuck: the client gets no response"])]
 
     async def _use(self) -> list[str]:
-        system, dice = self.system, self.world.dice
+        system, rng = self.system, self.world.rng
         async with system.client() as client:
             for _ in range(round(FAULTS_END_S / GAP_S)):
-                client.post(dice.choice(SESSIONS), dice.choice(DOINGS))
+                client.post(rng.choice(SESSIONS), rng.choice(DOINGS))
                 await asyncio.sleep(GAP_S)
             await client.flush()
             deadline = self.world.now + PATIENCE_S
             while True:
                 await asyncio.sleep(3)
                 states = {name: await operating.state(client, system.group, name, 0, None) for name in SESSIONS}
-                diaries = {name: state.get("entries", []) for name, state in states.items()}
+                entries = {name: state.get("entries", []) for name, state in states.items()}
                 messages = {name: await client.history(name, limit=10_000) for name in (*SESSIONS, *TARGETS)}
-                self.world.covered["events handled"] = sum(map(len, diaries.values()))
-                found = anomalies_of("g", diaries, messages, system.diary.steps)
+                self.world.covered["events handled"] = sum(map(len, entries.values()))
+                found = anomalies_of("g", entries, messages, system.handler.steps)
                 if not found or self.world.now > deadline:
                     return found

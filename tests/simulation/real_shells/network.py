@@ -70,9 +70,9 @@ class Network:
                 kept.append(ends)
         self.connections = kept
 
-    def way_s(self, dice: Random) -> float:
+    def latency_s(self, rng: Random) -> float:
         """Return a random one-way latency in seconds."""
-        return dice.uniform(5e-5, 4e-4) + self.late_s * dice.random()
+        return rng.uniform(5e-5, 4e-4) + self.late_s * rng.random()
 
     # ------------------------------------------------------------------ event loop interface
 
@@ -87,22 +87,22 @@ class Network:
     async def connect(self, process: Process, host: str, port: int) -> Transport:
         """Connect to the listener at `host` and `port`, and return the client's end."""
         made = process.create_future()
-        self._world.after(self.way_s(self._world.dice), self._knock, process, (host, port), made)
+        self._world.after(self.latency_s(self._world.rng), self._try_connect, process, (host, port), made)
         transport: Transport = await made
         return transport
 
-    def _knock(self, process: Process, place: tuple[str, int], made: asyncio.Future[Transport]) -> None:
+    def _try_connect(self, process: Process, place: tuple[str, int], made: asyncio.Future[Transport]) -> None:
         world = self._world
         if (until := self.open_at(process.name, place[0])) > world.now:
-            world.at(until + self.way_s(world.dice), self._knock, process, place, made)
+            world.at(until + self.latency_s(world.rng), self._try_connect, process, place, made)
             return
         listener = self._listeners.get(place)
         if listener is None:
             refused = ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
             process.call_soon(_settle, made, None, refused)
             return
-        ours = Transport(self, process, place, Random(world.dice.random()))
-        theirs = Transport(self, listener.process, (process.name, next(self._ports)), Random(world.dice.random()))
+        ours = Transport(self, process, place, Random(world.rng.random()))
+        theirs = Transport(self, listener.process, (process.name, next(self._ports)), Random(world.rng.random()))
         ours.other, theirs.other = theirs, ours
         self.connections.append((ours, theirs))
         listener.process.call_soon(lambda: theirs.begin(listener.make()))
@@ -120,7 +120,7 @@ def _settle(made: asyncio.Future[Transport], ours: Transport | None, error: OSEr
         made.set_result(ours)
 
 
-def _words(data: bytes) -> str:
+def _describe(data: bytes) -> str:
     """Format the first message in `data` for the trace."""
     try:
         message = msgpack.unpackb(data[PREFIX_BYTES : PREFIX_BYTES + int.from_bytes(data[4:8], "little")], strict_map_key=False)
@@ -146,13 +146,13 @@ class Transport(asyncio.Transport):
 
     other: Transport
 
-    def __init__(self, network: Network, process: Process, peer: tuple[str, int], dice: Random) -> None:
+    def __init__(self, network: Network, process: Process, peer: tuple[str, int], rng: Random) -> None:
         super().__init__()
         self.process = process
         self.is_lost = False
-        self._network, self._world, self._peer, self._dice = network, process.world, peer, dice
+        self._network, self._world, self._peer, self._dice = network, process.world, peer, rng
         self._protocol: Any = None
-        self._under_way: deque[tuple[float, float, bytes]] = deque()  # (send time, arrival time, data)
+        self._in_flight: deque[tuple[float, float, bytes]] = deque()  # (send time, arrival time, data)
         self._last_s = 0.0  # The arrival time of the last data in flight.
         self._inbox: list[bytes] = []
         self._unread_bytes = 0  # Bytes written here that the peer has not read.
@@ -209,38 +209,38 @@ class Transport(asyncio.Transport):
     def _send(self, data: bytes) -> None:
         if self._breaks:
             return
-        dice, left = self._dice, self.process.time()
+        rng, left = self._dice, self.process.time()
         pieces = [data]
-        if len(data) > 1 and dice.random() < PIECES:
-            at = dice.randrange(1, len(data))
+        if len(data) > 1 and rng.random() < PIECES:
+            at = rng.randrange(1, len(data))
             pieces = [data[:at], data[at:]]
         for piece in pieces:
-            self._last_s = max(self._last_s, left + self._network.way_s(dice))
-            self._under_way.append((left, self._last_s, piece))
+            self._last_s = max(self._last_s, left + self._network.latency_s(rng))
+            self._in_flight.append((left, self._last_s, piece))
             self._world.at(self._last_s, self._arrive)
 
     def _arrive(self) -> None:
         """Deliver the data that is due to the peer."""
         now = self._world.now
-        if not self._under_way or self._under_way[0][1] > now:
+        if not self._in_flight or self._in_flight[0][1] > now:
             return
         until = self._network.open_at(self.process.name, self.other.process.name)
         if until > now:
             self._world.at(until + self._dice.uniform(1e-4, 0.05), self._arrive)
             return
-        while self._under_way and self._under_way[0][1] <= now:
-            self.other.take(self._under_way.popleft()[2])
+        while self._in_flight and self._in_flight[0][1] <= now:
+            self.other.take(self._in_flight.popleft()[2])
 
     def lose_rest(self, all_arrives: bool = False, silent_s: float = 0.0) -> None:
         """Break the connection. Part of the data in flight still arrives, followed by EOF after `silent_s` seconds."""
         if self._breaks:
             return
-        under_way = [one for one in self._under_way if one[0] <= self._world.now]
-        kept = under_way if all_arrives else under_way[: self._dice.randrange(len(under_way) + 1)]
-        for left, arrives, data in under_way[len(kept) :][:1]:
+        in_flight = [one for one in self._in_flight if one[0] <= self._world.now]
+        kept = in_flight if all_arrives else in_flight[: self._dice.randrange(len(in_flight) + 1)]
+        for left, arrives, data in in_flight[len(kept) :][:1]:
             if len(data) > 1:
                 kept.append((left, arrives, data[: self._dice.randrange(1, len(data))]))
-        self._under_way = deque(kept)
+        self._in_flight = deque(kept)
         self._last_s = max([self._world.now, *(one[1] for one in kept)]) + silent_s
         self._send(END)
         self._breaks = True
@@ -257,7 +257,7 @@ class Transport(asyncio.Transport):
         if self.process.alive and not self.is_lost:
             self._world.arrived(len(data))
             if self._world.is_traced:
-                self._world.tell(f"{self.other.process.name} → {self.process.name}: {_words(data)}")
+                self._world.trace(f"{self.other.process.name} → {self.process.name}: {_describe(data)}")
             self._inbox.append(data)
             self._read_soon()
 

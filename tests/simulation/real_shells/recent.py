@@ -27,7 +27,7 @@ class RecentReadsRun(SystemRun):
     def play(self):
         self._found = []
         user = Process(self.world, "user", lambda _: None, self.system.network).create_task(self._use())
-        self.suffer()
+        self.inject_faults()
         self.world.run(4 * PATIENCE_S, until=lambda: user.done() or bool(self._found))
         return [*self.world.problems, *(self._found[:1] or (user.result() if user.done() else ["stuck: no answer"]))]
 
@@ -36,21 +36,21 @@ class RecentReadsRun(SystemRun):
             await asyncio.gather(*(work(client, session) for session in "ab" for work in (self._own, self._disturb)))
         return []
 
-    async def _goes_on(self):
-        await asyncio.sleep(self.world.dice.uniform(0, 0.25))
+    async def _should_continue(self):
+        await asyncio.sleep(self.world.rng.uniform(0, 0.25))
         return self.world.now < BEGIN_S + FAULTS_END_S + 1 and not self._found
 
     async def _disturb(self, client, session):
         """Keep pages in flight while the owner's changes are committed."""
-        while await self._goes_on():
-            await _answer(client.history, session, last=self.world.dice.randint(1, 40))
+        while await self._should_continue():
+            await _answer(client.history, session, last=self.world.rng.randint(1, 40))
 
     async def _own(self, client, session):
-        dice, texts, model, head = self.world.dice, (b"%d" % k for k in itertools.count()), {}, 0
-        while await self._goes_on():
-            what, seq = dice.choice("ssssssret"), dice.choice([*model][-8:] or [0])
+        rng, texts, model, head = self.world.rng, (b"%d" % k for k in itertools.count()), {}, 0
+        while await self._should_continue():
+            what, seq = rng.choice("ssssssret"), rng.choice([*model][-8:] or [0])
             if what == "s" or not seq:
-                bodies = [*itertools.islice(texts, dice.choice((1, 1, 5)))]
+                bodies = [*itertools.islice(texts, rng.choice((1, 1, 5)))]
                 await asyncio.gather(*(client.post(session, body) for body in bodies))
                 model.update((head + k, (body, "")) for k, body in enumerate(bodies, 1))
                 head += len(bodies)
@@ -63,7 +63,7 @@ class RecentReadsRun(SystemRun):
             elif model[seq][1] != "erased":
                 await _answer(client.replace, session, seq, body := next(texts))
                 model[seq] = body, "replaced"
-            last = dice.randint(1, 12)
+            last = rng.randint(1, 12)
             wanted = [(seq, *one) for seq, one in model.items()][-last:]
             for how in ({"last": last}, {"after": wanted[0][0] - 1}):
                 found = [(one.seq, one.body, one.edit) for one in await _answer(client.history, session, **how)]

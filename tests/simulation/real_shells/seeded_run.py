@@ -40,7 +40,7 @@ HANGS_S = 900
 """A run takes about a second, so one that exceeds this limit is considered hung."""
 
 FAULTS = {
-    "kill": 6, "kill_at_work": 4, "take_out": 2, "vanish": 2, "stand_still": 6, "cut_off": 4, "reset": 4, "flap": 2,
+    "kill": 6, "kill_at_work": 4, "take_out": 2, "vanish": 2, "pause": 6, "cut_off": 4, "reset": 4, "flap": 2,
     "slow_network": 1, "slow_disk": 2, "fill_disk": 1, "fail_sync": 2, "tear": 3, "wipe": 1, "power_cut": 1, "jump_clock": 1,
 }  # fmt: skip
 """The relative weight of each fault."""
@@ -62,7 +62,7 @@ class Step(NamedTuple):
     what: str
     who: str
     for_s: float = 0.0
-    dice: int = 0
+    seed: int = 0
 
     def __str__(self) -> str:
         return f"{self.number:3}  at {self.at_s:5.3f} s  {self.what:12} {self.who:10} for {self.for_s:5.3f} s"
@@ -79,22 +79,22 @@ class Plan(NamedTuple):
 
 def plan_of(seed: int) -> Plan:
     """Generate the plan for a seed."""
-    dice = Random(f"plan {seed}")
-    record = _record(dice.choice((3, 4, 5)), dice.choice((2, 3)))
+    rng = Random(f"plan {seed}")
+    record = _record(rng.choice((3, 4, 5)), rng.choice((2, 3)))
     stores, sessions = store_names(record), session_names(record)
     actors = (*stores, *sessions, *sessions, SUPERVISOR)
     whom = {
         "take_out": actors, "vanish": actors, "jump_clock": actors, "slow_disk": stores, "fill_disk": stores,
         "fail_sync": stores, "flap": CLIENTS, "kill_at_work": (*stores, *CLIENTS, *CLIENTS),
-        **dict.fromkeys(("tear", "wipe"), (dice.choice(stores),)), **dict.fromkeys(("slow_network", "power_cut"), ("all",)),
+        **dict.fromkeys(("tear", "wipe"), (rng.choice(stores),)), **dict.fromkeys(("slow_network", "power_cut"), ("all",)),
     }  # fmt: skip
     steps = []
-    for number, what in enumerate(dice.choices(list(FAULTS), list(FAULTS.values()), k=dice.randrange(3, 16))):
-        at_s = dice.uniform(FAULTS_BEGIN_S, FAULTS_END_S)
-        for_s = min(dice.choice((0.1, 1.0, 4.0)) * dice.uniform(0.5, 1.5), FAULTS_END_S - at_s)
-        who = dice.choice(whom.get(what, (*actors, *CLIENTS, *CLIENTS)))
-        steps.append(Step(number, at_s, what, who, for_s, dice.getrandbits(32)))
-    return Plan(record.stores, record.min_copies, dice.choice((DEFAULT_LIMITS, TIGHT)), steps)
+    for number, what in enumerate(rng.choices(list(FAULTS), list(FAULTS.values()), k=rng.randrange(3, 16))):
+        at_s = rng.uniform(FAULTS_BEGIN_S, FAULTS_END_S)
+        for_s = min(rng.choice((0.1, 1.0, 4.0)) * rng.uniform(0.5, 1.5), FAULTS_END_S - at_s)
+        who = rng.choice(whom.get(what, (*actors, *CLIENTS, *CLIENTS)))
+        steps.append(Step(number, at_s, what, who, for_s, rng.getrandbits(32)))
+    return Plan(record.stores, record.min_copies, rng.choice((DEFAULT_LIMITS, TIGHT)), steps)
 
 
 def _record(stores: int, min_copies: int) -> ClusterRecord:
@@ -115,7 +115,7 @@ class SystemRun:
 
     # ------------------------------------------------------------------ the phases
 
-    def suffer(self) -> None:
+    def inject_faults(self) -> None:
         """Inject all planned faults."""
         world, system = self.world, self.system
         for step in self.plan.steps:
@@ -130,9 +130,9 @@ class SystemRun:
     def play(self) -> list[str]:
         """Run the simulation and return all anomalies, worst first."""
         world, system = self.world, self.system
-        self.suffer()
+        self.inject_faults()
         calm_ns = round(world.now * 1e9)
-        late = self._come_to_rest()
+        late = self._await_recovery()
         history = load(self._root / "history")
         history.faults.append(Fault(calm_ns, "the last fault", PATIENCE_S, tuple(SESSIONS)))
         world.covered.update(f"ack: {ack.copies} copies" for ack in history.acked)
@@ -142,7 +142,7 @@ class SystemRun:
         found = check_history(history, system.contents(), system.record.min_copies, register)
         return [*world.problems, *map(str, found), *self._overstated(history), *late]
 
-    def _come_to_rest(self) -> list[str]:
+    def _await_recovery(self) -> list[str]:
         """Wait until everything is acked, read and fully replicated. Return anomalies for any unmet condition."""
         system, world = self.system, self.world
         world.run(1.0)  # Let processes that just exited restart.
@@ -151,14 +151,14 @@ class SystemRun:
             for command in ("hold", "probe", "flush"):
                 await program.obey(command, None)
 
-        flushed = system.ask_programs(flush, PATIENCE_S)
+        flushed = system.run_on_programs(flush, PATIENCE_S)
         if len(flushed) < len(CLIENTS):
             return [f"stuck: {name} has unacked messages" for name in CLIENTS if name not in flushed]
-        backs = system.ask_programs(lambda program: program.obey("read back", None), PATIENCE_S)
+        backs = system.run_on_programs(lambda program: program.obey("read back", None), PATIENCE_S)
         if len(backs) < len(CLIENTS):
             return [f"stuck: {name} cannot read" for name in CLIENTS if name not in backs]
         heads = {session: max(back["heads"][session] for back in backs.values()) for session in SESSIONS}
-        read = system.ask_programs(lambda program: program.obey("read to", heads), PATIENCE_S)
+        read = system.run_on_programs(lambda program: program.obey("read to", heads), PATIENCE_S)
         found = [f"behind: {name} has not received all its messages" for name in CLIENTS if name not in read]
         if not world.run(PATIENCE_S, until=self._is_whole):
             found.append(f"not whole: {system.register().partitions}")
@@ -184,28 +184,28 @@ class SystemRun:
     def _do(self, step: Step) -> None:
         self.world.note("fault", step)
         self.world.covered[f"fault: {step.what}"] += 1
-        getattr(self, step.what)(step.who, step.for_s, Random(step.dice))
+        getattr(self, step.what)(step.who, step.for_s, Random(step.seed))
 
     def kill(self, who: str, _for_s: float, _dice: Random) -> None:
         """`kill -9` the process. It restarts shortly afterwards."""
         self.system.processes[who].end()
 
-    def kill_at_work(self, who: str, _for_s: float, dice: Random) -> None:
+    def kill_at_work(self, who: str, _for_s: float, rng: Random) -> None:
         """Like `kill`, at the process's next file write: the outbox, a vote or an index."""
-        self.system.processes[who].killed_at_work = dice.choice(("before", "after"))
+        self.system.processes[who].killed_at_work = rng.choice(("before", "after"))
 
     def take_out(self, who: str, for_s: float, _dice: Random, silent_s: float = 0.0) -> None:
         """Like `kill`, but delay the restart by `for_s` seconds."""
         self.system.away_until[who] = self.world.now + for_s
         self.system.processes[who].end(silent_s)
 
-    def vanish(self, who: str, for_s: float, dice: Random) -> None:
+    def vanish(self, who: str, for_s: float, rng: Random) -> None:
         """Like `take_out`, but its peers see no connection close at first."""
-        self.take_out(who, for_s, dice, silent_s=for_s)
+        self.take_out(who, for_s, rng, silent_s=for_s)
 
-    def stand_still(self, who: str, for_s: float, _dice: Random) -> None:
+    def pause(self, who: str, for_s: float, _dice: Random) -> None:
         """Pause the process. It may have been replaced by the time it resumes."""
-        self.system.processes[who].stand_still(for_s)
+        self.system.processes[who].pause(for_s)
 
     def power_cut(self, _who: str, _for_s: float, _dice: Random) -> None:
         """Kill all actors simultaneously."""
@@ -213,48 +213,48 @@ class SystemRun:
             if name not in CLIENTS:
                 process.end()
 
-    def jump_clock(self, who: str, _for_s: float, dice: Random) -> None:
+    def jump_clock(self, who: str, _for_s: float, rng: Random) -> None:
         """Offset the wall clock of the process's machine from now on."""
-        self.system.wrong_s[who] += dice.choice((-86_400.0, -0.5, 0.5, 3_600.0))
-        self.system.processes[who].wrong_s = self.system.wrong_s[who]
+        self.system.clock_offset_s[who] += rng.choice((-86_400.0, -0.5, 0.5, 3_600.0))
+        self.system.processes[who].clock_offset_s = self.system.clock_offset_s[who]
 
-    def cut_off(self, who: str, for_s: float, dice: Random) -> None:
+    def cut_off(self, who: str, for_s: float, rng: Random) -> None:
         """Disconnect the process from some or all others, in both directions."""
-        for other in self._others(who, dice):
+        for other in self._others(who, rng):
             self.system.network.cut(who, other, for_s)
 
-    def reset(self, who: str, _for_s: float, dice: Random) -> None:
+    def reset(self, who: str, _for_s: float, rng: Random) -> None:
         """Reset the process's connections to some others."""
-        for other in self._others(who, dice):
+        for other in self._others(who, rng):
             self.system.network.reset(who, other)
 
-    def _others(self, who: str, dice: Random) -> list[str]:
+    def _others(self, who: str, rng: Random) -> list[str]:
         others = [name for name in self.system.processes if name != who]
-        return dice.sample(others, dice.choice((1, 1, 2, len(others))))
+        return rng.sample(others, rng.choice((1, 1, 2, len(others))))
 
-    def flap(self, who: str, for_s: float, dice: Random) -> None:
+    def flap(self, who: str, for_s: float, rng: Random) -> None:
         """Disconnect and reconnect a client repeatedly."""
         passed_s = 0.0
         while passed_s < for_s:
-            down_s = min(dice.uniform(0.05, 0.5), for_s - passed_s)
+            down_s = min(rng.uniform(0.05, 0.5), for_s - passed_s)
             self.world.after(passed_s, self._take_down, who, down_s)
-            passed_s += down_s + dice.uniform(0.05, 0.5)
+            passed_s += down_s + rng.uniform(0.05, 0.5)
 
     def _take_down(self, who: str, for_s: float) -> None:
         for other in self.system.processes:
             self.system.network.cut(who, other, for_s)
             self.system.network.reset(who, other)
 
-    def slow_network(self, _who: str, for_s: float, dice: Random) -> None:
+    def slow_network(self, _who: str, for_s: float, rng: Random) -> None:
         """Delay all network traffic."""
-        self.system.network.late_s = dice.choice((0.005, 0.05, 0.3))
+        self.system.network.late_s = rng.choice((0.005, 0.05, 0.3))
         self.world.after(for_s, setattr, self.system.network, "late_s", 0.0)
 
-    def slow_disk(self, who: str, for_s: float, dice: Random) -> None:
+    def slow_disk(self, who: str, for_s: float, rng: Random) -> None:
         """Slow down each sync on a store's disk."""
         disk = self.system.disks[who]
         self.world.after(for_s, setattr, disk, "sync_s", Disk.SYNC_S)
-        disk.sync_s = dice.choice((0.01, 0.1, 0.6))
+        disk.sync_s = rng.choice((0.01, 0.1, 0.6))
 
     def fill_disk(self, who: str, for_s: float, _dice: Random) -> None:
         """Make a store's disk full for `for_s` seconds."""
@@ -266,9 +266,9 @@ class SystemRun:
         """Make the next sync fail, although the data was written."""
         self.system.disks[who].stops_in_write = bytes
 
-    def tear(self, who: str, _for_s: float, dice: Random) -> None:
+    def tear(self, who: str, _for_s: float, rng: Random) -> None:
         """Crash the machine during its next write, so that only some sectors reach the disk."""
-        self.system.disks[who].stops_in_write = torn(dice)
+        self.system.disks[who].stops_in_write = torn(rng)
 
     def wipe(self, who: str, _for_s: float, _dice: Random) -> None:
         """Replace the store's disk with an empty one."""
@@ -314,16 +314,16 @@ def play(
     sys.stdout.flush()
     child = os.fork()
     if not child:
-        _play_here(kind, seed, plan, root, patches, trace, writer)
+        _play_in_child(kind, seed, plan, root, patches, trace, writer)
     os.close(writer)
     with os.fdopen(reader, "rb") as pipe:
-        said = pipe.read()
+        result = pipe.read()
     os.waitpid(child, 0)
     shutil.rmtree(root, ignore_errors=True)
-    return Outcome(*json.loads(said)) if said else Outcome(seed, ["crash: the child process exited without a result"])
+    return Outcome(*json.loads(result)) if result else Outcome(seed, ["crash: the child process exited without a result"])
 
 
-def _play_here(
+def _play_in_child(
     kind: type[SystemRun], seed: int, plan: Plan, root: Path, patches: Sequence[Patch], trace: bool, writer: int
 ) -> None:
     end, clock = os._exit, time.monotonic
@@ -333,13 +333,13 @@ def _play_here(
     logging.basicConfig(handlers=[logging.lastResort], format="%(message)s", force=True)  # Log why a process exits.
     try:
         plant(patches)
-        story = kind(seed, plan, root)
-        world = story.world
+        run = kind(seed, plan, root)
+        world = run.world
         if trace:
             print("the plan:", *plan.steps, "", sep="\n", flush=True)
             world.is_traced = True
             logging.basicConfig(level=logging.INFO, format="%(message)s", stream=sys.stderr, force=True)
-        anomalies = story.play()
+        anomalies = run.play()
     except BaseException as error:
         anomalies = [f"crash: {''.join(traceback.format_exception(error))}"]
     sys.stdout.flush()

@@ -67,7 +67,7 @@ class Medium(MemoryMedium):
         super().append(segment, offset, buffers, total, following)
         world = self._world
         assert world.running is not None
-        world.running.spend(self._written.sync_s * world.dice.uniform(0.5, 2))
+        world.running.spend(self._written.sync_s * world.rng.uniform(0.5, 2))
         self._note_synced(b"".join(buffers))
 
     def resume(self, segment: int, end: int, *, cut: bool) -> None:
@@ -124,7 +124,7 @@ class System:
         self.disks = {name: Disk() for name in self.stores}
         self.processes: dict[str, Process] = {}  # The latest process with each name.
         self.programs: dict[str, Program] = {}
-        self.wrong_s: defaultdict[str, float] = defaultdict(float)  # Each machine's wall clock offset.
+        self.clock_offset_s: defaultdict[str, float] = defaultdict(float)  # Each machine's wall clock offset.
         self.away_until: defaultdict[str, float] = defaultdict(float)  # The time until which each machine is down.
         self._lives: defaultdict[str, int] = defaultdict(int)
         self._actors: dict[str, Any] = {}
@@ -158,7 +158,7 @@ class System:
         else:
             self.directory(name).mkdir(parents=True)
         process = self.processes[name] = Process(self.world, name, self._ended, self.network)
-        process.wrong_s = self.wrong_s[name]
+        process.clock_offset_s = self.clock_offset_s[name]
         self.world.note("start", name)
         process.call_soon(self._begin, process)
 
@@ -187,13 +187,13 @@ class System:
 
     def _ended(self, process: Process) -> None:
         name = process.name
-        last_words = process.said[-1].partition(" exits: ")[2] if process.said else ""
+        exit_reason = process.stderr_lines[-1].partition(" exits: ")[2] if process.stderr_lines else ""
         self.world.note("end", name)
-        if last_words and not _EXPECTED.match(last_words):
-            self.world.problems.append(f"invariant: {name} exited: {last_words}")
+        if exit_reason and not _EXPECTED.match(exit_reason):
+            self.world.problems.append(f"invariant: {name} exited: {exit_reason}")
         if name in self.disks:
             self.disks[name].owner += 1  # Block any further disk writes from the dead process.
-        self.world.after(self.world.dice.uniform(0.05, 0.6), self.start, name)
+        self.world.after(self.world.rng.uniform(0.05, 0.6), self.start, name)
 
     async def address_of(self, name: str) -> str:
         """Resolve an actor's address, as Ray's directory would."""
@@ -206,10 +206,10 @@ class System:
 
     async def _run_program(self, name: str) -> None:
         """Run one incarnation of a client program, which sends and reads until it is killed."""
-        life, dice = self._lives[name], self.world.dice
-        readable = {session: dice.choice((0, 0, None)) for session in dice.sample(SESSIONS, 2)}
+        life, rng = self._lives[name], self.world.rng
+        readable = {session: rng.choice((0, 0, None)) for session in rng.sample(SESSIONS, 2)}
         config = Config(
-            name, life, str(self._root / "history"), SESSIONS, ["alice", "bob"], dice.getrandbits(32),
+            name, life, str(self._root / "history"), SESSIONS, ["alice", "bob"], rng.getrandbits(32),
             str(self.directory(name) / "outbox.db"), f"{SUPERVISOR}:{PORT},{self.stores[0]}:{PORT}", TOKEN,
             gap_ms=GAP_MS, reads=readable,
         )  # fmt: skip
@@ -221,7 +221,7 @@ class System:
     def _program_ended(self, name: str, program: asyncio.Task[None]) -> None:
         self.world.problems.append(f"error: {name} exited unexpectedly: {program.exception()!r}")
 
-    def ask_programs(self, ask: Callable[[Program], Coroutine[Any, Any, Any]], patience_s: float) -> dict[str, Any]:
+    def run_on_programs(self, ask: Callable[[Program], Coroutine[Any, Any, Any]], patience_s: float) -> dict[str, Any]:
         """Run `ask` on each program and return the results. Programs that do not finish within `patience_s` are omitted."""
         # Some programs may still be starting.
         self.world.run(patience_s, until=lambda: len(self.programs) == len(self.clients))
@@ -236,9 +236,9 @@ class System:
         found = []
         for name, disk in self.disks.items():
             if disk.identity is not None:
-                said = json.loads(disk.identity)
-                contents = StoreContents(name, identity=(said["store"], said["incarnation"]))
-                read_segments([(k, bytes(disk.segments[k])) for k in sorted(disk.segments)], said["log_id"], contents)
+                identity = json.loads(disk.identity)
+                contents = StoreContents(name, identity=(identity["store"], identity["incarnation"]))
+                read_segments([(k, bytes(disk.segments[k])) for k in sorted(disk.segments)], identity["log_id"], contents)
                 found.append(contents)
         return found
 

@@ -32,7 +32,7 @@ from virtual_time import give_modules
 
 BEGIN_S = 1_000_000.0
 UNIX_S = 1_766_000_000 - BEGIN_S
-TURN_S = 1e-5
+ITERATION_S = 1e-5
 _serials = itertools.count(1)
 _pack = struct.Struct("<dI").pack
 
@@ -42,11 +42,11 @@ class ProcessExited(BaseException):
 
 
 class World:
-    """The clock and scheduler of one seeded run. All randomness comes from `dice`."""
+    """The clock and scheduler of one seeded run. All randomness comes from `rng`."""
 
     def __init__(self, seed: int) -> None:
         self.now = BEGIN_S
-        self.dice = random.Random(seed)
+        self.rng = random.Random(seed)
         self.running: Process | None = None
         self.problems: list[str] = []  # Unexpected errors.
         self.covered: Counter[str] = Counter()
@@ -65,25 +65,25 @@ class World:
 
     def run(self, seconds: float, until: Callable[[], bool] = lambda: False) -> bool:
         """Advance time by `seconds`, or until the periodically checked `until` is true. Return whether it became true."""
-        end, look_at = self.now + seconds, self.now
+        end, check_at = self.now + seconds, self.now
         while self._events[0][0] <= end:
-            if self.now >= look_at:
+            if self.now >= check_at:
                 if until():
                     return True
-                look_at = self.now + 0.05
+                check_at = self.now + 0.05
             when, _, happen, arguments = heapq.heappop(self._events)
             self.now = max(self.now, when)
             happen(*arguments)
         self.now = end
         return until()
 
-    def note(self, *says: object) -> None:
+    def note(self, *parts: object) -> None:
         """Add an event to the run's fingerprint."""
-        text = " ".join(map(str, says))
+        text = " ".join(map(str, parts))
         self.fingerprint = crc32(f"{self.now:.6f} {text}".encode(), self.fingerprint)
-        self.tell(text)
+        self.trace(text)
 
-    def tell(self, text: str) -> None:
+    def trace(self, text: str) -> None:
         """Print `text` with a timestamp if tracing is enabled."""
         if self.is_traced:
             print(f"{self.clock() - BEGIN_S:10.6f}  {self.running.name if self.running else '':11} {text}")
@@ -101,7 +101,7 @@ class World:
 
     def wall_clock(self) -> float:
         """Return the Unix time on the current process's machine."""
-        return self.clock() + UNIX_S + (self.running.wrong_s if self.running is not None else 0.0)
+        return self.clock() + UNIX_S + (self.running.clock_offset_s if self.running is not None else 0.0)
 
     def exit(self, _code: int) -> NoReturn:
         """Simulate `os._exit`."""
@@ -119,8 +119,8 @@ class World:
             time.clock_gettime_ns: lambda _clock: round(self.clock() * 1e9),
         })  # fmt: skip
         os._exit, os.getpid = self.exit, lambda: 1
-        os.urandom = random._urandom = self.dice.randbytes  # type: ignore[attr-defined]
-        random.seed(self.dice.random())
+        os.urandom = random._urandom = self.rng.randbytes  # type: ignore[attr-defined]
+        random.seed(self.rng.random())
         gc.disable()
         gc.collect = gc.freeze = lambda *_: 0  # type: ignore[assignment]
         sys.stderr = _CapturedStderr(self)  # type: ignore[assignment]
@@ -139,9 +139,9 @@ class _CapturedStderr:
         *lines, self._text = (self._text + text).split("\n")
         process = self._world.running
         for line in lines:
-            self._world.tell(line)
+            self._world.trace(line)
             if process is not None:
-                process.said.append(line)
+                process.stderr_lines.append(line)
 
     def flush(self) -> None:
         """Do nothing, because no flush is needed."""
@@ -180,14 +180,14 @@ class Process(asyncio.AbstractEventLoop):
     def __init__(self, world: World, name: str, on_end: Callable[[Process], None], network: Any) -> None:
         self.world, self.name = world, name
         self.alive = True
-        self.wrong_s = 0.0  # The wall clock offset of the process's machine.
-        self.said: list[str] = []  # The lines written to standard error.
+        self.clock_offset_s = 0.0  # The wall clock offset of the process's machine.
+        self.stderr_lines: list[str] = []  # The lines written to standard error.
         self.killed_at_work = ""  # Kill the process "before" or "after" its next thread job.
         self._on_end, self._network = on_end, network
-        self._busy_until = self._still_until = 0.0
+        self._busy_until = self._paused_until = 0.0
         self._ready: list[asyncio.Handle] = []
         self._timers: list[tuple[float, int, asyncio.TimerHandle]] = []
-        self._turn, self._turn_at = 0, math.inf
+        self._iteration, self._iteration_at = 0, math.inf
         self._threads: dict[Any, float] = {}  # thread -> the time until which it is busy
         self._kept: list[Task] = []  # Prevents garbage collection (rule 3).
         self._keep_max = 100
@@ -201,9 +201,9 @@ class Process(asyncio.AbstractEventLoop):
             self._network.ended(self, silent_s)
             self._on_end(self)
 
-    def stand_still(self, seconds: float) -> None:
+    def pause(self, seconds: float) -> None:
         """SIGSTOP the process, and SIGCONT it after `seconds`."""
-        self._still_until = max(self._still_until, self.world.now + seconds)
+        self._paused_until = max(self._paused_until, self.world.now + seconds)
 
     def spend(self, seconds: float) -> None:
         """Charge `seconds` to the process's current operation."""
@@ -218,25 +218,25 @@ class Process(asyncio.AbstractEventLoop):
         if not self.alive or not (self._ready or self._timers):
             return
         when = self.time() if self._ready else max(self.time(), self._timers[0][0])
-        when = max(when, self._still_until)
-        if when < self._turn_at:
-            self._turn += 1
-            self._turn_at = when
-            self.world.at(when, self._take_turn, self._turn)
+        when = max(when, self._paused_until)
+        if when < self._iteration_at:
+            self._iteration += 1
+            self._iteration_at = when
+            self.world.at(when, self._run_iteration, self._iteration)
 
-    def _take_turn(self, turn: int) -> None:
-        if turn != self._turn or not self.alive:
+    def _run_iteration(self, iteration: int) -> None:
+        if iteration != self._iteration or not self.alive:
             return
-        self._turn_at = math.inf
+        self._iteration_at = math.inf
         world, now = self.world, self.world.now
-        if now < self._still_until:
+        if now < self._paused_until:
             self._plan()
             return
         while self._timers and self._timers[0][0] <= now:
             self._ready.append(heapq.heappop(self._timers)[2])
         ready, self._ready = self._ready, []
-        world.covered["turns"] += 1
-        self.spend(TURN_S)
+        world.covered["loop iterations"] += 1
+        self.spend(ITERATION_S)
         world.running = self
         asyncio._set_running_loop(self)
         try:
@@ -297,9 +297,9 @@ class Process(asyncio.AbstractEventLoop):
 
     def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:
         future = self.create_future()
-        dice = self.world.dice
-        begins = max(self.time(), self._threads.get(executor, 0.0)) + dice.uniform(2e-5, 2e-4)
-        ends = begins + dice.choice((5e-5, 5e-5, 5e-4, 3e-3))
+        rng = self.world.rng
+        begins = max(self.time(), self._threads.get(executor, 0.0)) + rng.uniform(2e-5, 2e-4)
+        ends = begins + rng.choice((5e-5, 5e-5, 5e-4, 3e-3))
         if executor is not None:
             self._threads[executor] = ends
 

@@ -42,9 +42,7 @@ from trilogue.actors.protocol.replication.writer_events import (
     WriteRecordEffect,
     WriterTickEvent,
 )
-from trilogue.actors.protocol.sequencing import duplicates as retries
-from trilogue.actors.protocol.sequencing import sequencer
-from trilogue.actors.protocol.sequencing import session_cache as session_states
+from trilogue.actors.protocol.sequencing import duplicates, sequencer, session_cache
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.actors.protocol.sequencing.sequencer_events import (
     AckedEffect,
@@ -54,7 +52,7 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
     RunRefusal,
 )
 from trilogue.actors.protocol.sequencing.session_cache import SessionState, SessionStates
-from trilogue.actors.protocol.storage import partition_state as holdings
+from trilogue.actors.protocol.storage import partition_state
 from trilogue.actors.protocol.storage import store_state as store
 from trilogue.actors.protocol.storage.partition_state import Fence, PartitionState
 from trilogue.actors.protocol.storage.store_state import RespondEffect, StoreState, WriteFence
@@ -473,7 +471,7 @@ def _evict_and_ask_for_less(self: Any, records: int, upto: int, evict: Any = Ses
     self.covers_upto = before
 
 
-def _all_told(self: Any, asked: Any, told: Any, believe: Any = SessionStates.told) -> Any:
+def _all_senders_known(self: Any, asked: Any, told: Any, believe: Any = SessionStates.told) -> Any:
     return believe(self, asked, [one._replace(whole=True) for one in told])
 
 
@@ -518,7 +516,7 @@ def _skip_one_of_a_group(self: Any, runs: Any) -> list[Any]:
     ]
 
 
-def _deaf_before_it_begins(self: Any, event: Any, subscribed: Any = PartitionSubscriptions._on_subscribed) -> list[Any]:
+def _ignore_early_credit(self: Any, event: Any, subscribed: Any = PartitionSubscriptions._on_subscribed) -> list[Any]:
     asked: dict[Any, Any] = self.__dict__.setdefault("asked", {})
     place = event.source, event.subscription
     if not event.sessions:
@@ -628,11 +626,9 @@ def _alias_without_a_record(self: Any, source: Any, state: Any, record: Any, num
         number(self, source, state, record)
 
 
-def _time_from_being_told(
-    self: Any, session: str, state: Any, key: str, known: Any, note: Any = SessionStates.note_key
-) -> None:
-    is_told = known.seq and not known.record
-    note(self, session, state, key, known._replace(stored_at_us=known.stored_at_us + 400_000) if is_told else known)
+def _time_from_lookup(self: Any, session: str, state: Any, key: str, known: Any, note: Any = SessionStates.note_key) -> None:
+    is_loaded = known.seq and not known.record
+    note(self, session, state, key, known._replace(stored_at_us=known.stored_at_us + 400_000) if is_loaded else known)
 
 
 def _without_keys(self: Any, tidying: bool = False, begin: Any = FileOutbox._begin) -> None:
@@ -693,7 +689,7 @@ def _from_what_is_left(self: Any, session: str, after: int, *rest: Any, runs: An
     return runs(self, session, found - 1, *rest) if isinstance(found, int) else found
 
 
-def _told_at_once(self: Any, record: Any, then: Callable[[], None] = lambda: None, note: Any = Serving.note) -> None:
+def _confirmed_at_once(self: Any, record: Any, then: Callable[[], None] = lambda: None, note: Any = Serving.note) -> None:
     note(self, record)
     then()
 
@@ -916,7 +912,7 @@ OWN: dict[str, Bug] = {
     ),
     "unknown_is_new": Bug(
         "treats a sender as new although the session's senders are only partly cached",
-        [(SessionStates, "told", _all_told)],
+        [(SessionStates, "told", _all_senders_known)],
         "mixed",
         50,
     ),
@@ -950,7 +946,7 @@ OWN: dict[str, Bug] = {
     ),
     "deaf_before_it_begins": Bug(
         "ignores credit that arrives while a subscription's sessions are being looked up",
-        [(PartitionSubscriptions, "_on_subscribed", _deaf_before_it_begins), (PartitionSubscriptions, "has", _has_or_will)],
+        [(PartitionSubscriptions, "_on_subscribed", _ignore_early_credit), (PartitionSubscriptions, "has", _has_or_will)],
         "readers",
         3000,
     ),
@@ -1004,7 +1000,7 @@ OWN: dict[str, Bug] = {
     ),
     "key_by_local_clock": Bug(
         "a key's lifetime starts when the writer learns of the key",
-        [(SessionStates, "note_key", _time_from_being_told)],
+        [(SessionStates, "note_key", _time_from_lookup)],
         "keys",
         50,
     ),
@@ -1058,7 +1054,7 @@ OWN: dict[str, Bug] = {
         20,
     ),
     "trimmed_when_numbered": Bug(
-        "a trim is confirmed before it is committed", [(Serving, "note", _told_at_once)], "trims", 100, glue=True
+        "a trim is confirmed before it is committed", [(Serving, "note", _confirmed_at_once)], "trims", 100, glue=True
     ),
     "subscription_leaps": Bug(
         "a subscription silently skips trimmed messages",
@@ -1078,11 +1074,11 @@ OWN: dict[str, Bug] = {
 
 BUGS = {**LOG_MODEL, **OWN}
 
-CAUGHT_BY_THE_JUDGE_ALONE = ["merge_early", "fence_unwritten", "seq_starts_again", "two_of_three"]
+DETECTED_WITHOUT_INVARIANTS = ["merge_early", "fence_unwritten", "seq_starts_again", "two_of_three"]
 """Bugs that the product's invariants may catch first, but that the checker also detects without them."""
 
 
 def without_invariants() -> list[Patch]:
     """Return the patches that disable the product's invariant checks."""
-    modules = (holdings, log, retries, sequencer, session_states, store, recent, subscriptions, takeover, writer)
+    modules = (partition_state, log, duplicates, sequencer, session_cache, store, recent, subscriptions, takeover, writer)
     return [(module, check, lambda *_: None) for module in modules for check in {"require", "violated"} & vars(module).keys()]

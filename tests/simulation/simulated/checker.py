@@ -174,7 +174,7 @@ def check_run(history: list[tuple[Any, ...]], logs: dict[str, list[bytes]], stil
         if [*map(_its_crc, theirs)] != crcs[: len(theirs)] or len(frames) - len(theirs) > 1:
             found.append(f"disagree: {other} holds a different log from {name}")
         its = read_log(theirs)
-        found += [f"{one} ({other})" for one in [*its.wrong, *_judge_keys(history, its)]]
+        found += [f"{one} ({other})" for one in [*its.wrong, *_check_keys(history, its)]]
     log = read_log(together([*logs.values()]))
     placed, skipped, aliases, wrong, _, _, begins = log
     found += wrong
@@ -194,17 +194,17 @@ def check_run(history: list[tuple[Any, ...]], logs: dict[str, list[bytes]], stil
         if message.n <= last_n.get(key, 0):
             found.append(f"sender order: {number} after {last_n[key]}")
         last_n[key] = message.n
-    found += _judge_facts(history, by_number, by_seq, log)
-    found += _judge_readers(history, last_seq, begins)
-    found += _judge_trims(history, log)
-    found += _judge_real_time(history, by_number)
-    found += _judge_attempts(history)
+    found += _check_facts(history, by_number, by_seq, log)
+    found += _check_readers(history, last_seq, begins)
+    found += _check_trims(history, log)
+    found += _check_real_time(history, by_number)
+    found += _check_attempts(history)
     if still_unacked:
         found.append(f"stuck: {still_unacked} messages were never answered")
     return found
 
 
-def _judge_facts(
+def _check_facts(
     history: list[tuple[Any, ...]],
     by_number: dict[tuple[str, str, int], Placed],
     by_seq: dict[tuple[str, int], Placed],
@@ -278,7 +278,7 @@ def _judge_facts(
     return found
 
 
-def _judge_keys(history: list[tuple[Any, ...]], log: Log) -> list[str]:
+def _check_keys(history: list[tuple[Any, ...]], log: Log) -> list[str]:
     """Check that the log keeps each keyed message's key for as long as the key is honoured."""
     keyed: dict[tuple[str, str, int], str] = {}
     for kind, _, *fact in history:
@@ -291,7 +291,7 @@ def _judge_keys(history: list[tuple[Any, ...]], log: Log) -> list[str]:
     return [f"key lost: {number} is stored without {keyed[number]}" for number in sorted(without)]
 
 
-def _judge_trims(history: list[tuple[Any, ...]], log: Log) -> list[str]:
+def _check_trims(history: list[tuple[Any, ...]], log: Log) -> list[str]:
     """Check that readers see exactly the trimmed messages as trimmed, and that no trim is undone."""
     found: list[str] = []
     for kind, _, *fact in history:
@@ -308,7 +308,7 @@ def _judge_trims(history: list[tuple[Any, ...]], log: Log) -> list[str]:
     return found
 
 
-def _judge_readers(history: list[tuple[Any, ...]], last_seq: dict[str, int], begins: dict[str, int]) -> list[str]:
+def _check_readers(history: list[tuple[Any, ...]], last_seq: dict[str, int], begins: dict[str, int]) -> list[str]:
     """Check that each reader gets each seq once and in order (G7), and resumes at its cursor after a crash."""
     found: list[str] = []
     at: dict[tuple[str, str], int] = {}
@@ -360,7 +360,7 @@ def _judge_readers(history: list[tuple[Any, ...]], last_seq: dict[str, int], beg
     return found
 
 
-def _judge_attempts(history: list[tuple[Any, ...]]) -> list[str]:
+def _check_attempts(history: list[tuple[Any, ...]]) -> list[str]:
     """Check the reconnect rate during an outage: at most 15 attempts in the first 0.73 s, then two per second."""
     found: list[str] = []
     begun: dict[str, list[int]] = {}
@@ -375,7 +375,7 @@ def _judge_attempts(history: list[tuple[Any, ...]]) -> list[str]:
     return found
 
 
-def _judge_real_time(history: list[tuple[Any, ...]], by_number: dict[tuple[str, str, int], Placed]) -> list[str]:
+def _check_real_time(history: list[tuple[Any, ...]], by_number: dict[tuple[str, str, int], Placed]) -> list[str]:
     """Check that a message enqueued after an ack is stored after the acked message (G6). The history is in time order."""
     found: list[str] = []
     acked_upto: dict[str, int] = {}

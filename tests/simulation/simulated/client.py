@@ -25,7 +25,7 @@ from trilogue.client.outbox.durable import FileOutbox, OutboxCommit
 from trilogue.client.outbox.outbox import SenderQueue
 from trilogue.client.reading.subscriptions import Inbox
 
-LOOK_MS = 30
+POLL_MS = 30
 TICK_MS = 25
 CREDIT = 6
 BYTES = 16 * KIB
@@ -50,7 +50,7 @@ LIMITS = Limits(
 )
 
 
-class Answer:
+class OutcomeFuture:
     """A stand-in for the future of one message's outcome."""
 
     def __init__(self, client: ClientProcess, queue: SenderQueue, n: int) -> None:
@@ -64,17 +64,17 @@ class Answer:
     def set_result(self, ack: Any, /) -> None:
         """Record that the message is stored."""
         self._done = True
-        self.client.told("told", ack.sender_id, ack.session, ack.n, ack.seq)
+        self.client.record_outcome("told", ack.sender_id, ack.session, ack.n, ack.seq)
 
     def set_exception(self, error: TrilogueError, /) -> None:
         """Record that the message was permanently refused or given up."""
         self._done = True
         if isinstance(error, GivenUp):
-            self.client.told("given_up", self.queue.sender_id, self.queue.session, self.n, error.may_be_stored)
-            self.client.world.count(f"client: told that it {'may be' if error.may_be_stored else 'is not'} stored")
+            self.client.record_outcome("given_up", self.queue.sender_id, self.queue.session, self.n, error.may_be_stored)
+            self.client.world.count(f"client: notified that it {'may be' if error.may_be_stored else 'is not'} stored")
             return
         kind = {MessageTooLarge: "too_large", ProofOfLoss: "forgotten", ConflictingKey: "key_taken"}.get(type(error), "refused")
-        self.client.told(kind, self.queue.sender_id, self.queue.session, self.n, str(error))
+        self.client.record_outcome(kind, self.queue.sender_id, self.queue.session, self.n, str(error))
 
 
 class Reader:
@@ -84,7 +84,7 @@ class Reader:
         self.name, self.session, self.cursor, self.group = name, session, cursor, group
         self.inbox = Inbox(after, CREDIT)
         self.buffer: deque[Message] = deque()
-        self.asking = False
+        self.is_reading_page = False
 
 
 class Group:
@@ -129,7 +129,7 @@ class ClientProcess(Process):
         for queue in self.outbox.queues.values():
             for k, body in enumerate(queue.bodies):
                 if queue.first_n + k not in queue.refusals:
-                    queue.futures[k] = Answer(self, queue, queue.first_n + k)
+                    queue.futures[k] = OutcomeFuture(self, queue, queue.first_n + k)
                 self.sent[queue.session, queue.sender_id, queue.first_n + k] = body
         world.at(0, self, self._connect)
         world.at(TICK_MS, self, self._tick)
@@ -155,50 +155,50 @@ class ClientProcess(Process):
         """Whether every enqueued message has an outcome."""
         return not self.unanswered
 
-    def told(self, kind: str, sender_id: str, session: str, n: int, what: Any) -> None:
+    def record_outcome(self, kind: str, sender_id: str, session: str, n: int, what: Any) -> None:
         """Record a message's outcome."""
         self.world.note(self.name, kind, session, n, what)
         self.world.history.append((kind, self.world.now, sender_id, session, n, what))
 
     # ------------------------------------------------------------------ the application
 
-    def hand_over(self, dice: Random, request: bytes = b"", key: str | None = None) -> SenderQueue | None:
+    def enqueue(self, rng: Random, request: bytes = b"", key: str | None = None) -> SenderQueue | None:
         """Call `send`. Occasionally the message exceeds the size limit."""
-        session = dice.choice(self.sessions)
+        session = rng.choice(self.sessions)
         queue = self.outbox.queue(session, self.name)
         if queue.stopped is not None:
             return None
         n = queue.next_n
-        size = 100 if dice.random() < 0.03 else dice.randrange(0, 40)
+        size = 100 if rng.random() < 0.03 else rng.randrange(0, 40)
         body = request or f"{self.name}:{session}:{n}:".encode() + bytes(size)
-        self.outbox.enqueue(session, body, self.name, Answer(self, queue, n), self.world.now, key)
+        self.outbox.enqueue(session, body, self.name, OutcomeFuture(self, queue, n), self.world.now, key)
         self.sent[session, queue.sender_id, n] = body
         self.world.history.append(("handed", self.world.now, queue.sender_id, session, n, body))
         return queue
 
-    def hand_over_with_a_key(self, dice: Random) -> None:
+    def enqueue_with_a_key(self, rng: Random) -> None:
         """Send a keyed request that may be a repeat. Occasionally the key belongs to a different request."""
-        key = f"k{dice.randrange(4)}"
-        queue = self.hand_over(dice, f"{key}{'!' if dice.random() < 0.1 else ''}".encode(), key)
+        key = f"k{rng.randrange(4)}"
+        queue = self.enqueue(rng, f"{key}{'!' if rng.random() < 0.1 else ''}".encode(), key)
         if queue is not None:
             self.world.history.append(("keyed", self.world.now, queue.sender_id, queue.session, queue.next_n - 1, key))
 
-    def hand_over_with_a_deadline(self, dice: Random) -> None:
+    def enqueue_with_a_deadline(self, rng: Random) -> None:
         """Send a message that expires after a deadline."""
-        queue = self.hand_over(dice)
+        queue = self.enqueue(rng)
         if queue is not None:
-            after_s = dice.choice((0.2, 0.5, 1.0, 2.0, 5.0))
+            after_s = rng.choice((0.2, 0.5, 1.0, 2.0, 5.0))
             answer = queue.futures[-1]
             assert answer is not None
             self.deadlines.watch(queue, answer, self.world.now / SCALE + after_s, after_s)
             self._may_end(queue, queue.next_n - 1)
 
-    def cancel_one(self, dice: Random) -> None:
+    def cancel_one(self, rng: Random) -> None:
         """Cancel one of the most recent messages, if possible."""
         queues = [queue for queue in self.outbox.queues.values() if queue.futures]
         if queues:
-            queue = dice.choice(queues)
-            n = queue.next_n - dice.randrange(1, len(queue.futures) + 1)
+            queue = rng.choice(queues)
+            n = queue.next_n - rng.randrange(1, len(queue.futures) + 1)
             answer = queue.futures[n - queue.first_n]
             self._may_end(queue, n)
             if answer is not None and self.deadlines.cancel(answer):
@@ -207,18 +207,18 @@ class ClientProcess(Process):
     def _may_end(self, queue: SenderQueue, n: int) -> None:
         self.world.history.append(("may_end", self.world.now, queue.sender_id, queue.session, n))
 
-    def retry_an_old_one(self, dice: Random) -> None:
+    def retry_an_old_one(self, rng: Random) -> None:
         """Retry a message that was acked long ago, because G5 has no time limit."""
         if self.flow.is_open and self.link is not None and self.old:
-            session, sender_id, n, body = dice.choice(self.old)
+            session, sender_id, n, body = rng.choice(self.old)
             self.world.count("client: an old retry")
             self.link.send(self, [MessageType.SUBMIT, [[session, sender_id, n, [self.world.now], [body]]]])
 
-    def skip_ahead(self, dice: Random) -> None:
+    def skip_ahead(self, rng: Random) -> None:
         """Send the last saved message first. It must be refused."""
         queues = [queue for queue in self.outbox.queues.values() if queue.saved > 1 and queue.saved > queue.sent]
         if self.flow.is_open and self.link is not None and queues:
-            queue = dice.choice(queues)
+            queue = rng.choice(queues)
             n, body = queue.first_n + queue.saved - 1, queue.bodies[queue.saved - 1]
             if n in queue.refusals:
                 return
@@ -232,9 +232,9 @@ class ClientProcess(Process):
     def _wake(self) -> None:
         if not self._woken:
             self._woken = True
-            self.world.at(0, self, self._send_off)
+            self.world.at(0, self, self._flush)
 
-    def _send_off(self) -> None:
+    def _flush(self) -> None:
         self._woken = False
         self.outbox.save()
         self._pump()
@@ -256,11 +256,11 @@ class ClientProcess(Process):
     # ------------------------------------------------------------------ connections
 
     def _connect(self) -> None:
-        if self.world.weather.bad and (left_s := self.pace.wait_s(self.world.now / 1000)) > 0:
+        if self.world.client_network.bad and (left_s := self.pace.wait_s(self.world.now / 1000)) > 0:
             self.world.at(int(left_s * 1000) + 1, self, self._connect)
             return
-        self.pace.began(self.world.now / 1000, self.world.weather.begun(self))
-        session = self.world.route(self) if self.world.weather.lets_through(self) else None
+        self.pace.began(self.world.now / 1000, self.world.client_network.begun(self))
+        session = self.world.route(self) if self.world.client_network.is_up(self) else None
         if session is None:
             self.world.at(self.world.rng.randrange(3, 12), self, self._connect)
             return
@@ -268,7 +268,7 @@ class ClientProcess(Process):
         self.acked_here = {}
         self._heard_at = self.world.now
         self.world.at(self.world.delay(), session, session.accept, link)
-        self.world.weather.connected(self, link)
+        self.world.client_network.connected(self, link)
 
     def on_closed(self, link: Link) -> None:
         if link is self.link:
@@ -287,7 +287,7 @@ class ClientProcess(Process):
             return
         silent = self.world.now - self._heard_at
         waits = self.flow.in_flight_messages or not self.flow.is_open
-        if (waits and silent > 6 * LOOK_MS) or silent > 20 * LOOK_MS:
+        if (waits and silent > 6 * POLL_MS) or silent > 20 * POLL_MS:
             link.close(self)  # Look for the writer elsewhere.
             return
         self.flow.retry(self.world.now / SCALE)
@@ -315,7 +315,7 @@ class ClientProcess(Process):
         if link is not self.link:
             return
         self._heard_at = self.world.now
-        self.world.weather.answered(self)
+        self.world.client_network.answered(self)
         match message:
             case [MessageType.OPEN, 0, epoch, _, _]:
                 if not self.flow.opened(epoch):
@@ -357,7 +357,7 @@ class ClientProcess(Process):
         self._take(reader)
         if first_available <= reader.inbox.at + 1:
             return
-        self.world.count("client: a reader was told of a trim")
+        self.world.count("client: a reader was notified of a trim")
         fact = reader.name, reader.session, first_available
         self.world.history.append(("trimmed", self.world.now, *fact))
         reader.inbox = Inbox(first_available - 1, CREDIT)
@@ -419,13 +419,13 @@ class ClientProcess(Process):
 
     def _ask_page(self, reader: Reader, after: int, limit: int) -> None:
         link = self.link
-        if link is None or reader.asking or not self.flow.is_open:
+        if link is None or reader.is_reading_page or not self.flow.is_open:
             return
-        reader.asking = True
+        reader.is_reading_page = True
         asked_at = reader.inbox.at if after == reader.inbox.at else -1
 
         def then(answer: Any) -> None:
-            reader.asking = False
+            reader.is_reading_page = False
             if answer is None or answer[0]:
                 return
             if isinstance(answer[1][0], int):
@@ -436,14 +436,14 @@ class ClientProcess(Process):
 
         link.request(self, MessageType.HISTORY, reader.session, after, limit, then=then)
 
-    def ask_for_a_page(self, dice: Random) -> None:
+    def request_a_page(self, rng: Random) -> None:
         """Read a page alongside the subscription. The page may overlap it or be ahead of it."""
-        reader = dice.choice(self.readers)
-        self._ask_page(reader, reader.inbox.at + dice.randrange(0, 4), dice.randrange(1, 8))
+        reader = rng.choice(self.readers)
+        self._ask_page(reader, reader.inbox.at + rng.randrange(0, 4), rng.randrange(1, 8))
 
-    def take_messages(self, dice: Random) -> None:
+    def take_messages(self, rng: Random) -> None:
         """Consume the undelivered messages."""
-        self._take(dice.choice(self.readers))
+        self._take(rng.choice(self.readers))
 
     def _take(self, reader: Reader) -> None:
         """Deliver the waiting messages, and then advance the cursor."""
@@ -466,12 +466,12 @@ class ClientProcess(Process):
             group.outstanding += room
             self.link.send(self, [MessageType.CREDIT, group.number, room, BYTES])
 
-    def read_on(self, dice: Random) -> None:
+    def read_history(self, rng: Random) -> None:
         """Read a page of history, independently of any subscription."""
         link = self.link
         if link is None or not self.flow.is_open:
             return
-        session, after = dice.choice(self.sessions), dice.randrange(0, 30)
+        session, after = rng.choice(self.sessions), rng.randrange(0, 30)
 
         def then(answer: Any) -> None:
             if answer is None or answer[0]:
@@ -486,15 +486,15 @@ class ClientProcess(Process):
                         ("read", self.world.now, self.name, name, first_seq + k, sender_id, first_n + k, body)
                     )
 
-        link.request(self, MessageType.HISTORY, session, after, dice.randrange(1, 8), then=then)
+        link.request(self, MessageType.HISTORY, session, after, rng.randrange(1, 8), then=then)
 
-    def trim_one(self, dice: Random) -> None:
+    def trim_one(self, rng: Random) -> None:
         """Trim old messages of a session."""
         link = self.link
         if link is None or not self.flow.is_open:
             return
-        session = dice.choice(self.sessions)
-        before = dice.randrange(1, max(2, self.acked_here.get(session, 0) + 2))
+        session = rng.choice(self.sessions)
+        before = rng.randrange(1, max(2, self.acked_here.get(session, 0) + 2))
         self.world.history.append(("trim", self.world.now, session, before))
 
         def then(answer: Any) -> None:
@@ -504,7 +504,7 @@ class ClientProcess(Process):
 
         link.request(self, MessageType.TRIM, session, before, then=then)
 
-    def ask_where_it_begins(self, session: str) -> None:
+    def query_first_seq(self, session: str) -> None:
         """Query a session's first available seq at the end of the run."""
         link = self.link
         if link is None or not self.flow.is_open:
@@ -518,18 +518,18 @@ class ClientProcess(Process):
 
         link.request(self, MessageType.HISTORY, session, 0, 1, then=then)
 
-    def ask_for_heads(self, dice: Random) -> None:
+    def request_heads(self, rng: Random) -> None:
         """Query the heads of the client's sessions, and of some sessions that do not exist."""
         link = self.link
         if link is None or not self.flow.is_open:
             return
-        sessions = [*self.sessions, *(f"nobody-{dice.randrange(3)}" for _ in range(dice.randrange(3)))]
+        sessions = [*self.sessions, *(f"nobody-{rng.randrange(3)}" for _ in range(rng.randrange(3)))]
         acked = dict(self.acked_here)
 
         def then(answer: Any) -> None:
             if answer is not None and answer[0] == 0:
                 for session, head in zip(sessions, answer[1], strict=True):
-                    self.world.count("client: a head was told")
+                    self.world.count("client: a head was received")
                     fact = (self.name, session, acked.get(session, 0), head)
                     self.world.history.append(("heads", self.world.now, *fact))
 

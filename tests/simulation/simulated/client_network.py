@@ -21,7 +21,7 @@ class ClientNetwork:
         self._down: set[str] = set()
         self._silent_until: dict[str, int] = {}
 
-    def clear_up(self) -> None:
+    def restore(self) -> None:
         """Restore connectivity for all clients."""
         self._down.clear()
         self._silent_until.clear()
@@ -39,7 +39,7 @@ class ClientNetwork:
             client.pace.answered()
             self.world.history.append(("answered", self.world.now, client.name))
 
-    def lets_through(self, client: Process) -> bool:
+    def is_up(self, client: Process) -> bool:
         """Return whether the client's network is up."""
         return client.name not in self._down
 
@@ -57,7 +57,7 @@ class ClientNetwork:
         """Allow the client to connect again."""
         self._down.discard(name)
 
-    def be_silent(self, client: Process, until: int) -> None:
+    def stall(self, client: Process, until: int) -> None:
         """Stall the client's traffic in both directions until the time `until`. New connections still succeed."""
         self._silent_until[client.name] = until
         for link in client.links:

@@ -24,7 +24,7 @@ CLOCK_RIGHT_AGAIN_MS = 250
 
 
 class Faults(EventScheduler):
-    """A simulation with fault injection. `dice` is the random generator of the current step."""
+    """A simulation with fault injection. `step_rng` is the random generator of the current step."""
 
     register: Register
     stores: dict[str, StoreProcess]
@@ -33,11 +33,11 @@ class Faults(EventScheduler):
     clients: list[ClientProcess]
     supervisor: SupervisorProcess
     options: ReplicationOptions
-    dice: Random
+    step_rng: Random
     cut_off: set[tuple[str, str]]
-    weather: ClientNetwork
+    client_network: ClientNetwork
     calm: bool
-    rude: float
+    skip_liveness_chance: float
 
     # ------------------------------------------------------------------ run interface and helpers
 
@@ -66,32 +66,32 @@ class Faults(EventScheduler):
         """Return the processes that own no partition."""
         return [session for session in self.sessions if session.alive and session.machine is None and not session.paused]
 
-    def let_old_ones_go(self) -> None:
+    def expire_old_frames(self) -> None:
         """Make an owner's retention policy expire committed frames."""
         owner = self._pick([one for one in self.owners if one.open and not one.paused])
         if owner is not None and owner.log.committed:
-            upto = self.dice.randrange(1, owner.log.committed + 1)
+            upto = self.step_rng.randrange(1, owner.log.committed + 1)
             self.count("owner: a low watermark was logged")
             owner.note(LowWatermark(FLOOR, upto, owner.log_time_us()))
 
     def _pick(self, those: list[Any]) -> Any:
-        return self.dice.choice(those) if those else None
+        return self.step_rng.choice(those) if those else None
 
     def _later(self, low: int, high: int, action: Any, *arguments: Any) -> None:
-        self.at(self.dice.randrange(low, high), None, action, *arguments)
+        self.at(self.step_rng.randrange(low, high), None, action, *arguments)
 
     # ------------------------------------------------------------------ network
 
     def cut_a_link(self) -> None:
         links = [link for process in [*self.sessions, *self.clients] if process.alive for link in process.links]
         if links:
-            self.dice.choice(links).cut()
+            self.step_rng.choice(links).cut()
 
     def half_open_link(self) -> None:
         """Make the connecting end lose a connection and reconnect. Its messages on the old connection arrive later."""
         links = [link for one in [*self.owners, *self.clients] for link in one.links if link.ends[0] is one]
         if links:
-            self.dice.choice(links).leave_half_open()
+            self.step_rng.choice(links).leave_half_open()
 
     def half_open_joiner(self, tries: int = 200) -> None:
         """Like `half_open_link`, on the connection to a joining store."""
@@ -109,16 +109,16 @@ class Faults(EventScheduler):
         """Block one direction of a connection for a while. Afterwards the connection resumes or is lost."""
         links = [link for one in [*self.owners, *self.clients] for link in one.links]
         if links:
-            link = self.dice.choice(links)
-            until = self.now + self.dice.randrange(20, 400)
-            link.stall(self.dice.randrange(2), until)
-            if self.dice.random() < 0.5:
+            link = self.step_rng.choice(links)
+            until = self.now + self.step_rng.randrange(20, 400)
+            link.stall(self.step_rng.randrange(2), until)
+            if self.step_rng.random() < 0.5:
                 self.at(until - self.now, None, link.cut)
 
     def cut_off_a_store(self) -> None:
         process = self._pick([session for session in self.sessions if session.alive])
         if process is not None:
-            name = self.dice.choice(list(self.stores))
+            name = self.step_rng.choice(list(self.stores))
             self.cut_off.add((process.name, name))
             for link in list(process.links):
                 if link.ends[0] is process and link.info.name == name:
@@ -130,26 +130,26 @@ class Faults(EventScheduler):
         client = self._pick([client for client in self.clients if client.alive])
         if client is not None:
             when = 0
-            for _ in range(self.dice.randrange(2, 6)):
+            for _ in range(self.step_rng.randrange(2, 6)):
                 self.again(when, self._network_down, client.name)
-                when += self.dice.randrange(40, 120)
-                self.at(when, None, self.weather.up, client.name)
-                when += self.dice.randrange(15, 50)
+                when += self.step_rng.randrange(40, 120)
+                self.at(when, None, self.client_network.up, client.name)
+                when += self.step_rng.randrange(15, 50)
 
     def _network_down(self, name: str) -> None:
         for client in self.clients:
             if client.name == name:
                 self.note("network down", name)
-                self.weather.down(client)
+                self.client_network.down(client)
 
-    def silence_a_client(self) -> None:
+    def stall_a_client(self) -> None:
         """Keep a client connected but without responses. Its messages arrive late or never."""
         client = self._pick([client for client in self.clients if client.alive])
         if client is not None:
-            until = self.now + self.dice.randrange(50, 700)
+            until = self.now + self.step_rng.randrange(50, 700)
             self.note("silence", client.name, until)
-            self.weather.be_silent(client, until)
-            if self.dice.random() < 0.5:
+            self.client_network.stall(client, until)
+            if self.step_rng.random() < 0.5:
                 for link in client.links:
                     self.at(until - self.now, None, link.cut)
 
@@ -164,13 +164,13 @@ class Faults(EventScheduler):
 
     def crash_a_store(self, name: str = "", torn: float = 0.4) -> None:
         """Crash a store, which loses some or all unsynced data. A torn tail raises its incarnation."""
-        store = self.stores[name or self.dice.choice(list(self.stores))]
+        store = self.stores[name or self.step_rng.choice(list(self.stores))]
         if not store.alive:
             return
         store.kill()
         disk = store.disk
-        disk.entries += store.unsynced[: self.dice.randrange(0, len(store.unsynced) + 1)]
-        if self.dice.random() < torn and self.may_damage(store.name):
+        disk.entries += store.unsynced[: self.step_rng.randrange(0, len(store.unsynced) + 1)]
+        if self.step_rng.random() < torn and self.may_damage(store.name):
             self._raise_incarnation(disk)
         self._later(5, 200, self.start_store, store.name)
 
@@ -178,7 +178,7 @@ class Faults(EventScheduler):
         """Like `crash_a_store`, at a moment when the store has unsynced frames or fences."""
         busy = [store for store in self.stores.values() if store.alive and store.unsynced]
         if busy:
-            self.crash_a_store(self.dice.choice(busy).name)
+            self.crash_a_store(self.step_rng.choice(busy).name)
         elif tries:
             self.again(1, self.crash_a_busy_store, tries - 1)
 
@@ -212,7 +212,7 @@ class Faults(EventScheduler):
         for store in self.stores.values():
             if store.alive:
                 store.kill()
-                store.disk.entries += store.unsynced[: self.dice.randrange(0, len(store.unsynced) + 1)]
+                store.disk.entries += store.unsynced[: self.step_rng.randrange(0, len(store.unsynced) + 1)]
                 self._raise_incarnation(store.disk)
                 self._later(5, 200, self.start_store, store.name)
 
@@ -245,18 +245,18 @@ class Faults(EventScheduler):
                 self._later(5, 50, self.start_store, store.name)
 
     def slow_a_disk(self) -> None:
-        self.stores[self.dice.choice(list(self.stores))].sync_ms = self.dice.choice((30, 80, 300))
+        self.stores[self.step_rng.choice(list(self.stores))].sync_ms = self.step_rng.choice((30, 80, 300))
 
     def damage_a_store(self) -> None:
         """Damage the tail of a store's journal. The store loses synced, confirmed entries and detects the loss."""
-        name = self.dice.choice(list(self.stores))
-        self._damage(name, len(self.disks[name].entries) - self.dice.randrange(1, 8))
+        name = self.step_rng.choice(list(self.stores))
+        self._damage(name, len(self.disks[name].entries) - self.step_rng.randrange(1, 8))
 
     def damage_what_superseded(self) -> None:
         """Like `damage_a_store`, starting at a frame that superseded another, so that the superseded frame reappears."""
         found = {name: at for name, disk in self.disks.items() if (at := _superseding(disk)) >= 0}
         if found:
-            name = self.dice.choice(list(found))
+            name = self.step_rng.choice(list(found))
             self._damage(name, found[name])
 
     def _damage(self, name: str, at: int) -> None:
@@ -270,7 +270,7 @@ class Faults(EventScheduler):
 
     def empty_a_store(self) -> None:
         """Wipe a store's directory, so that a new store appears under the old name."""
-        name = self.dice.choice(list(self.stores))
+        name = self.step_rng.choice(list(self.stores))
         if self.stores[name].alive and self.may_damage(name) and self.register.may_lose(name):
             self.stores[name].kill()
             self.note("empty", name)
@@ -319,7 +319,7 @@ class Faults(EventScheduler):
         """Crash an owner while its frames have reached only some stores."""
         busy = [one for one in self.owners if one.log is not None and one.log.last_index > one.log.committed]
         if busy:
-            self._crash_session(self.dice.choice(busy))
+            self._crash_session(self.step_rng.choice(busy))
         elif tries:
             self.again(1, self.crash_a_busy_owner, tries - 1)
 
@@ -332,7 +332,7 @@ class Faults(EventScheduler):
         changing = [one for one in self.owners if not one.paused and one.log is not None and one.log._change is not None]
         if changing:
             self.count("fault: an owner was paused during a change")
-            self._pause(self.dice.choice(changing), 100, 600)
+            self._pause(self.step_rng.choice(changing), 100, 600)
         elif tries:
             self.again(1, self.pause_a_changing_owner, tries - 1)
 
@@ -351,7 +351,7 @@ class Faults(EventScheduler):
     def pause_a_store(self) -> None:
         self._pause(self._pick([store for store in self.stores.values() if store.alive and not store.paused]), 20, 400)
 
-    def pause_a_filling_store(self, tries: int = 300) -> None:
+    def pause_a_backfilling_store(self, tries: int = 300) -> None:
         """Pause a store during its backfill until it is replaced, and then make it needed again."""
         for owner in self.owners:
             link = owner.connections.get(owner.log._filling) if owner.log is not None else None
@@ -361,16 +361,22 @@ class Faults(EventScheduler):
                 others = [one.name for one in owner.log.members if one.name != store.name]
                 store.paused = True
                 self.note("pause", store.name)
-                when = self.dice.randrange(230, 400)
-                self.at(when + self.dice.randrange(0, 10), None, self.wake, store)
+                when = self.step_rng.randrange(230, 400)
+                self.at(when + self.step_rng.randrange(0, 10), None, self.wake, store)
                 if others:
-                    self.at(when - self.dice.randrange(0, 40), None, self._crash_later, self.dice.choice(others), self.dice)
+                    self.at(
+                        when - self.step_rng.randrange(0, 40),
+                        None,
+                        self._crash_later,
+                        self.step_rng.choice(others),
+                        self.step_rng,
+                    )
                 return
         if tries:
-            self.again(1, self.pause_a_filling_store, tries - 1)
+            self.again(1, self.pause_a_backfilling_store, tries - 1)
 
-    def _crash_later(self, name: str, dice: Random) -> None:
-        self.dice = dice
+    def _crash_later(self, name: str, step_rng: Random) -> None:
+        self.step_rng = step_rng
         self.crash_a_store(name, torn=0)
 
     def two_of_one_name(self) -> None:
@@ -416,11 +422,11 @@ class Faults(EventScheduler):
         if second.alive and second.open:
             self.note("pause", first.name, second.name)
             second.paused = True
-            if self.dice.random() < 0.7:
+            if self.step_rng.random() < 0.7:
                 self.crash_all_stores(torn=0)
-            when = self.dice.randrange(40, 250)
+            when = self.step_rng.randrange(40, 250)
             self.at(when, None, self.wake, first)
-            self.at(when + self.dice.randrange(100, 300), None, self.wake, second)
+            self.at(when + self.step_rng.randrange(100, 300), None, self.wake, second)
         elif tries and second.alive:
             self.again(1, self._when_open, first, second, tries - 1)
         else:
@@ -428,21 +434,21 @@ class Faults(EventScheduler):
 
     def jump_a_clock(self) -> None:
         """Offset the wall clock of one store's machine or of all machines, briefly or permanently."""
-        machines = self.dice.choice(([self.dice.choice(list(self.stores))], list(self.stores)))
-        by_ms = self.dice.choice((-50_000, -300, 300, 3_600_000))
+        machines = self.step_rng.choice(([self.step_rng.choice(list(self.stores))], list(self.stores)))
+        by_ms = self.step_rng.choice((-50_000, -300, 300, 3_600_000))
         for machine in machines:
             self.wrong_ms[machine] = self.wrong_ms.get(machine, 0) + by_ms
-        if self.dice.random() < 0.6:
-            self._later(10, CLOCK_RIGHT_AGAIN_MS, self._put_right, machines, by_ms)
+        if self.step_rng.random() < 0.6:
+            self._later(10, CLOCK_RIGHT_AGAIN_MS, self._correct_clocks, machines, by_ms)
 
-    def _put_right(self, machines: list[str], by_ms: int) -> None:
+    def _correct_clocks(self, machines: list[str], by_ms: int) -> None:
         for machine in machines:
             self.wrong_ms[machine] -= by_ms
 
     # ------------------------------------------------------------------ control and operators
 
     def stall_the_register(self) -> None:
-        self.register.stalled_until = self.now + self.dice.randrange(50, 500)
+        self.register.stalled_until = self.now + self.step_rng.randrange(50, 500)
 
     def cut_off_the_register(self) -> None:
         process = self._pick(self.owners)
@@ -457,32 +463,32 @@ class Faults(EventScheduler):
             self.note("wrong order", spare.name)
             spare.take()
 
-    def order_rudely(self, tries: int = 60) -> None:
+    def order_without_liveness_check(self, tries: int = 60) -> None:
         """Like `order_another_writer`, while frames are queued for slow disks and spares skip the owner's liveness check."""
         busy = [one for one in self.owners if one.log is not None and one.log.last_index > one.log.committed]
         spare = self._pick(self.spares)
         if busy and spare is not None:
-            slow = self.dice.choice((15, 30, 60))
+            slow = self.step_rng.choice((15, 30, 60))
             for store in self.stores.values():
                 store.sync_ms = slow
-            self.rude = 1.0
-            self._later(50, 200, self._be_polite)
+            self.skip_liveness_chance = 1.0
+            self._later(50, 200, self._restore_liveness_check)
             for k in range(30):
                 self.again(4 * k, self._one_more_message)
-            if self.dice.random() < 0.3:
-                self.again(self.dice.randrange(20, 120), self.crash_a_busy_store)
-            self.note("rude order", spare.name)
+            if self.step_rng.random() < 0.3:
+                self.again(self.step_rng.randrange(20, 120), self.crash_a_busy_store)
+            self.note("order without liveness check", spare.name)
             spare.take()
         elif tries:
-            self.again(1, self.order_rudely, tries - 1)
+            self.again(1, self.order_without_liveness_check, tries - 1)
 
     def _one_more_message(self) -> None:
         client = self._pick([client for client in self.clients if client.alive])
         if client is not None:
-            client.hand_over(self.dice)
+            client.enqueue(self.step_rng)
 
-    def _be_polite(self) -> None:
-        self.rude = 0.0
+    def _restore_liveness_check(self) -> None:
+        self.skip_liveness_chance = 0.0
 
     def order_two_together(self) -> None:
         for one in self.owners:
@@ -508,8 +514,8 @@ class Faults(EventScheduler):
 
     def change_copies(self) -> None:
         """Change the desired number of copies. Each process learns of the change at a different time."""
-        least = self.dice.choice((2, 3))
-        self.options = self.options._replace(min_copies=least, copies=self.dice.randrange(least, len(self.stores) + 1))
+        least = self.step_rng.choice((2, 3))
+        self.options = self.options._replace(min_copies=least, copies=self.step_rng.randrange(least, len(self.stores) + 1))
         for session in self.sessions:
             self._later(0, 100, session.hear_of_options)
 
@@ -517,11 +523,11 @@ class Faults(EventScheduler):
 
     def again(self, delay: int, action: Any, *arguments: Any) -> None:
         """Retry `action` in `delay` ms with the same random generator, unless the fault phase is over."""
-        dice = self.dice
+        step_rng = self.step_rng
 
         def later() -> None:
             if not self.calm:
-                self.dice = dice
+                self.step_rng = step_rng
                 action(*arguments)
 
         self.at(delay, None, later)

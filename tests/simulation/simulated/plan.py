@@ -33,23 +33,24 @@ PROFILES: dict[str, dict[str, int]] = {
     },
     "changes": {
         "take_out_a_store": 4, "change_copies": 1, "move_the_partition": 3, "damage_a_store": 2, "empty_a_store": 2,
-        "crash_a_busy_owner": 3, "crash_a_busy_store": 2, "stall_the_register": 2, "cut_off_the_register": 2,
-        "stall_a_link": 1, "half_open_joiner": 4, "pause_a_store": 1, "crash_an_owner": 2, "pause_a_changing_owner": 3,
+        "crash_a_busy_owner": 3, "crash_a_busy_store": 2, "stall_the_register": 2, "cut_off_the_register": 2, "stall_a_link": 1,
+        "half_open_joiner": 4, "pause_a_store": 1, "crash_an_owner": 2, "pause_a_changing_owner": 3,
     },
     "takeovers": {
-        "order_rudely": 4, "crash_the_source": 4, "crash_a_busy_owner": 4, "crash_a_busy_store": 2, "cut_off_a_store": 2,
-        "damage_a_store": 2, "pause_an_owner": 1, "half_open_link": 1, "half_open_joiner": 2, "pause_a_store": 2,
+        "order_without_liveness_check": 4, "crash_the_source": 4, "crash_a_busy_owner": 4, "crash_a_busy_store": 2,
+        "cut_off_a_store": 2, "damage_a_store": 2, "pause_an_owner": 1, "half_open_link": 1, "half_open_joiner": 2,
+        "pause_a_store": 2,
     },
     "joins": {
-        "half_open_joiner": 6, "pause_a_filling_store": 4, "take_out_a_store": 4, "empty_a_store": 1, "slow_a_disk": 2,
+        "half_open_joiner": 6, "pause_a_backfilling_store": 4, "take_out_a_store": 4, "empty_a_store": 1, "slow_a_disk": 2,
         "crash_a_store": 2, "stall_a_link": 1, "pause_a_store": 2,
     },
     "refills": {
-        "crash_a_busy_owner": 4, "crash_a_busy_store": 3, "order_rudely": 3, "cut_off_a_store": 2, "damage_what_superseded": 6,
-        "empty_a_store": 2,
+        "crash_a_busy_owner": 4, "crash_a_busy_store": 3, "order_without_liveness_check": 3, "cut_off_a_store": 2,
+        "damage_what_superseded": 6, "empty_a_store": 2,
     },
     "weather": {
-        "flap_a_client": 4, "silence_a_client": 4, "cut_a_link": 2, "half_open_link": 3, "stall_a_link": 3, "slow_network": 2,
+        "flap_a_client": 4, "stall_a_client": 4, "cut_a_link": 2, "half_open_link": 3, "stall_a_link": 3, "slow_network": 2,
         "crash_a_client": 4, "crash_an_owner": 2, "crash_everything": 1,
     },
     "keys": {
@@ -61,7 +62,7 @@ PROFILES: dict[str, dict[str, int]] = {
         "cut_a_link": 2,
     },
     "trims": {
-        "let_old_ones_go": 6, "crash_an_owner": 3, "crash_a_busy_owner": 2, "order_another_writer": 2, "crash_a_store": 3,
+        "expire_old_frames": 6, "crash_an_owner": 3, "crash_a_busy_owner": 2, "order_another_writer": 2, "crash_a_store": 3,
         "empty_a_store": 3, "damage_a_store": 2, "take_out_a_store": 2, "crash_everything": 2, "cut_a_link": 2,
         "crash_a_client": 3, "pause_a_store": 1,
     },
@@ -79,7 +80,7 @@ class Step(NamedTuple):
     when: int
     what: str
     who: str
-    dice: int
+    seed: int
 
     def __str__(self) -> str:
         return f"{self.number:3}  at {self.when:4} ms  {self.who or 'fault'}: {self.what}"
@@ -92,15 +93,15 @@ def make_plan(seed: int, profile: str, clients: list[str]) -> list[Step]:
     for client in clients:
         for _ in range(rng.randrange(5, 20)):
             when = rng.randrange(0, FAULTS_END_MS)
-            drawn += [(when, "hand_over", client)] * rng.choice((1, 1, 2, 8))
+            drawn += [(when, "enqueue", client)] * rng.choice((1, 1, 2, 8))
         for what in (
-            "read_on",
+            "read_history",
             "retry_an_old_one",
             "skip_ahead",
             "take_messages",
             "take_messages",
-            "ask_for_a_page",
-            "ask_for_heads",
+            "request_a_page",
+            "request_heads",
         ):
             drawn += [(rng.randrange(0, FAULTS_END_MS), what, client) for _ in range(rng.randrange(1, 5))]
     if profile == "weather":
@@ -108,16 +109,16 @@ def make_plan(seed: int, profile: str, clients: list[str]) -> list[Step]:
             drawn += [(rng.randrange(0, FAULTS_END_MS), "cancel_one", client) for _ in range(rng.randrange(2, 8))]
             for _ in range(rng.randrange(3, 10)):
                 when = rng.randrange(0, FAULTS_END_MS)
-                drawn += [(when, "hand_over_with_a_deadline", client)] * rng.choice((1, 1, 2, 5))
+                drawn += [(when, "enqueue_with_a_deadline", client)] * rng.choice((1, 1, 2, 5))
     if profile in ("keys", "clocks"):
         for client in clients:
             for _ in range(rng.randrange(8, 20)):
                 when = rng.randrange(0, FAULTS_END_MS)
-                drawn += [(when, "hand_over_with_a_key", client)] * rng.choice((1, 1, 2, 5))
+                drawn += [(when, "enqueue_with_a_key", client)] * rng.choice((1, 1, 2, 5))
     if profile == "trims":
         for client in clients:
             drawn += [(rng.randrange(0, FAULTS_END_MS), "trim_one", client) for _ in range(rng.randrange(2, 8))]
-            drawn += [(rng.randrange(0, FAULTS_END_MS), "hand_over_with_a_key", client) for _ in range(rng.randrange(0, 8))]
+            drawn += [(rng.randrange(0, FAULTS_END_MS), "enqueue_with_a_key", client) for _ in range(rng.randrange(0, 8))]
             drawn += [(rng.randrange(0, FAULTS_END_MS), "retry_an_old_one", client) for _ in range(rng.randrange(2, 12))]
     weights = PROFILES[profile]
     faults = rng.choices(list(weights), list(weights.values()), k=rng.randrange(3, 14))

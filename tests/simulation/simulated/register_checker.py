@@ -52,7 +52,7 @@ class RegisterChecker:
         """Return the newest chosen version. No operation that starts later may observe an older one."""
         return max(self.chosen.get(name, {0: b""}))
 
-    def _is_there(self, what: str, name: str, version: int, data: bytes | None, floor: int) -> None:
+    def _check_observed(self, what: str, name: str, version: int, data: bytes | None, floor: int) -> None:
         if self.chosen.get(name, {0: b""}).get(version) != (data or b""):
             self.anomalies.append(f"invented: {what} {version} of {name}, which was never chosen: {data!r}")
         if version < floor:
@@ -61,7 +61,7 @@ class RegisterChecker:
     def found(self, name: str, version: int, data: bytes | None, floor: int) -> None:
         """Check the result of a read."""
         self.reads += 1
-        self._is_there("read", name, version, data, floor)
+        self._check_observed("read", name, version, data, floor)
 
     def set(self, name: str, wanted: int, data: bytes, version: int) -> None:
         """Check a compare-and-set that reported success."""
@@ -76,11 +76,11 @@ class RegisterChecker:
         self.refused += 1
         if version == wanted:
             self.anomalies.append(f"refused: no to a change of version {wanted} of {name}, which is current")
-        self._is_there("told", name, version, data, floor)
+        self._check_observed("told", name, version, data, floor)
         if not tried:
-            self.said_never(own)
+            self.reported_never_chosen(own)
 
-    def said_never(self, own: bytes) -> None:
+    def reported_never_chosen(self, own: bytes) -> None:
         """Record that a compare-and-set was promised that its own data was never chosen and never will be."""
         self.never.add(own)
         if any(own in versions.values() for versions in self.chosen.values()):

@@ -59,7 +59,7 @@ class World:
         self.first = voter_sets.VoterSet(1, {name: self.disks[name].id for name in STORES[:3]})
         for name in self.first.acceptors:
             self.disks[name].voter_sets.learn(self.first)
-        self.judge = RegisterChecker(set(self.first.acceptors.values()))
+        self.checker = RegisterChecker(set(self.first.acceptors.values()))
         self.net: list[tuple[Any, ...]] = []
         self.emptied = False
         self.calm = False
@@ -71,17 +71,17 @@ class World:
         try:
             for _ in range(STEPS):
                 self._step()
-                if self.judge.anomalies:
-                    return self.judge.anomalies
+                if self.checker.anomalies:
+                    return self.checker.anomalies
             self.calm = True
             for _ in range(PATIENCE):
                 if not any(process.proposal for process in self.processes):
-                    return self.judge.anomalies
+                    return self.checker.anomalies
                 self._step()
-            self.judge.anomalies.append("stuck: an operation never completed")
+            self.checker.anomalies.append("stuck: an operation never completed")
         except InvariantBroken as broken:
-            self.judge.anomalies.append(f"invariant: {broken}")
-        return self.judge.anomalies
+            self.checker.anomalies.append(f"invariant: {broken}")
+        return self.checker.anomalies
 
     # ------------------------------------------------------------------ the schedule
 
@@ -149,7 +149,7 @@ class World:
             if rng.random() < 0.3:
                 operation = proposals.RegisterRead()
         process.wanted, process.own = getattr(operation, "version", 0), getattr(operation, "data", b"")
-        process.floor = self.judge.top(process.name)
+        process.floor = self.checker.top(process.name)
         process.proposal = proposals.Proposal(process.key, operation, process.voter_sets, process.ballots, pinned)
         self._run(process, process.proposal.start())
 
@@ -188,19 +188,19 @@ class World:
             process.voter_sets.learn(voter_set)
 
     def _settle(self, process: Process, outcome: Any) -> None:
-        judge, key = self.judge, process.key
+        checker, key = self.checker, process.key
         process.proposal = None
         match outcome:
             case proposals.ValueFound(version, data):
-                judge.found(process.name, version, data, process.floor)
+                checker.found(process.name, version, data, process.floor)
             case proposals.ValueWritten(version):
-                judge.set(process.name, process.wanted, process.own, version)
+                checker.set(process.name, process.wanted, process.own, version)
                 data = process.own
             case proposals.VersionConflict(-1):
-                judge.said_never(process.own)
+                checker.reported_never_chosen(process.own)
                 return
             case proposals.VersionConflict(version, data, tried):
-                judge.not_in_force(process.name, process.wanted, process.own, version, data, tried, process.floor)
+                checker.not_in_force(process.name, process.wanted, process.own, version, data, tried, process.floor)
         process.known[key] = version
         if key == NEXT and data is not None:
             voter_set = voter_sets.decode_voter_set(data)
@@ -235,7 +235,7 @@ class World:
             else:
                 kept, vote = votes.accept(cell, ask.ballot, ask.value)
                 if vote.ok:
-                    self.judge.accepted(disk.id, number, key, tuple(ask.ballot), tuple(ask.value))
+                    self.checker.accepted(disk.id, number, key, tuple(ask.ballot), tuple(ask.value))
             if kept is not None:
                 disk.cells[number, key] = kept
         self.net.append(("answer", process, operation, ask, name, vote))

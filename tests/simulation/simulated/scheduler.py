@@ -125,7 +125,7 @@ class Link:
         self.closed = [False, False]
         self._last = [0, 0]
         self._dead_from: list[int | None] = [None, None]
-        self._put_off = [0, 0]  # Per end, the number of delayed messages that are now being delivered.
+        self._delayed = [0, 0]  # Per end, the number of delayed messages that are now being delivered.
         self._late_until = [0, 0]  # Per end, the time until which delivery is held back.
         self.replies: dict[int, Callable[[Any], None]] = {}
         self._ids = 0
@@ -159,10 +159,10 @@ class Link:
         self.send(sender, [message_type, self._ids, *items])
 
     def _deliver(self, side: int, packed: bytes, was_late: bool = False) -> None:
-        self._put_off[side] -= was_late
+        self._delayed[side] -= was_late
         late = max(self._late_until[side] - self.world.now, 0)
-        if late or (self._put_off[side] and not was_late):  # No message may overtake the delayed ones.
-            self._put_off[side] += 1
+        if late or (self._delayed[side] and not was_late):  # No message may overtake the delayed ones.
+            self._delayed[side] += 1
             self.world.at(late, self.ends[side], self._deliver, side, packed, True)
             return
         dead_from = self._dead_from[side]

@@ -96,8 +96,8 @@ SEEDS_IN_A_ROW = 10
 class Outcome:
     """The result of a seeded run."""
 
-    def __init__(self, anomalies: list[str], fingerprint: str, story: PartitionRun) -> None:
-        self.anomalies, self.fingerprint, self.story = anomalies, fingerprint, story
+    def __init__(self, anomalies: list[str], fingerprint: str, run: PartitionRun) -> None:
+        self.anomalies, self.fingerprint, self.run = anomalies, fingerprint, run
 
 
 class PartitionRun(Faults):
@@ -109,11 +109,11 @@ class PartitionRun(Faults):
         self.profile = profile or list(PROFILES)[seed % len(PROFILES)]
         self.steps = [step for step in make_plan(seed, self.profile, list(CLIENTS)) if only is None or step.number in only]
         self.history: list[tuple[Any, ...]] = []
-        self.dice = Random(seed)
+        self.step_rng = Random(seed)
         self.calm = False
-        self.weather = ClientNetwork(self, bad=self.profile == "weather")
+        self.client_network = ClientNetwork(self, bad=self.profile == "weather")
         self.cut_off = set()
-        self.rude = self.rng.choice((0.0, 0.0, 0.3))
+        self.skip_liveness_chance = self.rng.choice((0.0, 0.0, 0.3))
         self.options = ReplicationOptions(COPIES, 2 if self.profile == "joins" else self.rng.choice((2, 3, 3, 3)), STORES)
         self.disks = {name: Disk(f"{name}#1") for name in STORES}
         self.stores = {name: StoreProcess(self, name, self.disks[name], SMALL) for name in STORES}
@@ -187,14 +187,14 @@ class PartitionRun(Faults):
         log, taking = machine.log, machine._taking
         self.note(process.name, "has the log", log.epoch, "committed", log.committed, "of", log.last_index)
         if log.version == 1:
-            self.count("founding: done")
+            self.count("partition created")
             return
         answers = taking._answers
         sure = sum(key in {member.key for member in taking._members} for key in answers)
         self.count(f"takeover: {min(sure, 3)} of the last range answered")
         self.count("takeover: with a tail" if log.last_index > log.committed else "takeover: everything was committed")
         if not sure:
-            self.count("takeover: by stores that cannot tell")
+            self.count("takeover: only by stores that may have lost data")
         if len({tuple(answers[key].tail[-1:]) for key in answers}) > 1:
             self.count("takeover: the tails differed")
         if len(log.record.ranges) > 1:
@@ -209,8 +209,8 @@ class PartitionRun(Faults):
             for step in self.steps:
                 self.at(step.when, None, self._do, step)
             self.run_until(faults_end_ms)
-            self._calm_down()
-            self.run_until(faults_end_ms + PATIENCE_MS, done=self._is_well)
+            self._end_faults()
+            self.run_until(faults_end_ms + PATIENCE_MS, done=self._has_recovered)
             self.covered["simulated ms"] = self.now
             if self.profile == "clocks":
                 self.run_until(self.now + CLOCKS_MS)
@@ -237,29 +237,29 @@ class PartitionRun(Faults):
                     self.count("keys: a number stands for an earlier message")
                 for key in keys_of(item):
                     if key is not None and (item[1], key) in keys:
-                        self.count("keys: one came again after its time")
+                        self.count("keys: one was reused after it expired")
                     keys.add((item[1], str(key)))
 
     def _do(self, step: Step) -> None:
-        self.dice = Random(step.dice)
+        self.step_rng = Random(step.seed)
         if step.who:
             for client in self.clients:
                 if client.name == step.who and client.alive and not client.paused:
-                    getattr(client, step.what)(self.dice)
+                    getattr(client, step.what)(self.step_rng)
         else:
             self.note("fault", step.number, step.what)
             self.count(f"fault: {step.what.replace('_', ' ')}")
             getattr(self, step.what)()
 
-    def _calm_down(self) -> None:
+    def _end_faults(self) -> None:
         """End the fault phase: resume all paused processes and restart all dead ones."""
         self.note("calm")
         self.calm = True
-        self.rude = 0.0
+        self.skip_liveness_chance = 0.0
         self.register.cut_off.clear()
         self.register.stalled_until = 0
         self.cut_off.clear()
-        self.weather.clear_up()
+        self.client_network.restore()
         self.normal_network()
         for process in [*self.sessions, *self.stores.values()]:
             self.wake(process)
@@ -289,20 +289,20 @@ class PartitionRun(Faults):
         record = self.register.value
         return record is not None and len(record.ranges) == 1 and len(record.ranges[0].members) == self.options.copies
 
-    def _is_well(self) -> bool:
+    def _has_recovered(self) -> bool:
         return self._is_whole() and all(client.done for client in self.clients)
 
     def _settle(self) -> None:
         """Let all readers catch up, and let each store receive its last frame."""
         end = self.now + PATIENCE_MS // 2
         self.run_until(self.now + 300)  # Let each store receive its last frame.
-        while self.now < end and not (self._is_well() and all(map(self._has_read_all, self.clients))):
+        while self.now < end and not (self._has_recovered() and all(map(self._has_read_all, self.clients))):
             for client in self.clients:
                 client.settle()
             self.run_until(self.now + 50)
         for client in self.clients:
             for session in client.sessions:
-                client.ask_where_it_begins(session)
+                client.query_first_seq(session)
         self.run_until(self.now + 100)
         for client in self.clients:
             client.settle()
@@ -343,6 +343,6 @@ def chain_of(disk: Disk) -> list[bytes]:
 
 def play(seed: int, profile: str = "", keep_trace: bool = False, only: Collection[int] | None = None) -> Outcome:
     """Run `seed`. The profile is derived from the seed unless one is given."""
-    story = PartitionRun(seed, profile, only)
-    story.keep_trace = keep_trace
-    return story.play()
+    run = PartitionRun(seed, profile, only)
+    run.keep_trace = keep_trace
+    return run.play()

@@ -139,7 +139,7 @@ class Serving(Process):
                 else:
                     link.close(self)
             case [MessageType.CREDIT, number, messages, size]:
-                self._tell(self.subscriptions.handle(CreditEvent(link, number, messages, size)))
+                self._send_effects(self.subscriptions.handle(CreditEvent(link, number, messages, size)))
             case [MessageType.UNSUBSCRIBE, number]:
                 self.subscriptions.forget(link, number)
             case [message_type, request, *arguments]:
@@ -173,7 +173,7 @@ class Serving(Process):
                     sessions, lambda heads: reply(heads, 0) if heads is not None else reply("no store", Code.UNAVAILABLE)
                 )
             case MessageType.SUBSCRIBE, [number, sessions, messages, size]:
-                self._tell(self.subscriptions.handle(SubscribedEvent(link, number, [], messages, size)))
+                self._send_effects(self.subscriptions.handle(SubscribedEvent(link, number, [], messages, size)))
                 self._want(
                     [session for session, _ in sessions],
                     lambda heads: self._subscribe(link, reply, SubscribedEvent(link, number, sessions, 0, 0), heads),
@@ -216,9 +216,9 @@ class Serving(Process):
             return
         places = [(session, after, head) for (session, after, *_), head in zip(options.sessions, heads, strict=True)]
         reply([after for _, after, _ in places])
-        self._tell(self.subscriptions.handle(options._replace(sessions=places)))
+        self._send_effects(self.subscriptions.handle(options._replace(sessions=places)))
 
-    def _tell(self, effects: list[Any]) -> None:
+    def _send_effects(self, effects: list[Any]) -> None:
         for effect in effects:
             if isinstance(effect, EndSubscriptionEffect):
                 self.world.count("serving: a subscription ended at a trim")
@@ -236,7 +236,7 @@ class Serving(Process):
 
     def _free(self, link: Any) -> None:
         if not link.is_closed(self):
-            self._tell(self.subscriptions.handle(subscriptions.SourceUnblockedEvent(link)))
+            self._send_effects(self.subscriptions.handle(subscriptions.SourceUnblockedEvent(link)))
 
     def _read_page(self, order: ReadPage) -> None:
         """Read a page for subscriptions. Retry while no store responds and a subscriber still needs the page."""
@@ -252,7 +252,7 @@ class Serving(Process):
                 self.world.at(AGAIN_MS, self, self._read_page, order)
                 return
             if isinstance(page, int):
-                self._tell(self.subscriptions.handle(subscriptions.PageTrimmedEvent(session, after, page)))
+                self._send_effects(self.subscriptions.handle(subscriptions.PageTrimmedEvent(session, after, page)))
                 return
             runs = [run for run in map(unpack_record, page) if isinstance(run, Run)]
             self._want([session], partial(ended, runs))
@@ -261,7 +261,7 @@ class Serving(Process):
             if heads is None:
                 self.world.at(AGAIN_MS, self, self._read_page, order)
             else:
-                self._tell(self.subscriptions.handle(subscriptions.PageReadEvent(session, after, runs, heads[0])))
+                self._send_effects(self.subscriptions.handle(subscriptions.PageReadEvent(session, after, runs, heads[0])))
 
         self._ask(then, MessageType.RUNS, PARTITION, self.readable_upto(), session, after, order.messages, order.size_bytes)
 
@@ -276,9 +276,9 @@ class Serving(Process):
         hot, senders, parked = set(states.hot), states._senders, states.parked_bytes
         effects = self.sequencer.handle(event)
         gone = hot - set(states.hot)
-        self.world.count("states: a session went", len(gone))
+        self.world.count("states: a session was evicted", len(gone))
         if not gone and states._senders < senders:
-            self.world.count("states: some senders of a session went")
+            self.world.count("states: some senders of a session were evicted")
         if states.parked_bytes > parked:
             self.world.count("states: a run waits for a look-up")
         self._run(effects)
@@ -288,29 +288,29 @@ class Serving(Process):
 
         def then(answer: Any) -> None:
             if answer is None and tries == TRIES:
-                self.world.count("states: no store told them")
+                self.world.count("states: no store responded")
                 self._decide(LookupResultEvent(order.asked, None, self.log_time_us()))
             elif answer is None:
                 self.world.at(AGAIN_MS, self, self._look_up, order, tries + 1)
             else:
-                self._told(order, answer)
+                self._on_states(order, answer)
 
         self._ask(then, MessageType.STATES, PARTITION, order.upto, order.asked)
 
-    def _told(self, order: LookupEffect, answer: Any) -> None:
+    def _on_states(self, order: LookupEffect, answer: Any) -> None:
         _, covered, states, _ = answer
         if covered > self.log.committed:
             self._end("a store has committed more: another writer took this partition over")
             return
-        told = [
+        states = [
             StoredSessionState(*state[:3], {key: KnownKey(*known) for key, known in state[3].items()}, state[4])
             for state in states
         ]
-        self.world.count("states: told" if all(one.whole for one in told) else "states: told of the senders asked for")
-        asked, rest = order.asked[: len(told)], order.asked[len(told) :]
-        self._decide(LookupResultEvent(asked, told, self.log_time_us()))
+        self.world.count("states: loaded" if all(one.whole for one in states) else "states: loaded for the requested senders")
+        asked, rest = order.asked[: len(states)], order.asked[len(states) :]
+        self._decide(LookupResultEvent(asked, states, self.log_time_us()))
         if rest and self.alive:
-            self.world.count("states: told in parts")
+            self.world.count("states: loaded in parts")
             self._look_up(LookupEffect(order.upto, rest))
         self._plan_cut()
 
@@ -326,7 +326,7 @@ class Serving(Process):
                         if self.subscriptions.follows(run[1]):
                             followed.setdefault(run[1], []).append(Run._make(run))
                     for of_session in followed.values():
-                        self._tell(self.subscriptions.handle(subscriptions.RunsCommittedEvent(of_session)))
+                        self._send_effects(self.subscriptions.handle(subscriptions.RunsCommittedEvent(of_session)))
                 case RefusedEffect(source, refusals):
                     self._answer(source, [MessageType.REFUSED, self.log.epoch, refusals])
                 case RecallEffect(retry):

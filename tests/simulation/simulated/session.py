@@ -191,7 +191,7 @@ class SessionProcess(Serving):
                 self._note()
 
     def _do(self, machine: PartitionWriter, effects: list[Any]) -> None:
-        self.world.witness.look(self)
+        self.world.witness.observe(self)
         for effect in effects:
             if machine is not self.machine or not self.alive:
                 return
@@ -255,8 +255,8 @@ class SessionProcess(Serving):
                 case Inspect():
                     self._to(machine, InspectedEvent(key, StoreView(*value)))
                 case QueryHeartbeatEffect():
-                    rude = self.world.rng.random() < self.world.rude
-                    self._to(machine, HeartbeatReportEvent(key, value[0], -1 if rude else value[1]))
+                    skips_check = self.world.rng.random() < self.world.skip_liveness_chance
+                    self._to(machine, HeartbeatReportEvent(key, value[0], -1 if skips_check else value[1]))
                 case Fetch():
                     self._to(machine, FramesFetchedEvent(value if code == 0 else []))
                 case _ if code:
@@ -341,7 +341,7 @@ class SessionProcess(Serving):
                 return
             self.time = LogClock(last_stored_at_us, jumps, reading, self.world.boot_us(), self.limits)
             self._open(machine, Sequencer(PARTITION, 1, self.limits, upto, last_stored_at_us, jumps))
-            self._look_at_the_clocks()
+            self._poll_clocks()
 
         self._ask(then, MessageType.STATES, PARTITION, upto, [])
 
@@ -351,16 +351,16 @@ class SessionProcess(Serving):
         clocks = [store.read_clock() for store in stores if isinstance(store, StoreProcess) and store.alive]
         return median_reading(clocks) if clocks else None
 
-    def _look_at_the_clocks(self) -> None:
+    def _poll_clocks(self) -> None:
         reading = self._read_clocks()
         if reading is not None and (jumps := self.time.look(reading.clock_us, self.world.boot_us())) is not None:
             self.world.count("log time: a jump was logged")
             self.note(jumps)
         if self.world.profile == "clocks":
-            self._let_go()
-        self.world.at(self.limits.clock_look_ms, self, self._look_at_the_clocks)
+            self._apply_retention()
+        self.world.at(self.limits.clock_look_ms, self, self._poll_clocks)
 
-    def _let_go(self) -> None:
+    def _apply_retention(self) -> None:
         """Apply the retention policy, as `retention` does."""
 
         def then(upto: Any) -> None:

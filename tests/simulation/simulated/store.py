@@ -105,8 +105,8 @@ class Disk:
         self.incarnation = 1
         self.entries: list[Entry] = []
         self.cells: dict[str, Any] = {}  # The acceptor's cells.
-        self.catalogue: DiskIndex | None = None  # The on-disk index.
-        self.catalogue_of = (uuid, 0)
+        self.index: DiskIndex | None = None
+        self.index_identity = (uuid, 0)
         self.frames = Frames()  # The store's view of its synced frames.
 
 
@@ -134,9 +134,9 @@ class StoreProcess(Process):
         self.state = StoreState(LOG_ID, limits)
         self._steps = count()
         self.indexes = IndexManager(None, "", self._crc_at, limits, self._steps.__next__)
-        if disk.catalogue is not None and disk.catalogue_of == self.identity:
-            self.indexes.begin_with(disk.catalogue)
-        disk.catalogue, disk.catalogue_of = self.indexes.catalogue, self.identity
+        if disk.index is not None and disk.index_identity == self.identity:
+            self.indexes.begin_with(disk.index)
+        disk.index, disk.index_identity = self.indexes.catalogue, self.identity
         self.frames = disk.frames = Frames()
         self.full = self.fills_up = self.sync_fails = False
         self.unsynced: list[Entry] = []
@@ -147,7 +147,7 @@ class StoreProcess(Process):
         self._flush_is_due = False
         self.sync_ms = world.rng.choice((2, 2, 10))
         self._clock = SteadyClock(world.wall_us(name), world.boot_us(), limits)
-        self._look_at_the_clock()
+        self._poll_clock()
         for entry in disk.entries:
             self._replay(entry)
         self._last_written = self.frames.last_index
@@ -155,9 +155,9 @@ class StoreProcess(Process):
             self._thin_soon()
         world.note("store up", name, disk.incarnation, len(disk.entries))
 
-    def _look_at_the_clock(self) -> None:
+    def _poll_clock(self) -> None:
         self.read_clock()
-        self.world.at(CLOCK_MS, self, self._look_at_the_clock)
+        self.world.at(CLOCK_MS, self, self._poll_clock)
 
     def read_clock(self) -> ClockReading:
         """Return a reading of the store's steady clock."""
@@ -346,14 +346,14 @@ class StoreProcess(Process):
             indexes.advance(PARTITION, upto, self._frame, FOR_EVER)
         bytes_max = self.world.rng.choice((1, 300))
         answer = indexes.of(PARTITION).states(asked, self.limits.senders_answered_max, bytes_max)
-        last_stored_at_us, covered, told, jumps = answer
-        for (_, senders, keys), state in zip(asked, told, strict=False):
+        last_stored_at_us, covered, states, jumps = answer
+        for (_, senders, keys), state in zip(asked, states, strict=False):
             if self.world.rng.random() < 0.5:
                 state[1] = {sender_id: n for sender_id, n in state[1].items() if sender_id in senders}
                 state[2] = False
                 state[3] = {key: known for key, known in state[3].items() if key in keys}
                 state[4] = False
-        return [last_stored_at_us, covered, told, jumps]
+        return [last_stored_at_us, covered, states, jumps]
 
     def _frame(self, index: int) -> bytes:
         return self.frames.by_index[index]

@@ -57,7 +57,7 @@ class SupervisorProcess(Process):
             return
         self.streams[link.info] = link
         if link.info in self.stores:
-            self._ask_store(link, until_it_answers=True)
+            self._ask_store(link, retry=True)
         else:
             self._ping(link)
 
@@ -86,12 +86,12 @@ class SupervisorProcess(Process):
 
         link.request(self, MessageType.PING, then=then)
 
-    def _ask_store(self, link: Link, until_it_answers: bool = False) -> None:
+    def _ask_store(self, link: Link, retry: bool = False) -> None:
         def then(answer: Any) -> None:
             if answer is not None and answer[0] == 0:
                 epochs = {partition: epoch for partition, (epoch, _) in answer[1].items()}
                 self._handle(StoreEpochsEvent(link.info, epochs, self.world.now))
-            elif until_it_answers and not link.is_closed(self):
+            elif retry and not link.is_closed(self):
                 self.world.at(self.limits.supervisor_ping_ms, self, self._ask_store, link, True)
 
         link.request(self, MessageType.WHERE, then=then)
@@ -119,19 +119,19 @@ class SupervisorProcess(Process):
         self.world.count("Supervisor: order")
         waiting = [True]
 
-        def said(event: Event) -> None:
+        def report(event: Event) -> None:
             if waiting[0]:
                 waiting[0] = False
                 self._handle(event)
 
         def then(answer: Any) -> None:
             if answer is not None and answer[0] == 0:
-                said(TakeoverStartedEvent(name, partition, self.world.now))
+                report(TakeoverStartedEvent(name, partition, self.world.now))
             else:
-                said(TakeoverRefusedEvent(name, partition, "lost" if answer is None else answer[1], self.world.now))
+                report(TakeoverRefusedEvent(name, partition, "lost" if answer is None else answer[1], self.world.now))
 
         def overdue() -> None:
-            said(TakeoverRefusedEvent(name, partition, "silent", self.world.now))
+            report(TakeoverRefusedEvent(name, partition, "silent", self.world.now))
 
         link = self.streams.get(name)
         if link is None:

@@ -30,7 +30,7 @@ class Witness:
         self._changes: dict[Any, Any] = {}  # state machine -> the change in progress at the last check
         self._known: dict[Any, int] = {}  # state machine -> last commit index checked
 
-    def look(self, process: Any) -> None:
+    def observe(self, process: Any) -> None:
         """Inspect a process after its state machine has run, to detect a takeover."""
         machine, log = process.machine, process.log
         if log is None:

@@ -1,7 +1,7 @@
 """Check a recorded test run for anomalies. The checker shares no code with the product.
 
-``judge(load(directory), [read_store(d) for d in stores], register=read_register(stores))`` returns the anomalies, and must
-return none.
+``check_history(load(directory), [read_store(d) for d in stores], register=read_register(stores))`` returns the anomalies, and
+must return none.
 """
 
 from history_checker.anomalies import Anomaly, Kind, summary

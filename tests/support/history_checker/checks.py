@@ -29,32 +29,32 @@ def check_history(
     truth, anomalies = truth_of(stores, copies, register.partitions if register is not None else None)
     if register is not None:
         anomalies += [Anomaly(Kind.DAMAGED, "register", problem) for problem in register.problems]
-    handed = {one.mark: one for one in history.handed}
-    if len(handed) != len(history.handed):
+    enqueued = {one.mark: one for one in history.handed}
+    if len(enqueued) != len(history.handed):
         raise ValueError("two messages in the history have the same mark: this is a bug in the recorder")
-    _name_what_is_gone(history, truth, handed)
-    anomalies += _lost(history, truth, handed)
+    _name_what_is_gone(history, truth, enqueued)
+    anomalies += _lost(history, truth, enqueued)
     anomalies += _duplicated(truth)
-    anomalies += _places(history, truth, handed)
+    anomalies += _ack_locations(history, truth, enqueued)
     anomalies += _dense(truth)
     anomalies += _sender_order(history, truth)
-    anomalies += _real_time(history, truth, handed)
-    anomalies += _made_up(truth, handed)
-    anomalies += _answers(history, handed, copies)
-    anomalies += _deposed(history, truth, handed)
+    anomalies += _real_time(history, truth, enqueued)
+    anomalies += _never_sent(truth, enqueued)
+    anomalies += _acks(history, enqueued, copies)
+    anomalies += _deposed(history, truth, enqueued)
     for reading in history.readings:
         anomalies += _reading(reading, truth)
-    anomalies += _read_all(history, truth, handed)
+    anomalies += _read_all(history, truth, enqueued)
     anomalies += _readers(history)
-    anomalies += _came_back(history, handed)
+    anomalies += _recovery(history, enqueued)
     return anomalies
 
 
-def _name_what_is_gone(history: History, truth: Truth, handed: dict[str, EnqueuedMessage]) -> None:
+def _name_what_is_gone(history: History, truth: Truth, enqueued: dict[str, EnqueuedMessage]) -> None:
     """Identify messages whose bodies were compacted on all stores, using the numbers recorded by acks and readers."""
     for ack in history.acked:
-        if ack.mark in handed:
-            truth.name(handed[ack.mark].session, ack.seq, ack.sender_id, ack.n, ack.mark)
+        if ack.mark in enqueued:
+            truth.name(enqueued[ack.mark].session, ack.seq, ack.sender_id, ack.n, ack.mark)
     for reading in history.readings:
         for read in reading.reads:
             truth.name(reading.session, read.seq, read.sender_id, read.n, read.mark)
@@ -63,25 +63,25 @@ def _name_what_is_gone(history: History, truth: Truth, handed: dict[str, Enqueue
 # ---------------------------------------------------------------------- sent messages
 
 
-def _lost(history: History, truth: Truth, handed: dict[str, EnqueuedMessage]) -> Iterator[Anomaly]:
+def _lost(history: History, truth: Truth, enqueued: dict[str, EnqueuedMessage]) -> Iterator[Anomaly]:
     acked = {one.mark: one for one in history.acked}
     for mark, ack in acked.items():
         if mark not in truth.places:
-            session = handed[mark].session if mark in handed else "?"
+            session = enqueued[mark].session if mark in enqueued else "?"
             yield Anomaly(Kind.LOST, mark, f"acked as {session} {ack.seq} by {ack.copies} stores, but missing on some")
     unnamed = truth.unnamed()
     for mark in sorted(history.saved - acked.keys() - truth.places.keys() - history.failed.keys()):
-        outbox = handed[mark].outbox
+        outbox = enqueued[mark].outbox
         if outbox in history.flushed:
-            lane = handed[mark].session, handed[mark].sender
+            lane = enqueued[mark].session, enqueued[mark].sender
             if unnamed[lane]:  # The sender was killed before it recorded the ack, and the message was trimmed since.
                 unnamed[lane] -= 1
                 continue
             yield Anomaly(Kind.LOST, mark, f"was in the file of outbox {outbox}, which has been flushed since")
     for mark, error in history.proofs.items():
-        yield Anomaly(Kind.LOST, mark, f"the client said: {error}")
+        yield Anomaly(Kind.LOST, mark, f"the client reported: {error}")
     for mark in history.failed.keys() & truth.places.keys():
-        yield Anomaly(Kind.REFUSED_BUT_STORED, mark, f"the client said: {history.failed[mark]}")
+        yield Anomaly(Kind.REFUSED_BUT_STORED, mark, f"the client reported: {history.failed[mark]}")
 
 
 def _duplicated(truth: Truth) -> Iterator[Anomaly]:
@@ -91,12 +91,12 @@ def _duplicated(truth: Truth) -> Iterator[Anomaly]:
             yield Anomaly(Kind.DUPLICATED, mark, f"stands at {where}")
 
 
-def _places(history: History, truth: Truth, handed: dict[str, EnqueuedMessage]) -> Iterator[Anomaly]:
+def _ack_locations(history: History, truth: Truth, enqueued: dict[str, EnqueuedMessage]) -> Iterator[Anomaly]:
     """Check that each acked message is stored at the seq and under the sender number in its ack."""
     for ack in history.acked:
         places = truth.places.get(ack.mark, [])
-        said = (ack.seq, ack.sender_id, ack.n)
-        if places and said not in [(one.seq, one.sender_id, one.n) for one in places]:
+        acked_as = (ack.seq, ack.sender_id, ack.n)
+        if places and acked_as not in [(one.seq, one.sender_id, one.n) for one in places]:
             found = ", ".join(f"seq {one.seq} as {one.sender_id} n {one.n}" for one in places)
             yield Anomaly(
                 Kind.REORDERED, ack.mark, f"acked at seq {ack.seq} as {ack.sender_id} n {ack.n}, but stored at {found}"
@@ -131,10 +131,10 @@ def _sender_order(history: History, truth: Truth) -> Iterator[Anomaly]:
             last[lane] = max((seq, mark), (place.seq, one.mark))
 
 
-def _real_time(history: History, truth: Truth, handed: dict[str, EnqueuedMessage]) -> Iterator[Anomaly]:
+def _real_time(history: History, truth: Truth, enqueued: dict[str, EnqueuedMessage]) -> Iterator[Anomaly]:
     """Check that a message acked before another was enqueued precedes that other message (G6)."""
     floors: dict[str, tuple[list[int], list[Acked]]] = {}
-    for session, found in _acks_by_session(history, handed).items():
+    for session, found in _acks_by_session(history, enqueued).items():
         found.sort(key=lambda ack: ack.at_ns)
         highest: list[Acked] = []
         for ack in found:
@@ -151,17 +151,17 @@ def _real_time(history: History, truth: Truth, handed: dict[str, EnqueuedMessage
                 yield Anomaly(Kind.REAL_TIME, one.session, what)
 
 
-def _acks_by_session(history: History, handed: dict[str, EnqueuedMessage]) -> dict[str, list[Acked]]:
+def _acks_by_session(history: History, enqueued: dict[str, EnqueuedMessage]) -> dict[str, list[Acked]]:
     acks: dict[str, list[Acked]] = {}
     for ack in history.acked:
-        if ack.mark in handed:
-            acks.setdefault(handed[ack.mark].session, []).append(ack)
+        if ack.mark in enqueued:
+            acks.setdefault(enqueued[ack.mark].session, []).append(ack)
     return acks
 
 
-def _made_up(truth: Truth, handed: dict[str, EnqueuedMessage]) -> Iterator[Anomaly]:
+def _never_sent(truth: Truth, enqueued: dict[str, EnqueuedMessage]) -> Iterator[Anomaly]:
     for mark, places in truth.places.items():
-        one = handed.get(mark)
+        one = enqueued.get(mark)
         for place in places:
             if place.is_gone and mark not in truth.named:
                 continue
@@ -171,16 +171,16 @@ def _made_up(truth: Truth, handed: dict[str, EnqueuedMessage]) -> Iterator[Anoma
                 yield Anomaly(Kind.MADE_UP, f"{place.session} {place.seq}", f"{mark} was for {one.session} by {one.sender}")
 
 
-def _answers(history: History, handed: dict[str, EnqueuedMessage], copies: int) -> Iterator[Anomaly]:
+def _acks(history: History, enqueued: dict[str, EnqueuedMessage], copies: int) -> Iterator[Anomaly]:
     """Check that acks are consistent: one seq per message, one message per seq and one outcome per sender number."""
     by_mark: dict[str, int] = {}
     by_place: dict[tuple[str, int], str] = {}
     by_number: dict[tuple[str, str, int], int] = {}
     for ack in history.acked:
-        if ack.mark not in handed:
+        if ack.mark not in enqueued:
             yield Anomaly(Kind.MADE_UP, ack.mark, "acked, but never sent")
             continue
-        session = handed[ack.mark].session
+        session = enqueued[ack.mark].session
         if ack.copies < copies:
             yield Anomaly(Kind.TOO_FEW_COPIES, ack.mark, f"acked with {ack.copies} copies")
         for what, seen, new in (
@@ -192,16 +192,16 @@ def _answers(history: History, handed: dict[str, EnqueuedMessage], copies: int) 
                 yield Anomaly(Kind.CONFLICTING_ANSWERS, session, f"{what}: {seen} and {new}")
 
 
-def _deposed(history: History, truth: Truth, handed: dict[str, EnqueuedMessage]) -> Iterator[Anomaly]:
+def _deposed(history: History, truth: Truth, enqueued: dict[str, EnqueuedMessage]) -> Iterator[Anomaly]:
     """Check that the acking writer or an earlier one stored each message (G9), and that no client accepts a deposed writer."""
     seen: dict[tuple[str, str], int] = {}
     for ack in history.acked:
-        if not ack.epoch or ack.mark not in handed:
+        if not ack.epoch or ack.mark not in enqueued:
             continue
         for place in truth.places.get(ack.mark, [])[:1]:
             if ack.epoch < place.epoch:
                 yield Anomaly(Kind.DEPOSED, ack.mark, f"acked in epoch {ack.epoch}, and stored first in epoch {place.epoch}")
-        lane = (ack.by, handed[ack.mark].session)
+        lane = (ack.by, enqueued[ack.mark].session)
         if ack.epoch < seen.get(lane, 0):
             yield Anomaly(Kind.DEPOSED, ack.mark, f"{ack.by} took an ack of epoch {ack.epoch} after one of epoch {seen[lane]}")
         seen[lane] = max(ack.epoch, seen.get(lane, 0))
@@ -218,7 +218,7 @@ def _reading(reading: Reading, truth: Truth) -> Iterator[Anomaly]:
     begins = sorted(reading.begins)
     for first in begins:
         if first > truth.trimmed(reading.session):
-            what = f"was told that history begins at {first}, but logged trims end at {truth.trimmed(reading.session)}"
+            what = f"was notified that history begins at {first}, but logged trims end at {truth.trimmed(reading.session)}"
             yield Anomaly(Kind.LOST, who, what)
     for read in reading.reads:
         if at is not None and read.seq > at + 1 and read.seq in begins:
@@ -238,9 +238,9 @@ def _reading(reading: Reading, truth: Truth) -> Iterator[Anomaly]:
             yield Anomaly(Kind.NOT_COMMITTED, who, what)
 
 
-def _read_all(history: History, truth: Truth, handed: dict[str, EnqueuedMessage]) -> Iterator[Anomaly]:
+def _read_all(history: History, truth: Truth, enqueued: dict[str, EnqueuedMessage]) -> Iterator[Anomaly]:
     """Check that a reader that reached a session's end saw all earlier messages, and all that were acked before it started."""
-    acks = _acks_by_session(history, handed)
+    acks = _acks_by_session(history, enqueued)
     for reading in history.readings:
         if reading.read_upto is None:
             continue
@@ -252,7 +252,7 @@ def _read_all(history: History, truth: Truth, handed: dict[str, EnqueuedMessage]
                 yield Anomaly(Kind.LOST, who, f"{one.mark} at {one.seq} was not read back")
         for ack in acks.get(reading.session, []):
             if ack.at_ns < reading.began_ns and ack.seq > reading.read_upto:
-                what = f"was told that the session ends at {reading.read_upto} when {ack.mark} had been acked at {ack.seq}"
+                what = f"was notified that the session ends at {reading.read_upto} when {ack.mark} had been acked at {ack.seq}"
                 yield Anomaly(Kind.LOST, who, what)
 
 
@@ -269,7 +269,7 @@ def _readers(history: History) -> Iterator[Anomaly]:
 # ---------------------------------------------------------------------- recovery
 
 
-def _came_back(history: History, handed: dict[str, EnqueuedMessage]) -> Iterator[Anomaly]:
+def _recovery(history: History, enqueued: dict[str, EnqueuedMessage]) -> Iterator[Anomaly]:
     stalls = Stalls(history)
     for fault in history.faults:
         for session in fault.sessions:
@@ -281,8 +281,8 @@ def _came_back(history: History, handed: dict[str, EnqueuedMessage]) -> Iterator
                 yield Anomaly(Kind.NEVER_CAME_BACK, session, what)
     acked = {ack.mark for ack in history.acked}
     for mark in history.saved - acked - history.failed.keys():
-        if handed[mark].outbox not in history.flushed:
-            yield Anomaly(Kind.NEVER_CAME_BACK, handed[mark].session, f"{mark} still waits in outbox {handed[mark].outbox}")
+        if enqueued[mark].outbox not in history.flushed:
+            yield Anomaly(Kind.NEVER_CAME_BACK, enqueued[mark].session, f"{mark} still waits in outbox {enqueued[mark].outbox}")
 
 
 class Stalls:

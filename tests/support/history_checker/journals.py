@@ -199,13 +199,13 @@ class StoreContents:
 
 def read_store(directory: Path) -> StoreContents:
     """Parse the log in `directory`."""
-    said = json.loads((directory / "store.json").read_bytes())
-    contents = StoreContents(directory.name, identity=(said.get("store", ""), said.get("incarnation", 0)))
+    identity = json.loads((directory / "store.json").read_bytes())
+    contents = StoreContents(directory.name, identity=(identity.get("store", ""), identity.get("incarnation", 0)))
     segments: list[tuple[int, Bytes]] = []
     for path in sorted(directory.glob("journal-*.trl")):
         with path.open("rb") as file:
             segments.append((int(path.stem[8:]), mmap(file.fileno(), 0, prot=PROT_READ) if path.stat().st_size else b""))
-    read_segments(segments, said["log_id"], contents)
+    read_segments(segments, identity["log_id"], contents)
     return contents
 
 
@@ -388,9 +388,9 @@ class _Log:
                 raise _Bad(f"undecodable records: {error}") from None
             if len(records) != header.count:
                 raise _Bad(f"{len(records)} records where the header says {header.count}")
-        said = header.epoch, header.crc, header.committed_upto, records, header.prev_crc
+        fields = header.epoch, header.crc, header.committed_upto, records, header.prev_crc
         extent = number, record.offset, record.following
-        return header.index, Frame(*said, record.flags == THIN, record.payload is None, extent)
+        return header.index, Frame(*fields, record.flags == THIN, record.payload is None, extent)
 
     def _take(self, number: int, data: Bytes, record: _Record) -> None:
         """Apply an intact record."""

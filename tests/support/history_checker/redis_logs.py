@@ -21,13 +21,13 @@ STORE_CHARACTERS = 12
 
 def read_redis_store(client: redis.Redis, name: str) -> StoreContents:
     """Read the contents of the store `name` from this server."""
-    answers: Any = client
-    keys: list[bytes] = answers.keys(f"trilogue:{{*/{name}}}")
+    server: Any = client
+    keys: list[bytes] = server.keys(f"trilogue:{{*/{name}}}")
     if len(keys) != 1:
         return StoreContents(name, damage=[f"{len(keys)} stores say that they are {name}"])
-    said = json.loads(answers.hget(keys[0], "identity"))
-    contents = StoreContents(name, identity=(said["store"], said["incarnation"]))
-    prefix = f"{keys[0].decode()}:{said['store'][:STORE_CHARACTERS]}:"
-    numbers = range(1, int(answers.hget(keys[0], "segments")) + 1)
-    read_segments([(k, answers.get(f"{prefix}{k}") or b"") for k in numbers], said["log_id"], contents)
+    identity = json.loads(server.hget(keys[0], "identity"))
+    contents = StoreContents(name, identity=(identity["store"], identity["incarnation"]))
+    prefix = f"{keys[0].decode()}:{identity['store'][:STORE_CHARACTERS]}:"
+    numbers = range(1, int(server.hget(keys[0], "segments")) + 1)
+    read_segments([(k, server.get(f"{prefix}{k}") or b"") for k in numbers], identity["log_id"], contents)
     return contents

@@ -41,7 +41,7 @@ class Ensembles(NamedTuple):
 
     def of(self, index: int) -> ReplicaRange:
         """Return the range that contains the frame at `index`."""
-        return next(said for said in reversed(self.ranges) if said.first <= index)
+        return next(range_ for range_ in reversed(self.ranges) if range_.first <= index)
 
 
 class Register(NamedTuple):
@@ -74,7 +74,7 @@ def read_register(directories: Sequence[Path]) -> Register:
     if voter_set and 2 * len(voters) <= len(voter_set):
         problems.append(f"{len(voters)} of the {len(voter_set)} acceptors of voter set {number} exist: no majority")
     keys = {key for one in acceptors.values() for _, key in one.cells if key.startswith(KEY)}
-    partitions = {int(key.removeprefix(KEY)): said for key in keys if (said := _in_force(key, number, acceptors.values()))}
+    partitions = {int(key.removeprefix(KEY)): chosen for key in keys if (chosen := _chosen(key, number, acceptors.values()))}
     return Register(number, voter_set, partitions, problems)
 
 
@@ -92,7 +92,7 @@ def _read(path: Path, problems: list[str]) -> _Acceptor:
     )
 
 
-def _in_force(key: str, newest: int, acceptors: Iterable[_Acceptor]) -> Ensembles | None:
+def _chosen(key: str, newest: int, acceptors: Iterable[_Acceptor]) -> Ensembles | None:
     """Return the highest-ballot value in the newest voter set that has one. A moved value also exists in the next set."""
     for number in range(newest, 0, -1):
         votes = [one.cells[number, key] for one in acceptors if (number, key) in one.cells]

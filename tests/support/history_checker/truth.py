@@ -133,16 +133,16 @@ def truth_of(
     for partition in sorted({*(ensembles or ()), *(partition for store in stores for partition in store.partitions)}):
         holders = [store for store in stores if partition in store.partitions]
         if ensembles is None:
-            said = Ensembles(ANY, (ReplicaRange(1, {store.name: store.identity for store in holders}),))
+            declared = Ensembles(ANY, (ReplicaRange(1, {store.name: store.identity for store in holders}),))
         elif partition in ensembles:
-            said = ensembles[partition]
+            declared = ensembles[partition]
         else:
             if any(store.partitions[partition].committed_upto for store in holders):
                 anomalies.append(
                     Anomaly(Kind.LOST, f"partition {partition}", "it has committed frames, and no record in the register")
                 )
             continue
-        frames = _Agreement(partition, said, holders, copies, anomalies).frames()
+        frames = _Agreement(partition, declared, holders, copies, anomalies).frames()
         for _, frame in frames:
             for record in frame.records:
                 truth.add_record(record, frame.epoch)
@@ -209,19 +209,19 @@ class _Agreement:
     """One partition's committed frames, and the anomalies found in them."""
 
     def __init__(
-        self, partition: int, said: Ensembles, holders: Sequence[StoreContents], copies: int, anomalies: list[Anomaly]
+        self, partition: int, declared: Ensembles, holders: Sequence[StoreContents], copies: int, anomalies: list[Anomaly]
     ) -> None:
-        self._partition, self._said, self._holders, self._anomalies = partition, said, holders, anomalies
-        self._last = self._living(said.ranges[-1])
+        self._partition, self._declared, self._holders, self._anomalies = partition, declared, holders, anomalies
+        self._last = self._living(declared.ranges[-1])
         if len(self._last) < copies:
             names = ", ".join(store.name for store in self._last) or "none"
-            text = f"of {', '.join(said.ranges[-1].members)}, which should have it, only {names} exist"
-            self._object(Kind.STORES_DISAGREE, f"partition {partition}", text)
+            text = f"of {', '.join(declared.ranges[-1].members)}, which should have it, only {names} exist"
+            self._report(Kind.STORES_DISAGREE, f"partition {partition}", text)
         for store in holders:
             highest = max(frame.epoch for frame in (*store.partitions[partition].frames[-1:], _NONE))
-            if highest > said.epoch:
-                text = f"{store.name} has a frame of epoch {highest}, the register is in epoch {said.epoch}"
-                self._object(Kind.STORES_DISAGREE, f"partition {partition}", text)
+            if highest > declared.epoch:
+                text = f"{store.name} has a frame of epoch {highest}, the register is in epoch {declared.epoch}"
+                self._report(Kind.STORES_DISAGREE, f"partition {partition}", text)
 
     def frames(self) -> list[tuple[int, Frame]]:
         """Return the partition's committed frames with their indexes."""
@@ -234,15 +234,15 @@ class _Agreement:
                 continue
             if agreed and frame.prev_crc != agreed[-1][1].crc:
                 text = "it does not chain to what the stores have before it"
-                self._object(Kind.STORES_DISAGREE, f"partition {self._partition} frame {index}", text)
+                self._report(Kind.STORES_DISAGREE, f"partition {self._partition} frame {index}", text)
             agreed.append((index, frame))
         return agreed
 
     def _frame(self, index: int) -> Frame | None:
         """Return the frame at `index`, and check that all its replicas have it."""
         partition, where = self._partition, f"partition {self._partition} frame {index}"
-        range_ = self._said.of(index)
-        should = self._last if range_ is self._said.ranges[-1] else self._living(range_)
+        range_ = self._declared.of(index)
+        should = self._last if range_ is self._declared.ranges[-1] else self._living(range_)
         found = {store.name: store.partitions[partition].at(index) for store in should}
         others = [store for store in self._holders if store.name not in found]
         for store in others:
@@ -251,18 +251,18 @@ class _Agreement:
                 found[store.name] = frame
         if len({frame.crc if frame is not None else None for frame in found.values()}) > 1:
             seen = ", ".join(f"{name} {f'{frame.crc:08x}' if frame else 'nothing'}" for name, frame in found.items())
-            self._object(Kind.STORES_DISAGREE, where, seen)
+            self._report(Kind.STORES_DISAGREE, where, seen)
         there = [frame for frame in found.values() if frame is not None]
         if not there:
-            self._object(Kind.LOST, where, f"none of {', '.join(range_.members)}, which should have it, has it")
+            self._report(Kind.LOST, where, f"none of {', '.join(range_.members)}, which should have it, has it")
             return None
         return _together([frame for frame in there if frame.crc == there[0].crc])
 
-    def _living(self, said: ReplicaRange) -> list[StoreContents]:
+    def _living(self, range_: ReplicaRange) -> list[StoreContents]:
         """Return the range's replicas that still have the same store identity and incarnation."""
-        return [store for store in self._holders if said.members.get(store.name) == store.identity]
+        return [store for store in self._holders if range_.members.get(store.name) == store.identity]
 
-    def _object(self, kind: Kind, where: str, what: str) -> None:
+    def _report(self, kind: Kind, where: str, what: str) -> None:
         self._anomalies.append(Anomaly(kind, where, what))
 
 

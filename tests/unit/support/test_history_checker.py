@@ -50,7 +50,7 @@ class GoodRun:
             sender_id = ALICE if k % 3 else BOB
             numbers[sender_id] += 1
             self.places.append((k + 1, sender_id, numbers[sender_id]))
-            self.hand_over(k, sender_id, at_ns=100 * k)
+            self.enqueue(k, sender_id, at_ns=100 * k)
             self.history.acked.append(self.ack(k, at_ns=100 * k + 50))
         self.history.readings = [self.reading("r1"), self.reading("r2")]
         self.history.readings[0].read_upto = 6
@@ -61,7 +61,7 @@ class GoodRun:
     def mark(self, k: int) -> str:
         return mark_of(body_of(k))
 
-    def hand_over(self, k: int, sender_id: str, at_ns: int) -> None:
+    def enqueue(self, k: int, sender_id: str, at_ns: int) -> None:
         sender = sender_id[:-33]
         self.history.handed.append(EnqueuedMessage(self.mark(k), f"{sender}.db", "room", sender, at_ns))
 
@@ -90,15 +90,17 @@ class GoodRun:
         for store in self.stores:
             self.append(store, *records)
 
-    def message_type(self, *ranges: tuple[int, str], epoch: int = 1) -> None:
+    def declare_ranges(self, *ranges: tuple[int, str], epoch: int = 1) -> None:
         """Set the register's ranges as (first frame, replicas). Replicas are "123", or "12x" if store 3 has another
         identity."""
-        said = []
+        declared = []
         for first, digits in ranges:
             numbers = [int(digit) if digit != "x" else 3 for digit in digits]
             identities = [("a store before it" if digit == "x" else f"id of store-{digit}", 1) for digit in digits]
-            said.append(ReplicaRange(first, {f"store-{k}": identity for k, identity in zip(numbers, identities, strict=True)}))
-        self.register = Register(1, {}, {0: Ensembles(epoch, tuple(said))}, [])
+            declared.append(
+                ReplicaRange(first, {f"store-{k}": identity for k, identity in zip(numbers, identities, strict=True)})
+            )
+        self.register = Register(1, {}, {0: Ensembles(epoch, tuple(declared))}, [])
 
     def on_every_store(self, index: int, records: list[Any]) -> None:
         """Replace the records of one frame on every store."""
@@ -125,7 +127,7 @@ def test_a_good_history_has_no_anomaly(run: GoodRun) -> None:
 
 
 def test_an_unacked_message_may_or_may_not_be_stored(run: GoodRun) -> None:
-    run.hand_over(70, ALICE, at_ns=900)
+    run.enqueue(70, ALICE, at_ns=900)
     assert run.kinds() == set()
     run.places.append((7, ALICE, 5))
     run.append_to_all(record(ALICE, 5, 7, body_of(70)))
@@ -134,7 +136,7 @@ def test_an_unacked_message_may_or_may_not_be_stored(run: GoodRun) -> None:
 
 def test_a_skipped_number_is_neither_a_gap_nor_a_message(run: GoodRun) -> None:
     run.places.append((7, ALICE, 6))
-    run.hand_over(6, ALICE, at_ns=900)
+    run.enqueue(6, ALICE, at_ns=900)
     run.history.acked.append(run.ack(6, at_ns=950))
     run.append_to_all([2, "room", ALICE, 5, 5], record(ALICE, 6, 7, body_of(6)))
     assert run.kinds() == set()
@@ -159,7 +161,7 @@ def test_an_acked_message_that_is_missing_on_one_store_is_a_disagreement(run: Go
 
 
 def test_a_saved_message_that_a_flushed_outbox_never_sent_is_lost(run: GoodRun) -> None:
-    run.hand_over(70, ALICE, at_ns=900)
+    run.enqueue(70, ALICE, at_ns=900)
     run.history.saved.add(run.mark(70))
     assert run.kinds() == {Kind.LOST}
 
@@ -189,7 +191,7 @@ def test_a_message_at_two_seqs_is_duplicated(run: GoodRun) -> None:
 
 
 def test_a_seq_assigned_twice_is_duplicated(run: GoodRun) -> None:
-    run.hand_over(70, ALICE, at_ns=900)
+    run.enqueue(70, ALICE, at_ns=900)
     run.append_to_all(record(ALICE, 5, 6, body_of(70)))
     assert Kind.DUPLICATED in run.kinds()
 
@@ -315,7 +317,7 @@ def test_a_session_that_recovers_too_late_is_reported_as_not_recovered(run: Good
 
 
 def test_a_saved_message_that_is_still_unacked_is_reported_as_not_recovered(run: GoodRun) -> None:
-    run.hand_over(70, ALICE, at_ns=900)
+    run.enqueue(70, ALICE, at_ns=900)
     run.history.saved.add(run.mark(70))
     run.history.flushed.clear()
     assert run.kinds() == {Kind.NEVER_CAME_BACK}
@@ -349,7 +351,7 @@ def test_two_acks_for_one_number_with_different_seqs_conflict(run: GoodRun) -> N
 
 
 def test_one_seq_that_was_acked_for_two_messages_is_a_conflict(run: GoodRun) -> None:
-    run.hand_over(70, ALICE, at_ns=900)
+    run.enqueue(70, ALICE, at_ns=900)
     run.history.acked.append(Acked(run.mark(70), 950, 6, ALICE, 5, copies=3))
     assert Kind.CONFLICTING_ANSWERS in run.kinds()
 
@@ -426,7 +428,7 @@ def test_a_message_compacted_without_a_trim_is_a_distinct_anomaly(
 
 def test_a_partly_trimmed_run_must_not_be_compacted(run: GoodRun) -> None:
     for k in (6, 7):
-        run.hand_over(k, ALICE, at_ns=900)
+        run.enqueue(k, ALICE, at_ns=900)
     run.append_to_all(record(ALICE, 5, 7, body_of(6), body_of(7)))
     run.append_to_all([5, "room", 8, 9])
     for store in run.stores:
@@ -490,7 +492,7 @@ def test_a_saved_message_without_a_recorded_ack_may_match_an_unidentified_compac
     del run.history.acked[1]
     run.history.saved.add(run.mark(1))
     assert run.kinds() == set()
-    run.hand_over(70, ALICE, at_ns=900)
+    run.enqueue(70, ALICE, at_ns=900)
     run.history.saved.add(run.mark(70))
     assert run.kinds() == {Kind.LOST}, "two are missing, but only one was compacted"
 
@@ -519,37 +521,37 @@ def filled_from(run: GoodRun, base: int) -> StoreContents:
 
 
 def test_only_the_replicas_of_the_final_ensemble_are_checked(run: GoodRun) -> None:
-    run.message_type((1, "123"))
+    run.declare_ranges((1, "123"))
     assert run.kinds() == set()
     run.stores.append(StoreContents("store-4", identity=("id of store-4", 1)))
     assert run.kinds() == set(), "a spare may be empty"
     del run.stores[2].partitions[0].chain[2:]
     assert Kind.STORES_DISAGREE in run.kinds()
-    run.message_type((1, "124"))
+    run.declare_ranges((1, "124"))
     run.stores[3] = run.store("store-4")
     run.stores[2].partitions[0].committed_upto = 2
     assert run.kinds() == set(), "store-3 was replaced, so it may lag"
 
 
 def test_a_replica_with_a_changed_identity_or_incarnation_does_not_count_as_a_copy(run: GoodRun) -> None:
-    run.message_type((1, "12x"))
+    run.declare_ranges((1, "12x"))
     assert run.kinds() == {Kind.STORES_DISAGREE}
-    run.message_type((1, "123"))
+    run.declare_ranges((1, "123"))
     run.stores[2].identity = (run.stores[2].identity[0], 2)
     assert run.kinds() == {Kind.STORES_DISAGREE}, "the store has since truncated a damaged tail"
 
 
 def test_a_new_replica_needs_the_frames_before_its_range_only_after_the_ranges_merge(run: GoodRun) -> None:
     run.stores.append(filled_from(run, 4))
-    run.message_type((1, "123"), (4, "124"))
+    run.declare_ranges((1, "123"), (4, "124"))
     assert run.kinds() == set()
-    run.message_type((1, "124"))
+    run.declare_ranges((1, "124"))
     assert run.kinds() == {Kind.STORES_DISAGREE}, "the ranges were merged before the replica was backfilled"
 
 
 def test_a_new_replica_without_the_first_frames_of_its_range_is_a_disagreement(run: GoodRun) -> None:
     run.stores.append(filled_from(run, 5))
-    run.message_type((1, "123"), (4, "124"))
+    run.declare_ranges((1, "123"), (4, "124"))
     assert run.kinds() == {Kind.STORES_DISAGREE}
 
 
@@ -557,16 +559,16 @@ def test_a_closed_range_survives_the_loss_of_some_replicas_but_not_all(run: Good
     run.stores.append(filled_from(run, 4))
     run.stores[1] = filled_from(run, 4)
     run.stores[1].name, run.stores[1].identity = "store-2", ("id of store-2", 1)
-    run.message_type((1, "13x"), (4, "124"))
+    run.declare_ranges((1, "13x"), (4, "124"))
     assert run.kinds() == set()
-    run.message_type((1, "x"), (4, "124"))
+    run.declare_ranges((1, "x"), (4, "124"))
     run.stores[0].partitions[0] = run.stores[1].partitions[0]
     run.stores[2].partitions[0] = Holding()
     assert Kind.LOST in run.kinds()
 
 
 def test_frames_held_only_by_a_store_outside_the_range_are_lost(run: GoodRun) -> None:
-    run.message_type((1, "123"))
+    run.declare_ranges((1, "123"))
     run.history.readings = []
     run.stores.append(run.store("store-4"))
     for store in run.stores[:3]:
@@ -575,7 +577,7 @@ def test_frames_held_only_by_a_store_outside_the_range_are_lost(run: GoodRun) ->
 
 
 def test_a_different_frame_on_a_spare_is_ignored_unless_marked_as_committed(run: GoodRun) -> None:
-    run.message_type((1, "123"), epoch=2)
+    run.declare_ranges((1, "123"), epoch=2)
     spare = run.store("store-4")
     run.stores.append(spare)
     run.append(spare, record(ALICE, 5, 7, b"of a deposed writer"), crc=99)
@@ -588,12 +590,12 @@ def test_a_different_frame_on_a_spare_is_ignored_unless_marked_as_committed(run:
 
 
 def test_a_frame_of_an_epoch_that_the_register_does_not_know_is_a_disagreement(run: GoodRun) -> None:
-    run.message_type((1, "123"))
+    run.declare_ranges((1, "123"))
     for store in run.stores:
         store.partitions[0].fence = 2
         run.append(store, epoch=2)
     assert run.kinds() == {Kind.STORES_DISAGREE}
-    run.message_type((1, "123"), epoch=2)
+    run.declare_ranges((1, "123"), epoch=2)
     assert run.kinds() == set()
 
 
@@ -610,7 +612,7 @@ def test_a_partition_missing_from_the_register_is_lost(run: GoodRun) -> None:
 
 
 def test_a_register_without_a_majority_is_reported(run: GoodRun) -> None:
-    run.message_type((1, "123"))
+    run.declare_ranges((1, "123"))
     assert run.register is not None
     run.register.problems.append("1 of the 3 acceptors of voter set 1 exist: no majority")
     assert run.kinds() == {Kind.DAMAGED}

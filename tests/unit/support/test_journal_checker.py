@@ -147,7 +147,7 @@ def test_a_frame_that_replaces_a_committed_one_is_rejected(tmp_path: Path) -> No
     """trilogue's journal refuses to write such a frame, so the test writes the bytes directly."""
     writer = Writer()
     frames = [writer.frame(0, run_of(1, 1, b"a")), writer.frame(0, upto=1), writer.frame(0, run_of(1, 1, b"z"), epoch=2, at=1)]
-    lie_down(tmp_path, frames)
+    write_journal(tmp_path, frames)
     contents = read_store(tmp_path)
     assert "replaces one that is known to be committed" in contents.torn
     assert contents.partitions[0].last == 2
@@ -221,15 +221,15 @@ def test_a_join_keeps_the_intervals_listed_in_its_record(journal: Journal, tmp_p
 def test_a_needless_backfill_a_frame_above_its_fence_and_a_stale_fence_are_detected(tmp_path: Path) -> None:
     frames = frames_of(6)
     other = Writer().frame(0, run_of(1, 1, b"another"), epoch=9)
-    lie_down(tmp_path, frames[:5], join(3, 8, 77), FillRecord(0, other))
+    write_journal(tmp_path, frames[:5], join(3, 8, 77), FillRecord(0, other))
     assert any("was backfilled, but was not missing" in damage for damage in read_store(tmp_path).damage)
-    lie_down(tmp_path, [], FenceRecord(0, 3, WRITER, WHERE), other)
+    write_journal(tmp_path, [], FenceRecord(0, 3, WRITER, WHERE), other)
     assert any("above the fence of epoch 3" in damage for damage in read_store(tmp_path).damage)
-    lie_down(tmp_path, [], FenceRecord(0, 3, WRITER, WHERE), FenceRecord(0, 2, WRITER, WHERE))
+    write_journal(tmp_path, [], FenceRecord(0, 3, WRITER, WHERE), FenceRecord(0, 2, WRITER, WHERE))
     assert "after that of epoch 3" in read_store(tmp_path).torn
 
 
-def lie_down(directory: Path, frames: list[bytes], *records: Any) -> None:
+def write_journal(directory: Path, frames: list[bytes], *records: Any) -> None:
     """Write a journal directly, because trilogue's own writer refuses invalid records."""
     data = b"".join([encode_control(HEAD, log_id=LOG_ID, segment=1, offset=0), *frames])
     for record in records:
@@ -317,9 +317,9 @@ def test_a_compacted_frame_at_the_wrong_offset_is_damage(tmp_path: Path) -> None
     writer = Writer()
     thin = compact_frame(writer.frame(0, run_of(1, 1, bytes(500))), lambda item: True, 0)
     at = control_bytes(HEAD)
-    lie_down(tmp_path, [encode_at_location(thin, 1, at)])
+    write_journal(tmp_path, [encode_at_location(thin, 1, at)])
     assert len(held(tmp_path).chain) == 1
-    lie_down(tmp_path, [encode_at_location(thin, 1, at + 8)])
+    write_journal(tmp_path, [encode_at_location(thin, 1, at + 8)])
     contents = read_store(tmp_path)
     assert f"belongs in segment 1 at byte {at + 8}" in contents.torn
     assert contents.partitions == {}
@@ -359,14 +359,14 @@ def test_the_record_with_the_highest_ballot_is_current(tmp_path: Path) -> None:
     register = read_register(found(tmp_path, votes))
     assert (register.voter_set, register.acceptors, register.problems) == (1, ACCEPTORS, [])
     assert list(register.partitions) == [0]
-    said = register.partitions[0]
-    assert said.epoch == 2
-    assert [(one.first, sorted(one.members)) for one in said.ranges] == [
+    declared = register.partitions[0]
+    assert declared.epoch == 2
+    assert [(one.first, sorted(one.members)) for one in declared.ranges] == [
         (1, ["store-1", "store-2", "store-3"]),
         (8, ["store-1", "store-2"]),
     ]
-    assert said.ranges[0].members["store-3"] == ("3" * 32, 1)
-    assert [said.of(index).first for index in (1, 7, 8, 9)] == [1, 1, 8, 8]
+    assert declared.ranges[0].members["store-3"] == ("3" * 32, 1)
+    assert [declared.of(index).first for index in (1, 7, 8, 9)] == [1, 1, 8, 8]
 
 
 def test_a_register_without_a_majority_is_reported(tmp_path: Path) -> None:

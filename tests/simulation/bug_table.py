@@ -16,15 +16,15 @@ sys.path.insert(0, str(Path(__file__).parent))
 sys.path.append(str(Path(__file__).parents[1] / "support"))
 
 import simulated.bugs as planted
-from planting import first_detection, plant
-from real_shells.bugs import REAL_BUGS, first_real_anomaly
-from simulated.register_bugs import (
+from caspaxos.bugs import (
     REGISTER_BUGS,
     REGISTER_MODEL,
     REGISTER_OWN,
     first_register_anomaly,
     plant_in_register,
 )
+from planting import first_detection, plant
+from real_shells.bugs import REAL_BUGS, first_real_anomaly
 from simulated.shrink import anomalies_of, kind_of
 
 TABLE = Path(__file__).with_name("BUGS.md")

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import pytest
+from caspaxos.bugs import REGISTER_BUGS, WITHOUT_INVARIANTS
 from planting import StalePatch, check_targets, first_detection, plant
 from real_shells.bugs import REAL_BUGS
 from real_shells.gateways import GATEWAY_BUGS
 from real_shells.recent import CACHE_BUGS
 from simulated.bugs import BUGS, without_invariants
-from simulated.register_bugs import REGISTER_BUGS, WITHOUT_INVARIANTS
 
 
 def test_every_patch_names_an_existing_attribute() -> None:

@@ -8,9 +8,9 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from simulated.register_bugs import REGISTER_BUGS, first_register_anomaly, plant_in_register
-from simulated.register_checker import RegisterChecker
-from simulated.register_world import World
+from caspaxos.bugs import REGISTER_BUGS, first_register_anomaly, plant_in_register
+from caspaxos.checker import RegisterChecker
+from caspaxos.world import World
 
 CHUNKS, CHUNK_SEEDS = 4, 500
 

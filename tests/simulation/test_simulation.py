@@ -14,11 +14,11 @@ from pathlib import Path
 
 import pytest
 from bug_table import TABLE, first_anomaly, known_seeds
+from caspaxos.bugs import REGISTER_BUGS, REGISTER_MODEL
 from real_shells.bugs import REAL_BUGS
 from simulated.bugs import ABSENT, BUGS, DETECTED_WITHOUT_INVARIANTS, LOG_MODEL
 from simulated.checker import check_run
 from simulated.plan import FAULTS
-from simulated.register_bugs import REGISTER_BUGS, REGISTER_MODEL
 from simulated.seeded_run import PartitionRun, play
 from simulated.shrink import anomalies_of, shrunk
 from soak import play_chunk

@@ -13,10 +13,10 @@ from typing import Any, NamedTuple
 
 from planting import Patch
 
-from simulated.client import ClientProcess
-from simulated.serving import Serving
-from simulated.session import SessionProcess
-from simulated.store import StoreProcess
+from simulated.shells.client import ClientProcess
+from simulated.shells.serving import Serving
+from simulated.shells.session import SessionProcess
+from simulated.shells.store import StoreProcess
 from trilogue.actors.index import recent
 from trilogue.actors.index.disk_index import DiskIndexWriter, Segment
 from trilogue.actors.index.manager import IndexManager

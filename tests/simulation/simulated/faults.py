@@ -9,13 +9,13 @@ from __future__ import annotations
 from random import Random
 from typing import Any
 
-from simulated.client import ClientProcess
 from simulated.client_network import ClientNetwork
 from simulated.register import Register
 from simulated.scheduler import EventScheduler, Process
-from simulated.session import SessionProcess
-from simulated.store import INCARNATION, Disk, StoreProcess
-from simulated.supervisor import SupervisorProcess
+from simulated.shells.client import ClientProcess
+from simulated.shells.session import SessionProcess
+from simulated.shells.store import INCARNATION, Disk, StoreProcess
+from simulated.shells.supervisor import SupervisorProcess
 from trilogue.actors.protocol.messages import FLOOR, LowWatermark
 from trilogue.actors.protocol.replication.ensemble import ReplicationOptions
 

@@ -2,7 +2,7 @@
 
 This module delivers requests and votes, and tracks the chosen value: one that a majority of the voter set accepted under one
 ballot. An acceptor's cells are durable immediately (`register.db` is synced separately). They are lost with a wiped directory,
-because the new store has a new acceptor. The voter set never changes here (see ``register_world``), so at most one voter is
+because the new store has a new acceptor. The voter set never changes here (see ``caspaxos.world``), so at most one voter is
 wiped.
 """
 

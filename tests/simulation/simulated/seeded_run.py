@@ -12,18 +12,18 @@ from random import Random
 from typing import Any
 
 from simulated.checker import check_run
-from simulated.client import ClientProcess
 from simulated.client_network import ClientNetwork
 from simulated.clock_checker import check_log_clock
 from simulated.faults import Faults
-from simulated.file import OutboxFile
 from simulated.plan import FAULTS_END_MS, PROFILES, Step, make_plan
 from simulated.register import Register
 from simulated.register_rounds import RoundsRegister
 from simulated.scheduler import Process
-from simulated.session import SessionProcess
-from simulated.store import Disk, Fill, Join, StoreProcess
-from simulated.supervisor import SupervisorProcess
+from simulated.shells.client import ClientProcess
+from simulated.shells.file import OutboxFile
+from simulated.shells.session import SessionProcess
+from simulated.shells.store import Disk, Fill, Join, StoreProcess
+from simulated.shells.supervisor import SupervisorProcess
 from simulated.witness import Witness, crc_of
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.compacted_frame import payload_of_records

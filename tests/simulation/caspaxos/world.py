@@ -9,7 +9,7 @@ from __future__ import annotations
 import random
 from typing import Any
 
-from simulated.register_checker import NEXT, RegisterChecker
+from caspaxos.checker import NEXT, RegisterChecker
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.register import proposal as proposals
 from trilogue.actors.protocol.register import voter_set as voter_sets

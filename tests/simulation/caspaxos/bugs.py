@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from planting import Patch, Setter, plant
 
-from simulated.register_world import World
+from caspaxos.world import World
 from trilogue.actors.protocol.register import proposal as proposals
 from trilogue.actors.protocol.register import voter_set as voter_sets
 from trilogue.actors.protocol.register import votes

@@ -11,8 +11,8 @@ from functools import partial
 from random import Random
 from typing import Any
 
-from simulated.file import OutboxFile
 from simulated.scheduler import Link, Process
+from simulated.shells.file import OutboxFile
 from trilogue.actors.protocol.errors import ConflictingKey, GivenUp, MessageTooLarge, ProofOfLoss, TrilogueError
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import sender_id_of

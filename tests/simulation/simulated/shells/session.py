@@ -9,8 +9,8 @@ from functools import partial
 from typing import Any
 
 from simulated.scheduler import Link
-from simulated.serving import AGAIN_MS, Serving
-from simulated.store import LOG_ID, PARTITION, StoreProcess
+from simulated.shells.serving import AGAIN_MS, Serving
+from simulated.shells.store import LOG_ID, PARTITION, StoreProcess
 from simulated.witness import crc_of
 from trilogue.actors.protocol.format.wire_messages import Code, FenceResponse, MessageType, StoreView, TailEntry
 from trilogue.actors.protocol.limits import Limits

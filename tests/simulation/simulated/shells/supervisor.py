@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Any
 
 from simulated.scheduler import Link, Process
-from simulated.store import PARTITION
+from simulated.shells.store import PARTITION
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import Limits
 from trilogue.cluster.control.assignment import (

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any
 
 from simulated.scheduler import Link, Process
-from simulated.store import PARTITION
+from simulated.shells.store import PARTITION
 from trilogue.actors.protocol.delivery import fan_out as subscriptions
 from trilogue.actors.protocol.delivery.fan_out import (
     CreditEvent,

@@ -33,16 +33,15 @@ from trilogue.client.connection.discovery import name_of_system
 from trilogue.cluster.config.placement import (
     RayNode,
     check_on,
-    choose_ports,
     first_node_outside,
     fitting,
     lacking,
     node_of,
-    outward_address,
     own_directory,
     plan,
     spread_over,
 )
+from trilogue.cluster.config.ports import choose_ports, outward_address
 from trilogue.cluster.config.settings import ANY_HOST, LOOPBACK
 from trilogue.cluster.files import (
     GATEWAYS,
@@ -249,7 +248,7 @@ class Gateway:
     """The gateway that `up --http` runs on a machine. `policy` holds the remaining fields of its `GatewayOptions`."""
 
     def __init__(self, system: str, data: str, host: str, port: int, keys: list[str], origins: list[str], *policy: Any) -> None:
-        from trilogue.cluster.admin.gateway_launcher import GatewayOptions, serve
+        from trilogue.cluster.gateway.standalone import GatewayOptions, serve
         from trilogue.cluster.locate import locate
 
         begin_logs(data, system, "gateway")

@@ -23,7 +23,7 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.register.voter_set import FOUNDERS
 from trilogue.actors.replication.store_queries import newest
 from trilogue.client.connection.discovery import SUPERVISORS
-from trilogue.cluster.config.placement import protection
+from trilogue.cluster.config.descriptions import protection
 from trilogue.cluster.files import find_run_file, record_of
 from trilogue.cluster.locate import LocatedSystem, ask_all, is_answer
 from trilogue.cluster.metrics.gateway_reports import STOPPED

@@ -21,7 +21,7 @@ from types import TracebackType
 
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.bench import limits
-from trilogue.cluster.config.placement import PORTS, free_port
+from trilogue.cluster.config.ports import PORTS, free_port
 
 HOST = "127.0.0.1"
 PORTS_TRIED = 50

@@ -19,7 +19,7 @@ from trilogue.bench.harness.redis_process import HOST, LOG_TAIL_BYTES, PORTS_TRI
 from trilogue.bench.load.endpoint import Endpoint
 from trilogue.bench.output.report import Progress
 from trilogue.client.extras import install_advice
-from trilogue.cluster.config.placement import PORTS, free_port
+from trilogue.cluster.config.ports import PORTS, free_port
 
 PARTITIONS: Final = 4
 

@@ -24,7 +24,7 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.platforms import platform_problem
 from trilogue.cluster.commands.show import niceness_in_words, problems_in_words
-from trilogue.cluster.config.placement import PORT_TRIES, PORTS, is_free
+from trilogue.cluster.config.ports import PORT_TRIES, PORTS, is_free
 from trilogue.cluster.config.settings import LOOPBACK
 from trilogue.cluster.files import read_record
 from trilogue.cluster.locate import LocatedSystem, connection_to

@@ -1,33 +1,22 @@
-"""Run a gateway: in this process for `trilogue gateway`, or as a Ray actor on this machine for `trilogue up --http`."""
+"""Validates a gateway's options, and starts it as a Ray actor on this machine for `trilogue up --http`."""
 
 from __future__ import annotations
 
 import contextlib
 import sys
-from collections.abc import Callable, Sequence
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 from trilogue.actors.protocol.errors import LaunchError, UsageError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.actors.runtime.process import settle_process
 from trilogue.client.extras import install_advice
 from trilogue.cluster.config.settings import LOOPBACK, split_listen
 from trilogue.cluster.files import GATEWAYS, RunFile, read_record
-from trilogue.cluster.locate import LocatedSystem, check_system_responds, wait_for
+from trilogue.cluster.locate import wait_for
 
-
-class GatewayOptions(NamedTuple):
-    """A gateway's options: listen address, key files, allowed origins and token policy."""
-
-    host: str
-    port: int
-    keys: list[str]
-    origins: list[str]
-    audiences: Sequence[str] = ()
-    issuers: Sequence[str] = ()
-    leeway_s: float | None = None
+if TYPE_CHECKING:  # The gateway needs the `http` extra, so it is imported only after checking for it.
+    from trilogue.cluster.gateway.standalone import GatewayOptions
 
 
 def parse_gateway_options(
@@ -41,8 +30,10 @@ def parse_gateway_options(
     """Validate and return a gateway's options. `listen` is PORT or HOST:PORT. Raises `UsageError`."""
     if not all(map(find_spec, ("uvicorn", "httptools", "jwt"))):
         raise UsageError(f"the gateway needs more packages: {install_advice('http')}")
-    from trilogue.cluster.gateway.members import TokenPolicy, read_key
+    from trilogue.cluster.gateway.members import TokenPolicy
     from trilogue.cluster.gateway.server import check_host
+    from trilogue.cluster.gateway.signing_keys import read_key
+    from trilogue.cluster.gateway.standalone import GatewayOptions
 
     host, port = split_listen(listen if ":" in listen else f"{LOOPBACK[0]}:{listen}", "the gateway's address")
     check_host(host, bool([*map(read_key, keys or ())]))
@@ -65,20 +56,6 @@ def parse_up_http_options(
     if not http and (audiences or issuers or leeway_s is not None):
         raise UsageError("--http-audience, --http-issuer and --http-leeway are for a gateway: give --http PORT, too")
     return parse_gateway_options(http, keys, origins, audiences, issuers, leeway_s) if http and http != "off" else None
-
-
-async def serve(known: LocatedSystem, options: GatewayOptions, on_ready: Callable[[str], object]) -> None:
-    """Run the gateway until cancelled."""
-    from trilogue.cluster.gateway import Gateway, server
-
-    await check_system_responds(known)
-    settle_process()
-    gateway = Gateway(
-        keys=options.keys, origins=options.origins, client=known.client, audiences=options.audiences, issuers=options.issuers,
-        leeway_s=options.leeway_s,
-    )  # fmt: skip
-    with server.bind(options.host, options.port) as listener:
-        await server.serve(gateway, listener, on_ready)
 
 
 def replace_gateway_actor(run: RunFile, options: GatewayOptions | None) -> str:

@@ -43,10 +43,12 @@ def gateway(
 ) -> None:
     import uvloop
 
-    from trilogue.cluster.admin.gateway_launcher import parse_gateway_options, serve
+    from trilogue.cluster.admin.gateway_launcher import parse_gateway_options
     from trilogue.cluster.locate import locate
 
     options, known = parse_gateway_options(f"{listen}:{port}", key, origin, audience, issuer, leeway), locate(address, data)
+    from trilogue.cluster.gateway.standalone import serve  # Parsing has checked that its packages are installed.
+
     logging.basicConfig(format="%(asctime)s %(message)s")
     with contextlib.suppress(KeyboardInterrupt):
         finish(serve(known, options, lambda url: typer.echo(f"the gateway and its chat page are at {url}")), uvloop.run)

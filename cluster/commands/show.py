@@ -15,7 +15,8 @@ from rich.table import Table
 from rich.text import Text
 
 from trilogue.actors.protocol.errors import counted
-from trilogue.cluster.config.settings import describe_retention, option_text
+from trilogue.cluster.config.descriptions import describe_retention
+from trilogue.cluster.config.settings import option_text
 from trilogue.cluster.console import OutputConsole
 from trilogue.cluster.locate import restart_command
 from trilogue.cluster.metrics.definitions import backfilling_replicas

@@ -16,7 +16,7 @@ from trilogue.actors.protocol.rights import Rights
 from trilogue.cluster.admin.nodes import request_supervisor
 from trilogue.cluster.commands.cli import Address, Data, Json, end_with, named_by
 from trilogue.cluster.commands.options import named_path
-from trilogue.cluster.config.settings import FOREVER, bytes_text, seconds_of, size_of
+from trilogue.cluster.config.quantities import FOREVER, bytes_text, seconds_of, size_of
 from trilogue.cluster.files import write_whole
 from trilogue.cluster.locate import data_unless_running, locate
 from trilogue.cluster.terminal import reporting_interruption, shell_command_line

@@ -1,28 +1,17 @@
-"""Chooses each actor's machine and port and each store's directory, and describes which losses the placement survives.
-
-A store runs where its directory is, even if the machine's address has changed. If a requested port is unavailable, startup
-fails. Other ports are reused across restarts where possible, so that known addresses stay valid.
-"""
+"""Chooses each actor's machine and each store's directory. A store runs where its directory is, even if the machine's address
+has changed."""
 
 from __future__ import annotations
 
 import ipaddress
-import random
-import socket
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
-from types import MappingProxyType
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
-from trilogue.actors.journal.media.redis_address import parse_redis_url
-from trilogue.actors.protocol.errors import InvalidSettings, LaunchError, UsageError, counted
-from trilogue.cluster.config.settings import ANY_HOST, FILE, LOOPBACK, split_listen
+from trilogue.actors.protocol.errors import InvalidSettings, UsageError, counted
+from trilogue.cluster.config.settings import FILE
 from trilogue.cluster.files import STANDBY, SUPERVISOR, ClusterRecord, store_names
-
-PORTS: Final = range(20_000, 32_000)
-"""Above the ports of Ray's workers, and below the ephemeral ports, which an outgoing connection could take during a restart."""
-PORT_TRIES: Final = 200
 
 
 class RayNode(NamedTuple):
@@ -170,33 +159,6 @@ def undrained(record: ClusterRecord, machine: str) -> ClusterRecord:
     return record._replace(drained=tuple(host for host in record.drained if machine_name(host) != machine))
 
 
-def protection(hosts: Mapping[str, str], copies: int, servers: Mapping[str, str] = MappingProxyType({})) -> str:
-    """Return a one-line description of the losses that the copies survive. `servers` maps Redis stores to their URLs."""
-    there = {name: parse_redis_url(url) for name, url in servers.items()}
-    # A Redis server on loopback runs on the same machine as its store.
-    data_hosts = {**hosts, **{name: place.host for name, place in there.items() if place.host not in LOOPBACK}}
-    text = _protection(data_hosts, copies)
-    if servers:
-        text += f"; {', '.join(f'{name} is on {url}' for name, url in sorted(servers.items()))}"
-    shared = len({place[:2] for place in there.values()}) < len(servers)
-    return text + (": they share a server, which is lost as one" if shared else "")
-
-
-def _protection(hosts: Mapping[str, str], copies: int) -> str:
-    machines = min(copies, len(set(hosts.values())))
-    if copies == 1:
-        return "one copy only: a lost disk loses messages"
-    where = f"{copies} copies on {counted(machines, 'machine')}"
-    if machines == copies > 2:
-        return f"{where}: {copies - 1} lost disks or machines lose nothing"
-    if machines > 1:
-        return f"{where}: a lost disk or machine loses nothing"
-    return f"{where}: a crashed process loses nothing; a lost disk or machine can lose messages"
-
-
-# ---------------------------------------------------------------------- addresses and ports
-
-
 def machine_name(host: str) -> str:
     """Return the canonical form of a host for comparisons: an IPv6 address is compressed and has no brackets."""
     try:
@@ -208,77 +170,3 @@ def machine_name(host: str) -> str:
 def machine_of(address: str) -> str:
     """Return the `machine_name` of an actor's "host:port"."""
     return machine_name(address.rpartition(":")[0])
-
-
-def listening(asked: str | None, machines: int) -> tuple[str, int]:
-    """Return the (host, first port) for the actors to listen on. With several machines the host must be a wildcard. Raises
-    `LaunchError` if stores on several machines would share an address."""
-    host, port = split_listen(asked or (f"{LOOPBACK[0]}:0" if machines == 1 else f"{ANY_HOST[0]}:0"))
-    if machines > 1 and host not in ANY_HOST:
-        raise LaunchError(
-            f"the stores are on {machines} machines and cannot share the address {host}: leave --listen out, or write "
-            f"{ANY_HOST[0]}:{port}: each actor then listens on its own machine's address"
-        )
-    return host, port
-
-
-def check_host(host: str) -> None:
-    """Raise `LaunchError` unless this machine can listen on `host`."""
-    try:
-        family, kind, _, _, address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
-        with socket.socket(family, kind) as probe:
-            probe.bind(address)
-    except OSError as error:
-        raise LaunchError(
-            f"cannot listen on {host}: {error.strerror or error}; give --listen an address of this machine"
-        ) from None
-
-
-def choose_ports(names: Sequence[str], host: str, first: int, before: Mapping[str, int]) -> dict[str, int]:
-    """Return a port for each actor: consecutive from `first` or, if `first` is 0, its previous port or else a free one. Raises
-    `LaunchError` if a requested port is in use."""
-    probe = host if host in LOOPBACK else ("::" if ":" in host else "0.0.0.0")
-    if first:
-        if first + len(names) - 1 > 65_535:
-            raise LaunchError(f"--listen {host}:{first}: {len(names)} ports are needed from there on: choose a lower one")
-        for port in range(first, first + len(names)):
-            if not is_free(probe, port):
-                raise LaunchError(f"port {port} on {host} is taken: choose another one with --listen {host}:PORT (0: any)")
-        return {name: first + k for k, name in enumerate(names)}
-    chosen: dict[str, int] = {}
-    for name in names:
-        candidates = [before.get(name, 0), *random.sample(PORTS, PORT_TRIES)]
-        free = (port for port in candidates if port and port not in chosen.values() and is_free(probe, port))
-        chosen[name] = next(free, 0)
-    return chosen
-
-
-def free_port(candidates: Iterable[int], host: str = "127.0.0.1") -> int:
-    """Return the first free port in `candidates`. Raises `LaunchError` if none is free."""
-    for port in candidates:
-        if is_free(host, port):
-            return port
-    raise LaunchError(f"no free port was found on {host}: try again")
-
-
-def is_free(host: str, port: int) -> bool:
-    """Return whether a socket can currently listen on `host:port`."""
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    with socket.socket(family, socket.SOCK_STREAM) as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            probe.bind((host, port))
-            probe.listen(1)
-        except OSError:
-            return False
-    return True
-
-
-def outward_address() -> str:
-    """Return this machine's address on its network, or loopback if it has none. Sends no packet."""
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        try:
-            probe.connect(("192.0.2.1", 9))  # A documentation address: this only consults the routing table.
-            return str(probe.getsockname()[0])
-        except OSError:
-            return "127.0.0.1"

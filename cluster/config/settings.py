@@ -31,13 +31,16 @@ from trilogue.actors.protocol.limits import COPIES_MAX, STORES_MAX
 from trilogue.actors.text_files import read_text
 from trilogue.client.addresses import host_problem, shown_address
 from trilogue.client.paths import absolute_data_path
-from trilogue.cluster.config.quantities import FOREVER as FOREVER
-from trilogue.cluster.config.quantities import PLAUSIBLE_CAPACITY_BYTES_MIN, bytes_of, time_text
-from trilogue.cluster.config.quantities import KeepBytes as KeepBytes
-from trilogue.cluster.config.quantities import KeepFor as KeepFor
-from trilogue.cluster.config.quantities import bytes_text as bytes_text
-from trilogue.cluster.config.quantities import seconds_of as seconds_of
-from trilogue.cluster.config.quantities import size_of as size_of
+from trilogue.cluster.config.quantities import (
+    PLAUSIBLE_CAPACITY_BYTES_MIN,
+    KeepBytes,
+    KeepFor,
+    bytes_of,
+    bytes_text,
+    seconds_of,
+    size_of,
+    time_text,
+)
 from trilogue.cluster.config.spread import apply_spread
 from trilogue.cluster.files import (
     ClusterRecord,
@@ -139,10 +142,9 @@ def settings_of(
         spare_sessions=spare_sessions, keep_s=seconds_of(keep_for) if keep_for is not None else None,
         keep_bytes=bytes_of(keep_bytes) if keep_bytes is not None else None,
         urls=urls, listen=listen, allow_tmpfs=allow_tmpfs, name=name, on=_what_nodes_need(on) if on else None,
-        cpus=cpus,
+        cpus=cpus, spread=spread, mutual=bool(mutual) if tls == OFF else mutual,
         memory=None if memory is None else size_of("--memory", memory, warn_below_bytes=PLAUSIBLE_CAPACITY_BYTES_MIN),
-        tls=None if tls is None else "" if tls == OFF else str(absolute_data_path(tls)), mutual=bool(mutual) if tls == OFF else mutual,
-        spread=spread,
+        tls=None if tls is None else "" if tls == OFF else str(absolute_data_path(tls)),
     )  # fmt: skip
     if cpus is not None and not (0 <= cpus <= 1 or (cpus > 1 and cpus % 1 == 0)):
         raise InvalidSettings(f"--cpus {cpus}: Ray reserves a fraction of one CPU, as in 0.5, or a whole number; 0 is none")
@@ -449,13 +451,3 @@ def redis_credentials() -> Credentials:
     if username and not password:
         raise InvalidSettings(f"{names[0]} is set without a password: set {names[1]} or {names[2]}, too")
     return Credentials(username, password)
-
-
-# ---------------------------------------------------------------------- retention
-
-
-def describe_retention(seconds: int, size: int) -> str:
-    """Describe the retention settings in one line."""
-    parts = [f"messages older than {time_text(seconds)}"] * bool(seconds)
-    parts += [f"the oldest of more than {bytes_text(size)} in a partition"] * bool(size)
-    return f"deletes {' and '.join(parts)}" if parts else "keeps everything"

@@ -76,7 +76,7 @@ from trilogue.cluster.files import (
     supervisor_names,
 )
 from trilogue.cluster.metrics.gateway_reports import GatewayList
-from trilogue.cluster.on_ray.ray_auth import ray_has_token
+from trilogue.cluster.ray_auth import ray_has_token
 from trilogue.cluster.terminal import one_line
 
 logger = logging.getLogger(__name__)

@@ -29,9 +29,7 @@ from trilogue.actors.protocol.ids import check_sender
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.rights import Budget, Rights
 from trilogue.cluster.gateway.responses import RETRY_SOON, BadRequest
-from trilogue.cluster.gateway.signing_keys import Key, KeyFiles, read_key
-
-__all__ = ["Account", "Admission", "Members", "Ticket", "TokenPolicy", "read_key"]
+from trilogue.cluster.gateway.signing_keys import Key, KeyFiles
 
 CLAIMS: Final = ("read", "write", "trim", "requests_per_s", "bytes_per_s", "connections_max")
 """The keys allowed in a token's "trilogue" claim."""

@@ -32,11 +32,11 @@ import psutil
 from trilogue.actors.protocol.errors import LaunchError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client.connection.discovery import RAY_NAMESPACE
-from trilogue.cluster.config.placement import free_port
+from trilogue.cluster.config.ports import free_port
 from trilogue.cluster.files import PROGRAM, RayRun, make_directory, write_whole
 from trilogue.cluster.locate import wait_for
-from trilogue.cluster.on_ray.ray_auth import check_ray_version, check_token, enable_token
 from trilogue.cluster.on_ray.ray_start import without_unused_processes
+from trilogue.cluster.ray_auth import check_ray_version, check_token, enable_token
 from trilogue.cluster.terminal import one_line
 
 HEAD_PORTS: Final = range(6400, 8200)

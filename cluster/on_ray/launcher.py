@@ -24,16 +24,8 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.platforms import check_platform
 from trilogue.client import ownership
 from trilogue.client.connection.discovery import SUPERVISORS, DiscoveredSystem, forget, namespace_of, remember
-from trilogue.cluster.config.settings import (
-    KeepBytes,
-    KeepFor,
-    Settings,
-    changes,
-    check_running,
-    option_text,
-    settings_of,
-    system_name,
-)
+from trilogue.cluster.config.quantities import KeepBytes, KeepFor
+from trilogue.cluster.config.settings import Settings, changes, check_running, option_text, settings_of, system_name
 from trilogue.cluster.config.spread import spread_advice
 from trilogue.cluster.files import (
     Desired,

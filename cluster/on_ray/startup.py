@@ -32,7 +32,8 @@ from trilogue.actors.protocol.errors import (
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.locks import DirectoryLock
 from trilogue.actors.runtime.platforms import check_platform
-from trilogue.cluster.config.placement import check_host, check_on, choose_ports, fitting, listening, own_directory, plan
+from trilogue.cluster.config.placement import check_on, fitting, own_directory, plan
+from trilogue.cluster.config.ports import check_host, choose_ports, listening
 from trilogue.cluster.config.settings import Settings, open_data, partitions_for, redis_credentials, split_listen
 from trilogue.cluster.files import (
     PROGRAM,
@@ -399,8 +400,8 @@ def _needs_rescue(data: str, register: dict[str, Any]) -> NeedsRescue:
     lost = (word for name in gone for word in ("--lost", name))
     return NeedsRescue(
         f"no partition can open: too few stores of the metadata quorum ({', '.join(register['stores'])}) still have their "
-        f"data: {what}; `{shell_command_line('down', '--data', data)}` and put their directories back, or, if they are permanently lost, "
-        f"`{shell_command_line('rescue', '--data', data, *lost)}`"
+        f"data: {what}; `{shell_command_line('down', '--data', data)}` and put their directories back, or, if they are "
+        f"permanently lost, `{shell_command_line('rescue', '--data', data, *lost)}`"
     )
 
 

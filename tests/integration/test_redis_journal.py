@@ -39,7 +39,7 @@ from trilogue.actors.protocol.format.frames import decode_frame
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.store.contents import StoreContents
 from trilogue.bench.harness.redis_process import HOST, RedisServer
-from trilogue.cluster.config.placement import PORTS, free_port
+from trilogue.cluster.config.ports import PORTS, free_port
 
 IMPATIENT = Limits(hedge_ms=250, member_lag_ms=500, redis_timeout_ms=1_000)
 KEY = f"trilogue:{{{CLUSTER[:12]}/store-1}}"

@@ -15,7 +15,7 @@ from typing import Any
 from local_system.waiting import eventually
 from redis_server import missing
 from trilogue.bench.harness.redis_process import find_server
-from trilogue.cluster.config.placement import PORTS, free_port
+from trilogue.cluster.config.ports import PORTS, free_port
 
 DEADLINE_S = 600.0
 

@@ -29,7 +29,7 @@ from trilogue.actors.protocol.errors import DataError, TrilogueError, Unavailabl
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.client import Ack, Client
-from trilogue.cluster.config.placement import choose_ports
+from trilogue.cluster.config.ports import choose_ports
 from trilogue.cluster.files import ClusterRecord
 
 TOKEN = "the token"

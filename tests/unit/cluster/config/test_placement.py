@@ -7,23 +7,20 @@ import socket
 import pytest
 
 from trilogue.actors.protocol.errors import InvalidSettings, LaunchError, UsageError
+from trilogue.cluster.config.descriptions import protection
 from trilogue.cluster.config.placement import (
     RayNode,
-    check_host,
     check_on,
-    choose_ports,
     drained,
     first_node_outside,
-    is_free,
     lacking,
-    listening,
     misplaced_supervisor,
     node_of,
     plan,
-    protection,
     spread_over,
     undrained,
 )
+from trilogue.cluster.config.ports import check_host, choose_ports, is_free, listening
 from trilogue.cluster.files import ClusterRecord, Places, store_names
 
 RECORD = ClusterRecord("c" * 32, 7, 4, 3, 3, "now", 3, 3, 1)

@@ -25,14 +25,14 @@ from trilogue.actors.protocol.errors import (
     TrilogueError,
     UsageError,
 )
-from trilogue.cluster.config.placement import RayNode, own_directory, plan, protection
+from trilogue.cluster.config.descriptions import describe_retention, protection
+from trilogue.cluster.config.placement import RayNode, own_directory, plan
 from trilogue.cluster.config.quantities import KEEP_BYTES_MAX, KEEP_S_MAX, bytes_of, bytes_text, seconds_of, time_text
 from trilogue.cluster.config.settings import (
     Settings,
     changed,
     changes,
     check_running,
-    describe_retention,
     open_data,
     option_text,
     partitions_for,

@@ -1,0 +1,40 @@
+"""The sentences in which `trilogue status` describes a system's placement and retention."""
+
+from collections.abc import Mapping
+from types import MappingProxyType
+
+from trilogue.actors.journal.media.redis_address import parse_redis_url
+from trilogue.actors.protocol.errors import counted
+from trilogue.cluster.config.quantities import bytes_text, time_text
+from trilogue.cluster.config.settings import LOOPBACK
+
+
+def protection(hosts: Mapping[str, str], copies: int, servers: Mapping[str, str] = MappingProxyType({})) -> str:
+    """Return a one-line description of the losses that the copies survive. `servers` maps Redis stores to their URLs."""
+    there = {name: parse_redis_url(url) for name, url in servers.items()}
+    # A Redis server on loopback runs on the same machine as its store.
+    data_hosts = {**hosts, **{name: place.host for name, place in there.items() if place.host not in LOOPBACK}}
+    text = _protection(data_hosts, copies)
+    if servers:
+        text += f"; {', '.join(f'{name} is on {url}' for name, url in sorted(servers.items()))}"
+    shared = len({place[:2] for place in there.values()}) < len(servers)
+    return text + (": they share a server, which is lost as one" if shared else "")
+
+
+def _protection(hosts: Mapping[str, str], copies: int) -> str:
+    machines = min(copies, len(set(hosts.values())))
+    if copies == 1:
+        return "one copy only: a lost disk loses messages"
+    where = f"{copies} copies on {counted(machines, 'machine')}"
+    if machines == copies > 2:
+        return f"{where}: {copies - 1} lost disks or machines lose nothing"
+    if machines > 1:
+        return f"{where}: a lost disk or machine loses nothing"
+    return f"{where}: a crashed process loses nothing; a lost disk or machine can lose messages"
+
+
+def describe_retention(seconds: int, size: int) -> str:
+    """Describe the retention settings in one line."""
+    parts = [f"messages older than {time_text(seconds)}"] * bool(seconds)
+    parts += [f"the oldest of more than {bytes_text(size)} in a partition"] * bool(size)
+    return f"deletes {' and '.join(parts)}" if parts else "keeps everything"

@@ -1,0 +1,90 @@
+"""Chooses the address and port that each actor listens on. If a requested port is unavailable, startup fails. Other ports are
+reused across restarts where possible, so that known addresses stay valid."""
+
+from __future__ import annotations
+
+import random
+import socket
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
+
+from trilogue.actors.protocol.errors import LaunchError
+from trilogue.cluster.config.settings import ANY_HOST, LOOPBACK, split_listen
+
+PORTS: Final = range(20_000, 32_000)
+"""Above the ports of Ray's workers, and below the ephemeral ports, which an outgoing connection could take during a restart."""
+PORT_TRIES: Final = 200
+
+
+def listening(asked: str | None, machines: int) -> tuple[str, int]:
+    """Return the (host, first port) for the actors to listen on. With several machines the host must be a wildcard. Raises
+    `LaunchError` if stores on several machines would share an address."""
+    host, port = split_listen(asked or (f"{LOOPBACK[0]}:0" if machines == 1 else f"{ANY_HOST[0]}:0"))
+    if machines > 1 and host not in ANY_HOST:
+        raise LaunchError(
+            f"the stores are on {machines} machines and cannot share the address {host}: leave --listen out, or write "
+            f"{ANY_HOST[0]}:{port}: each actor then listens on its own machine's address"
+        )
+    return host, port
+
+
+def check_host(host: str) -> None:
+    """Raise `LaunchError` unless this machine can listen on `host`."""
+    try:
+        family, kind, _, _, address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
+        with socket.socket(family, kind) as probe:
+            probe.bind(address)
+    except OSError as error:
+        raise LaunchError(
+            f"cannot listen on {host}: {error.strerror or error}; give --listen an address of this machine"
+        ) from None
+
+
+def choose_ports(names: Sequence[str], host: str, first: int, before: Mapping[str, int]) -> dict[str, int]:
+    """Return a port for each actor: consecutive from `first` or, if `first` is 0, its previous port or else a free one. Raises
+    `LaunchError` if a requested port is in use."""
+    probe = host if host in LOOPBACK else ("::" if ":" in host else "0.0.0.0")
+    if first:
+        if first + len(names) - 1 > 65_535:
+            raise LaunchError(f"--listen {host}:{first}: {len(names)} ports are needed from there on: choose a lower one")
+        for port in range(first, first + len(names)):
+            if not is_free(probe, port):
+                raise LaunchError(f"port {port} on {host} is taken: choose another one with --listen {host}:PORT (0: any)")
+        return {name: first + k for k, name in enumerate(names)}
+    chosen: dict[str, int] = {}
+    for name in names:
+        candidates = [before.get(name, 0), *random.sample(PORTS, PORT_TRIES)]
+        free = (port for port in candidates if port and port not in chosen.values() and is_free(probe, port))
+        chosen[name] = next(free, 0)
+    return chosen
+
+
+def free_port(candidates: Iterable[int], host: str = "127.0.0.1") -> int:
+    """Return the first free port in `candidates`. Raises `LaunchError` if none is free."""
+    for port in candidates:
+        if is_free(host, port):
+            return port
+    raise LaunchError(f"no free port was found on {host}: try again")
+
+
+def is_free(host: str, port: int) -> bool:
+    """Return whether a socket can currently listen on `host:port`."""
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    with socket.socket(family, socket.SOCK_STREAM) as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            probe.bind((host, port))
+            probe.listen(1)
+        except OSError:
+            return False
+    return True
+
+
+def outward_address() -> str:
+    """Return this machine's address on its network, or loopback if it has none. Sends no packet."""
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        try:
+            probe.connect(("192.0.2.1", 9))  # A documentation address: this only consults the routing table.
+            return str(probe.getsockname()[0])
+        except OSError:
+            return "127.0.0.1"

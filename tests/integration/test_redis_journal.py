@@ -1,6 +1,6 @@
 """A journal on real Redis servers: acknowledged writes are durable, and data loss is detected (G1, G2, G9).
 
-``unit/journal`` tests the behaviour common to all storage backends, also against a real server.
+``unit/actors/journal`` tests the behaviour common to all storage backends, also against a real server.
 """
 
 from __future__ import annotations

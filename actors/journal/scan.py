@@ -1,7 +1,7 @@
 """Replays a log at startup and classifies any damage. The scan is read-only; ``journal`` makes the repairs afterwards.
 
 A record is *intact* if its header CRC, payload CRC, padding and log_id are valid and it lies entirely within its segment. A
-control record must also embed its own location (``records``).
+control record must also embed its own location (``control_records``).
 
 **Damage is a hole.** Unreadable bytes are skipped, and the scan resumes after them:
 
@@ -40,31 +40,7 @@ from typing import NamedTuple
 from zlib_ng.zlib_ng import crc32
 
 from trilogue.actors.journal.medium import BLOCK_BYTES, ZEROS, Identity, Medium, SegmentReader
-from trilogue.actors.journal.records import (
-    FLAG_CLOSED,
-    FLAG_FILL,
-    FLAG_GAP,
-    FLAG_INCARNATION,
-    SEGMENT_FORMAT,
-    ChainBroken,
-    ControlRecord,
-    Entry,
-    FenceRecord,
-    FillRecord,
-    FrameFilled,
-    FrameFound,
-    FramesFound,
-    FrameUnreadable,
-    Gap,
-    HeadRecord,
-    IncarnationRaised,
-    JoinRecord,
-    Position,
-    SegmentClosed,
-    check_record_location,
-    decode_control,
-    follows,
-)
+from trilogue.actors.journal.control_records import FLAG_CLOSED, FLAG_FILL, FLAG_GAP, FLAG_INCARNATION, SEGMENT_FORMAT, ChainBroken, ControlRecord, Entry, FenceRecord, FillRecord, FrameFilled, FrameFound, FramesFound, FrameUnreadable, Gap, HeadRecord, IncarnationRaised, JoinRecord, Position, SegmentClosed, check_record_location, decode_control, follows
 from trilogue.actors.journal.replay_batches import ReplayBatch
 from trilogue.actors.journal.summary import FILL, Summary, load_summary
 from trilogue.actors.protocol.errors import Corrupt, DirectoryUnusable, NewerFormat, ProtocolError

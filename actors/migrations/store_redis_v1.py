@@ -35,15 +35,7 @@ from trilogue.actors.journal.media.redis_server import (
     Word,
 )
 from trilogue.actors.journal.medium import Identity
-from trilogue.actors.journal.records import (
-    FLAG_FILL,
-    FenceRecord,
-    FillRecord,
-    Gap,
-    IncarnationRaised,
-    JoinRecord,
-    decode_control,
-)
+from trilogue.actors.journal.control_records import FLAG_FILL, FenceRecord, FillRecord, Gap, IncarnationRaised, JoinRecord, decode_control
 from trilogue.actors.migrations.journal_copy import ANY_FRAME_BYTES, JUMP_BITS, JournalCopy, Progress, StoreLocation
 from trilogue.actors.protocol.errors import ProtocolError, ServerUnusable
 from trilogue.actors.protocol.format.compacted_frame import FLAG_COMPACTED, header_of

@@ -25,7 +25,7 @@ from local_system.gateway import SECRET as KEY
 from local_system.gateway import token_of
 from trilogue.actors.journal import FenceRecord, Journal, open_identity
 from trilogue.actors.journal.media.memory import MemoryDisk, MemoryMedium
-from trilogue.actors.journal.records import FrameFound, decode_control
+from trilogue.actors.journal.control_records import FrameFound, decode_control
 from trilogue.actors.net.connection import TLS_PREAMBLE, Connection, Refused, connect, pack, split_address
 from trilogue.actors.net.tokens import Trust, rights_in
 from trilogue.actors.protocol.errors import DataError, NotAuthorized, ProtocolError, Unavailable, UsageError

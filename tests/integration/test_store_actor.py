@@ -12,7 +12,7 @@ import pytest
 
 from trilogue.actors.config import StoreConfig
 from trilogue.actors.journal import Journal, JournalFull
-from trilogue.actors.journal.records import HeadRecord, encode_control
+from trilogue.actors.journal.control_records import HeadRecord, encode_control
 from trilogue.actors.net.connection import Connection, Refused, connect
 from trilogue.actors.protocol.errors import NewerFormat, Unavailable
 from trilogue.actors.protocol.format.frames import encode_frame

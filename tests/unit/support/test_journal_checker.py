@@ -11,7 +11,7 @@ import pytest
 from history_checker import Holding, Kind, read_register, read_store, truth_of
 from trilogue.actors.index.partition import PartitionIndex
 from trilogue.actors.journal import FenceRecord, FilesMedium, FillRecord, JoinRecord, Journal, open_identity, try_lock
-from trilogue.actors.journal.records import SEGMENT_FORMAT, HeadRecord, control_bytes, encode_control
+from trilogue.actors.journal.control_records import SEGMENT_FORMAT, HeadRecord, control_bytes, encode_control
 from trilogue.actors.protocol.format.compacted_frame import compact_frame, encode_at_location
 from trilogue.actors.protocol.format.frames import HEADER_BYTES, encode_frame
 from trilogue.actors.protocol.format.wire_messages import MessageType

@@ -18,7 +18,7 @@ import pytest
 from journal_backends import CLUSTER, IDENTITY, segment_name
 from journal_harness import LOG_ID, STORE, Store, with_bytes
 from trilogue.actors.journal import Identity, JournalBroken, identity, open_identity, try_lock
-from trilogue.actors.journal.records import SEGMENT_FORMAT, HeadRecord, encode_control
+from trilogue.actors.journal.control_records import SEGMENT_FORMAT, HeadRecord, encode_control
 from trilogue.actors.protocol.errors import (
     Corrupt,
     DirectoryInUse,

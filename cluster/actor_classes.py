@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from trilogue.actors.config import NOBODY, SessionConfig, StoreConfig, by_name
-from trilogue.actors.net.connection import join_address
+from trilogue.actors.net.addresses import join_address
 from trilogue.actors.protocol.errors import DataError, Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.event_log import begin_logs

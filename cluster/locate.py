@@ -15,7 +15,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
-from trilogue.actors.net.connection import Connection, Refused, connect
+from trilogue.actors.net.connection import Connection, Refused
+from trilogue.actors.net.dialling import connect
 from trilogue.actors.net.tokens import Trust, read_token
 from trilogue.actors.protocol.errors import DataError, NotAuthorized, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.wire_messages import MessageType

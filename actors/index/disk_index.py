@@ -49,8 +49,8 @@ from trilogue.actors.index.filters import Filter, SegmentFilter, candidate_segme
 from trilogue.actors.index.recent import Recent, RecentSession
 from trilogue.actors.protocol.errors import NewerFormat
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey
+from trilogue.actors.protocol.format.records import NO_PROPERTIES, Properties
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.messages import NO_PROPERTIES, Properties
 from trilogue.actors.protocol.timing.log_clock import Times, expiry_cutoff_us
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.sqlite import FileKind, OtherFile, open_sqlite

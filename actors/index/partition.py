@@ -28,16 +28,13 @@ import msgpack
 from trilogue.actors.index.disk_index import ABOVE_ALL_NAMES, DiskIndex, DiskIndexDamaged
 from trilogue.actors.index.entries import POSITION_BITS, EditEntry, IndexPart, RecordLocation
 from trilogue.actors.index.recent import Recent, RecentSession, TrimOrEdit
-from trilogue.actors.protocol.format.wire_messages import HistoryRange
-from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.actors.protocol.messages import (
+from trilogue.actors.protocol.format.records import (
     EDIT,
     ERASED,
     GONE,
     KEYED,
     RUN,
     SKIP,
-    Edit,
     Numbered,
     Run,
     TrimmedRun,
@@ -46,6 +43,9 @@ from trilogue.actors.protocol.messages import (
     part_of,
     unpack_record,
 )
+from trilogue.actors.protocol.format.wire_messages import HistoryRange
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.protocol.messages import Edit
 from trilogue.actors.protocol.sequencing.sequencer import RECORD_OVERHEAD_BYTES
 from trilogue.actors.protocol.sequencing.sequencer_events import SessionStateQuery
 

@@ -18,13 +18,11 @@ from zlib_ng.zlib_ng import crc32
 from trilogue.actors.index.entries import ENTRY_BYTES, EditEntry, IndexPart, RecordLocation, pack_entry, sender_crc
 from trilogue.actors.protocol.format.compacted_frame import is_compacted, payload_of_records, records_at
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey, digest_of
-from trilogue.actors.protocol.invariants import violated
-from trilogue.actors.protocol.messages import (
+from trilogue.actors.protocol.format.records import (
     GONE,
     KEYED,
     RUN,
     ClockJumps,
-    Edit,
     LowWatermark,
     Properties,
     Record,
@@ -35,6 +33,8 @@ from trilogue.actors.protocol.messages import (
     keys_of,
     unpack_record,
 )
+from trilogue.actors.protocol.invariants import violated
+from trilogue.actors.protocol.messages import Edit
 from trilogue.actors.protocol.timing.log_clock import Times
 
 # Measured with tracemalloc, CPython 3.11: names of 20 and 40 characters.

@@ -5,11 +5,25 @@
 storage backend interface; ``media`` implements it for files, Redis and memory. ``identity`` identifies the store.
 """
 
+from trilogue.actors.journal.control_records import (
+    ChainBroken,
+    Entry,
+    FenceRecord,
+    FillRecord,
+    FrameFilled,
+    FrameFound,
+    FrameKey,
+    FramesFilled,
+    FramesFound,
+    FrameUnreadable,
+    IncarnationRaised,
+    JoinRecord,
+    Position,
+)
 from trilogue.actors.journal.identity import directory_mark, open_identity, try_lock
 from trilogue.actors.journal.journal import Journal
 from trilogue.actors.journal.media.files import FilesMedium
 from trilogue.actors.journal.medium import Identity, JournalBroken, JournalFull, Medium
-from trilogue.actors.journal.control_records import ChainBroken, Entry, FenceRecord, FillRecord, FrameFilled, FrameFound, FrameKey, FramesFilled, FramesFound, FrameUnreadable, IncarnationRaised, JoinRecord, Position
 
 __all__ = [
     "Journal",

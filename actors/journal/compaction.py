@@ -16,8 +16,19 @@ from array import array
 from collections.abc import Callable, Iterator
 from typing import Final
 
+from trilogue.actors.journal.control_records import (
+    FLAG_FILL,
+    FLAG_HEAD,
+    SEGMENT_FORMAT,
+    ControlRecord,
+    FillRecord,
+    Gap,
+    HeadRecord,
+    Position,
+    decode_control,
+    encode_control,
+)
 from trilogue.actors.journal.medium import BLOCK_BYTES, Draft, Identity, Medium, SegmentReader
-from trilogue.actors.journal.control_records import FLAG_FILL, FLAG_HEAD, SEGMENT_FORMAT, ControlRecord, FillRecord, Gap, HeadRecord, Position, decode_control, encode_control
 from trilogue.actors.journal.summary import record_at, records_in, summary_path
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError
 from trilogue.actors.protocol.format.compacted_frame import FLAG_COMPACTED, encode_at_location, header_of, is_compacted

@@ -20,8 +20,8 @@ from pathlib import Path
 from typing import Any
 from zlib import crc32
 
-from trilogue.actors.journal.medium import Identity, JournalFull, Medium, SegmentReader
 from trilogue.actors.journal.control_records import HeadRecord, decode_control
+from trilogue.actors.journal.medium import Identity, JournalFull, Medium, SegmentReader
 from trilogue.actors.protocol.errors import Corrupt, DirectoryUnusable, NewerFormat, ProtocolError, WrongCluster
 from trilogue.actors.protocol.format.frames import HEADER_BYTES, check_payload, decode_header, payload_of
 from trilogue.actors.runtime.locks import DirectoryLock, filesystem_of, lock_directory

@@ -21,9 +21,25 @@ from typing import Any
 from zlib_ng.zlib_ng import crc32
 
 from trilogue.actors.journal.compaction import Compaction, IsHeld, LeftOf
+from trilogue.actors.journal.control_records import (
+    CLOSED_BYTES,
+    SEGMENT_FORMAT,
+    Entry,
+    FenceRecord,
+    FillRecord,
+    FrameKey,
+    Gap,
+    HeadRecord,
+    IncarnationRaised,
+    JoinRecord,
+    Position,
+    SegmentClosed,
+    control_bytes,
+    encode_control,
+    follows,
+)
 from trilogue.actors.journal.identity import no_space
 from trilogue.actors.journal.medium import Buffer, Identity, JournalBroken, JournalFull, Medium
-from trilogue.actors.journal.control_records import CLOSED_BYTES, SEGMENT_FORMAT, Entry, FenceRecord, FillRecord, FrameKey, Gap, HeadRecord, IncarnationRaised, JoinRecord, Position, SegmentClosed, control_bytes, encode_control, follows
 from trilogue.actors.journal.scan import JournalTail, Scanner
 from trilogue.actors.journal.summary import summarise, summary_path
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable

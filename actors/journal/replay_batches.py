@@ -13,8 +13,8 @@ from __future__ import annotations
 from array import array
 from collections.abc import Mapping
 
-from trilogue.actors.journal.medium import SegmentReader
 from trilogue.actors.journal.control_records import FLAG_FILL, FramesFilled, FramesFound
+from trilogue.actors.journal.medium import SegmentReader
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.compacted_frame import header_of
 from trilogue.actors.protocol.format.frames import HEADER_BYTES, Header, decode_frame, padded

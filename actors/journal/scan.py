@@ -39,8 +39,32 @@ from typing import NamedTuple
 
 from zlib_ng.zlib_ng import crc32
 
+from trilogue.actors.journal.control_records import (
+    FLAG_CLOSED,
+    FLAG_FILL,
+    FLAG_GAP,
+    FLAG_INCARNATION,
+    SEGMENT_FORMAT,
+    ChainBroken,
+    ControlRecord,
+    Entry,
+    FenceRecord,
+    FillRecord,
+    FrameFilled,
+    FrameFound,
+    FramesFound,
+    FrameUnreadable,
+    Gap,
+    HeadRecord,
+    IncarnationRaised,
+    JoinRecord,
+    Position,
+    SegmentClosed,
+    check_record_location,
+    decode_control,
+    follows,
+)
 from trilogue.actors.journal.medium import BLOCK_BYTES, ZEROS, Identity, Medium, SegmentReader
-from trilogue.actors.journal.control_records import FLAG_CLOSED, FLAG_FILL, FLAG_GAP, FLAG_INCARNATION, SEGMENT_FORMAT, ChainBroken, ControlRecord, Entry, FenceRecord, FillRecord, FrameFilled, FrameFound, FramesFound, FrameUnreadable, Gap, HeadRecord, IncarnationRaised, JoinRecord, Position, SegmentClosed, check_record_location, decode_control, follows
 from trilogue.actors.journal.replay_batches import ReplayBatch
 from trilogue.actors.journal.summary import FILL, Summary, load_summary
 from trilogue.actors.protocol.errors import Corrupt, DirectoryUnusable, NewerFormat, ProtocolError

@@ -28,8 +28,8 @@ from typing import Any, Final, NamedTuple
 import msgpack
 from zlib_ng.zlib_ng import crc32
 
-from trilogue.actors.journal.medium import Identity, Medium, SegmentReader
 from trilogue.actors.journal.control_records import FLAG_FILL, FramesFound
+from trilogue.actors.journal.medium import Identity, Medium, SegmentReader
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError
 from trilogue.actors.protocol.format.compacted_frame import FLAG_COMPACTED, header_of, inner_of, records_at
 from trilogue.actors.protocol.format.frames import HEADER_BYTES, Header, check_payload, decode_header

@@ -9,9 +9,19 @@ from pathlib import Path
 from typing import Final
 
 from trilogue.actors.config import NOBODY, Credentials
+from trilogue.actors.journal.control_records import (
+    Entry,
+    FenceRecord,
+    FillRecord,
+    FrameFilled,
+    FrameFound,
+    Gap,
+    IncarnationRaised,
+    JoinRecord,
+    control_bytes,
+)
 from trilogue.actors.journal.journal import Copied, Journal
 from trilogue.actors.journal.medium import Identity, Medium
-from trilogue.actors.journal.control_records import Entry, FenceRecord, FillRecord, FrameFilled, FrameFound, Gap, IncarnationRaised, JoinRecord, control_bytes
 from trilogue.actors.journal.scan import Scanner
 from trilogue.actors.protocol.errors import DirectoryUnusable
 from trilogue.actors.protocol.format.compacted_frame import header_of, payload_of_records

@@ -22,9 +22,26 @@ from typing import Final
 
 import msgpack
 
+from trilogue.actors.journal.control_records import (
+    FLAG_HEAD,
+    SEGMENT_FORMAT,
+    ChainBroken,
+    ControlRecord,
+    Entry,
+    FenceRecord,
+    FillRecord,
+    FrameFilled,
+    FrameFound,
+    FrameUnreadable,
+    Gap,
+    HeadRecord,
+    IncarnationRaised,
+    JoinRecord,
+    Position,
+    check_record_location,
+)
 from trilogue.actors.journal.media.files import IDENTITY, FilesMedium, segment_path, segments_in, sync_directory
 from trilogue.actors.journal.medium import Identity, SegmentReader
-from trilogue.actors.journal.control_records import FLAG_HEAD, SEGMENT_FORMAT, ChainBroken, ControlRecord, Entry, FenceRecord, FillRecord, FrameFilled, FrameFound, FrameUnreadable, Gap, HeadRecord, IncarnationRaised, JoinRecord, Position, check_record_location
 from trilogue.actors.journal.scan import Scanner, _Segment
 from trilogue.actors.journal.summary import record_at
 from trilogue.actors.migrations.journal_copy import JUMP_BITS, JournalCopy, Progress, StoreLocation

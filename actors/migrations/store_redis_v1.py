@@ -25,6 +25,15 @@ from operator import itemgetter
 from typing import Any, Final
 from zlib import crc32
 
+from trilogue.actors.journal.control_records import (
+    FLAG_FILL,
+    FenceRecord,
+    FillRecord,
+    Gap,
+    IncarnationRaised,
+    JoinRecord,
+    decode_control,
+)
 from trilogue.actors.journal.media.redis import ID_CHARACTERS, RedisMedium, store_key
 from trilogue.actors.journal.media.redis_address import WITNESS, parse_redis_url
 from trilogue.actors.journal.media.redis_server import (
@@ -35,7 +44,6 @@ from trilogue.actors.journal.media.redis_server import (
     Word,
 )
 from trilogue.actors.journal.medium import Identity
-from trilogue.actors.journal.control_records import FLAG_FILL, FenceRecord, FillRecord, Gap, IncarnationRaised, JoinRecord, decode_control
 from trilogue.actors.migrations.journal_copy import ANY_FRAME_BYTES, JUMP_BITS, JournalCopy, Progress, StoreLocation
 from trilogue.actors.protocol.errors import ProtocolError, ServerUnusable
 from trilogue.actors.protocol.format.compacted_frame import FLAG_COMPACTED, header_of

@@ -1,9 +1,8 @@
-"""Connections between processes: framing, requests and responses, and back-pressure.
+"""A connection between two processes: requests and responses, and back-pressure.
 
-``protocol.format.wire_messages`` defines the messages, and ``handshake`` the start of a connection. Rules:
+``framing`` defines the frames, ``protocol.format.wire_messages`` the messages, and ``handshake`` the start. Rules:
 
-1. A frame is ``magic u16 · framing u8 · 0 u8 · length u32 · crc u32``, then a msgpack array. Oversized frames are refused.
-   Until the peer is authenticated, the size limit is `handshake_bytes_max`.
+1. Oversized frames are refused. Until the peer is authenticated, the size limit is `handshake_bytes_max`.
 2. Messages are delivered only after the peer has proved that it knows the token.
 3. A malformed frame closes its connection with a reason (`GOODBYE`) and affects nothing else.
 4. Nothing is ever pickled.
@@ -23,7 +22,6 @@ import contextlib
 import itertools
 import logging
 import socket
-import struct
 import sys
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import Executor
@@ -33,6 +31,8 @@ from typing import Any, Final, NamedTuple, Protocol, cast
 import msgpack
 from zlib_ng.zlib_ng import crc32
 
+from trilogue.actors.net.addresses import join_address
+from trilogue.actors.net.framing import MARK, PREFIX_BYTES, pack, pack_item, pack_prefix, unpack_prefix, wrong_mark
 from trilogue.actors.net.handshake import TLS_ONLY, Handshake
 from trilogue.actors.net.tls import Tls
 from trilogue.actors.net.tokens import Trust
@@ -45,18 +45,10 @@ from trilogue.actors.runtime.tasks import Timer
 
 logger = logging.getLogger(__name__)
 
-MAGIC: Final = 0x4C54  # b"TL"
-FRAMING: Final = 2  # version of the frame header, independent of the message protocol version
 WRITE_BUFFER_BYTES_HIGH: Final = 4 * 1024 * 1024
 GATHERED_BYTES_MAX: Final = 64 * KIB
-_MARK: Final = MAGIC | FRAMING << 16  # magic, framing and the zero byte as one integer
-_PREFIX_BYTES: Final = 12
-_pack_prefix = struct.Struct("<III").pack
-_unpack_prefix = struct.Struct("<III").unpack_from
-_pack = msgpack.Packer(use_bin_type=True, autoreset=True).pack
-_pack_array_head: Callable[[int], bytes] = msgpack.Packer(autoreset=True).pack_array_header
+TLS_PREAMBLE: Final = pack([GOODBYE, TLS_ONLY])
 _unpack = msgpack.unpackb
-_ARRAYS = [bytes([0x90 | length]) for length in range(16)]  # msgpack headers of short arrays, by length
 
 OnMessage = Callable[["Connection", list[Any]], None]
 OnClosed = Callable[["Connection", str], None]
@@ -72,46 +64,6 @@ class Refused(Exception):
 
     def __str__(self) -> str:
         return self.text
-
-
-def pack(message: list[Any]) -> bytes:
-    """Serialize a message as a frame for `Connection.send_packed`, so that it is packed only once for several peers."""
-    payload = _pack(message)
-    packed: bytes = _pack_prefix(_MARK, len(payload), crc32(payload)) + payload
-    return packed
-
-
-def pack_item(item: Any) -> bytes:
-    """Serialize one message item for `pack_items`, so that it is packed only once for several messages."""
-    packed: bytes = _pack(item)
-    return packed
-
-
-def pack_items(*items: bytes) -> bytes:
-    """Build a frame from at most 15 items serialized by `pack_item`."""
-    payload = b"".join((_ARRAYS[len(items)], *items))
-    return _pack_prefix(_MARK, len(payload), crc32(payload)) + payload
-
-
-def array_head(length: int) -> bytes:
-    """Return the msgpack header of an array of `length` items."""
-    return _ARRAYS[length] if length < len(_ARRAYS) else _pack_array_head(length)
-
-
-def split_address(address: str) -> tuple[str, int]:
-    """Split "host:port" into (host, port). IPv6 hosts are in brackets. Raises `Unavailable` if the address is malformed."""
-    host, _, port = address.rpartition(":")
-    if not host or not port.isdecimal() or len(port) > 5 or int(port) > 65_535:
-        raise Unavailable(f"{address!r} is not an address: write it as HOST:PORT")
-    return host.strip("[]"), int(port)
-
-
-def join_address(host: str, port: int) -> str:
-    """Format a host and a port as "host:port", with brackets around an IPv6 host."""
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-
-
-TLS_PREAMBLE: Final = pack([GOODBYE, TLS_ONLY])
 
 
 class Principal(NamedTuple):
@@ -276,8 +228,8 @@ class Connection(asyncio.Protocol):
 
     def reply_packed(self, request_id: int, *parts: bytes) -> None:
         """Send a response whose value is already serialized, as the concatenation of `parts`."""
-        payload = b"".join((_pack([REPLY, request_id, 0, None])[:-1], *parts))  # strip the one-byte None
-        (self._gather if self._has_more else self.send_packed)(_pack_prefix(_MARK, len(payload), crc32(payload)) + payload)
+        payload = b"".join((pack_item([REPLY, request_id, 0, None])[:-1], *parts))  # strip the one-byte None
+        (self._gather if self._has_more else self.send_packed)(pack_prefix(MARK, len(payload), crc32(payload)) + payload)
 
     def refuse(self, request_id: int, code: Code, text: str) -> None:
         """Respond to a request with a refusal."""
@@ -488,13 +440,13 @@ class Connection(asyncio.Protocol):
         self._turn_is_over = False
         frames_left, turn_bytes = self._limits.turn_frames_max, self._limits.turn_bytes
         try:
-            while size - offset >= _PREFIX_BYTES and not self.closed:
-                mark, length, crc = _unpack_prefix(view, offset)
-                if mark != _MARK:
-                    raise _wrong_mark(mark, self.peer)
+            while size - offset >= PREFIX_BYTES and not self.closed:
+                mark, length, crc = unpack_prefix(view, offset)
+                if mark != MARK:
+                    raise wrong_mark(mark, self.peer)
                 if length > self._bytes_max:
                     raise ProtocolError(f"a frame of {length} bytes: {self._bytes_max} at most")
-                start = offset + _PREFIX_BYTES
+                start = offset + PREFIX_BYTES
                 end = start + length
                 # After `end_turn`, even a partial frame pauses reading. Otherwise uvloop would read up to 8 MB more.
                 if size < end and not self._turn_is_over:
@@ -665,14 +617,6 @@ class Connection(asyncio.Protocol):
         self._on_closed(self, reason)
 
 
-def _wrong_mark(mark: int, peer: str) -> ProtocolError | VersionMismatch:
-    magic, framing, zero = mark & 0xFFFF, mark >> 16 & 0xFF, mark >> 24
-    if magic != MAGIC or zero:
-        return ProtocolError(f"wrong magic {magic:#06x}: this is not the trilogue protocol")
-    older = f"at {peer}" if framing < FRAMING else f"on the side that uses framing {FRAMING}"
-    return VersionMismatch(f"{peer} uses framing {framing}, and its peer uses framing {FRAMING}: upgrade trilogue {older}")
-
-
 def _enable_keepalive(raw: socket.socket, silent_ms: int) -> None:
     """Make the kernel close the connection when the peer's machine stops responding.
 
@@ -684,59 +628,3 @@ def _enable_keepalive(raw: socket.socket, silent_ms: int) -> None:
     raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, max(1, silent_ms // 2000))
     raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
     raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, silent_ms)
-
-
-async def connect(
-    address: str,
-    trust: Trust | str,
-    *,
-    on_message: OnMessage,
-    on_closed: OnClosed,
-    limits: Limits = DEFAULT_LIMITS,
-) -> Connection:
-    """Connect to `address` and complete the handshake. Raises `Unavailable`, `NotAuthorized` or `ProtocolError`.
-
-    `on_closed` is called once for each connection that this function returns, and never for a failed attempt.
-    """
-    trust = Trust.of(trust)
-    *newer, oldest = trust.tokens() or [""]
-    for token in newer:
-        try:
-            return await _connect(address, trust, token, on_message, on_closed, limits)
-        except VersionMismatch:
-            raise
-        except NotAuthorized:
-            continue  # the peer may not have this token yet
-    return await _connect(address, trust, oldest, on_message, on_closed, limits)
-
-
-async def _connect(
-    address: str, trust: Trust, token: str, on_message: OnMessage, on_closed: OnClosed, limits: Limits
-) -> Connection:
-    host, port = split_address(address)
-    silent: list[bool] = [True]
-
-    def closed(connection: Connection, reason: str) -> None:
-        if not silent[0]:
-            on_closed(connection, reason)
-
-    loop = asyncio.get_running_loop()
-    try:
-        async with asyncio.timeout(limits.handshake_timeout_ms / 1000):
-            _, connection = await loop.create_connection(
-                lambda: Connection(trust, on_message, closed, limits, token=token), host, port
-            )
-    except TimeoutError:
-        raise Unavailable(f"{address} does not answer: is the system up? `trilogue status` tells") from None
-    except OSError as error:
-        raise Unavailable(f"cannot reach {address}: {error.strerror or error}; is the system up?") from None
-    connection.peer = address
-    try:
-        await connection.authenticated
-    except BaseException:
-        connection.close()
-        raise
-    silent[0] = False
-    if connection.closed:
-        raise Unavailable(f"the connection to {address} ended at once: try again")
-    return connection

@@ -17,7 +17,8 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from trilogue.actors.net.connection import Connection, OnClosed, OnMessage, Principal, join_address, split_address
+from trilogue.actors.net.addresses import join_address, split_address
+from trilogue.actors.net.connection import Connection, OnClosed, OnMessage, Principal
 from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError, TrilogueError, UsageError
 from trilogue.actors.protocol.format.wire_messages import Code

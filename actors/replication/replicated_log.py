@@ -25,7 +25,8 @@ from functools import partial
 from typing import Any, Protocol
 
 from trilogue.actors.config import AddressBook, SessionConfig
-from trilogue.actors.net.connection import Connection, Refused, pack
+from trilogue.actors.net.connection import Connection, Refused
+from trilogue.actors.net.framing import pack
 from trilogue.actors.net.requests import first_response
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
 from trilogue.actors.protocol.format.wire_messages import APPEND, HEARTBEAT, STORED, Code, MessageType

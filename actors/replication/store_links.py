@@ -13,7 +13,8 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from trilogue.actors.config import AddressBook, SessionConfig, trust_of
-from trilogue.actors.net.connection import Connection, OnMessage, Refused, connect
+from trilogue.actors.net.connection import Connection, OnMessage, Refused
+from trilogue.actors.net.dialling import connect
 from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, Unavailable
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.replication.partition_record import Replica

@@ -25,9 +25,9 @@ from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.net.requests import retry_until
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import header_of, lost_frame
+from trilogue.actors.protocol.format.records import GONE
 from trilogue.actors.protocol.format.wire_messages import Code, FenceResponse, MessageType, StoreView
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.messages import GONE
 from trilogue.actors.protocol.register.proposal import ValueWritten
 from trilogue.actors.protocol.replication.partition_record import decode_record, encode_record, record_key
 from trilogue.actors.protocol.replication.partition_writer import Inspect, InspectedEvent, PartitionWriter

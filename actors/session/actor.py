@@ -30,6 +30,7 @@ from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.net.server import Server, listen_preferring, respond_later, respond_with_logs
 from trilogue.actors.protocol.delivery.feeds import FeedResponse, Feeds, WorkerSlot
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable, UsageError
+from trilogue.actors.protocol.format.records import ERASED, ClockJumps, Numbered, Run, Unnumbered, pack_records, unpack_record
 from trilogue.actors.protocol.format.wire_messages import (
     ACKED,
     FEED,
@@ -43,7 +44,6 @@ from trilogue.actors.protocol.format.wire_messages import (
 )
 from trilogue.actors.protocol.ids import check_sender_id, check_session, sender_of
 from trilogue.actors.protocol.invariants import require
-from trilogue.actors.protocol.messages import ERASED, ClockJumps, Numbered, Run, Unnumbered, pack_records, unpack_record
 from trilogue.actors.protocol.register.voter_set import voter_set_from
 from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite
 from trilogue.actors.protocol.sequencing.message_cache import LEASE_WAIT_S, Tails

@@ -9,8 +9,8 @@ from collections.abc import Callable
 
 from trilogue.actors.net.requests import retry_until
 from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.protocol.format.records import ClockJumps
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.messages import ClockJumps
 from trilogue.actors.protocol.timing.log_clock import ClockReading, LogClock, Times
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.runtime.clocks import boot_us

@@ -20,10 +20,10 @@ from typing import Any
 from trilogue.actors.net.requests import retry_until
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey
+from trilogue.actors.protocol.format.records import Properties
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.messages import Properties
 from trilogue.actors.protocol.sequencing.sequencer_events import (
     LookupEffect,
     LookupResultEvent,

@@ -17,7 +17,8 @@ from typing import Any
 
 import msgpack
 
-from trilogue.actors.net.connection import Connection, Refused, pack_item, pack_items
+from trilogue.actors.net.connection import Connection, Refused
+from trilogue.actors.net.framing import pack_item, pack_items
 from trilogue.actors.protocol.delivery.fan_out import (
     CreditEvent,
     Deliver,
@@ -33,9 +34,9 @@ from trilogue.actors.protocol.delivery.fan_out import (
     SubscribedEvent,
 )
 from trilogue.actors.protocol.errors import InvalidRange, Unavailable
+from trilogue.actors.protocol.format.records import Run, unpack_record
 from trilogue.actors.protocol.format.wire_messages import DELIVER, SINCE, Code, MessageType
 from trilogue.actors.protocol.limits import LAGGING_PLACES_MAX, Limits
-from trilogue.actors.protocol.messages import Run, unpack_record
 from trilogue.actors.protocol.sequencing.message_cache import Tails
 from trilogue.actors.runtime.counters import Counts
 from trilogue.actors.runtime.process import spawn

@@ -18,13 +18,14 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
-from trilogue.actors.net.connection import Connection, array_head, pack_item
+from trilogue.actors.net.connection import Connection
+from trilogue.actors.net.framing import array_head, pack_item
 from trilogue.actors.net.server import respond_later
 from trilogue.actors.protocol.errors import InvalidRange, InvalidSession, ProtocolError, Unavailable, UsageError
+from trilogue.actors.protocol.format.records import TRIM, TrimRecord, Unnumbered
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.messages import TRIM, TrimRecord, Unnumbered
 from trilogue.actors.protocol.sequencing.message_cache import SessionTail, Tails
 from trilogue.actors.protocol.sequencing.sequencer_events import HeadsRequestedEvent
 from trilogue.actors.runtime.counters import Counts

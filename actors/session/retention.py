@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 
 from trilogue.actors.config import SessionConfig
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.messages import FLOOR, LowWatermark
+from trilogue.actors.protocol.format.records import FLOOR, LowWatermark
 from trilogue.actors.session.log_time import LogTime
 from trilogue.actors.session.reads import Note
 

@@ -27,10 +27,11 @@ from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.net.requests import retry_until
 from trilogue.actors.protocol.delivery.fan_out import cost_bytes
 from trilogue.actors.protocol.errors import ProtocolError, TrilogueError, Unavailable
+from trilogue.actors.protocol.format.records import EDITS, Run, messages_of
 from trilogue.actors.protocol.format.wire_messages import ACKED, SUBMIT, MessageType, error_of, has_moved, is_final
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.messages import EDITS, Message, Run, messages_of
+from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.timing.backoff import reconnect_after_s
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.connection.routes import Route, Routes

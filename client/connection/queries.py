@@ -17,9 +17,10 @@ from operator import ne
 from typing import Any, TypeVar
 
 from trilogue.actors.protocol.errors import HistoryTrimmed, InvalidRange, Unavailable, UsageError
+from trilogue.actors.protocol.format.records import Run, messages_in
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import check_session, partition_of
-from trilogue.actors.protocol.messages import Message, Run, messages_in
+from trilogue.actors.protocol.messages import Message
 from trilogue.client.connection.links import Links, runs_of
 
 LIMIT_MAX = 1_000_000

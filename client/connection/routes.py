@@ -24,7 +24,8 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, NamedTuple
 
-from trilogue.actors.net.connection import Connection, OnClosed, OnMessage, Refused, connect
+from trilogue.actors.net.connection import Connection, OnClosed, OnMessage, Refused
+from trilogue.actors.net.dialling import connect
 from trilogue.actors.net.requests import first_response
 from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, TrilogueError, Unavailable

@@ -16,10 +16,10 @@ from typing import Any, Final
 
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import Forbidden, InvalidRange, MessageTooLarge, SessionClosed, Unavailable
+from trilogue.actors.protocol.format.records import Properties
 from trilogue.actors.protocol.format.wire_messages import LARGE_BODIES_SINCE, MessageType
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, RELAYED, producer_id_of, sender_id_of
 from trilogue.actors.protocol.limits import SMALL_BODY_BYTES_MAX
-from trilogue.actors.protocol.messages import Properties
 from trilogue.actors.protocol.sequencing.mutations import (
     ANY,
     APPEND,

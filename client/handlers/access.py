@@ -16,9 +16,9 @@ from trilogue.actors.net.requests import retry_until
 from trilogue.actors.protocol.delivery.feeds import in_feed
 from trilogue.actors.protocol.errors import ConflictingRetry, NumberTooHigh, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import is_compacted, payload_of_records
+from trilogue.actors.protocol.format.records import KEYED, RUN, Run, unpack_items
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import sender_of
-from trilogue.actors.protocol.messages import KEYED, RUN, Run, unpack_items
 from trilogue.client.client import Client
 from trilogue.client.handlers.commits import WRITER, GroupSessionNames
 from trilogue.client.reading.bulk import BulkReader, SeqRange, SessionBounds, each

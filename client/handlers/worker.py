@@ -29,11 +29,12 @@ from typing import Any, Final, Generic, TypeVar
 
 from trilogue.actors.protocol.delivery.feeds import FeedOwnership, WorkerSlot
 from trilogue.actors.protocol.errors import ClientClosed, TrilogueError, Unavailable
+from trilogue.actors.protocol.format.records import unpack_items
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.invariants import violated
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.actors.protocol.messages import Message, unpack_items
+from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.sequencing.conditional_writes import Written
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.client import Client

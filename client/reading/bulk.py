@@ -32,9 +32,10 @@ import msgpack
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.net.requests import first_response, retry_until
 from trilogue.actors.protocol.errors import HistoryTrimmed, ProtocolError, Unavailable
+from trilogue.actors.protocol.format.records import Run, part_of, unpack_record
 from trilogue.actors.protocol.format.wire_messages import Code, HistoryRange, MessageType, error_of, is_final
 from trilogue.actors.protocol.ids import RESERVED
-from trilogue.actors.protocol.messages import Edit, Run, part_of, unpack_record
+from trilogue.actors.protocol.messages import Edit
 from trilogue.client.connection.links import Links, Read, Result
 from trilogue.client.connection.queries import History
 

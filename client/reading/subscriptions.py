@@ -40,10 +40,11 @@ from trilogue.actors.protocol.errors import (
     Unavailable,
     UsageError,
 )
+from trilogue.actors.protocol.format.records import Run, messages_of, part_of
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType, error_of, has_moved, is_final
 from trilogue.actors.protocol.ids import check_session, partition_of
 from trilogue.actors.protocol.limits import EARLY_MESSAGES, SHARE_BYTES_MIN, SHARE_MESSAGES_MIN, WINDOW_BYTES, WINDOW_MESSAGES
-from trilogue.actors.protocol.messages import Message, Run, messages_of, part_of
+from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.timing.backoff import reconnect_after_s
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import ownership

@@ -12,8 +12,8 @@ import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
+from trilogue.actors.protocol.format.records import ERASED, Run
 from trilogue.actors.protocol.ids import check_session, partition_of, sender_of
-from trilogue.actors.protocol.messages import ERASED, Run
 from trilogue.client.connection.queries import SEQ_MAX, check_count
 from trilogue.client.reading.bulk import BulkReader, SeqRange, each
 

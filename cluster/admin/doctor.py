@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 from cryptography import x509
 
 from trilogue.actors.host_checks import checkup
-from trilogue.actors.net.connection import split_address
+from trilogue.actors.net.addresses import split_address
 from trilogue.actors.protocol.errors import Unavailable, counted
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS

@@ -34,8 +34,10 @@ from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
 from trilogue.actors.config import AddressBook
-from trilogue.actors.net.connection import Connection, connect, join_address, split_address
+from trilogue.actors.net.addresses import join_address, split_address
+from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.connection import Refused as RequestRefused
+from trilogue.actors.net.dialling import connect
 from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.net.server import Server, listen_preferring, respond_later, respond_with_logs
 from trilogue.actors.net.tokens import Trust

@@ -27,9 +27,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import pyarrow as pa
 
 from trilogue.actors.protocol.errors import HistoryTrimmed, TrilogueError, UsageError
+from trilogue.actors.protocol.format.records import Run, part_of
 from trilogue.actors.protocol.ids import check_session, partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
-from trilogue.actors.protocol.messages import Run, part_of
 from trilogue.client import Client
 from trilogue.client.client import tables_of
 from trilogue.client.connection.discovery import find

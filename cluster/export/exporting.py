@@ -29,9 +29,10 @@ import pyarrow.parquet as pq
 
 from trilogue.actors.protocol.delivery.fan_out import MESSAGE_COST_BYTES
 from trilogue.actors.protocol.errors import InvalidRange, TrilogueError, UsageError, WrongCluster, counted
+from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.ids import check_session, partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
-from trilogue.actors.protocol.messages import Edit, Run
+from trilogue.actors.protocol.messages import Edit
 from trilogue.client.client import tables_of
 from trilogue.client.reading.bulk import PartitionStores, SeqRange
 from trilogue.client.reading.tables import SCHEMA, Columns, RowChunk, Tables

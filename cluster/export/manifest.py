@@ -25,7 +25,7 @@ import pyarrow.compute as pc
 from pydantic import TypeAdapter, ValidationError
 
 from trilogue.actors.protocol.errors import NewerFormat, UsageError
-from trilogue.actors.protocol.messages import Run
+from trilogue.actors.protocol.format.records import Run
 
 FORMAT: Final = 2
 MANIFEST: Final = "partition=00000/_trilogue.parquet"

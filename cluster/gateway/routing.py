@@ -37,9 +37,9 @@ from trilogue.actors.protocol.errors import (
     Unavailable,
     UsageError,
 )
+from trilogue.actors.protocol.format.records import messages_of
 from trilogue.actors.protocol.ids import POSITIONS, check_session, partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
-from trilogue.actors.protocol.messages import messages_of
 from trilogue.actors.protocol.rights import Rights
 from trilogue.actors.protocol.sequencing.mutations import APPEND, CREATE, Mutation, MutationOutcome, MutationResult
 from trilogue.actors.runtime.tasks import Tasks

@@ -13,7 +13,7 @@ from typing import Any
 import prometheus_client
 from prometheus_client.registry import Collector, CollectorRegistry
 
-from trilogue.actors.net.connection import join_address
+from trilogue.actors.net.addresses import join_address
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client.handlers import operating

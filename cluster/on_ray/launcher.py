@@ -16,7 +16,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
-from trilogue.actors.net.connection import join_address
+from trilogue.actors.net.addresses import join_address
 from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.deprecation import warn_deprecated
 from trilogue.actors.protocol.errors import LaunchError, SettingsDiffer, TrilogueError

@@ -22,7 +22,9 @@ import psutil
 import pytest
 
 from local_system.system import LocalSystem
-from trilogue.actors.net.connection import connect, pack, split_address
+from trilogue.actors.net.addresses import split_address
+from trilogue.actors.net.dialling import connect
+from trilogue.actors.net.framing import pack
 from trilogue.actors.net.tls import Tls
 from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.format.wire_messages import MessageType

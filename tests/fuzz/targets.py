@@ -24,16 +24,19 @@ from in_process_system import TOKEN, System
 from local_system.gateway import SECRET as KEY
 from local_system.gateway import token_of
 from trilogue.actors.journal import FenceRecord, Journal, open_identity
-from trilogue.actors.journal.media.memory import MemoryDisk, MemoryMedium
 from trilogue.actors.journal.control_records import FrameFound, decode_control
-from trilogue.actors.net.connection import TLS_PREAMBLE, Connection, Refused, connect, pack, split_address
+from trilogue.actors.journal.media.memory import MemoryDisk, MemoryMedium
+from trilogue.actors.net.addresses import split_address
+from trilogue.actors.net.connection import TLS_PREAMBLE, Connection, Refused
+from trilogue.actors.net.dialling import connect
+from trilogue.actors.net.framing import pack
 from trilogue.actors.net.tokens import Trust, rights_in
 from trilogue.actors.protocol.errors import DataError, NotAuthorized, ProtocolError, Unavailable, UsageError
 from trilogue.actors.protocol.format.compacted_frame import header_of
 from trilogue.actors.protocol.format.frames import decode_frame, encode_frame
+from trilogue.actors.protocol.format.records import unpack_records
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, MIB
-from trilogue.actors.protocol.messages import unpack_records
 from trilogue.actors.protocol.replication.partition_record import decode_record
 from trilogue.actors.runtime.event_log import line_of, read_logs
 from trilogue.client import Rights, new_token

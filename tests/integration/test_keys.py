@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from local_system.bare import TOKEN, BareSystem, serving
-from trilogue.actors.net.connection import connect
+from trilogue.actors.net.dialling import connect
 from trilogue.actors.protocol.format.frames import decode_frame, payload_of
+from trilogue.actors.protocol.format.records import ALIAS, KEYED, unpack_items
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.messages import ALIAS, KEYED, unpack_items
 from trilogue.client import Ack, ConflictingKey
 from trilogue.cluster.admin.verify.log_checker import Findings, PartitionChecker
 

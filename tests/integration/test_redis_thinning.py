@@ -18,7 +18,7 @@ from trilogue.actors.journal.media.redis import REPLACE, RedisMedium
 from trilogue.actors.journal.media.redis_address import parse_redis_url
 from trilogue.actors.journal.media.redis_server import RedisConnection, RedisConnectionLost
 from trilogue.actors.protocol.format.compacted_frame import is_compacted
-from trilogue.actors.protocol.messages import FLOOR, TRIM
+from trilogue.actors.protocol.format.records import FLOOR, TRIM
 from trilogue.bench.harness.redis_process import RedisServer
 from trimmed_store import Store, run, seqs
 

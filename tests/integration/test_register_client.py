@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from trilogue.actors.net.connection import Connection, connect
+from trilogue.actors.net.connection import Connection
+from trilogue.actors.net.dialling import connect
 from trilogue.actors.net.server import Server
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
 from trilogue.actors.protocol.format.wire_messages import MessageType

@@ -13,12 +13,13 @@ import pytest
 from trilogue.actors.config import StoreConfig
 from trilogue.actors.journal import Journal, JournalFull
 from trilogue.actors.journal.control_records import HeadRecord, encode_control
-from trilogue.actors.net.connection import Connection, Refused, connect
+from trilogue.actors.net.connection import Connection, Refused
+from trilogue.actors.net.dialling import connect
 from trilogue.actors.protocol.errors import NewerFormat, Unavailable
 from trilogue.actors.protocol.format.frames import encode_frame
+from trilogue.actors.protocol.format.records import RUN, Run, pack_records
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.actors.protocol.messages import RUN, Run, pack_records
 from trilogue.actors.store import actor as store_actor
 from trilogue.actors.store import reader as store_reader
 from trilogue.actors.store.actor import StoreActor

@@ -24,7 +24,7 @@ from simulated.shrink import anomalies_of, shrunk
 from soak import play_chunk
 
 from trilogue.actors.protocol.format.frames import encode_frame
-from trilogue.actors.protocol.messages import pack_records
+from trilogue.actors.protocol.format.records import pack_records
 from trilogue.actors.protocol.timing.backoff import attempts_max
 
 CHUNKS, CHUNK_SEEDS = 20, 30

@@ -34,8 +34,8 @@ from trilogue.actors.journal import (
 from trilogue.actors.journal.compaction import Compaction, LeftOf
 from trilogue.actors.protocol.format.compacted_frame import compact_frame, header_of
 from trilogue.actors.protocol.format.frames import decode_frame, encode_frame, payload_of
+from trilogue.actors.protocol.format.records import RUN
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.actors.protocol.messages import RUN
 from trilogue.actors.protocol.storage.store_state import (
     AppendRequestEvent,
     BackfillRequestEvent,

@@ -15,8 +15,8 @@ from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.journal import FilesMedium, Journal, Medium, open_identity
 from trilogue.actors.protocol.format.compacted_frame import find_record, header_of
 from trilogue.actors.protocol.format.frames import encode_frame
+from trilogue.actors.protocol.format.records import RUN, Run, TrimmedRun, pack_records
 from trilogue.actors.protocol.limits import KIB, Limits
-from trilogue.actors.protocol.messages import RUN, Run, TrimmedRun, pack_records
 from trilogue.actors.protocol.storage.store_state import BackfillRequestEvent, FenceRequestEvent
 from trilogue.actors.store.actor import record_of
 from trilogue.actors.store.compactor import Compactor

@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from typing import Any
 
 from trilogue.actors.protocol.format.frames import Header, decode_frame, encode_frame
+from trilogue.actors.protocol.format.records import pack_records
 from trilogue.actors.protocol.format.wire_messages import Code, FenceResponse, MessageType, StoreView, TailEntry
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.messages import pack_records
 from trilogue.actors.protocol.replication.partition_record import Replica
 from trilogue.actors.protocol.replication.takeover import FenceRefusedEvent
 from trilogue.actors.protocol.replication.writer_events import (

@@ -18,8 +18,8 @@ from collections.abc import Hashable, Iterable, Iterator
 from itertools import chain
 from typing import NamedTuple
 
+from trilogue.actors.protocol.format.records import Run, part_of
 from trilogue.actors.protocol.invariants import require
-from trilogue.actors.protocol.messages import Run, part_of
 
 Source = Hashable
 

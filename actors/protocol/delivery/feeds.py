@@ -21,9 +21,9 @@ from enum import IntEnum
 from itertools import takewhile
 from typing import Any, Final, NamedTuple, TypeVar
 
+from trilogue.actors.protocol.format.records import pack_records
 from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.messages import pack_records
 
 ALARMS: Final = f"{RESERVED}alarms/"
 PAGE_OVERHEAD_BYTES: Final = 128

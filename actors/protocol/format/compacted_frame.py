@@ -23,7 +23,7 @@ from zlib_ng.zlib_ng import crc32
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.frames import HEADER_BYTES, Header, decode_frame, decode_header, encode_frame
 from trilogue.actors.protocol.format.idempotency_keys import digest_of
-from trilogue.actors.protocol.messages import EDIT, GONE, KEYED, RUN, keys_of, pack_records, unpack_record
+from trilogue.actors.protocol.format.records import EDIT, GONE, KEYED, RUN, keys_of, pack_records, unpack_record
 
 FLAG_COMPACTED: Final = 32
 NO_SENDER: Final = -1

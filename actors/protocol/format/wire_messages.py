@@ -2,7 +2,7 @@
 
 A message is a msgpack array whose first item is a `MessageType` value. The comments below show the remaining items. A message
 that starts with `id` is a *request*: the sender chooses the id and gets exactly one `REPLY` with that id, whose value is shown
-after the arrow. All other messages are one-way. `Run`, `Skip`, `Alias` and `TrimmedRun` are records (``protocol.messages``).
+after the arrow. All other messages are one-way. `Run`, `Skip`, `Alias` and `TrimmedRun` are records (``records``).
 
 Two adjacent versions of trilogue interoperate. A later version may add messages, or items at the end of a message, but sends
 them only on connections whose `version` is high enough. An unknown message or item is therefore an error and closes the

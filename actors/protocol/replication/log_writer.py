@@ -25,10 +25,10 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 
 from trilogue.actors.protocol.format.frames import encode_frame
+from trilogue.actors.protocol.format.records import pack_records
 from trilogue.actors.protocol.format.wire_messages import Code, FenceResponse
 from trilogue.actors.protocol.invariants import require, violated
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.messages import pack_records
 from trilogue.actors.protocol.replication.ensemble import (
     EnsembleChange,
     ReplicationOptions,

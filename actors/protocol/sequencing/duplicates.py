@@ -10,9 +10,9 @@
 from __future__ import annotations
 
 from trilogue.actors.protocol.format.idempotency_keys import digest_of
+from trilogue.actors.protocol.format.records import Alias, Numbered, Run, TrimmedRun
 from trilogue.actors.protocol.format.wire_messages import REPEATED_KEY, Code
 from trilogue.actors.protocol.invariants import require
-from trilogue.actors.protocol.messages import Alias, Numbered, Run, TrimmedRun
 from trilogue.actors.protocol.sequencing.sequencer_events import AckedEffect, Effect, RefusedEffect, Retry, RunRefusal
 
 

@@ -22,8 +22,8 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
+from trilogue.actors.protocol.format.records import Run, part_of
 from trilogue.actors.protocol.invariants import violated
-from trilogue.actors.protocol.messages import Run, part_of
 
 TAILS_BYTES_MAX: Final = 16 * 1024 * 1024
 TAILS_SESSIONS_MAX: Final = 16_384

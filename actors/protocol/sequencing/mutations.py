@@ -18,9 +18,9 @@ from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.actors.protocol.format.records import EDIT, REVISED, RUN, SKIP, TRIM, Alias, Numbered, Properties, Run, TrimmedRun
 from trilogue.actors.protocol.ids import EPOCH_NUMBERS, HIDDEN, follows, has_epochs
 from trilogue.actors.protocol.limits import CONTENT_TYPE_BYTES_MAX, TIME_END_US, Limits
-from trilogue.actors.protocol.messages import EDIT, REVISED, RUN, SKIP, TRIM, Alias, Numbered, Properties, Run, TrimmedRun
 
 LOOK, APPEND, CREATE, DELETE, REPLACE = range(5)
 """The actions of a mutation. LOOK changes nothing and has no sender. REPLACE without a body erases the message."""

@@ -33,11 +33,23 @@ from itertools import accumulate, groupby
 from typing import Any
 
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey, digest_of, new_upto
+from trilogue.actors.protocol.format.records import (
+    ALIAS,
+    FLOOR,
+    JUMPS,
+    KEYED,
+    REVISED,
+    RUN,
+    SKIP,
+    TRIM,
+    ClockJumps,
+    Run,
+    Unnumbered,
+)
 from trilogue.actors.protocol.format.wire_messages import REPEATED_KEY, Code
 from trilogue.actors.protocol.ids import has_epochs, partition_of
 from trilogue.actors.protocol.invariants import violated
 from trilogue.actors.protocol.limits import KIB, SMALL_BODY_BYTES_MAX, Limits
-from trilogue.actors.protocol.messages import ALIAS, FLOOR, JUMPS, KEYED, REVISED, RUN, SKIP, TRIM, ClockJumps, Run, Unnumbered
 from trilogue.actors.protocol.sequencing.duplicates import resolve_retry
 from trilogue.actors.protocol.sequencing.message_cache import Tails
 from trilogue.actors.protocol.sequencing.mutations import Mutation, MutationOutcome, MutationResult, decide

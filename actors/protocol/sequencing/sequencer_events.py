@@ -7,9 +7,9 @@ from typing import Any, NamedTuple
 
 from trilogue.actors.protocol.errors import InvalidKey, ProtocolError
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey
+from trilogue.actors.protocol.format.records import NO_PROPERTIES, Numbered, Properties, Run, Unnumbered
 from trilogue.actors.protocol.ids import check_key
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.messages import NO_PROPERTIES, Numbered, Properties, Run, Unnumbered
 from trilogue.actors.protocol.sequencing.mutations import Mutation, MutationResult
 
 Source = Hashable

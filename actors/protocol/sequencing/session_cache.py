@@ -21,9 +21,9 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 from trilogue.actors.protocol.format.idempotency_keys import NO_MESSAGE, KnownKey
+from trilogue.actors.protocol.format.records import NO_PROPERTIES
 from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.messages import NO_PROPERTIES
 from trilogue.actors.protocol.sequencing.sequencer_events import (
     HeadsLoadedEffect,
     LookupEffect,

@@ -19,8 +19,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from trilogue.actors.protocol.format.records import JUMPS, ClockJumps
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.messages import JUMPS, ClockJumps
 
 AHEAD_SLOWER: Final = 20
 """A lead of one hour is absorbed in 20 hours. Meanwhile a key is honoured for 25 h 16 min instead of 24 h, never for less."""

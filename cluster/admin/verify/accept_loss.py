@@ -16,9 +16,10 @@ from trilogue.actors.journal import FillRecord, Journal
 from trilogue.actors.journal.identity import read_identity
 from trilogue.actors.journal.scan import Scanner
 from trilogue.actors.protocol.format.compacted_frame import header_of, lost_frame, payload_of_records
+from trilogue.actors.protocol.format.records import GONE, SKIP, Alias, Record, Run, Skip, TrimmedRun, TrimRecord, unpack_records
 from trilogue.actors.protocol.ids import EPOCH_NUMBERS, follows
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.actors.protocol.messages import GONE, SKIP, Alias, Edit, Record, Run, Skip, TrimmedRun, TrimRecord, unpack_records
+from trilogue.actors.protocol.messages import Edit
 from trilogue.actors.store.contents import StoreContents
 from trilogue.cluster.admin.verify.stopped_system import ScannedStore, chain_of, copies_of, open_medium
 from trilogue.cluster.files import ClusterRecord, store_names

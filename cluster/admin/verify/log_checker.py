@@ -28,13 +28,10 @@ from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.compacted_frame import header_of, payload_of_records
 from trilogue.actors.protocol.format.frames import Header
 from trilogue.actors.protocol.format.idempotency_keys import digest_of
-from trilogue.actors.protocol.ids import follows, partition_of
-from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.actors.protocol.messages import (
+from trilogue.actors.protocol.format.records import (
     NO_PROPERTIES,
     Alias,
     ClockJumps,
-    Edit,
     LowWatermark,
     Properties,
     Record,
@@ -46,6 +43,9 @@ from trilogue.actors.protocol.messages import (
     unpack_items,
     unpack_record,
 )
+from trilogue.actors.protocol.ids import follows, partition_of
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.protocol.messages import Edit
 from trilogue.actors.protocol.timing.log_clock import Times, ago
 
 PROBLEMS_KEPT_MAX = 1_000

@@ -13,9 +13,9 @@ import msgpack
 from handled.world import BEGIN_US, Answer, Worker, World
 from recording_handler import DOINGS, HOPELESS, RecordingHandler, anomalies_of
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
+from trilogue.actors.protocol.format.records import FLOOR, RUN, LowWatermark, Run, messages_of
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.messages import FLOOR, RUN, LowWatermark, Run, messages_of
 from trilogue.client.handlers.calls import Group
 from trilogue.client.handlers.commits import AT_ONCE, SPAN_US, WRITER, Checkpoint, GroupSessionNames, commit_of, pack
 from trilogue.client.handlers.retries import RetryPolicy

@@ -15,9 +15,9 @@ from typing import Any
 
 from indexed_log import Log
 from trilogue.actors.protocol.delivery.feeds import FeedOwnership, FeedResponse, Feeds, WorkerSlot, in_feed
+from trilogue.actors.protocol.format.records import GONE, RUN, TRIM, Run, TrimmedRun, TrimRecord, Unnumbered, unpack_items
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import MIB, Limits
-from trilogue.actors.protocol.messages import GONE, RUN, TRIM, Run, TrimmedRun, TrimRecord, Unnumbered, unpack_items
 from trilogue.actors.protocol.sequencing import sequencer_events as submissions
 from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite, Written
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer

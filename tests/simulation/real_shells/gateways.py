@@ -15,7 +15,7 @@ from real_shells.system import PORT, TOKEN, System
 from real_shells.world import BEGIN_S, Process
 from trilogue.actors.index.disk_index import DiskIndex
 from trilogue.actors.protocol import ids
-from trilogue.actors.protocol.messages import NO_PROPERTIES
+from trilogue.actors.protocol.format.records import NO_PROPERTIES
 from trilogue.actors.protocol.sequencing import mutations, sequencer
 from trilogue.actors.session import actor
 from trilogue.actors.session.readers import Readers

@@ -25,8 +25,8 @@ from trilogue.actors.protocol.delivery import fan_out as subscriptions
 from trilogue.actors.protocol.delivery.fan_out import Deliver, PartitionSubscriptions
 from trilogue.actors.protocol.format import compacted_frame as compaction
 from trilogue.actors.protocol.format.frames import HEADER_BYTES, decode_frame, encode_frame
+from trilogue.actors.protocol.format.records import ALIAS, GONE, pack_records
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType
-from trilogue.actors.protocol.messages import ALIAS, GONE, pack_records
 from trilogue.actors.protocol.replication import log_writer as log
 from trilogue.actors.protocol.replication import partition_writer as writer
 from trilogue.actors.protocol.replication import takeover
@@ -556,7 +556,7 @@ def _arrival_order(self: Any, runs: Any) -> list[Any]:
 
 
 def _messages_of(run: Any) -> list[Any]:
-    from trilogue.actors.protocol.messages import messages_of
+    from trilogue.actors.protocol.format.records import messages_of
 
     return list(messages_of(run))
 

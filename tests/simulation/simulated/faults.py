@@ -16,7 +16,7 @@ from simulated.shells.client import ClientProcess
 from simulated.shells.session import SessionProcess
 from simulated.shells.store import INCARNATION, Disk, StoreProcess
 from simulated.shells.supervisor import SupervisorProcess
-from trilogue.actors.protocol.messages import FLOOR, LowWatermark
+from trilogue.actors.protocol.format.records import FLOOR, LowWatermark
 from trilogue.actors.protocol.replication.ensemble import ReplicationOptions
 
 PROCESSES_MAX = 14

@@ -27,9 +27,9 @@ from simulated.shells.supervisor import SupervisorProcess
 from simulated.witness import Witness, crc_of
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.compacted_frame import payload_of_records
+from trilogue.actors.protocol.format.records import ALIAS, keys_of, unpack_items
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.limits import KIB, Limits
-from trilogue.actors.protocol.messages import ALIAS, keys_of, unpack_items
 from trilogue.actors.protocol.replication.ensemble import ReplicationOptions
 
 STORES = ("store-1", "store-2", "store-3", "store-4")

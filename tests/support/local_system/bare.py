@@ -24,7 +24,8 @@ import uvloop
 
 from local_system.waiting import eventually
 from trilogue.actors.config import SessionConfig, StoreConfig
-from trilogue.actors.net.connection import Refused, connect
+from trilogue.actors.net.connection import Refused
+from trilogue.actors.net.dialling import connect
 from trilogue.actors.protocol.errors import DataError, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits

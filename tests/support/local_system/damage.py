@@ -15,7 +15,7 @@ import msgpack
 
 from history_checker import read_store
 from trilogue.actors.protocol.format.frames import HEADER_BYTES, Header, decode_header, encode_frame, payload_of
-from trilogue.actors.protocol.messages import pack_records, unpack_items
+from trilogue.actors.protocol.format.records import pack_records, unpack_items
 
 FRAME_BYTES_MAX = 1 << 30
 RUNS = 1, 6  # The record types of runs without and with keys.

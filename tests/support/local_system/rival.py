@@ -13,7 +13,7 @@ import sys
 from pathlib import Path
 
 from trilogue.actors.config import SessionConfig
-from trilogue.actors.net.connection import connect
+from trilogue.actors.net.dialling import connect
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.session.actor import SessionActor

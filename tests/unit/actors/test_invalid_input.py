@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from trilogue.actors.config import SessionConfig, StoreConfig
-from trilogue.actors.net.connection import connect
+from trilogue.actors.net.dialling import connect
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.runtime import process

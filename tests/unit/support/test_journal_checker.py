@@ -14,9 +14,9 @@ from trilogue.actors.journal import FenceRecord, FilesMedium, FillRecord, JoinRe
 from trilogue.actors.journal.control_records import SEGMENT_FORMAT, HeadRecord, control_bytes, encode_control
 from trilogue.actors.protocol.format.compacted_frame import compact_frame, encode_at_location
 from trilogue.actors.protocol.format.frames import HEADER_BYTES, encode_frame
+from trilogue.actors.protocol.format.records import TRIM, pack_records
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import KIB, Limits
-from trilogue.actors.protocol.messages import TRIM, pack_records
 from trilogue.actors.protocol.replication.partition_record import PartitionRecord, Range, Replica, encode_record
 from trilogue.actors.store.acceptor import Acceptor
 from trimmed_store import Store, filled

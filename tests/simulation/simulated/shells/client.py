@@ -14,10 +14,11 @@ from typing import Any
 from simulated.scheduler import Link, Process
 from simulated.shells.file import OutboxFile
 from trilogue.actors.protocol.errors import ConflictingKey, GivenUp, MessageTooLarge, ProofOfLoss, TrilogueError
+from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import sender_id_of
 from trilogue.actors.protocol.limits import KIB, Limits
-from trilogue.actors.protocol.messages import Message, Run
+from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.timing.backoff import ReconnectPacer
 from trilogue.client.connection.links import runs_of
 from trilogue.client.outbox.deadlines import Deadlines

@@ -22,9 +22,9 @@ from trilogue.actors.protocol.delivery.fan_out import (
     SubscribedEvent,
 )
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey
+from trilogue.actors.protocol.format.records import TRIM, Run, TrimRecord, Unnumbered, unpack_record
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.messages import TRIM, Run, TrimRecord, Unnumbered, unpack_record
 from trilogue.actors.protocol.replication.writer_events import FramesRefusedEvent, FramesStoredEvent
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.actors.protocol.sequencing.sequencer_events import (

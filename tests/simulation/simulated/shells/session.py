@@ -12,9 +12,9 @@ from simulated.scheduler import Link
 from simulated.shells.serving import AGAIN_MS, Serving
 from simulated.shells.store import LOG_ID, PARTITION, StoreProcess
 from simulated.witness import crc_of
+from trilogue.actors.protocol.format.records import FLOOR, LowWatermark, pack_records
 from trilogue.actors.protocol.format.wire_messages import Code, FenceResponse, MessageType, StoreView, TailEntry
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.messages import FLOOR, LowWatermark, pack_records
 from trilogue.actors.protocol.replication.ensemble import ReplicationOptions
 from trilogue.actors.protocol.replication.partition_record import Replica
 from trilogue.actors.protocol.replication.partition_writer import Inspect, InspectedEvent, PartitionWriter, RecoveredEffect

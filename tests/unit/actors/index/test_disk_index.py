@@ -13,7 +13,7 @@ from indexed_log import FOR_EVER, SENDERS, SMALL, Log
 from trilogue.actors.index import disk_index as catalogue
 from trilogue.actors.index.disk_index import FILE, DiskIndex, DiskIndexDamaged, DiskIndexWriter, Segment, crc_of
 from trilogue.actors.index.manager import IndexManager
-from trilogue.actors.protocol.messages import Run, messages_of
+from trilogue.actors.protocol.format.records import Run, messages_of
 from trilogue.actors.protocol.sequencing.sequencer_events import SessionStateQuery
 
 STEPS = [(k % 3, k % 2, 1 + k % 3) for k in range(40)]

@@ -11,7 +11,7 @@ import pytest
 
 from indexed_log import FOR_EVER, SENDERS, SMALL, Log
 from trilogue.actors.index.manager import IndexManager
-from trilogue.actors.protocol.messages import RUN, Run
+from trilogue.actors.protocol.format.records import RUN, Run
 from trilogue.actors.protocol.sequencing.sequencer_events import SessionStateQuery
 
 NAMES = [f"s-{k}" for k in range(12)]

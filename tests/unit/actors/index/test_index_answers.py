@@ -13,9 +13,10 @@ from indexed_log import FOR_EVER, SENDERS, SESSIONS, SMALL, Log
 from trilogue.actors.index import partition
 from trilogue.actors.index.disk_index import DiskIndexDamaged
 from trilogue.actors.index.partition import PartitionIndex
+from trilogue.actors.protocol.format.records import FLOOR, TRIM, LowWatermark, Run, TrimRecord, messages_of
 from trilogue.actors.protocol.format.wire_messages import HistoryRange
 from trilogue.actors.protocol.invariants import InvariantBroken
-from trilogue.actors.protocol.messages import FLOOR, TRIM, LowWatermark, Message, Run, TrimRecord, messages_of
+from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.sequencing.sequencer_events import SessionStateQuery
 from trilogue.client.reading.bulk import parse_records_page
 

@@ -12,7 +12,7 @@ from journal_backends import segment_name
 from journal_harness import Store, fence, with_bytes, without_s
 from trilogue.actors.protocol.errors import Corrupt
 from trilogue.actors.protocol.format.compacted_frame import compact_frame, is_compacted, items_of
-from trilogue.actors.protocol.messages import GONE
+from trilogue.actors.protocol.format.records import GONE
 from trilogue.actors.protocol.storage.store_state import BackfillRequestEvent, JoinRequestEvent
 
 ON_FILES = pytest.mark.parametrize("kind", ["files"], indirect=True)

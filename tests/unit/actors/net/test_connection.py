@@ -18,7 +18,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from trilogue.actors.net.connection import FRAMING, MAGIC, Connection, Refused, connect, join_address, pack, split_address
+from trilogue.actors.net.addresses import join_address, split_address
+from trilogue.actors.net.connection import Connection, Refused
+from trilogue.actors.net.dialling import connect
+from trilogue.actors.net.framing import FRAMING, MAGIC, pack
 from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.net.server import Server
 from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, Unavailable

@@ -2,7 +2,8 @@
 
 from types import SimpleNamespace
 
-from trilogue.actors.net.connection import Connection, join_address
+from trilogue.actors.net.addresses import join_address
+from trilogue.actors.net.connection import Connection
 
 
 def test_the_machine_of_an_ipv6_peer_has_no_brackets():

@@ -10,7 +10,8 @@ import msgpack
 import pytest
 
 from in_process_system import PARTITIONS, TOKEN, System, in_system
-from trilogue.actors.net.connection import Connection, connect
+from trilogue.actors.net.connection import Connection
+from trilogue.actors.net.dialling import connect
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import KIB, MIB

@@ -12,7 +12,9 @@ from typing import Any
 import pytest
 
 from trilogue.actors.net import handshake
-from trilogue.actors.net.connection import Connection, connect, split_address
+from trilogue.actors.net.addresses import split_address
+from trilogue.actors.net.connection import Connection
+from trilogue.actors.net.dialling import connect
 from trilogue.actors.net.server import Server
 from trilogue.actors.net.tls import Tls, check_actors_files
 from trilogue.actors.net.tokens import Trust

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from trilogue.actors.protocol.format.frames import HEADER_BYTES
+from trilogue.actors.protocol.format.records import RUN, pack_records
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, SENDER_BYTES_MAX, SESSION_BYTES_MAX
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, KIB, MIB, Limits
-from trilogue.actors.protocol.messages import RUN, pack_records
 
 
 @pytest.mark.parametrize("name", [field.name for field in dataclasses.fields(Limits)])

@@ -10,10 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from trilogue.actors.protocol.errors import ProtocolError
-from trilogue.actors.protocol.messages import (
+from trilogue.actors.protocol.format.records import (
     RUN,
     SKIP,
-    Message,
     Record,
     Run,
     Skip,
@@ -24,6 +23,7 @@ from trilogue.actors.protocol.messages import (
     unpack_record,
     unpack_records,
 )
+from trilogue.actors.protocol.messages import Message
 
 SENDER_ID = "alice/" + "0" * 32
 COUNT = st.integers(1, 2**63)

@@ -17,9 +17,9 @@ from trilogue.actors.net.connection import Refused
 from trilogue.actors.protocol.errors import Corrupt, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import header_of, items_of, lost_frame
 from trilogue.actors.protocol.format.frames import encode_frame
+from trilogue.actors.protocol.format.records import GONE, pack_records
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.messages import GONE, pack_records
 from trilogue.actors.protocol.replication.partition_record import PartitionRecord, Range, Replica
 from trilogue.actors.protocol.sequencing.sequencer_events import SessionStateQuery
 from trilogue.actors.protocol.storage.store_state import JoinRequestEvent

@@ -12,8 +12,8 @@ import pytest
 from trilogue.actors.journal import JournalBroken, compaction
 from trilogue.actors.journal.media import files
 from trilogue.actors.protocol.format.compacted_frame import encode_at_location, header_of, is_compacted, items_of
+from trilogue.actors.protocol.format.records import FLOOR, KEYED, RUN, TRIM
 from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.actors.protocol.messages import FLOOR, KEYED, RUN, TRIM
 from trilogue.actors.store import compactor as module
 from trilogue.actors.store.reader import StoreReader
 from trimmed_store import ANN, BODY, FOR_EVER, SMALL, Store, filled, run, seqs

@@ -8,10 +8,10 @@ import pytest
 
 from trilogue.actors.index.disk_index import FILE, remove
 from trilogue.actors.protocol.format.idempotency_keys import digest_of
+from trilogue.actors.protocol.format.records import EDIT, KEYED, REVISED, RUN, SKIP, TRIM, Properties, messages_of
 from trilogue.actors.protocol.format.wire_messages import HistoryRange
 from trilogue.actors.protocol.ids import producer_id_of
 from trilogue.actors.protocol.limits import MIB, Limits
-from trilogue.actors.protocol.messages import EDIT, KEYED, REVISED, RUN, SKIP, TRIM, Properties, messages_of
 from trilogue.actors.protocol.sequencing.duplicates import resolve_retry
 from trilogue.actors.protocol.sequencing.mutations import APPEND, Mutation, MutationOutcome
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer

@@ -9,7 +9,7 @@ from threading import Thread
 
 import pytest
 
-from trilogue.actors.protocol.messages import FLOOR, TRIM
+from trilogue.actors.protocol.format.records import FLOOR, TRIM
 from trilogue.actors.store import retention_search as expired
 from trilogue.actors.store.frame_positions import _SUMMED_AT_ONCE, FramePositions
 from trilogue.actors.store.retention_search import RetentionSearch

@@ -8,7 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from trilogue.actors.protocol.messages import RUN, Message, Run
+from trilogue.actors.protocol.format.records import RUN, Run
+from trilogue.actors.protocol.messages import Message
 from trilogue.client.reading.subscriptions import Inbox
 
 OUTBOX_ID = "0" * 32

@@ -16,8 +16,9 @@ from hypothesis import strategies as st
 
 from fake_session_actor import TOKEN, FakeSessionActor, NotYet, in_loop, system, until
 from trilogue.actors.protocol.errors import HistoryTrimmed, ProtocolError
+from trilogue.actors.protocol.format.records import RUN, SKIP, Run, Skip, messages_of, pack_records
 from trilogue.actors.protocol.format.wire_messages import Code, HistoryRange, MessageType
-from trilogue.actors.protocol.messages import RUN, SKIP, Message, Run, Skip, messages_of, pack_records
+from trilogue.actors.protocol.messages import Message
 from trilogue.client import Client, InvalidRange, InvalidSession, Limits, SyncClient, Unavailable
 from trilogue.client.client import tables_of
 from trilogue.client.reading.bulk import ReadPlanner, RecordsPage, SeqRange, Window, page_problem, parse_records_page

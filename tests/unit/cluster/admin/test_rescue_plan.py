@@ -10,8 +10,8 @@ import pytest
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.compacted_frame import compact_frame
 from trilogue.actors.protocol.format.frames import encode_frame
+from trilogue.actors.protocol.format.records import RUN, pack_records
 from trilogue.actors.protocol.format.wire_messages import FenceResponse, MessageType, TailEntry
-from trilogue.actors.protocol.messages import RUN, pack_records
 from trilogue.actors.protocol.replication.partition_record import PartitionRecord, Range, Replica, decode_record, encode_record
 from trilogue.cluster.admin import rescue
 from trilogue.cluster.admin.rescue import Layout, Rescue

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
+from trilogue.actors.protocol.format.records import FLOOR, TRIM
 from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.actors.protocol.messages import FLOOR, TRIM
 from trilogue.cluster.admin.verify import running_system as verify
 from trilogue.cluster.admin.verify.log_checker import Findings, PartitionChecker
 from trimmed_store import LOG_ID, SMALL, Store, filled

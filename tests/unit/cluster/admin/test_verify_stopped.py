@@ -24,8 +24,8 @@ from trilogue.actors.journal.media.redis import RedisMedium
 from trilogue.actors.journal.media.redis_address import parse_redis_url
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.frames import HEADER_BYTES, encode_frame
+from trilogue.actors.protocol.format.records import RUN, pack_records
 from trilogue.actors.protocol.ids import partition_of
-from trilogue.actors.protocol.messages import RUN, pack_records
 from trilogue.cluster.admin.verify.accept_loss import replace_lost_frames
 from trilogue.cluster.admin.verify.stopped_system import verify_down
 from trilogue.cluster.commands.cli import run as cli

@@ -15,9 +15,9 @@ from hypothesis import strategies as st
 
 from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop, until
 from trilogue.actors.protocol.errors import TrilogueError
+from trilogue.actors.protocol.format.records import RUN, Run
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.messages import RUN, Run
 from trilogue.cluster.export.datasets import Cutter, DatasetPart, assign, nodes_of, plan, read
 from trilogue.cluster.export.manifest import RANGES
 

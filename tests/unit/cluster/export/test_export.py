@@ -22,9 +22,9 @@ from pyarrow import dataset, fs
 
 from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop
 from trilogue.actors.protocol.errors import DirectoryInUse, InvalidRange, NewerFormat, TrilogueError, UsageError, WrongCluster
+from trilogue.actors.protocol.format.records import RUN, Run
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.messages import RUN, Run
 from trilogue.client.reading.tables import SCHEMA
 from trilogue.cluster.admin.verify.export_comparison import compare
 from trilogue.cluster.export import exporting

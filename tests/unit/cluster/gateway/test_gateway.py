@@ -30,9 +30,10 @@ from asgi import AsgiRequest, producer
 from in_process_system import TOKEN, System, in_system
 from local_system.gateway import SECRET, token_of
 from trilogue.actors.net.handshake import VERSION
+from trilogue.actors.protocol.format.records import Properties
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.limits import MIB
-from trilogue.actors.protocol.messages import Message, Properties
+from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.sequencing.mutations import MutationResult
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.client import DEFAULT_LIMITS, Limits, MessageTooLarge, SessionClosed

@@ -22,8 +22,8 @@ from trilogue.actors.protocol.delivery.fan_out import (
     SubscribedEvent,
     cost_bytes,
 )
+from trilogue.actors.protocol.format.records import RUN, Run, messages_of, part_of
 from trilogue.actors.protocol.invariants import InvariantBroken
-from trilogue.actors.protocol.messages import RUN, Run, messages_of, part_of
 
 SENDER_ID = "a/" + "0" * 32
 

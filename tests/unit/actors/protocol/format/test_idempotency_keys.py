@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey, digest_of, is_honoured, new_upto
+from trilogue.actors.protocol.format.records import ALIAS, KEYED, RUN, SKIP, Alias, Run, keys_of, pack_records, unpack_record
+from trilogue.actors.protocol.format.records import unpack_items as items_of
 from trilogue.actors.protocol.format.wire_messages import REPEATED_KEY, Code
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
-from trilogue.actors.protocol.messages import ALIAS, KEYED, RUN, SKIP, Alias, Run, keys_of, pack_records, unpack_record
-from trilogue.actors.protocol.messages import unpack_items as items_of
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.actors.protocol.sequencing.sequencer_events import (
     AckedEffect,

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from trilogue.actors.protocol.format.frames import encode_frame
+from trilogue.actors.protocol.format.records import pack_records
 from trilogue.actors.protocol.format.wire_messages import Code, FenceResponse, TailEntry
 from trilogue.actors.protocol.invariants import InvariantBroken
-from trilogue.actors.protocol.messages import pack_records
 from trilogue.actors.protocol.replication.ensemble import ReplicationOptions
 from trilogue.actors.protocol.replication.log_writer import LogWriter
 from trilogue.actors.protocol.replication.partition_record import PartitionRecord, Range, Replica

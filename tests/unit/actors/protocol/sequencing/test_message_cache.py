@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from trilogue.actors.protocol.format.records import FLOOR, TRIM, LowWatermark, TrimRecord
 from trilogue.actors.protocol.ids import producer_id_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.actors.protocol.messages import FLOOR, TRIM, LowWatermark, TrimRecord
 from trilogue.actors.protocol.sequencing.message_cache import LEASE_US, TAIL_MESSAGES_MAX, Tails
 from trilogue.actors.protocol.sequencing.mutations import DELETE, REPLACE, Mutation
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer

@@ -13,11 +13,11 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.frames import HEADER_BYTES
+from trilogue.actors.protocol.format.records import RUN, SKIP, Record, pack_records, unpack_records
 from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, KIB, Limits
-from trilogue.actors.protocol.messages import RUN, SKIP, Record, pack_records, unpack_records
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.actors.protocol.sequencing.sequencer_events import (
     AckedEffect,

@@ -8,10 +8,10 @@ import pytest
 
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.frames import decode_frame, encode_frame
+from trilogue.actors.protocol.format.records import pack_records
 from trilogue.actors.protocol.format.wire_messages import Code, FenceResponse, MessageType, StoreView, TailEntry
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.actors.protocol.messages import pack_records
 from trilogue.actors.protocol.storage.partition_state import Fence
 from trilogue.actors.protocol.storage.store_state import (
     AppendRequestEvent,

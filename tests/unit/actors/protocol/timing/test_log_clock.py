@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
+from trilogue.actors.protocol.format.records import JUMPS, ClockJumps
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.messages import JUMPS, ClockJumps
 from trilogue.actors.protocol.timing.log_clock import (
     AHEAD_SLOWER,
     ClockReading,

@@ -1,0 +1,50 @@
+"""The frames of a connection: ``magic u16 · framing u8 · 0 u8 · length u32 · crc u32``, then a msgpack array."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable
+from typing import Any, Final
+
+import msgpack
+from zlib_ng.zlib_ng import crc32
+
+from trilogue.actors.protocol.errors import ProtocolError, VersionMismatch
+
+MAGIC: Final = 0x4C54  # b"TL"
+FRAMING: Final = 2  # version of the frame header, independent of the message protocol version
+MARK: Final = MAGIC | FRAMING << 16  # magic, framing and the zero byte as one integer
+PREFIX_BYTES: Final = 12
+pack_prefix = struct.Struct("<III").pack
+unpack_prefix = struct.Struct("<III").unpack_from
+_pack_array_head: Callable[[int], bytes] = msgpack.Packer(autoreset=True).pack_array_header
+_ARRAYS = [bytes([0x90 | length]) for length in range(16)]  # msgpack headers of short arrays, by length
+
+pack_item: Callable[[Any], bytes] = msgpack.Packer(use_bin_type=True, autoreset=True).pack
+"""Serializes one message item for `pack_items`, so that it is packed only once for several messages."""
+
+
+def pack(message: list[Any]) -> bytes:
+    """Serialize a message as a frame for `Connection.send_packed`, so that it is packed only once for several peers."""
+    payload = pack_item(message)
+    return pack_prefix(MARK, len(payload), crc32(payload)) + payload
+
+
+def pack_items(*items: bytes) -> bytes:
+    """Build a frame from at most 15 items serialized by `pack_item`."""
+    payload = b"".join((_ARRAYS[len(items)], *items))
+    return pack_prefix(MARK, len(payload), crc32(payload)) + payload
+
+
+def array_head(length: int) -> bytes:
+    """Return the msgpack header of an array of `length` items."""
+    return _ARRAYS[length] if length < len(_ARRAYS) else _pack_array_head(length)
+
+
+def wrong_mark(mark: int, peer: str) -> ProtocolError | VersionMismatch:
+    """Return the error for a frame that does not start with `MARK`."""
+    magic, framing, zero = mark & 0xFFFF, mark >> 16 & 0xFF, mark >> 24
+    if magic != MAGIC or zero:
+        return ProtocolError(f"wrong magic {magic:#06x}: this is not the trilogue protocol")
+    older = f"at {peer}" if framing < FRAMING else f"on the side that uses framing {FRAMING}"
+    return VersionMismatch(f"{peer} uses framing {framing}, and its peer uses framing {FRAMING}: upgrade trilogue {older}")

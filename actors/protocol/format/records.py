@@ -1,0 +1,287 @@
+"""The records in a frame's payload. The record `Edit` is public, so it is defined in ``protocol.messages``.
+
+A payload is a msgpack array of records, and a record is an array whose first item is its kind. Message k of a run has the
+numbers n = first_n + k and seq = first_seq + k. The kinds are:
+
+    RUN   [1, session, sender_id, first_n, first_seq, stored_at_us, [sent_at_us …], [body …]]
+    SKIP  [2, session, sender_id, n, stored_at_us]      an abandoned number, which consumes its n but no seq
+    ALIAS [3, session, sender_id, n, seq, stored_at_us, digest]   a number whose message repeats the key of the message at
+                                                        `seq`; it consumes its n but no new seq
+    KEYED [6, …, [key or None …]]                       a RUN, plus the idempotency key of each message
+    TRIM  [5, session, before, stored_at_us]            removes the session's messages below the seq `before`
+    FLOOR [4, upto, stored_at_us]                       a low watermark: removes all messages in frames up to `upto`
+    LEAPS [8, [[from_us, to_us] …], stored_at_us]       the log's current list of clock jumps (``log_clock``)
+    GONE  [7, session, sender_id, first_n, first_seq, stored_at_us, count, [[k, key, digest] …]]   what remains of a trimmed
+                                                        run, with its unexpired keys; only in compacted frames
+                                                        (``compacted_frame``)
+    REVISED [9, session, Properties, stored_at_us]      the session's new properties (``mutations``)
+    EDIT  [10, session, seq, revision, stored_at_us, body or None]   the message's new body; None erases it permanently
+
+Readers receive a KEYED as a RUN without the keys, and an edited message as a separate run of kind REPLACED or ERASED. In a
+compacted frame, a string replaces each removed body: its hex digest if its key is unexpired, and otherwise "".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import count, repeat
+from typing import Any, NamedTuple
+
+import msgpack
+
+from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.actors.protocol.ids import sender_of
+from trilogue.actors.protocol.messages import Edit, Message
+
+RUN = 1
+SKIP = 2
+ALIAS = 3
+FLOOR = 4
+TRIM = 5
+KEYED = 6
+GONE = 7
+JUMPS = 8
+REVISED = 9
+EDIT = 10
+REPLACED = 11
+ERASED = 12
+EDITS = {RUN: "", REPLACED: "replaced", ERASED: "erased"}
+"""Maps each kind of run that readers receive to its value of `Message.edit`."""
+
+
+class Run(NamedTuple):
+    """Consecutive messages of one sender in one session."""
+
+    kind: int
+    session: str
+    sender_id: str
+    first_n: int
+    first_seq: int
+    stored_at_us: int
+    sent_at_us: list[int]
+    bodies: list[bytes]
+
+
+class Skip(NamedTuple):
+    """Records an abandoned number that has no message, so that the sender's next message can follow it."""
+
+    kind: int
+    session: str
+    sender_id: str
+    n: int
+    stored_at_us: int
+
+
+class Alias(NamedTuple):
+    """Records a number whose message repeats an idempotency key. It is acked with the `seq` of the original message."""
+
+    kind: int
+    session: str
+    sender_id: str
+    n: int
+    seq: int
+    stored_at_us: int
+    digest: bytes  # of the message body (``idempotency_keys``)
+
+
+class TrimRecord(NamedTuple):
+    """Removes the session's messages below the seq `before`."""
+
+    kind: int
+    session: str
+    before: int
+    stored_at_us: int
+
+
+class LowWatermark(NamedTuple):
+    """A low watermark that removes the messages of all sessions in the frames up to `upto`."""
+
+    kind: int
+    upto: int
+    stored_at_us: int
+
+
+class ClockJumps(NamedTuple):
+    """Sets the log's list of clock jumps, earliest first (``log_clock``)."""
+
+    kind: int
+    jumps: Sequence[Sequence[int]]
+    stored_at_us: int
+
+
+class TrimmedRun(NamedTuple):
+    """A run whose bodies a store has removed. Its numbers are kept so that retries can be recognized (G5)."""
+
+    kind: int
+    session: str
+    sender_id: str
+    first_n: int
+    first_seq: int
+    stored_at_us: int
+    messages: int
+    keyed: list[list[Any]]  # [k, key, body digest] for each message k whose key has not expired
+
+
+class Properties(NamedTuple):
+    """The metadata of a session that mutations can change."""
+
+    content_type: str = ""
+    closed: bool = False
+    after: int = 0  # the session's last seq at its latest deletion
+    life: int = 0  # the number of times that the session was deleted
+    revision: int = 0  # incremented by each edit and by each change of the other fields
+
+
+NO_PROPERTIES = Properties()
+
+
+class Revised(NamedTuple):
+    """Sets the session's properties."""
+
+    kind: int
+    session: str
+    properties: Properties
+    stored_at_us: int
+
+
+Numbered = Run | Skip | Alias | TrimmedRun
+"""Records that consume sender numbers."""
+
+Unnumbered = TrimRecord | LowWatermark | ClockJumps | Revised | Edit
+"""Records that consume no sender numbers."""
+
+Record = Numbered | Unnumbered
+
+_RUN_TYPES = [int, str, str, int, int, int, list, list]
+_SKIP_TYPES = [int, str, str, int, int]
+_ALIAS_TYPES = [int, str, str, int, int, int, bytes]
+_KEYED_TYPES = [*_RUN_TYPES, list]
+_TRIM_TYPES = [int, str, int, int]
+_FLOOR_TYPES = [int, int, int]
+_JUMPS_TYPES = [int, list, int]
+_GONE_TYPES = [int, str, str, int, int, int, int, list]
+_KEYED_GONE_TYPES = [int, str, bytes]
+_REVISED_TYPES = [int, str, list, int]
+_PROPERTIES_TYPES = [str, bool, int, int, int]
+_EDIT_TYPES = [[int, str, int, int, int, body] for body in (bytes, str, type(None))]
+_KEY_TYPES = {str, type(None)}
+_new = tuple.__new__
+
+pack_records: Callable[[list[Any]], bytes] = msgpack.Packer(use_bin_type=True, autoreset=True).pack
+"""Encodes records as a frame payload. Each record is a tuple or other sequence in one of the shapes above."""
+
+
+def unpack_records(payload: bytes | memoryview) -> list[Record]:
+    """Decode the records of a payload. Raises `ProtocolError` if the bytes are not valid output of `pack_records`."""
+    return [unpack_record(item) for item in unpack_items(payload)]
+
+
+def unpack_items(payload: bytes | memoryview) -> list[Any]:
+    """Decode a payload into unvalidated arrays, for use with `unpack_record` and `keys_of`."""
+    try:
+        raw = msgpack.unpackb(payload, use_list=True, raw=False, strict_map_key=True)
+    except (ValueError, msgpack.exceptions.UnpackException) as error:
+        raise ProtocolError(f"a frame's payload is not msgpack: {error}") from None
+    if not isinstance(raw, list):
+        raise ProtocolError("a frame's payload is not an array of records")
+    return raw
+
+
+def unpack_record(item: Any) -> Record:
+    """Convert an array to a record. Raises `ProtocolError` for an unknown shape."""
+    # This avoids `match`: in Python 3.11 each class pattern such as `int(…)` costs 0.6 µs, and an index reads millions.
+    if type(item) is list and item:
+        types = [*map(type, item)]
+        if types == _RUN_TYPES and item[0] in EDITS:
+            if item[3] > 0 and item[4] > 0 and item[7] and len(item[6]) == len(item[7]):
+                return _new(Run, item)
+        elif types == _SKIP_TYPES and item[0] == SKIP and item[3] > 0:
+            return _new(Skip, item)
+        elif types == _KEYED_TYPES and item[0] == KEYED:
+            if len(item[8]) == len(item[7]) and {*map(type, item[8])} <= _KEY_TYPES:
+                return unpack_record([RUN, *item[1:8]])
+        elif types == _ALIAS_TYPES and item[0] == ALIAS and item[3] > 0 and item[4] > 0:
+            return _new(Alias, item)
+        elif types == _GONE_TYPES and item[0] == GONE and min(item[3], item[4], item[6]) > 0:
+            if all(type(key) is list and [*map(type, key)] == _KEYED_GONE_TYPES and 0 <= key[0] < item[6] for key in item[7]):
+                return _new(TrimmedRun, item)
+        elif types == _TRIM_TYPES and item[0] == TRIM and item[2] > 0:
+            return _new(TrimRecord, item)
+        elif types == _FLOOR_TYPES and item[0] == FLOOR and item[1] > 0:
+            return _new(LowWatermark, item)
+        elif types == _JUMPS_TYPES and item[0] == JUMPS and all(map(_is_clock_jump, item[1])):
+            return _new(ClockJumps, item)
+        elif types == _REVISED_TYPES and item[0] == REVISED and [*map(type, item[2])] == _PROPERTIES_TYPES:
+            return Revised(REVISED, item[1], Properties(*item[2]), item[3])
+        elif types in _EDIT_TYPES and item[0] == EDIT and min(item[2:4]) > 0:
+            return _new(Edit, item)
+    raise ProtocolError(f"a record of unknown shape in a frame: kind {item[:1] if isinstance(item, list) else item!r}")
+
+
+def _is_clock_jump(item: Any) -> bool:
+    return type(item) is list and [*map(type, item)] == [int, int] and item[0] < item[1]
+
+
+def keys_of(item: list[Any]) -> list[str | None]:
+    """Return the keys in a record's array, or an empty list if it has none. `unpack_record` must have validated the array."""
+    return item[8] if item[0] == KEYED else []
+
+
+def messages_of(run: Run) -> list[Message]:
+    """Expand a run into individual messages for readers."""
+    kind, session, sender_id, first_n, first_seq, stored_at_us, sent_at_us, bodies = run
+    if len(sent_at_us) != len(bodies):
+        raise ValueError("a run has different numbers of timestamps and bodies")
+    # This avoids a Python-level loop, because a reader that is catching up decodes hundreds of thousands per second.
+    same = repeat(session), count(first_seq), repeat(sender_of(sender_id)), repeat(sender_id), count(first_n)
+    return [*map(_new, repeat(Message), zip(*same, bodies, sent_at_us, repeat(stored_at_us), repeat(EDITS.get(kind, ""))))]
+
+
+def messages_in(session: str, raw: Iterable[Any]) -> tuple[list[Message], bool]:
+    """Return the messages in a page of unvalidated run arrays, and whether the runs are contiguous.
+
+    Raises `ValueError` or `TypeError` if the arrays are not runs of this session.
+    """
+    messages: list[Message] = []
+    next_seq, dense = 0, True
+    known_id = sender = None
+    for item in raw:
+        kind, name, sender_id, n, seq, stored_at_us, sent_at_us, bodies = item
+        edit, size = EDITS.get(kind), len(bodies)
+        is_numbered = type(seq) is int and seq > 0 and type(n) is int
+        if edit is None or name != session or not is_numbered or not size or size != len(sent_at_us):
+            raise ValueError("a run of unknown shape, or of another session")
+        if seq != next_seq and next_seq:
+            dense = False
+        next_seq = seq + size
+        if size > 1:
+            messages += messages_of(item)
+            continue
+        if sender_id != known_id or sender is None:  # In a chat, most runs have one message and there are few senders.
+            known_id, sender = sender_id, sender_of(sender_id)
+        messages.append(_new(Message, (session, seq, sender, sender_id, n, bodies[0], sent_at_us[0], stored_at_us, edit)))
+    return messages, dense
+
+
+def part_of(run: Run, first_seq: int, count: int) -> Run:
+    """Return the sub-run of `count` messages that starts at `first_seq`. All of them must be in `run`."""
+    skip = first_seq - run.first_seq
+    if skip == 0 and count == len(run.bodies):
+        return run
+    return run._replace(
+        first_n=run.first_n + skip,
+        first_seq=first_seq,
+        sent_at_us=run.sent_at_us[skip : skip + count],
+        bodies=run.bodies[skip : skip + count],
+    )
+
+
+def edited(run: Run, bodies: Mapping[int, bytes | None]) -> list[Run]:
+    """Apply the edits `bodies` ({seq: new body}) to a run, and return the resulting runs as readers receive them."""
+    runs, at, end = list[Run](), run.first_seq, run.first_seq + len(run.bodies)
+    for seq, body in sorted(bodies.items()):
+        if at < seq:
+            runs.append(part_of(run, at, seq - at))
+        runs.append(part_of(run, seq, 1)._replace(kind=ERASED if body is None else REPLACED, bodies=[body or b""]))
+        at = seq + 1
+    return [*runs, part_of(run, at, end - at)] if at < end else runs

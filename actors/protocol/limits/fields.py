@@ -1,0 +1,41 @@
+"""Joins the topics' fields. Pickles and positional arguments depend on their order, so new fields go at the end of this file."""
+
+from dataclasses import dataclass, field
+
+from trilogue.actors.protocol.limits.clients import ClientLimits
+from trilogue.actors.protocol.limits.control import ControlLimits
+from trilogue.actors.protocol.limits.delivery import DeliveryLimits
+from trilogue.actors.protocol.limits.gateways import GatewayLimits
+from trilogue.actors.protocol.limits.network import NetworkLimits
+from trilogue.actors.protocol.limits.operations import OperationLimits
+from trilogue.actors.protocol.limits.partitions import PartitionLimits
+from trilogue.actors.protocol.limits.units import MIB
+
+
+class DeprecatedDefault(int):
+    """Marks the default of a deprecated field, to show that no caller passed it, even after `dataclasses.replace`."""
+
+
+@dataclass(frozen=True, init=False, repr=False, eq=False)
+class LimitFields(OperationLimits, DeliveryLimits, ControlLimits, GatewayLimits, PartitionLimits, ClientLimits, NetworkLimits):
+    __slots__ = ()  # A dataclass takes the fields of its last base first.
+
+    # Gateways
+    http_bytes_per_s: int = field(default=8 * MIB, kw_only=True)  # Byte rate limit per user, unless the token sets one.
+    http_queued_max: int = field(default=1_024, kw_only=True)  # Maximum rate-limited requests queued per user.
+    http_queue_ms: int = field(default=240_000, kw_only=True)  # Maximum queue time. Node's fetch times out at 300 s.
+    http_member_bodies_percent: int = field(default=25, kw_only=True)  # One user's share of `http_bodies_bytes_max`.
+    http_repeated_gap_ms: int = field(default=1_000, kw_only=True)  # Delay for a producer that repeats the same gap.
+    http_keys_poll_ms: int = field(default=1_000, kw_only=True)  # Interval at which key files are checked for changes.
+    gateway_report_ms: int = field(default=5_000, kw_only=True)  # Interval of a gateway's reports to the Supervisors.
+    gateway_listed_ms: int = field(default=600_000, kw_only=True)  # Time a gateway stays listed after its last report.
+    gateways_listed_max: int = field(default=1_024, kw_only=True)
+
+    # Client submissions
+    send_linger_ms: int = field(default=25, kw_only=True)  # Maximum time a busy client delays a message from `send`.
+    post_linger_ms: int = field(default=100, kw_only=True)  # Maximum delay while only messages from `post` are waiting.
+
+    # Deprecated
+    redis_page_bytes: int = field(default=DeprecatedDefault(2 * MIB), kw_only=True)
+    register_backoff_ms: int = field(default=DeprecatedDefault(10), kw_only=True)
+    register_backoff_longest_ms: int = field(default=DeprecatedDefault(300), kw_only=True)

@@ -1,0 +1,41 @@
+"""Limits on message sizes, connections, access and monitoring."""
+
+from dataclasses import dataclass
+
+from trilogue.actors.protocol.limits.units import KIB, MIB
+
+
+@dataclass(frozen=True, init=False, repr=False, eq=False)
+class NetworkLimits:
+    __slots__ = ()
+
+    # Messages
+    body_bytes_max: int = 2 * MIB
+    run_messages_max: int = 4096
+
+    # The wire protocol
+    wire_bytes_max: int = 8 * MIB
+    handshake_bytes_max: int = 4 * KIB
+    handshake_timeout_ms: int = 5_000
+    connections_max: int = 4096
+    request_timeout_ms: int = 10_000
+    dead_peer_ms: int = 10_000  # Time without a packet from the peer's machine before the kernel closes the connection.
+
+    # Access control and rate limits
+    strangers_max: int = 512  # Maximum number of unauthenticated connections.
+    stranger_bytes_max: int = 64 * KIB  # Maximum bytes from an unauthenticated peer, including its certificates.
+    failure_ms: int = 50  # Penalty time that each failed handshake adds to the peer's machine.
+    suspect_ms: int = 3_000  # Accumulated penalty time above which a machine's TLS handshakes are throttled.
+    suspects_max: int = 64  # Queue limit for throttled handshakes from a machine that also has authenticated peers.
+    suspect_gap_ms: int = 5  # Interval between throttled handshakes.
+    tokens_look_ms: int = 1_000  # Interval at which an actor checks its peers' tokens for expiry.
+    answers_max: int = 512  # Concurrent requests per connection in a SessionActor. At this limit it stops reading requests.
+    principal_answers_max: int = 8  # Concurrent requests per connection, in any actor, for a token with restricted rights.
+    principal_turns_max: int = 2  # Concurrent reads of one principal at a store.
+    principal_burst_ms: int = 1_000  # Burst allowance of a principal, expressed as time at its full rates.
+    principal_time_percent: int = 25  # Share of an actor's time for reading and authorizing one principal's messages.
+
+    # Monitoring
+    watch_ms: int = 1_000  # Minimum polling interval of `top`, `logs --follow` and the plain metrics endpoint.
+    metrics_ms: int = 5_000  # Interval at which an actor exports its metrics to Ray.
+    handlers_metrics_ms: int = 60_000  # Interval at which handler metrics are collected.

@@ -67,7 +67,7 @@ class SteadyClock:
         self._stands_us, self._tolerance_us = limits.clock_stands_ms * 1000, limits.clock_tolerance_ms * 1000
         self._unset_before_us = limits.clock_unset_before_ms * 1000
         self._offset_us = wall_us - boot_us
-        self._jumped = 0, 0
+        self._accepted_jump = 0, 0
         self._jumped: tuple[int, int] | None = None  # a jump that is not accepted yet: (new offset, `boot_us` when first seen)
 
     @property
@@ -86,9 +86,9 @@ class SteadyClock:
             self._jumped = offset_us, boot_us
         elif boot_us - self._jumped[1] >= self._stands_us:
             if self.jump_us > 0:
-                self._jumped = boot_us + self._offset_us, boot_us + offset_us
+                self._accepted_jump = boot_us + self._offset_us, boot_us + offset_us
             self._offset_us, self._jumped = offset_us, None
-        return ClockReading(boot_us + self._offset_us, *self._jumped)
+        return ClockReading(boot_us + self._offset_us, *self._accepted_jump)
 
 
 class LogClock:

@@ -34,14 +34,10 @@ from typing import Any
 from trilogue.actors.config import StoreConfig, trust_of
 from trilogue.actors.host_checks import checkup
 from trilogue.actors.index.manager import IndexManager
-from trilogue.actors.journal import (
-    FenceRecord,
-    FillRecord,
-    JoinRecord,
-    Journal,
-    JournalFull,
-    directory_mark,
-)
+from trilogue.actors.journal.control_records import FenceRecord, FillRecord, JoinRecord
+from trilogue.actors.journal.identity import directory_mark
+from trilogue.actors.journal.journal import Journal
+from trilogue.actors.journal.medium import JournalFull
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.net.server import Server, listen_preferring, respond_later, respond_with_logs

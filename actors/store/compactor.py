@@ -23,8 +23,9 @@ from typing import Any, Final
 from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.index.partition import PartitionIndex
 from trilogue.actors.index.recent import TrimOrEdit
-from trilogue.actors.journal import Journal, Position
 from trilogue.actors.journal.compaction import LeftOf, Moves
+from trilogue.actors.journal.control_records import Position
+from trilogue.actors.journal.journal import Journal
 from trilogue.actors.protocol.errors import Corrupt, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import compact_frame, is_compacted
 from trilogue.actors.protocol.limits import Limits

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from trilogue.actors.journal import (
+from trilogue.actors.journal.control_records import (
     ChainBroken,
     Entry,
     FenceRecord,

@@ -18,7 +18,7 @@ from itertools import islice
 from threading import Lock
 from typing import Final, NamedTuple
 
-from trilogue.actors.journal import Position
+from trilogue.actors.journal.control_records import Position
 from trilogue.actors.protocol.format.frames import ALIGNMENT
 from trilogue.actors.protocol.invariants import require, violated
 from trilogue.actors.protocol.storage.partition_state import Interval, TwoEndedArray

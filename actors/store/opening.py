@@ -18,8 +18,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
 from trilogue.actors.config import StoreConfig
-from trilogue.actors.journal import FilesMedium, Identity, Journal, open_identity, try_lock
+from trilogue.actors.journal.identity import open_identity, try_lock
+from trilogue.actors.journal.journal import Journal
+from trilogue.actors.journal.media.files import FilesMedium
 from trilogue.actors.journal.media.redis_address import parse_redis_url
+from trilogue.actors.journal.medium import Identity
 from trilogue.actors.protocol.errors import (
     DataError,
     DirectoryInUse,

@@ -35,7 +35,7 @@ from trilogue.actors.index.disk_index import DiskIndexDamaged
 from trilogue.actors.index.entries import RecordLocation, sender_crc
 from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.index.partition import SEQ_END, PartitionIndex, ReadRecord
-from trilogue.actors.journal import Journal
+from trilogue.actors.journal.journal import Journal
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import find_record

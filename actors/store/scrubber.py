@@ -13,7 +13,8 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple, Protocol
 
-from trilogue.actors.journal import FrameKey, Journal, Position
+from trilogue.actors.journal.control_records import FrameKey, Position
+from trilogue.actors.journal.journal import Journal
 from trilogue.actors.protocol.errors import Corrupt
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.storage.partition_state import PartitionState

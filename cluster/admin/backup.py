@@ -18,7 +18,9 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
-from trilogue.actors.journal import FilesMedium, Journal, open_identity
+from trilogue.actors.journal.identity import open_identity
+from trilogue.actors.journal.journal import Journal
+from trilogue.actors.journal.media.files import FilesMedium
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.protocol.errors import Corrupt, DirectoryInUse, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import header_of

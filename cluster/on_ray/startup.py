@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from trilogue.actors.config import NOBODY
-from trilogue.actors.journal import try_lock
+from trilogue.actors.journal.identity import try_lock
 from trilogue.actors.journal.media.redis_address import WITNESS, parse_redis_url
 from trilogue.actors.protocol.errors import (
     DirectoryInUse,

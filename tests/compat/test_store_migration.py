@@ -22,7 +22,7 @@ import redis
 
 import golden
 from local_system.system import LocalSystem
-from trilogue.actors.journal import FilesMedium
+from trilogue.actors.journal.media.files import FilesMedium
 from trilogue.actors.journal.media.redis_server import RedisConnection
 from trilogue.actors.protocol.errors import DirectoryInUse, DirectoryUnusable, LaunchError, ServerUnusable
 from trilogue.client import HistoryTrimmed, SyncClient

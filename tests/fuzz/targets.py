@@ -23,9 +23,10 @@ from asgi import AsgiRequest
 from in_process_system import TOKEN, System
 from local_system.gateway import SECRET as KEY
 from local_system.gateway import token_of
-from trilogue.actors.journal import FenceRecord, Journal, open_identity
-from trilogue.actors.journal.control_records import FrameFound, decode_control
-from trilogue.actors.journal.media.memory import MemoryDisk, MemoryMedium
+from memory_medium import MemoryDisk, MemoryMedium
+from trilogue.actors.journal.control_records import FenceRecord, FrameFound, decode_control
+from trilogue.actors.journal.identity import open_identity
+from trilogue.actors.journal.journal import Journal
 from trilogue.actors.net.addresses import split_address
 from trilogue.actors.net.connection import TLS_PREAMBLE, Connection, Refused
 from trilogue.actors.net.dialling import connect

@@ -27,12 +27,13 @@ from local_system.waiting import eventually
 from redis_server import SERVERS, NewServer
 from redis_store import CLUSTER, DURABLE, JUMP, LOG_ID, RedisStore, fence
 from trilogue.actors.config import Credentials
-from trilogue.actors.journal import FillRecord, IncarnationRaised, JoinRecord, JournalBroken, JournalFull, Position
+from trilogue.actors.journal.control_records import FillRecord, IncarnationRaised, JoinRecord, Position
 from trilogue.actors.journal.identity import read_identity
 from trilogue.actors.journal.media import redis as medium_module
 from trilogue.actors.journal.media.redis import APPEND, read_witness, remove_store, write_witness
 from trilogue.actors.journal.media.redis_address import parse_redis_url
 from trilogue.actors.journal.media.redis_server import RedisConnection
+from trilogue.actors.journal.medium import JournalBroken, JournalFull
 from trilogue.actors.journal.scan import Scanner
 from trilogue.actors.protocol.errors import Corrupt, ServerUnusable, Unavailable
 from trilogue.actors.protocol.format.frames import decode_frame

@@ -13,10 +13,10 @@ from history_checker.redis_logs import read_redis_store
 from redis_server import NewServer
 from redis_store import DURABLE
 from trilogue.actors.config import Credentials
-from trilogue.actors.journal import JournalBroken, Medium
 from trilogue.actors.journal.media.redis import REPLACE, RedisMedium
 from trilogue.actors.journal.media.redis_address import parse_redis_url
 from trilogue.actors.journal.media.redis_server import RedisConnection, RedisConnectionLost
+from trilogue.actors.journal.medium import JournalBroken, Medium
 from trilogue.actors.protocol.format.compacted_frame import is_compacted
 from trilogue.actors.protocol.format.records import FLOOR, TRIM
 from trilogue.bench.harness.redis_process import RedisServer

@@ -11,8 +11,9 @@ from typing import Any
 import pytest
 
 from trilogue.actors.config import StoreConfig
-from trilogue.actors.journal import Journal, JournalFull
 from trilogue.actors.journal.control_records import HeadRecord, encode_control
+from trilogue.actors.journal.journal import Journal
+from trilogue.actors.journal.medium import JournalFull
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.net.dialling import connect
 from trilogue.actors.protocol.errors import NewerFormat, Unavailable

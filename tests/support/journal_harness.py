@@ -14,7 +14,8 @@ from history_checker import Holding
 from history_checker import StoreContents as Seen
 from history_checker.journals import read_segments
 from journal_backends import CLUSTER, Files, Place, number_of, segment_name
-from trilogue.actors.journal import (
+from trilogue.actors.journal.compaction import Compaction, LeftOf
+from trilogue.actors.journal.control_records import (
     ChainBroken,
     Entry,
     FenceRecord,
@@ -26,12 +27,11 @@ from trilogue.actors.journal import (
     FrameUnreadable,
     IncarnationRaised,
     JoinRecord,
-    Journal,
-    Medium,
     Position,
-    open_identity,
 )
-from trilogue.actors.journal.compaction import Compaction, LeftOf
+from trilogue.actors.journal.identity import open_identity
+from trilogue.actors.journal.journal import Journal
+from trilogue.actors.journal.medium import Medium
 from trilogue.actors.protocol.format.compacted_frame import compact_frame, header_of
 from trilogue.actors.protocol.format.frames import decode_frame, encode_frame, payload_of
 from trilogue.actors.protocol.format.records import RUN

@@ -11,17 +11,17 @@ from pathlib import Path
 from typing import Any
 
 from trilogue.actors.config import Credentials
-from trilogue.actors.journal import (
+from trilogue.actors.journal.control_records import (
     Entry,
     FenceRecord,
     FillRecord,
     FrameFilled,
     FrameFound,
     JoinRecord,
-    Journal,
     Position,
-    open_identity,
 )
+from trilogue.actors.journal.identity import open_identity
+from trilogue.actors.journal.journal import Journal
 from trilogue.actors.journal.media.redis import RedisMedium
 from trilogue.actors.journal.media.redis_address import parse_redis_url
 from trilogue.actors.protocol.format.frames import encode_frame

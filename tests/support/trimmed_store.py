@@ -12,7 +12,10 @@ from typing import Any
 
 from trilogue.actors.index.entries import RecordLocation, sender_crc
 from trilogue.actors.index.manager import IndexManager
-from trilogue.actors.journal import FilesMedium, Journal, Medium, open_identity
+from trilogue.actors.journal.identity import open_identity
+from trilogue.actors.journal.journal import Journal
+from trilogue.actors.journal.media.files import FilesMedium
+from trilogue.actors.journal.medium import Medium
 from trilogue.actors.protocol.format.compacted_frame import find_record, header_of
 from trilogue.actors.protocol.format.frames import encode_frame
 from trilogue.actors.protocol.format.records import RUN, Run, TrimmedRun, pack_records

@@ -1,1 +1,1 @@
-"""The journal's storage backends: files, Redis and memory. Each implements ``journal.medium.Medium``."""
+"""The journal's storage backends: files and Redis. Each implements ``journal.medium.Medium``."""

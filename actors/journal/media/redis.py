@@ -35,7 +35,7 @@ from zlib_ng.zlib_ng import crc32
 from trilogue.actors.config import Credentials
 from trilogue.actors.journal.identity import encode_identity, unusable
 from trilogue.actors.journal.media.files import sync_directory
-from trilogue.actors.journal.media.memory import MemoryDraft
+from trilogue.actors.journal.media.memory_draft import MemoryDraft
 from trilogue.actors.journal.media.redis_address import WITNESS, RedisAddress, RedisClusterNode
 from trilogue.actors.journal.media.redis_server import (
     GET_SYNC_SETTINGS,

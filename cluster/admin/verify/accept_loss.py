@@ -12,8 +12,9 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Final
 
-from trilogue.actors.journal import FillRecord, Journal
+from trilogue.actors.journal.control_records import FillRecord
 from trilogue.actors.journal.identity import read_identity
+from trilogue.actors.journal.journal import Journal
 from trilogue.actors.journal.scan import Scanner
 from trilogue.actors.protocol.format.compacted_frame import header_of, lost_frame, payload_of_records
 from trilogue.actors.protocol.format.records import GONE, SKIP, Alias, Record, Run, Skip, TrimmedRun, TrimRecord, unpack_records

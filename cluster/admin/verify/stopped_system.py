@@ -12,10 +12,10 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from trilogue.actors.journal import FilesMedium, Medium, try_lock
-from trilogue.actors.journal.identity import read_identity
-from trilogue.actors.journal.media.files import segment_path
+from trilogue.actors.journal.identity import read_identity, try_lock
+from trilogue.actors.journal.media.files import FilesMedium, segment_path
 from trilogue.actors.journal.media.redis_address import is_redis, parse_redis_url
+from trilogue.actors.journal.medium import Medium
 from trilogue.actors.journal.scan import Damage, Scanner
 from trilogue.actors.protocol.errors import Corrupt, DataError, DirectoryUnusable, ProtocolError, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import header_of

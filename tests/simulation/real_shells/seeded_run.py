@@ -26,9 +26,9 @@ from planting import Patch, check_targets, plant
 
 from history_checker import Fault, History, check_history, load
 from local_system.load import Program
+from memory_medium import torn
 from real_shells.system import PORT, SESSIONS, Disk, System
 from real_shells.world import BEGIN_S, World
-from trilogue.actors.journal.media.memory import torn
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, KIB, Limits
 from trilogue.cluster.files import SUPERVISOR, ClusterRecord, Places, session_names, store_names
 

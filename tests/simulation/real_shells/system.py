@@ -1,6 +1,6 @@
 """A simulated system: the product's real actors, disks that outlive their processes, and client programs.
 
-Journals are on in-memory disks (``journal.media.memory``), and SQLite databases are in files. A restarted process gets a copy
+Journals are on in-memory disks (``memory_medium``), and SQLite databases are in files. A restarted process gets a copy
 of these files, which its predecessor cannot reach. Processes that exit are restarted, as Ray would do.
 """
 
@@ -21,10 +21,10 @@ from planting import plant
 from history_checker import Register, StoreContents, read_register
 from history_checker.journals import read_segments
 from local_system.load import Config, Program
+from memory_medium import MemoryDisk, MemoryMedium
 from real_shells.network import Network
 from real_shells.world import Process, World
 from trilogue.actors.config import SessionConfig, StoreConfig
-from trilogue.actors.journal.media.memory import MemoryDisk, MemoryMedium
 from trilogue.actors.journal.medium import Buffer
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.limits import Limits

@@ -10,8 +10,18 @@ import pytest
 
 from history_checker import Holding, Kind, read_register, read_store, truth_of
 from trilogue.actors.index.partition import PartitionIndex
-from trilogue.actors.journal import FenceRecord, FilesMedium, FillRecord, JoinRecord, Journal, open_identity, try_lock
-from trilogue.actors.journal.control_records import SEGMENT_FORMAT, HeadRecord, control_bytes, encode_control
+from trilogue.actors.journal.control_records import (
+    SEGMENT_FORMAT,
+    FenceRecord,
+    FillRecord,
+    HeadRecord,
+    JoinRecord,
+    control_bytes,
+    encode_control,
+)
+from trilogue.actors.journal.identity import open_identity, try_lock
+from trilogue.actors.journal.journal import Journal
+from trilogue.actors.journal.media.files import FilesMedium
 from trilogue.actors.protocol.format.compacted_frame import compact_frame, encode_at_location
 from trilogue.actors.protocol.format.frames import HEADER_BYTES, encode_frame
 from trilogue.actors.protocol.format.records import TRIM, pack_records

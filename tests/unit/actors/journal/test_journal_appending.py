@@ -13,7 +13,8 @@ import pytest
 
 from journal_backends import segment_name
 from journal_harness import Store
-from trilogue.actors.journal import FenceRecord, JournalBroken, JournalFull, Position
+from trilogue.actors.journal.control_records import FenceRecord, Position
+from trilogue.actors.journal.medium import JournalBroken, JournalFull
 from trilogue.actors.protocol.errors import Corrupt, DirectoryUnusable
 from trilogue.actors.protocol.invariants import InvariantBroken
 

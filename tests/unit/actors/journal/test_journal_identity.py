@@ -17,8 +17,10 @@ import pytest
 
 from journal_backends import CLUSTER, IDENTITY, segment_name
 from journal_harness import LOG_ID, STORE, Store, with_bytes
-from trilogue.actors.journal import Identity, JournalBroken, identity, open_identity, try_lock
+from trilogue.actors.journal import identity
 from trilogue.actors.journal.control_records import SEGMENT_FORMAT, HeadRecord, encode_control
+from trilogue.actors.journal.identity import open_identity, try_lock
+from trilogue.actors.journal.medium import Identity, JournalBroken
 from trilogue.actors.protocol.errors import (
     Corrupt,
     DirectoryInUse,
@@ -180,7 +182,7 @@ def test_record_of_a_newer_version_is_refused_and_never_truncated(small: Store) 
 
 def test_lock_error_names_the_process_that_holds_the_directory(tmp_path: Path) -> None:
     program = (
-        "import sys; from pathlib import Path; from trilogue.actors.journal import try_lock\n"
+        "import sys; from pathlib import Path; from trilogue.actors.journal.identity import try_lock\n"
         "lock = try_lock(Path(sys.argv[1]), allow_tmpfs=True); print('locked', flush=True); sys.stdin.read()"
     )
     command = [sys.executable, "-c", program, str(tmp_path / "store")]

@@ -7,8 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from journal_harness import LOG_ID, Store, fence, with_bytes
-from trilogue.actors.journal import FillRecord
-from trilogue.actors.journal.control_records import encode_control
+from trilogue.actors.journal.control_records import FillRecord, encode_control
 from trilogue.actors.protocol.format.frames import decode_frame
 from trilogue.actors.protocol.invariants import InvariantBroken
 

@@ -11,7 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_stat
 
 from journal_backends import Place, segment_name
 from journal_harness import Store
-from trilogue.actors.journal import FenceRecord
+from trilogue.actors.journal.control_records import FenceRecord
 
 PARTITIONS = 3
 

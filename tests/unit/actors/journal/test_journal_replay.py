@@ -11,7 +11,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from journal_backends import CLUSTER, Place
-from trilogue.actors.journal import IncarnationRaised, Journal, open_identity
+from trilogue.actors.journal.control_records import IncarnationRaised
+from trilogue.actors.journal.identity import open_identity
+from trilogue.actors.journal.journal import Journal
 from trilogue.actors.protocol.format.frames import Header, decode_frame, encode_frame
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.storage.partition_state import PartitionState

@@ -8,7 +8,9 @@ from typing import Any
 
 import pytest
 
-from trilogue.actors.journal import FilesMedium, Journal, open_identity
+from trilogue.actors.journal.identity import open_identity
+from trilogue.actors.journal.journal import Journal
+from trilogue.actors.journal.media.files import FilesMedium
 from trilogue.actors.protocol.format.frames import encode_frame
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.storage.store_state import (

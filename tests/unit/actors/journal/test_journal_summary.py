@@ -10,7 +10,9 @@ import pytest
 
 from journal_backends import segment_name
 from journal_harness import Store
-from trilogue.actors.journal import FenceRecord, Journal, open_identity
+from trilogue.actors.journal.control_records import FenceRecord
+from trilogue.actors.journal.identity import open_identity
+from trilogue.actors.journal.journal import Journal
 from trilogue.actors.journal.medium import SegmentReader
 from trilogue.actors.protocol.errors import Corrupt
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS

@@ -9,8 +9,11 @@ import pytest
 
 from journal_backends import CLUSTER
 from journal_harness import Store
-from trilogue.actors.journal import FrameKey, Journal, JournalBroken, JournalFull, open_identity
-from trilogue.actors.journal.media.memory import torn
+from memory_medium import torn
+from trilogue.actors.journal.control_records import FrameKey
+from trilogue.actors.journal.identity import open_identity
+from trilogue.actors.journal.journal import Journal
+from trilogue.actors.journal.medium import JournalBroken, JournalFull
 from trilogue.actors.protocol.errors import Corrupt
 from trilogue.actors.protocol.format.frames import decode_frame
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from trilogue.actors.journal import Position
+from trilogue.actors.journal.control_records import Position
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.store import reader as reader_module
 from trilogue.actors.store.frame_positions import FramePositions

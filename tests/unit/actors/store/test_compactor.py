@@ -9,8 +9,9 @@ from typing import Any
 
 import pytest
 
-from trilogue.actors.journal import JournalBroken, compaction
+from trilogue.actors.journal import compaction
 from trilogue.actors.journal.media import files
+from trilogue.actors.journal.medium import JournalBroken
 from trilogue.actors.protocol.format.compacted_frame import encode_at_location, header_of, is_compacted, items_of
 from trilogue.actors.protocol.format.records import FLOOR, KEYED, RUN, TRIM
 from trilogue.actors.protocol.format.wire_messages import MessageType

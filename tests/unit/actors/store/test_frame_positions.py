@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from trilogue.actors.journal import Position
+from trilogue.actors.journal.control_records import Position
 from trilogue.actors.store.frame_positions import _MOVED_AT_ONCE, FramePositions
 
 FRAMES = 3 * _MOVED_AT_ONCE + 10

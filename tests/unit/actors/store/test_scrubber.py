@@ -10,7 +10,10 @@ from typing import Any
 
 import pytest
 
-from trilogue.actors.journal import FilesMedium, FrameKey, Journal, Position, open_identity
+from trilogue.actors.journal.control_records import FrameKey, Position
+from trilogue.actors.journal.identity import open_identity
+from trilogue.actors.journal.journal import Journal
+from trilogue.actors.journal.media.files import FilesMedium
 from trilogue.actors.protocol.errors import Corrupt
 from trilogue.actors.protocol.format.frames import Header, decode_frame, encode_frame
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, KIB, Limits

@@ -10,18 +10,13 @@ import pytest
 
 from redis_server import NewServer
 from trilogue.actors.config import Credentials
-from trilogue.actors.journal import (
-    FenceRecord,
-    FilesMedium,
-    FillRecord,
-    Journal,
-    Medium,
-    Position,
-    open_identity,
-    try_lock,
-)
+from trilogue.actors.journal.control_records import FenceRecord, FillRecord, Position
+from trilogue.actors.journal.identity import open_identity, try_lock
+from trilogue.actors.journal.journal import Journal
+from trilogue.actors.journal.media.files import FilesMedium
 from trilogue.actors.journal.media.redis import RedisMedium
 from trilogue.actors.journal.media.redis_address import parse_redis_url
+from trilogue.actors.journal.medium import Medium
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.frames import HEADER_BYTES, encode_frame
 from trilogue.actors.protocol.format.records import RUN, pack_records

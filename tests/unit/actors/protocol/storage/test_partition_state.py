@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from trilogue.actors.journal import ChainBroken, FenceRecord, FrameFilled, FrameFound, JoinRecord, Position
+from trilogue.actors.journal.control_records import ChainBroken, FenceRecord, FrameFilled, FrameFound, JoinRecord, Position
 from trilogue.actors.protocol.format.frames import Header, decode_frame, encode_frame
 from trilogue.actors.protocol.format.wire_messages import FenceResponse, TailEntry
 from trilogue.actors.protocol.invariants import InvariantBroken

@@ -26,7 +26,6 @@ from trilogue.client.connection.discovery import SUPERVISORS
 from trilogue.cluster.config.descriptions import protection
 from trilogue.cluster.files import find_run_file, record_of
 from trilogue.cluster.locate import LocatedSystem, ask_all, is_answer
-from trilogue.cluster.metrics.gateway_reports import STOPPED
 
 FORMAT: Final = 1
 HOPS: Final = 4
@@ -141,7 +140,7 @@ def _shape(known: LocatedSystem, actors: dict[str, dict[str, Any]], route: dict[
         "spare_sessions": sorted(str(one["name"]) for one in sessions if one["partition"] is None),
         "failovers": supervisor.get("failovers"),
         "stores": [_store(one) for one in stores.values()],
-        "gateways": [one for one in supervisor.get("gateways", ()) if one["state"] != STOPPED],
+        "gateways": [one for one in supervisor.get("gateways", ()) if one["state"] != "stopped"],
         "missing": sorted(expected - set(actors)),
         "retention": {name: setting(name) for name in ("keep_s", "keep_bytes")},
         "register": register,

@@ -47,7 +47,7 @@ from trilogue.cluster.terminal import Bars
 ONLY, NEXT = store_name(1), store_name(2)
 
 
-async def backup(known: LocatedSystem, to: Path, bars: Bars) -> dict[str, Any]:
+async def write_backup(known: LocatedSystem, to: Path, bars: Bars) -> dict[str, Any]:
     """Write a backup to `to`. Return `{"to", "partitions": {partition: frames}, "bytes"}`. Raises `Unavailable`,
     `DataError`."""
     known.trust.need_all_rights("make a backup")

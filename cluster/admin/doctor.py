@@ -23,11 +23,11 @@ from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.platforms import platform_problem
-from trilogue.cluster.commands.show import niceness_in_words, problems_in_words
+from trilogue.cluster.admin.problems import niceness_in_words, problems_in_words
 from trilogue.cluster.config.ports import PORT_TRIES, PORTS, is_free
 from trilogue.cluster.config.settings import LOOPBACK
 from trilogue.cluster.files import read_record
-from trilogue.cluster.locate import LocatedSystem, connection_to
+from trilogue.cluster.locate import LocatedSystem, connection_to, data_unless_running, locate
 from trilogue.cluster.on_ray.head import HEAD_PORTS
 from trilogue.cluster.status import gather, leading
 from trilogue.cluster.terminal import size
@@ -45,6 +45,14 @@ class Finding(NamedTuple):
     where: str
     found: str
     advice: str = ""
+
+
+async def examine(address: str | None, data: Path | None) -> list[Finding]:
+    """Check the system if it is running, or else this machine. Findings that need a fix come first, grouped by topic."""
+    directory = await data_unless_running(address, data)
+    findings = await (examine_system(locate(address, data)) if directory is None else examine_machine(directory))
+    topics = [one.topic for one in findings]
+    return sorted(findings, key=lambda one: (not one.advice, topics.index(one.topic)))
 
 
 async def examine_system(known: LocatedSystem) -> list[Finding]:

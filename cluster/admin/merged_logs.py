@@ -5,20 +5,28 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator
+from pathlib import Path
 
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, LOG_EVENTS_MAX
-from trilogue.actors.runtime.event_log import Event
-from trilogue.cluster.locate import LocatedSystem, ask
+from trilogue.actors.runtime.event_log import Event, read_logs
+from trilogue.cluster.locate import ask, data_unless_running, locate
 from trilogue.cluster.status import Watcher
 
 
-async def events_of(known: LocatedSystem, level: int, last: int, *, follow: bool) -> AsyncIterator[Event]:
+async def recent_events(address: str | None, data: Path | None, level: int, last: int, *, follow: bool) -> AsyncIterator[Event]:
     """Yield the `last` newest events from the machines that respond. With `follow`, keep yielding new events.
 
-    Raises `NotAuthorized`, or `Unavailable` if no actor responds to the first request.
+    Without `follow`, a stopped system's events are read from its data directory on this machine. Raises `NotAuthorized`, or
+    `Unavailable` if no actor responds to the first request.
     """
+    directory = await data_unless_running(address, data)
+    if directory is not None and (directory / "logs").is_dir() and not follow:
+        for event in read_logs(directory / "logs", "", level, last):
+            yield event
+        return
+    known = locate(address, data)
     watcher, seen = Watcher(known), dict[str, str]()  # `seen` maps each machine to the time of its newest event.
 
     async def of_machine(machine: str, address: str) -> list[Event]:

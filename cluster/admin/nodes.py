@@ -17,11 +17,6 @@ from trilogue.cluster.status import gather, leading
 from trilogue.cluster.terminal import Progress
 
 
-async def nodes(known: LocatedSystem) -> dict[str, Any]:
-    """Return `{"machines": ...}` as built by `machines_of`. Raises `Unavailable`."""
-    return {"machines": machines_of(await gather(known))}
-
-
 def machines_of(status: dict[str, Any]) -> list[dict[str, Any]]:
     """List what each machine hosts, from the system's status. `copies` is the number of partitions with a replica on it."""
     actors, supervisor = status["actors"], leading(status["actors"])
@@ -72,7 +67,9 @@ async def request_supervisor(known: LocatedSystem, message_type: MessageType, *i
         raise Unavailable(refusal.text) from None
 
 
-async def drain(known: LocatedSystem, machine: str, *, undo: bool, timeout_s: float, progress: Progress) -> dict[str, Any]:
+async def drain_machine(
+    known: LocatedSystem, machine: str, *, undo: bool, timeout_s: float, progress: Progress
+) -> dict[str, Any]:
     """Drain the machine and wait until it is empty; with `undo`, return it to service. Return its entry in `machines_of`.
 
     Raises `Unavailable` if the drain is refused or times out. After a timeout the drain continues.

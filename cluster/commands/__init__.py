@@ -1,1 +1,1 @@
-"""The commands of `trilogue`. `cli` parses them and `show` prints their results. Only `up` and `down` need Ray."""
+"""The commands of `trilogue`, one module per group. They only parse options and print; their logic is in `cluster.admin`."""

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import importlib
 import logging
 import os
 import sys
@@ -14,19 +12,16 @@ from typing import Annotated, Any, Final
 import typer
 
 from trilogue.actors.printable import printable_text
-from trilogue.actors.protocol.errors import LaunchError, Unavailable, UsageError, counted
-from trilogue.client import Client
-from trilogue.client.connection.discovery import own_namespace
+from trilogue.actors.protocol.errors import UsageError, counted
 from trilogue.client.handlers import operating
-from trilogue.client.handlers.calls import Group
-from trilogue.cluster.app import App, start_workers
-from trilogue.cluster.commands.cli import Address, Data, Json, end_with, named_by
-from trilogue.cluster.commands.show import PROBLEMS_SHOWN, Named
+from trilogue.cluster.admin import handler_groups
+from trilogue.cluster.app import start_workers
+from trilogue.cluster.commands.options import Address, Data, Json, named_by
+from trilogue.cluster.commands.output import PROBLEMS_SHOWN, end_with
 from trilogue.cluster.console import OutputConsole
-from trilogue.cluster.locate import LocatedSystem, check_system_responds, client_of, locate, stop_workers
+from trilogue.cluster.locate import check_system_responds, locate
 from trilogue.cluster.on_ray.launcher import join_system
-from trilogue.cluster.terminal import reporting_interruption, shell_command_line
-from trilogue.cluster.terminal import run as finish
+from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line
 
 app = typer.Typer(help="Run a group of handlers, show its status, and manage its sessions.", no_args_is_help=True)
 
@@ -40,8 +35,8 @@ ORDERS: Final[dict[operating.Order, tuple[str, str, str]]] = {
 """For each command: its help text, its output for a changed session, and its output for an unchanged session."""
 
 
-@app.command(help="Run the handlers of an App until Ctrl-C, or until they are stopped or replaced.")
-def run(
+@app.command("run", help="Run the handlers of an App until Ctrl-C, or until they are stopped or replaced.")
+def run_group(
     target: Annotated[str, typer.Argument(metavar="MODULE:APP", help="shop:app is the App named `app` in shop.py.")],
     workers: Annotated[int, typer.Option(metavar="N", help="Number of Ray actors; 0 runs in this process.")] = 0,
     address: Address = None,
@@ -49,11 +44,11 @@ def run(
 ) -> None:
     known = locate(address, data)
     known.trust.need_all_rights("run handlers")
-    finish(check_system_responds(known))
+    run(check_system_responds(known))
     sys.path.insert(0, os.getcwd())
     if workers > 0:
         join_system(known)  # Join before the user's module can import Ray.
-    group = _group_in(target)
+    group = handler_groups.load_group(target)
     logging.getLogger("trilogue.client.handlers").addHandler(logging.StreamHandler())
     with (
         reporting_interruption(f"running {group.name}", "its workers have stopped"),
@@ -63,18 +58,6 @@ def run(
         typer.echo(f"{group.name} handles {', '.join(group.patterns)} {where}; Ctrl-C stops it")
         running.wait()
     typer.echo(f"{group.name} was stopped, or other workers have replaced these")
-
-
-def _group_in(target: str) -> Group:
-    module, _, name = target.partition(":")
-    module = module.removesuffix(".py")
-    try:
-        found = getattr(importlib.import_module(module or "?"), name or "app", None)
-    except ModuleNotFoundError as error:
-        raise UsageError(f"{target} cannot be imported ({error}): write MODULE:APP, in the folder of MODULE.py") from None
-    if not isinstance(found, App):
-        raise UsageError(f"{module} has no App named {name or 'app'!r}: write MODULE:APP")
-    return found.group
 
 
 @app.command(
@@ -87,24 +70,12 @@ def status(
     data: Data = None,
     json: Json = False,
 ) -> None:
-    async def gather() -> list[dict[str, Any]]:
-        async with client_of(locate(address, data)) as client:
-            return [await operating.status(client, name) for name in await _groups(client, group)]
-
     with reporting_interruption("querying the handlers' status"):
-        groups = finish(gather())
-    is_fine = all(
+        groups = run(handler_groups.status(locate(address, data), group))
+    is_healthy = all(
         one["workers"] and not one["patterns_differ"] and all(parked["paused"] for parked in one["parked"]) for one in groups
     )
-    end_with({"groups": groups}, json, lambda _: _show(groups, named_by(address, data)), is_fine)
-
-
-async def _groups(client: Client, only: str | None) -> list[str]:
-    """Return all group names, or just `only` if it is given. Raises `UsageError` if that group does not exist."""
-    groups = await operating.groups(client)
-    if only is not None and only not in groups:
-        raise UsageError(f"there is no group {only!r}; existing groups: {', '.join(groups) or 'none'}")
-    return groups if only is None else [only]
+    end_with({"groups": groups}, json, lambda _: _print_groups(groups, named_by(address, data)), is_healthy)
 
 
 def _add_order(what: operating.Order) -> None:
@@ -124,85 +95,51 @@ def _add_order(what: operating.Order) -> None:
         with reporting_interruption(
             "changing the sessions", "see `trilogue handlers status`, and repeat the command for any session that is behind"
         ):
-            done = finish(_order(locate(address, data), group, sessions or (), what))
-        said = "\n".join(f"{session} {changed if is_changed else same}" for session, is_changed in done.items())
-        end_with({"group": group, "changed": done}, json, lambda _: typer.echo(said or "no session is eligible"), True)
+            done = run(handler_groups.order(locate(address, data), group, sessions or (), what))
+        summary = "\n".join(f"{session} {changed if is_changed else same}" for session, is_changed in done.items())
+        end_with({"group": group, "changed": done}, json, summary or "no session is eligible")
 
 
 for _what in ORDERS:
     _add_order(_what)
 
 
-async def _order(known: LocatedSystem, group: str, sessions: Sequence[str], what: operating.Order) -> dict[str, bool]:
-    async with client_of(known) as client:
-        await _groups(client, group)
-        if not sessions:
-            parked = (await operating.status(client, group))["parked"]
-            sessions = [one["session"] for one in parked if one["paused"] == (what == "resume")]
-        done = {session: await operating.order(client, group, session, what) for session in dict.fromkeys(sessions)}
-        await operating.forget_unparked(client, group)
-        return done
-
-
 @app.command(help="Stop the group's workers on all machines after their pending commits. States and timers are kept.")
 def stop(group: GroupName, address: Address = None, data: Data = None, json: Json = False) -> None:
-    async def check() -> None:
-        async with client_of(known) as client:
-            await _groups(client, group)
-
-    known, stopped = locate(address, data), set[str]()
     with reporting_interruption("stopping the workers", "repeat the command to continue"):
-        finish(check())
-        with contextlib.suppress(Unavailable):
-            stopped.update(finish(stop_workers(known, group)))
-        with contextlib.suppress(LaunchError):  # Also kill actors that are hung, or that Ray is restarting.
-            join_system(known)
-            from trilogue.cluster.on_ray.workers import actors_of
-
-            for actor in actors_of(own_namespace(), group):
-                actor.kill()
-        stopped.update(finish(stop_workers(known, group)))
-    said = f"{group}: {counted(len(stopped), 'worker')} stopped" if stopped else f"{group} has no worker"
-    end_with({"group": group, "stopped": sorted(stopped)}, json, lambda _: typer.echo(said), True)
+        stopped = handler_groups.stop(locate(address, data), group)
+    summary = f"{group}: {counted(len(stopped), 'worker')} stopped" if stopped else f"{group} has no worker"
+    end_with({"group": group, "stopped": stopped}, json, summary)
 
 
 @app.command(help="Delete the states and timers of a stopped group. Messages are kept, so the group can start over.")
 def remove(group: GroupName, address: Address = None, data: Data = None, json: Json = False) -> None:
-    async def delete() -> int:
-        async with client_of(locate(address, data)) as client:
-            await _groups(client, group)
-            return await operating.remove(client, group)
-
     with reporting_interruption("deleting the states", "some are deleted: run the same command again before the group starts"):
-        sessions = finish(delete())
-    said = f"{group} is removed, with the states of {counted(sessions, 'session')}"
-    end_with({"group": group, "sessions": sessions}, json, lambda _: typer.echo(said), True)
+        sessions = run(handler_groups.remove(locate(address, data), group))
+    summary = f"{group} is removed, with the states of {counted(sessions, 'session')}"
+    end_with({"group": group, "sessions": sessions}, json, summary)
 
 
-# ---------------------------------------------------------------------- text output
-
-
-def _show(groups: list[dict[str, Any]], named: Named) -> None:
-    message_type = OutputConsole().write_line
+def _print_groups(groups: list[dict[str, Any]], named: Sequence[object]) -> None:
+    write = OutputConsole().write_line
     if not groups:
-        message_type("no group of handlers has run here: start one with `trilogue handlers run MODULE:APP`")
+        write("no group of handlers has run here: start one with `trilogue handlers run MODULE:APP`")
     for one in groups:
-        message_type(one["group"], "bold")
+        write(one["group"], "bold")
         for worker, partitions in one["workers"].items():
             has = f"partition{'s' * (len(partitions) > 1)} {', '.join(map(str, partitions))}" if partitions else "a spare"
-            message_type(f"  worker  {worker}: {has}")
+            write(f"  worker  {worker}: {has}")
         if not one["workers"]:
-            message_type(f"  worker  none: start some with `{shell_command_line('handlers', 'run', *named)} MODULE:APP`", "red")
-        message_type(f"  behind  {_behind_in_words(one['behind'])}")
+            write(f"  worker  none: start some with `{shell_command_line('handlers', 'run', *named)} MODULE:APP`", "red")
+        write(f"  behind  {_behind_in_words(one['behind'])}")
         for warning in one["warnings"]:
-            message_type(f"  warning {warning}", "yellow")
+            write(f"  warning {warning}", "yellow")
         for parked in one["parked"][:PROBLEMS_SHOWN]:
             for line, style in _parked_in_words(one["group"], parked, named):
-                message_type(line, style)
+                write(line, style)
         if (more := len(one["parked"]) - PROBLEMS_SHOWN) > 0:
-            message_type(
-                f"  parked  {more:,} more: --json lists them; `{shell_command_line('handlers', 'retry', *named, one['group'], '--all')}`"
-            )
+            retry = shell_command_line("handlers", "retry", *named, one["group"], "--all")
+            write(f"  parked  {more:,} more: --json lists them; `{retry}`")
 
 
 def _behind_in_words(behind: dict[str, Any]) -> str:
@@ -213,7 +150,7 @@ def _behind_in_words(behind: dict[str, Any]) -> str:
     return f"{'' if behind['exact'] else 'at least '}{much}{oldest}"
 
 
-def _parked_in_words(group: str, parked: dict[str, Any], named: Named) -> list[tuple[str, str | None]]:
+def _parked_in_words(group: str, parked: dict[str, Any], named: Sequence[object]) -> list[tuple[str, str | None]]:
     session = parked["session"] if printable_text(parked["session"]) == parked["session"] else repr(parked["session"])
     since = f"for {_duration(parked['for_s'])}, with {counted(parked['waiting'], 'message')} waiting"
     retry, skip, resume = (
@@ -222,20 +159,12 @@ def _parked_in_words(group: str, parked: dict[str, Any], named: Named) -> list[t
     if parked["paused"]:
         return [(f"  paused  {session} {since}: `{resume}`", "yellow")]
     at = f" at timer {parked['timer']!r}" if parked["timer"] else f" at message {parked['seq']}" if parked["seq"] else ""
-    if parked["retry_in_s"] is not None:
-        next_attempt = f"attempt {parked['attempts'] + 1} " + (
-            f"is in {_duration(parked['retry_in_s'])}" if parked["retry_in_s"] else "is due or running"
-        )
-        return [
-            (f"  retrying {session}{at}, {since}; {next_attempt}", "yellow"),
-            (textwrap.indent(parked["reason"], " " * 12), "dim"),
-            (f"          to try now, `{retry}`; or `{skip}`", None),
-        ]
-    return [
-        (f"  parked  {session}{at}, {since}", "red"),
-        (textwrap.indent(parked["reason"], " " * 12), "dim"),
-        (f"          fix it, then `{retry}`; or `{skip}`", None),
-    ]
+    reason = textwrap.indent(parked["reason"], " " * 12), "dim"
+    if parked["retry_in_s"] is None:
+        return [(f"  parked  {session}{at}, {since}", "red"), reason, (f"          fix it, then `{retry}`; or `{skip}`", None)]
+    when = f"is in {_duration(parked['retry_in_s'])}" if parked["retry_in_s"] else "is due or running"
+    heading = f"  retrying {session}{at}, {since}; attempt {parked['attempts'] + 1} {when}"
+    return [(heading, "yellow"), reason, (f"          to try now, `{retry}`; or `{skip}`", None)]
 
 
 def _duration(seconds: float) -> str:

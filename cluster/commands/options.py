@@ -15,6 +15,11 @@ def named_path(text: str) -> Path:
     return Path(text)
 
 
+def named_by(address: str | None, data: Path | None) -> tuple[object, ...]:
+    """Return the option that selected the system, for use in suggested commands."""
+    return ("--address", address) if address is not None else ("--data", data) if data is not None else ()
+
+
 def option(metavar: str, help: str, *names: str, **more: Any) -> Any:
     return typer.Option(*names, metavar=metavar, help=help, **more)
 

@@ -9,21 +9,19 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from trilogue.actors.net.tokens import Trust, new_token, read_token
-from trilogue.actors.protocol.errors import NotAuthorized, UsageError
+from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.rights import Rights
+from trilogue.cluster.admin.limited_tokens import write_limited_token
 from trilogue.cluster.admin.nodes import request_supervisor
-from trilogue.cluster.commands.cli import Address, Data, Json, end_with, named_by
-from trilogue.cluster.commands.options import named_path
+from trilogue.cluster.commands.options import Address, Data, Json, named_by, named_path
+from trilogue.cluster.commands.output import end_with
 from trilogue.cluster.config.quantities import FOREVER, bytes_text, seconds_of, size_of
-from trilogue.cluster.files import write_whole
-from trilogue.cluster.locate import data_unless_running, locate
-from trilogue.cluster.terminal import reporting_interruption, shell_command_line
-from trilogue.cluster.terminal import run as finish
+from trilogue.cluster.locate import locate
+from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line
 
 app = typer.Typer(help="Create tokens with limited rights, and rotate the system token.", no_args_is_help=True)
-USUAL: Final = Rights("")
+DEFAULTS: Final = Rights("")
 
 
 def _patterns(what: str) -> Any:
@@ -44,12 +42,12 @@ def new(
     sender: Annotated[list[str] | None, _patterns("Sender names that the token may use (default: NAME)")] = None,
     watch: Annotated[bool, typer.Option("--watch", help="Allow status, nodes, top, metrics and logs.")] = False,
     valid_for: Annotated[str, typer.Option(metavar="TIME", help="Lifetime, such as 30d, 12h, 90m or 45s.")] = FOREVER,
-    connections: Annotated[int, _bound("Maximum open connections")] = USUAL.connections_max,
-    subscriptions: Annotated[int, _bound("Maximum subscribed sessions")] = USUAL.subscriptions_max,
-    requests_per_s: Annotated[int, _bound("Maximum requests and runs per second")] = USUAL.requests_per_s,
+    connections: Annotated[int, _bound("Maximum open connections")] = DEFAULTS.connections_max,
+    subscriptions: Annotated[int, _bound("Maximum subscribed sessions")] = DEFAULTS.subscriptions_max,
+    requests_per_s: Annotated[int, _bound("Maximum requests and runs per second")] = DEFAULTS.requests_per_s,
     bytes_per_s: Annotated[
         str, typer.Option(metavar="SIZE", help="Maximum bytes per second in and out, per actor.")
-    ] = bytes_text(USUAL.bytes_per_s),
+    ] = bytes_text(DEFAULTS.bytes_per_s),
     address: Address = None,
     data: Data = None,
     json: Json = False,
@@ -61,20 +59,18 @@ def new(
         name, read or (), write or (), trim or (), sender or (), watch, connections, subscriptions, requests_per_s,
         size_of("--bytes-per-s", bytes_per_s), valid_s and round(time.time()) + valid_s,
     )  # fmt: skip
-    resting = finish(data_unless_running(address, data))
-    own = read_token(resting / "token") if resting is not None else locate(address, data).token
-    if to.is_file() and _holds_any(to, own):
-        raise UsageError(f"{to} holds the token that this command uses: name another file")
-    write_whole(to, f"{new_token(own, rights)}\n".encode(), mode=0o600)
-    said = f"the token of {name} is in {to}: programs and commands use it with TRILOGUE_TOKEN_FILE={to}"
-    end_with({"to": str(to), **asdict(rights)}, json, lambda _: typer.echo(said), True)
+    write_limited_token(address, data, rights, to)
+    summary = f"the token of {name} is in {to}: programs and commands use it with TRILOGUE_TOKEN_FILE={to}"
+    end_with({"to": str(to), **asdict(rights)}, json, summary)
 
 
 @app.command(help="Give the running system a new system token. The old one stays valid until `retire`.")
 def rotate(address: Address = None, data: Data = None, json: Json = False) -> None:
     then = shell_command_line("tokens", "retire", *named_by(address, data))
-    said = f"two tokens are valid. Redistribute the token file and recreate all tokens with limited rights, then run `{then}`"
-    _rotate(address, data, json, said, is_new=True)
+    summary = (
+        f"two tokens are valid. Redistribute the token file and recreate all tokens with limited rights, then run `{then}`"
+    )
+    _rotate(address, data, json, summary, is_new=True)
 
 
 @app.command(help="Revoke the older system token and all tokens derived from it, even on open connections.")
@@ -82,17 +78,9 @@ def retire(address: Address = None, data: Data = None, json: Json = False) -> No
     _rotate(address, data, json, "only the newest token is valid", is_new=False)
 
 
-def _holds_any(path: Path, tokens: str) -> bool:
-    """Return true if the file contains any of `tokens`, in any encoding."""
-    try:
-        return bool({*Trust(read_token(path)).tokens()} & {*Trust(tokens).tokens()})
-    except NotAuthorized:
-        return False
-
-
-def _rotate(address: str | None, data: Path | None, json: bool, said: str, *, is_new: bool) -> None:
+def _rotate(address: str | None, data: Path | None, json: bool, summary: str, *, is_new: bool) -> None:
     known = locate(address, data)
     known.trust.need_all_rights("rotate tokens")
     with reporting_interruption("rotating the token", "`trilogue doctor` shows how many tokens are valid"):
-        finish(request_supervisor(known, MessageType.ROTATE, is_new))
-    end_with({"tokens": 1 + is_new}, json, lambda _: typer.echo(said), True)
+        run(request_supervisor(known, MessageType.ROTATE, is_new))
+    end_with({"tokens": 1 + is_new}, json, summary)

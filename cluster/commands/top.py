@@ -1,12 +1,11 @@
-"""`trilogue top`: show the system's status every second, with rates and latencies computed from counter differences."""
+"""The screen of `trilogue top`: the system's problems, rates and latencies, refreshed every second."""
 
 from __future__ import annotations
 
 import asyncio
 from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence
-from itertools import accumulate
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from rich import box
 from rich.console import Console, ConsoleOptions, RenderResult
@@ -16,46 +15,17 @@ from rich.text import Text
 
 from trilogue.actors.protocol.errors import Unavailable, counted
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.actors.runtime.counters import BUCKETS_S
 from trilogue.cluster.admin.nodes import machines_of
-from trilogue.cluster.commands.show import problems_in_words
+from trilogue.cluster.admin.problems import problems_in_words
 from trilogue.cluster.console import OutputConsole
 from trilogue.cluster.locate import LocatedSystem
+from trilogue.cluster.metrics.activity import ActorActivity, activity_between
 from trilogue.cluster.status import Watcher
 from trilogue.cluster.terminal import size
 
 BARS: Final = "▁▂▃▄▅▆▇█"
 LOOKS_KEPT_MAX: Final = 60
 WIDTH_WITHOUT_GRAPHS: Final = 68
-
-
-class ActorActivity(NamedTuple):
-    """An actor's activity since the last poll: messages per second in and out (bytes for a store), and latency quantiles."""
-
-    taken: float = 0.0
-    given: float = 0.0
-    p50_s: float = 0.0
-    p99_s: float = 0.0
-
-
-def quantile_s(waits: Sequence[int], share: float) -> float:
-    """Estimate the `share` quantile from histogram buckets, as Prometheus does. Return 0 for an empty histogram."""
-    rank = share * sum(waits)
-    for low_s, high_s, inside, upto in zip((0.0, *BUCKETS_S), BUCKETS_S, waits, accumulate(waits), strict=False):
-        if inside and upto >= rank:
-            return high_s - (high_s - low_s) * (upto - rank) / inside
-    return BUCKETS_S[-1] if rank else 0.0
-
-
-def activity_between(before: dict[str, Any], now: dict[str, Any], seconds: float) -> ActorActivity:
-    """Compute an actor's activity between two statuses. A restarted process shows none until its second poll."""
-    if "counts" not in now or before.get("pid") != now["pid"] or now["counts"]["bytes_in"] < before["counts"]["bytes_in"]:
-        return ActorActivity()
-    old, new = before["counts"], now["counts"]
-    waits = [later - earlier for earlier, later in zip(old["waits"], new["waits"], strict=True)]
-    names = ("bytes_in", "bytes_out") if now["role"] == "store" else ("messages_in", "messages_out")
-    taken, given = ((new[name] - old[name]) / seconds for name in names)
-    return ActorActivity(taken, given, quantile_s(waits, 0.5), quantile_s(waits, 0.99))
 
 
 class Top:
@@ -154,7 +124,7 @@ def _graph(values: Sequence[float], width: int, style: str) -> Text:
     return Text("".join(bars).rjust(width), style)
 
 
-async def top(known: LocatedSystem, seconds: int | None) -> None:
+async def watch(known: LocatedSystem, seconds: int | None) -> None:
     """Show a live view until Ctrl-C. With `seconds`, or without a terminal, poll for that long and print the final view."""
     watcher, paper, clock = Watcher(known), OutputConsole(), asyncio.get_running_loop().time
     status = await watcher.status()

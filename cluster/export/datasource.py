@@ -14,7 +14,7 @@ from ray.data.block import BlockMetadata
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
-from trilogue.cluster.export.datasets import PLAIN, DatasetPart, read
+from trilogue.cluster.export.read_tasks import PLAIN, DatasetPart, read
 
 CPUS_EACH: Final = 0.5
 """CPUs reserved per read task, which spends about half its time waiting for a store."""

@@ -11,7 +11,7 @@ import psutil, typer, uvloop
 del errno.EUCLEAN, os.fdatasync, os.posix_fallocate, os.posix_fadvise, os.O_TMPFILE, time.CLOCK_BOOTTIME
 del socket.TCP_KEEPIDLE, socket.TCP_USER_TIMEOUT
 sys.platform = "darwin"
-sys.path.append({str(Path(__file__).parents[1] / "support")!r})
+sys.path.append({str(Path(__file__).parents[2] / "support")!r})
 """
 
 

@@ -15,10 +15,9 @@ from trilogue.actors.protocol.errors import InvalidSettings, UsageError
 from trilogue.actors.protocol.messages import Message
 from trilogue.bench import cli as bench
 from trilogue.client import Client
-from trilogue.cluster import locate as asking
-from trilogue.cluster.commands import cli
-from trilogue.cluster.commands import session_commands as talk
+from trilogue.cluster.commands import cli, sessions
 from trilogue.cluster.config.settings import settings_of, split_listen
+from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.terminal import shell_command_line
 
 DAY = 86_400
@@ -191,7 +190,7 @@ SCOTLAND = "🏴\U000e0067\U000e0062\U000e0073\U000e0063\U000e0074\U000e007f"
     ],
 )
 def test_tail_leaves_emoji_sequences_and_scripts_intact(text, capsys):
-    talk.print_line(Message("room", 1, text, "id", 1, text.encode(), 0, 0))
+    sessions.print_line(Message("room", 1, text, "id", 1, text.encode(), 0, 0))
     assert capsys.readouterr().out.endswith(f"  {text}  {text}\n")
 
 
@@ -199,12 +198,12 @@ def test_tail_leaves_emoji_sequences_and_scripts_intact(text, capsys):
     ("text", "shown"), [("ali\u200dce", r"ali\u200dce"), ("👍\U000e0068", r"👍\U000e0068"), ("é\u202e", r"é\u202e")]
 )
 def test_tail_escapes_characters_that_hide_or_reorder_text(text, shown):
-    assert talk.printable(text.encode()) == shown
+    assert sessions.printable(text.encode()) == shown
 
 
 def test_a_json_line_has_no_character_that_ends_a_line_or_controls_a_terminal(capsys):
     text = "a\u2028b\x85c\x9b👩\u200d💻"
-    talk.print_json(Message("room", 1, "ann", "id", 1, text.encode(), 0, 0))
+    sessions.print_json(Message("room", 1, "ann", "id", 1, text.encode(), 0, 0))
     (line,) = capsys.readouterr().out.splitlines()
     assert json.loads(line)["text"] == text
     assert "\x9b" not in line
@@ -220,7 +219,7 @@ def test_a_shell_parses_a_suggested_command_with_special_characters_correctly(wo
     ("data", "cause"), [(b"", "is empty"), (bytes((2 << 20) + 1), "more than 2,097,152 bytes")], ids=["empty", "large"]
 )
 def test_send_refuses_empty_or_oversized_standard_input(data, cause, monkeypatch, capsys):
-    monkeypatch.setattr(asking, "locate", lambda *_: asking.LocatedSystem(["127.0.0.1:1"], "token", None))
+    monkeypatch.setattr(sessions, "locate", lambda *_: LocatedSystem(["127.0.0.1:1"], "token", None))
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(data)))
     assert cli.run(["send", "room", "-"]) == 2
     assert cause in capsys.readouterr().err

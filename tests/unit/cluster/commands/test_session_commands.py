@@ -17,8 +17,8 @@ import pytest
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.messages import Message
 from trilogue.client.connection.queries import LIMIT_MAX, SEQ_MAX
-from trilogue.cluster.commands import cli
-from trilogue.cluster.commands import session_commands as talk
+from trilogue.cluster.admin import messages
+from trilogue.cluster.commands import cli, sessions
 from trilogue.cluster.console import OutputConsole
 from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.terminal import shell_command_line
@@ -41,11 +41,11 @@ def message(body: bytes) -> Message:
     ],
 )
 def test_a_body_is_printed_on_one_line_with_control_characters_escaped(body: bytes, shown: str) -> None:
-    assert talk.printable(body) == shown
+    assert sessions.printable(body) == shown
 
 
 def test_a_line_holds_seq_time_sender_and_text(capsys: pytest.CaptureFixture[str]) -> None:
-    talk.print_line(message(b"hello"))
+    sessions.print_line(message(b"hello"))
     words = capsys.readouterr().out.split()
     assert words[0] == "3"
     assert words[-2:] == ["alice", "hello"]
@@ -57,7 +57,7 @@ KNOWN = LocatedSystem(["127.0.0.1:1"], "token", None)
 @pytest.mark.parametrize("timeout_s", [0.0, -1.0, float("nan"), float("inf")])
 def test_an_out_of_range_timeout_is_refused_with_the_options_name(timeout_s: float) -> None:
     with pytest.raises(UsageError, match=r"^--timeout .*: must be between 0.001 and 86,400 seconds$"):
-        asyncio.run(talk.send(KNOWN, "room", "hello", "alice", None, timeout_s))
+        asyncio.run(messages.send(KNOWN, "room", "hello", "alice", None, timeout_s))
 
 
 @pytest.mark.parametrize(
@@ -68,18 +68,18 @@ def test_an_out_of_range_limit_or_after_is_refused_with_the_options_name(
     after: int | None, limit: int | None, named: str
 ) -> None:
     with pytest.raises(UsageError) as refused:
-        asyncio.run(talk.tail(KNOWN, "room", after, limit, follow=False, as_json=False))
+        asyncio.run(messages.tail(KNOWN, "room", after, limit, print, print, follow=False))
     assert named in str(refused.value)
 
 
 def test_control_characters_in_a_senders_name_are_escaped(capsys: pytest.CaptureFixture[str]) -> None:
-    talk.print_line(message(b"hello")._replace(sender="\u202ealice"))
+    sessions.print_line(message(b"hello")._replace(sender="\u202ealice"))
     assert r"\u202ealice  hello" in capsys.readouterr().out
 
 
 def test_json_keeps_every_field_and_encodes_binary_bodies_as_base64(capsys: pytest.CaptureFixture[str]) -> None:
-    talk.print_json(message("ü".encode()))
-    talk.print_json(message(b"\xff\xfe"))
+    sessions.print_json(message("ü".encode()))
+    sessions.print_json(message(b"\xff\xfe"))
     first, second = map(json.loads, capsys.readouterr().out.splitlines())
     assert (first["text"], first["seq"], first["stored_at_us"]) == ("ü", 3, 2_000_000)
     assert second["body_base64"] == "//4="
@@ -95,7 +95,7 @@ def test_json_keeps_every_field_and_encodes_binary_bodies_as_base64(capsys: pyte
     ],
 )
 def test_trimmed_messages_are_described_in_one_line(first: int, said: str) -> None:
-    assert talk.trimmed("room", first) == said
+    assert sessions.describe_trim("room", first) == said
 
 
 @pytest.mark.parametrize(
@@ -188,7 +188,7 @@ def test_an_interrupted_command_reports_the_interruption_without_a_traceback(
     def interrupted(*_: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("trilogue.cluster.locate.locate", interrupted)
+    monkeypatch.setattr("trilogue.cluster.commands.monitoring.locate", interrupted)
     assert cli.run(["status"]) == 130
     assert capsys.readouterr().err.splitlines()[-1] == "trilogue: interrupted while querying the actors' status"
 
@@ -197,7 +197,7 @@ def test_a_bugs_traceback_bypasses_rays_excepthook(monkeypatch: pytest.MonkeyPat
     def broken(*_: object) -> None:
         raise ImportError("a package is missing")
 
-    monkeypatch.setattr("trilogue.cluster.locate.locate", broken)
+    monkeypatch.setattr("trilogue.cluster.commands.monitoring.locate", broken)
     monkeypatch.setattr(sys, "excepthook", lambda *_: None)  # as Ray does
     with pytest.raises(ImportError):
         cli.run(["status"])
@@ -245,8 +245,8 @@ def test_json_to_a_closed_pipe_still_exits_1_for_an_unhealthy_system(monkeypatch
     async def unwell(_: object) -> dict[str, object]:
         return {"missing": ["store-1"], "partitions": [], "stores": []}
 
-    monkeypatch.setattr("trilogue.cluster.locate.locate", lambda *_: None)
-    monkeypatch.setattr("trilogue.cluster.status.gather", unwell)
+    monkeypatch.setattr("trilogue.cluster.commands.monitoring.locate", lambda *_: None)
+    monkeypatch.setattr("trilogue.cluster.commands.monitoring.gather", unwell)
     read_end, write_end = os.pipe()
     os.close(read_end)
     with open(write_end, "w") as nobody:
@@ -257,10 +257,10 @@ def test_json_to_a_closed_pipe_still_exits_1_for_an_unhealthy_system(monkeypatch
 def test_characters_that_the_terminal_cannot_encode_are_escaped_and_json_stays_valid() -> None:
     program = (
         "from trilogue.actors.protocol.messages import Message; from trilogue.cluster import terminal\n"
-        "from trilogue.cluster.commands import talk\n"
+        "from trilogue.cluster.commands import sessions\n"
         "terminal.prepare_streams()\n"
         "said = Message('tea', 1, 'alice', 'alice/a', 1, '\\u2615 \\U0001f44b'.encode(), 1, 1)\n"
-        "talk.print_line(said); talk.print_json(said)"
+        "sessions.print_line(said); sessions.print_json(said)"
     )
     done = subprocess.run(
         [sys.executable, "-c", program], env={**os.environ, "PYTHONIOENCODING": "latin-1"}, capture_output=True, text=True
@@ -289,9 +289,10 @@ def test_a_user_without_a_home_is_advised_to_pass_the_data_option(
 
 STOPPED = """
 import asyncio, sys, time
-from trilogue.cluster import asking
-from trilogue.cluster.commands import cli, talk, up_down
+from trilogue.cluster.admin import messages, up_down
+from trilogue.cluster.commands import cli, sessions
 from trilogue.cluster.files import RayRun, RunFile
+from trilogue.cluster.locate import LocatedSystem
 
 def wait():
     print("waiting", flush=True)
@@ -314,9 +315,9 @@ async def conversation(*_, **__):
         await asyncio.to_thread(sys.stdin.readline)
         print("cleaned up", flush=True)
 
-asking.locate = lambda *_: asking.Known(["127.0.0.1:1"], "", RunFile("c", "/my data", "", "up", RayRun("")))
+sessions.locate = lambda *_: LocatedSystem(["127.0.0.1:1"], "", RunFile("c", "/my data", "", "up", RayRun("")))
 up_down.up = cleaning_up
-talk.send = talk.tail = conversation
+messages.send = messages.tail = conversation
 cli.main()
 """
 

@@ -18,8 +18,9 @@ from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.format.records import RUN, Run
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import Limits
-from trilogue.cluster.export.datasets import Cutter, DatasetPart, assign, nodes_of, plan, read
+from trilogue.cluster.export.datasets import assign, nodes_of, plan
 from trilogue.cluster.export.manifest import RANGES
+from trilogue.cluster.export.read_tasks import Cutter, DatasetPart, read
 
 SMALL = Limits(part_rows_max=100)
 

@@ -20,8 +20,8 @@ from trilogue.actors.runtime.event_log import EventLog, line_of, read_logs
 from trilogue.client import NumberTooHigh
 from trilogue.cluster.admin.certs import issue
 from trilogue.cluster.admin.doctor import of_clock, of_disk, of_machines
-from trilogue.cluster.commands.top import ActorActivity, activity_between
 from trilogue.cluster.locate import connection_to
+from trilogue.cluster.metrics.activity import ActorActivity, activity_between
 from trilogue.cluster.metrics.definitions import METRICS, PREFIX, samples_of
 from trilogue.cluster.metrics.gateway_reports import GatewayList
 from trilogue.cluster.status import gather
@@ -71,7 +71,7 @@ def test_a_gateway_stays_listed_for_ten_minutes_after_its_last_report() -> None:
 
 
 def test_every_metric_is_documented() -> None:
-    text = (Path(__file__).parents[2] / "docs" / "watching.md").read_text()
+    text = (Path(__file__).parents[4] / "docs" / "watching.md").read_text()
     assert [one.name for one in METRICS if f"`{one.name}`" not in text] == []
 
 

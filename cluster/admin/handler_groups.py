@@ -1,0 +1,87 @@
+"""`trilogue handlers`: load an App, and inspect, change, stop or remove a group of handlers.
+
+Naming a group that does not exist raises `UsageError`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+from collections.abc import Sequence
+from typing import Any
+
+from trilogue.actors.protocol.errors import LaunchError, Unavailable, UsageError
+from trilogue.client import Client
+from trilogue.client.connection.discovery import own_namespace
+from trilogue.client.handlers import operating
+from trilogue.client.handlers.calls import Group
+from trilogue.cluster.app import App
+from trilogue.cluster.locate import LocatedSystem, client_of, stop_workers
+from trilogue.cluster.on_ray.launcher import join_system
+from trilogue.cluster.terminal import run
+
+
+def load_group(target: str) -> Group:
+    """Import `MODULE:APP` and return its group. Raises `UsageError`."""
+    module, _, name = target.partition(":")
+    module = module.removesuffix(".py")
+    try:
+        found = getattr(importlib.import_module(module or "?"), name or "app", None)
+    except ModuleNotFoundError as error:
+        raise UsageError(f"{target} cannot be imported ({error}): write MODULE:APP, in the folder of MODULE.py") from None
+    if not isinstance(found, App):
+        raise UsageError(f"{module} has no App named {name or 'app'!r}: write MODULE:APP")
+    return found.group
+
+
+async def _groups(client: Client, only: str | None) -> list[str]:
+    """Return all group names, or just `only` if it is given."""
+    groups = await operating.groups(client)
+    if only is not None and only not in groups:
+        raise UsageError(f"there is no group {only!r}; existing groups: {', '.join(groups) or 'none'}")
+    return groups if only is None else [only]
+
+
+async def status(known: LocatedSystem, group: str | None) -> list[dict[str, Any]]:
+    """Return the status of `group`, or of all groups if it is None."""
+    async with client_of(known) as client:
+        return [await operating.status(client, name) for name in await _groups(client, group)]
+
+
+async def order(known: LocatedSystem, group: str, sessions: Sequence[str], what: operating.Order) -> dict[str, bool]:
+    """Apply the order to `sessions`, or to all eligible ones if it is empty. Return {session: whether it changed}."""
+    async with client_of(known) as client:
+        await _groups(client, group)
+        if not sessions:
+            parked = (await operating.status(client, group))["parked"]
+            sessions = [one["session"] for one in parked if one["paused"] == (what == "resume")]
+        done = {session: await operating.order(client, group, session, what) for session in dict.fromkeys(sessions)}
+        await operating.forget_unparked(client, group)
+        return done
+
+
+def stop(known: LocatedSystem, group: str) -> list[str]:
+    """Stop the group's workers on all machines, and return their names."""
+
+    async def check() -> None:
+        async with client_of(known) as client:
+            await _groups(client, group)
+
+    run(check())
+    stopped: set[str] = set()
+    with contextlib.suppress(Unavailable):
+        stopped.update(run(stop_workers(known, group)))
+    with contextlib.suppress(LaunchError):  # Also kill actors that are hung, or that Ray is restarting.
+        join_system(known)
+        from trilogue.cluster.on_ray.workers import actors_of
+
+        for actor in actors_of(own_namespace(), group):
+            actor.kill()
+    return sorted({*stopped, *run(stop_workers(known, group))})
+
+
+async def remove(known: LocatedSystem, group: str) -> int:
+    """Delete the states and timers of a stopped group, and return the number of its sessions."""
+    async with client_of(known) as client:
+        await _groups(client, group)
+        return await operating.remove(client, group)

@@ -1,0 +1,29 @@
+"""`trilogue tokens new`: derive a token with limited rights from the system token."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from trilogue.actors.net.tokens import Trust, new_token, read_token
+from trilogue.actors.protocol.errors import NotAuthorized, UsageError
+from trilogue.actors.protocol.rights import Rights
+from trilogue.cluster.files import write_whole
+from trilogue.cluster.locate import data_unless_running, locate
+from trilogue.cluster.terminal import run
+
+
+def write_limited_token(address: str | None, data: Path | None, rights: Rights, to: Path) -> None:
+    """Write the token to the file `to`. The system may be stopped. Raises `UsageError` if `to` holds the system token."""
+    directory = run(data_unless_running(address, data))
+    own = read_token(directory / "token") if directory is not None else locate(address, data).token
+    if to.is_file() and _holds_any(to, own):
+        raise UsageError(f"{to} holds the token that this command uses: name another file")
+    write_whole(to, f"{new_token(own, rights)}\n".encode(), mode=0o600)
+
+
+def _holds_any(path: Path, tokens: str) -> bool:
+    """Return true if the file contains any of `tokens`, in any encoding."""
+    try:
+        return bool({*Trust(read_token(path)).tokens()} & {*Trust(tokens).tokens()})
+    except NotAuthorized:
+        return False

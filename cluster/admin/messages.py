@@ -1,0 +1,148 @@
+"""`trilogue send`, `tail`, `trim` and `erase`: work on the messages of one session.
+
+A timeout error states that the message may have been stored, why there was no ack, and what to do.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import getpass
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+from trilogue.actors.protocol.errors import TrilogueError, Unavailable, Unsent, UsageError
+from trilogue.actors.protocol.ids import check_session, partition_of
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.protocol.messages import Ack, Message
+from trilogue.client.connection.queries import LIMIT_MAX, SEQ_MAX
+from trilogue.cluster.locate import LocatedSystem, check_system_responds, client_of
+from trilogue.cluster.status import gather
+from trilogue.cluster.terminal import shell_command_line
+
+LAST_DEFAULT: Final = 10
+PAGE_MESSAGES: Final = 1_000
+TIMEOUT_S_MIN, TIMEOUT_S_MAX = 0.001, 86_400
+
+
+async def send(
+    known: LocatedSystem, session: str, text: str | bytes, sender: str | None, outbox: Path | None, timeout_s: float
+) -> Ack:
+    """Send `text` and wait for the ack. Raises `Unavailable` after `timeout_s`; the message may still have been stored."""
+    check_session(session)
+    if not TIMEOUT_S_MIN <= timeout_s <= TIMEOUT_S_MAX:
+        raise UsageError(f"--timeout {timeout_s:g}: must be between {TIMEOUT_S_MIN:g} and {TIMEOUT_S_MAX:,} seconds")
+    if outbox is None:
+        await check_system_responds(known)
+    client = known.client(
+        sender=sender if sender is not None else _default_sender(known),
+        outbox=outbox,
+        connect_timeout_s=timeout_s,
+        close_timeout_s=DEFAULT_LIMITS.command_close_ms / 1000,
+    )
+    body = text.encode("utf-8", "surrogateescape") if isinstance(text, str) else text
+    ack, late = None, ""
+    with contextlib.suppress(Unsent):  # The `Unavailable` below reports the unsent message.
+        async with client:
+            try:
+                async with asyncio.timeout(timeout_s):
+                    ack = await client.send(session, body)
+            except TimeoutError:
+                why = await _explain_timeout(known, session)
+                late = f"no ack within {timeout_s:g} s, the message may have been stored ({why})"
+    if ack is None:
+        raise Unavailable(f"{late}; {advice_without_ack(known, session, outbox)}")
+    return ack
+
+
+def advice_without_ack(known: LocatedSystem, session: str, outbox: Path | None) -> str:
+    """Return advice for a message that may or may not have been stored."""
+    data = ("--data", known.run.data) if known.run is not None else ("--address", known.addresses[0])
+    if outbox is not None:
+        command = shell_command_line("send", *data, "--outbox", outbox)
+        return f"it is kept in {outbox}: the next `{command} …` delivers it exactly once"
+    return f"check with `{shell_command_line('tail', *data, session)}` before you send it again"
+
+
+async def _explain_timeout(known: LocatedSystem, session: str) -> str:
+    """Explain from the system's status why the session's partition does not respond."""
+    try:
+        status = await gather(known)
+    except TrilogueError as error:
+        return str(error)
+    if not status["partitions"]:
+        return "no SessionActor responds"
+    partition = partition_of(session, len(status["partitions"]))
+    about = status["partitions"][partition]
+    missing = [store for store in about["stores"] if store in status["missing"]]
+    why = f"{', '.join(missing)} does not respond" if missing else about["state"]
+    return f"partition {partition}: {why}"
+
+
+async def tail(
+    known: LocatedSystem,
+    session: str,
+    after: int | None,
+    limit: int | None,
+    on_page: Callable[[list[Message]], None],
+    on_trimmed: Callable[[int], None],
+    *,
+    follow: bool,
+) -> None:
+    """Pass `on_page` up to `limit` messages after seq `after`, or the newest ones if it is None; with `follow`, new ones too.
+
+    If some of the newest messages were trimmed, `on_trimmed` first gets the session's first remaining seq.
+    """
+    check_session(session)
+    if after is None and limit is not None and limit > LIMIT_MAX:
+        raise UsageError(f"--limit {limit}: at most {LIMIT_MAX:,} messages, unless you pass --after")
+    if after is not None and not 0 <= after <= SEQ_MAX:
+        raise UsageError(f"--after {after}: must be a seq, or 0 for the beginning")
+    left = sys.maxsize if limit is None else limit
+    async with client_of(known) as client:
+        if after is None:
+            last, head = limit or LAST_DEFAULT, (await client.heads([session]))[session]
+            page = await client.history(session, last=last)
+            after, left = page[-1].seq if page else head, left - len(page)  # These count toward the limit of `follow` too.
+            if len(page) < min(last, after):
+                on_trimmed(page[0].seq if page else after + 1)
+            on_page(page)
+        else:
+            while left and (page := await client.history(session, after=after, limit=min(left, PAGE_MESSAGES))):
+                on_page(page)
+                after, left = page[-1].seq, left - len(page)
+        if follow and left:
+            async with client.subscribe(session, after=after) as messages:
+                async for message in messages:
+                    on_page([message])
+                    if not (left := left - 1):
+                        return
+
+
+async def trim(known: LocatedSystem, session: str, before: int) -> int:
+    """Delete the session's messages below `before`, and return the first remaining seq. Raises the errors of `Client.trim`."""
+    check_session(session)
+    if not 0 < before <= SEQ_MAX:
+        raise UsageError(f"--before {before}: must be between 1 and the last seq + 1")
+    async with client_of(known) as client:
+        try:
+            return await client.trim(session, before=before)
+        except Unavailable as error:
+            raise Unavailable(f"{error} (the trim may have been applied, and is safe to repeat)") from None
+
+
+async def erase(known: LocatedSystem, session: str, seq: int) -> None:
+    """Erase one message. Raises the errors of `Client.erase`."""
+    async with client_of(known) as client:
+        await client.erase(session, seq, sender=_default_sender(known))
+
+
+def _default_sender(known: LocatedSystem) -> str:
+    if known.trust.rights is not None:
+        return known.trust.rights.name
+    try:
+        return getpass.getuser()
+    except (OSError, KeyError):
+        return "cli"

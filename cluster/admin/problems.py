@@ -1,0 +1,124 @@
+"""Describe the problems in a system's status, and what to do about them, for `status`, `top` and `doctor`."""
+
+from __future__ import annotations
+
+import datetime
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+from trilogue.cluster.locate import restart_command
+from trilogue.cluster.metrics.definitions import backfilling_replicas
+from trilogue.cluster.status import leading
+from trilogue.cluster.terminal import shell_command_line
+
+CLOCK_SHOWN_S: Final = 5
+
+
+def problems_in_words(found: dict[str, Any]) -> list[str]:
+    """Describe all current problems, the most severe first."""
+    register, problems = found["register"], list[str]()
+    if (register["may_lose"] or 0) < 0:
+        problems.append(f"the metadata quorum is {register_in_words(register, found['missing'])}")
+    problems += (f"partition {one['partition']}: {one['state']}" for one in found["partitions"] if one["state"] != "open")
+    problems += (f"{one['name']}: {one['state']}" for one in found["stores"] if one["state"] != "open")
+    problems += filter(None, [head_in_words(found), found["missing"] and f"not responding: {', '.join(found['missing'])}"])
+    for name, one in found["actors"].items():
+        if one["state"] == "open" and one.get("whole_copies", 0) < one.get("copies_wanted", 0):
+            filling = f"; {', '.join(backfilling_replicas(one))} is being backfilled" * bool(backfilling_replicas(one))
+            problems.append(f"partition {one['partition']} has {one['whole_copies']} of {one['copies_wanted']} copies{filling}")
+        if one.get("is_paused"):
+            problems.append(f"partition {one['partition']} is throttling its clients: the stores cannot keep up")
+        if one.get("frames_bad"):
+            problems.append(f"{name} has damaged frames, which are being restored from other stores")
+    return [*problems, *clocks_in_words(found)]
+
+
+def head_in_words(found: Mapping[str, Any]) -> str:
+    """Return advice if Ray's head does not respond, or an empty string."""
+    ray = found["ray"] or {}
+    if ray.get("answers") is not False:
+        return ""
+    first = "" if ray["temp_dir"] else "start it again, then "
+    return (
+        f"Ray's head at {ray['address']} does not respond, and Ray stops all actors a minute after losing it: "
+        f"{first}`{restart_command(found)}`"
+    )
+
+
+def missing_in_words(found: Mapping[str, Any]) -> str:
+    """Describe which actors do not respond, why, and what to do. Return an empty string if all respond."""
+    missing, supervisor = found["missing"], leading(found["actors"])
+    if not missing:
+        return ""
+    if not supervisor:
+        return (
+            f"not responding: {', '.join(missing)}. Ray restarts a Supervisor within seconds, which restarts the other actors; "
+            f"if that does not happen, Ray's head is down: `{restart_command(found)}`"
+        )
+    states = {name: str(supervisor["watched"].get(name, "")).partition(";")[0] for name in missing}
+    hanging = [str(supervisor["processes"].get(name, "PID")) for name, state in states.items() if state == "connected"]
+    text = f"not responding: {', '.join(f'{name} ({state})' if state else name for name, state in states.items())}"
+    if hanging:
+        kill = f"kill -9 {' '.join(hanging)}"
+        return f"{text}. An actor that is still connected is hung: run `{kill}` on its machine, and Ray restarts it"
+    return f"{text}. Ray restarts an actor within a few seconds if its machine is up"
+
+
+def register_in_words(register: dict[str, Any], missing: Sequence[str] = (), named: Sequence[object] = ()) -> str | None:
+    """Describe the metadata quorum: its voters, the missing ones, and what to do if it has lost its majority.
+
+    `named` is the `--data` or `--address` option to repeat in the suggested command.
+    """
+    if not register["charter"]:
+        return None
+    gone = register["gone"]
+    away = [
+        f"{name} ({gone[name]})" if name in gone else name for name in register["stores"] if name not in register["answering"]
+    ]
+    text = f"formed by {', '.join(register['stores'])}" + (f"; missing: {', '.join(away)}" if away else "")
+    if register["may_lose"] < 0:
+        silent = {*register["stores"], *filter(lambda name: name.startswith("store-"), missing)} - {*register["answering"]}
+        rescue = shell_command_line("rescue", *named, *(word for name in sorted(silent) for word in ("--lost", name)))
+        text += f": UNAVAILABLE until a majority returns with its data; if the stores are permanently lost: `{rescue}`"
+    return text
+
+
+def margins_in_words(found: Mapping[str, Mapping[str, int | None]]) -> str:
+    """Describe in one line how many more stores can be lost."""
+
+    def some(one: Mapping[str, int | None]) -> str:
+        if one["in_turn"] is None:
+            return "already stopped"
+        return f"{one['in_turn']} one after another, {one['at_once']} at once" if one["in_turn"] else "none"
+
+    return f"before acks stop: {some(found['acks'])}; before the metadata quorum stops: {some(found['register'])}"
+
+
+def clocks_in_words(found: dict[str, Any]) -> list[str]:
+    """Return a warning for each clock that is off by `CLOCK_SHOWN_S` or more."""
+    ahead = [one for one in found["partitions"] if (one.get("clock_ahead_s") or 0) >= CLOCK_SHOWN_S]
+    jumped = [one for one in found["stores"] if abs(one["clock_jump_s"]) >= CLOCK_SHOWN_S]
+    return [
+        f"partition {one['partition']}: new messages get timestamps {_span(one['clock_ahead_s'])} ahead of the stores' clocks; "
+        "message ages are still computed correctly"
+        for one in ahead
+    ] + [
+        f"{one['name']}: its machine's clock has jumped {'ahead' if one['clock_jump_s'] > 0 else 'back'} by "
+        f"{_span(abs(one['clock_jump_s']))}; the new time is accepted after ten minutes. Check that it is correct"
+        for one in jumped
+    ]
+
+
+def _span(seconds: float) -> str:
+    return str(datetime.timedelta(seconds=round(seconds)))
+
+
+def niceness_in_words(actors: Mapping[str, Mapping[str, Any]]) -> str:
+    """Return a warning if stores or SessionActors run at a raised niceness, or an empty string."""
+    niceness = max((int(one.get("niceness") or 0) for one in actors.values()), default=0)
+    if niceness <= 0:
+        return ""
+    return (
+        f"the actors run at niceness {niceness}: busy programs starve them; start Ray with RAY_worker_niceness=0 on each node, "
+        "and not under `nice`"
+    )

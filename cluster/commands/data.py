@@ -1,0 +1,245 @@
+"""`trilogue export`, `backup`, `verify` and `rescue`."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, NoReturn
+
+import typer
+
+from trilogue.actors.protocol.errors import Unavailable, UsageError, counted
+from trilogue.cluster.commands.options import Address, Data, Json, flag, named_by, named_path, option
+from trilogue.cluster.commands.output import (
+    PROBLEMS_SHOWN,
+    console,
+    end_with,
+    print_lines,
+    progress_bars,
+    step_progress,
+    warn_deprecated,
+)
+from trilogue.cluster.locate import locate
+from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line, size
+
+if TYPE_CHECKING:
+    from trilogue.cluster.admin.rescue import RescueFacts
+
+app = typer.Typer()
+
+
+@app.command(help="Export messages as Parquet files, sorted by session and seq. Later runs add only the new messages.")
+def export(
+    to: Annotated[str, option("DIR_OR_URL", "Where to add the files: a directory, s3://… or gs://….", "--to")],
+    session: Annotated[list[str] | None, option("S", "Export only this session; repeatable.")] = None,
+    partition: Annotated[int | None, option("P", "Export only this partition.")] = None,
+    everything: Annotated[bool, flag("Export everything (the default).", "--all")] = False,
+    after: Annotated[int, option("SEQ", "In each session, export only the messages after this seq.")] = 0,
+    address: Address = None,
+    data: Data = None,
+    json: Json = False,
+) -> None:
+    from trilogue.cluster.export import exporting
+
+    if (session is not None) + (partition is not None) + everything > 1:
+        raise UsageError("pass only one of --session, --partition and --all")
+    chosen = exporting.ExportSelection(session or [], partition, after)
+    state = f"the files in {to} are intact: repeat the command to add the rest"
+    with reporting_interruption("exporting", state), step_progress() as progress:
+        report = run(exporting.export(locate(address, data), to, chosen, progress))
+    end_with(report, json, _print_exported, report["ok"])
+
+
+def _print_exported(report: dict[str, Any]) -> None:
+    in_all = counted(report["messages_in_all"], "message")
+    if report["edited"]:
+        print_lines(f"{counted(report['edited'], 'message')} of earlier exports: replaced or erased")
+    if not report["files"]:
+        print_lines(f"nothing new: the export has {in_all}")
+        return
+    added = f"{counted(report['messages'], 'message')} of {counted(report['sessions'], 'session')}"
+    print_lines(
+        f"{added} in {counted(report['files'], 'new file')}, {report['seconds']:.1f} s; {in_all} in total in {report['to']}"
+    )
+
+
+@app.command(help="Back up all data into an empty directory while the system runs. `trilogue up --data COPY` restores it.")
+def backup(
+    to: Annotated[Path, option("DIR", "An empty or new directory for the backup.", "--to", parser=named_path)],
+    address: Address = None,
+    data: Data = None,
+    json: Json = False,
+) -> None:
+    from trilogue.cluster.admin.backup import write_backup
+
+    with reporting_interruption("copying", f"the backup in {to} is incomplete: remove it"), progress_bars() as bars:
+        report = run(write_backup(locate(address, data), to.absolute(), bars))
+    end_with(report, json, _print_backed_up)
+
+
+def _print_backed_up(report: dict[str, Any]) -> None:
+    frames = sum(report["partitions"].values())
+    print_lines(f"{counted(frames, 'frame')} ({size(report['bytes'])}) are in {report['to']}")
+    print_lines(f"to restore, copy that directory to a machine, then `{shell_command_line('up', '--data', 'COPY')}`")
+
+
+@app.command(
+    help="""Re-read every frame on every store, and check that nothing is damaged, lost, duplicated or out of order.
+
+    If the system is down, read the store directories on this machine.
+    """
+)
+def verify(
+    address: Address = None,
+    data: Data = None,
+    json: Json = False,
+    export: Annotated[str | None, option("DIR_OR_URL", "Compare an export with the stores instead.", "--export")] = None,
+    repair: Annotated[bool, typer.Option("--repair", hidden=True)] = False,
+    accept_loss: Annotated[bool, typer.Option("--accept-loss", hidden=True)] = False,
+) -> None:
+    from trilogue.cluster.admin.verify.stopped_system import verify_up_or_down
+
+    if accept_loss and not repair:
+        raise UsageError("--accept-loss needs --repair")
+    if repair and export is not None:
+        raise UsageError("--export compares an export, and --repair changes stores: pass only one of them")
+    if repair:
+        _repair(address, data, accept_loss, json)
+    if export is not None:
+        _verify_export(address, data, export, json)
+    with reporting_interruption("reading the stores", "nothing was changed"), progress_bars() as bars:
+        report = verify_up_or_down(address, data, bars)
+    end_with(report, json, _print_verified, report["ok"])
+
+
+def _repair(address: str | None, data: Path | None, accept_loss: bool, json: bool) -> NoReturn:
+    from trilogue.cluster.admin.verify.repair import repair
+
+    warn_deprecated(
+        "--repair --accept-loss" if accept_loss else "--repair", "`trilogue up` repairs damaged stores automatically"
+    )
+    with reporting_interruption("repairing the stores", "the same command continues the repair"), progress_bars() as bars:
+        report = repair(address, data, bars, accept_loss=accept_loss)
+    end_with(report, json, _print_verified, report["ok"])
+
+
+def _verify_export(address: str | None, data: Path | None, export: str, json: bool) -> NoReturn:
+    from trilogue.cluster.admin.verify.export_comparison import compare
+
+    known = locate(address, data)
+    with reporting_interruption("comparing the export with the stores", "nothing was changed"), progress_bars() as bars:
+        report = run(compare(known, export, bars))
+    end_with(report, json, _print_compared, report["ok"])
+
+
+def _print_verified(report: dict[str, Any]) -> None:
+    counts = report["counts"]
+    print_lines(
+        f"{counted(counts['messages'], 'message')} in {counted(counts['sessions'], 'session')}, "
+        f"{counted(counts['frames'], 'frame')} on {counted(len(report['stores']), 'store')}, "
+        f"{counted(report['partitions'], 'partition')}, {report['seconds']:.1f} s"
+    )
+    _print_problems(report)
+    print_lines("verified: nothing damaged, lost, duplicated or out of order" if report["ok"] else "NOT OK: see above")
+    if report.get("offline") and not report["ok"]:
+        print_lines(f"`{shell_command_line('up', '--data', report['data'])}` backfills each store from the others")
+
+
+def _print_compared(report: dict[str, Any]) -> None:
+    compared = f"{counted(report['messages'], 'message')} in {counted(report['files'], 'file')} compared"
+    print_lines(f"{compared}, {report['seconds']:.1f} s")
+    _print_problems(report)
+    print_lines("the export matches the stores" if report["ok"] else "NOT OK: see above")
+
+
+def _print_problems(report: dict[str, Any]) -> None:
+    for problem in report["problems"][:PROBLEMS_SHOWN]:
+        print_lines(f"  {problem['kind']}: {problem['where']}: {problem['text']}")
+    if report["problem_count"] > PROBLEMS_SHOWN:
+        print_lines(f"  … and {report['problem_count'] - PROBLEMS_SHOWN} more")
+    for note in report["notes"]:
+        print_lines(f"  note: {note}")
+
+
+@app.command(
+    help="""Recover a running system after the permanent loss of its metadata quorum.
+
+    Changes nothing while a majority of the quorum's stores responds: lost stores are then replaced automatically.
+    """
+)
+def rescue(
+    lost: Annotated[
+        list[str] | None, option("STORE", "A store whose process or directory is permanently lost; repeatable.", "--lost")
+    ] = None,
+    accept_loss: Annotated[bool, flag("Continue even if acked messages may be lost.", "--accept-loss")] = False,
+    yes: Annotated[bool, flag("Skip the confirmation prompt.", "--yes")] = False,
+    address: Address = None,
+    data: Data = None,
+    json: Json = False,
+) -> None:
+    from trilogue.cluster.admin.rescue import rescue as rescue_system
+
+    def confirm(facts: RescueFacts) -> bool:
+        _print_plan(facts)
+        if yes:
+            return True
+        if not sys.stdin.isatty():
+            raise UsageError("cannot prompt for confirmation without a terminal: pass --yes")
+        return typer.confirm("Confirm that these stores are permanently lost, and start the rescue?", default=False, err=True)
+
+    known = locate(address, data)
+    known.trust.need_all_rights("rescue the system")
+    with reporting_interruption("rescuing the system", "repeat the command to continue"):
+        report = run(rescue_system(known, lost or [], confirm, console(stderr=True).write_line, accept_loss=accept_loss))
+    if report is None:
+        raise Unavailable("nothing was changed")
+    end_with(report, json, lambda _: _print_rescued(report, named_by(address, data)), report["ok"])
+
+
+def _print_plan(facts: RescueFacts) -> None:
+    """Print the rescue plan and its risk of data loss, for the operator to confirm."""
+    from trilogue.cluster.admin.rescue import describe_possible_loss
+
+    voters, votes = ", ".join(facts.voter_set.acceptors), ", ".join(facts.votes) or "none"
+    lost = ", ".join(facts.lost) or "none"
+    unseen = [name for name in facts.lost if name not in facts.fresh]
+    harmless = f"no acked message is lost: each was on at least {facts.least} stores, so a surviving store has it"
+    print_lines(
+        f"metadata quorum, according to the surviving stores: {voters} (voter set {facts.voter_set.number}); "
+        f"voters with intact state: {votes}",
+        f"declared permanently lost with --lost: {lost}"
+        + (f"; already replaced by empty stores with the same name: {', '.join(facts.fresh)}" * bool(facts.fresh)),
+        *(f"{name} IS UNREACHABLE FROM HERE: if it is still running, any messages it accepts now are lost" for name in unseen),
+        f"surviving stores: {', '.join(facts.left)}",
+        "an earlier rescue was interrupted; this run completes it:" if facts.resumed else "the rescue will do the following:",
+        f"  1. make {', '.join(facts.left)} reject all previous writers of {counted(facts.partitions, 'partition')}",
+        "  2. form a new metadata quorum from the surviving stores, and permanently disable the old one",
+        "  3. resume each partition from the longest surviving log, as soon as enough stores are available",
+        "a lost store that later returns with its old data is treated as empty, and its old votes are ignored",
+        harmless if facts.whole else f"MESSAGES MAY BE LOST: {describe_possible_loss(facts)}",
+        stderr=True,
+    )
+
+
+def _print_rescued(report: dict[str, Any], named: Sequence[object]) -> None:
+    print_lines(f"rescued: the metadata quorum is now {', '.join(report['keepers'])} (voter set {report['charter']})")
+    for one in report["partitions"]:
+        where = f"partition {one['partition']}"
+        print_lines(f"  {where}: resumes from {one['from']}, with {counted(one['frames'], 'frame')}")
+        for first, last in one["lost"]:
+            text = f"  {where} STAYS CLOSED: no surviving store has its frames {first}-{last}"
+            print_lines(f"{text}; try to recover the lost stores' disks")
+        for given_up in one["given_up"]:
+            print_lines(f"  {where}: discarded: {given_up}")
+    there, least = report["stores_there"], report["min_copies"]
+    stores_up = f"{counted(there, 'store')} {'is' if there == 1 else 'are'} up"
+    if there < least:
+        up = shell_command_line("up", "--data", report["data"] or "DIR")
+        print_lines(
+            f"{stores_up}, but acks need {least}: start the missing stores (they may be empty), "
+            f"add new ones with `{up} --stores N`, or continue with fewer copies with `{up} --min-copies {there}`"
+        )
+    elif there < report["copies"]:
+        print_lines(f"{stores_up}: messages get fewer copies until {report['copies']} are up")
+    print_lines(f"next, run `{shell_command_line('status', *named)}`, then `{shell_command_line('verify', *named)}`")

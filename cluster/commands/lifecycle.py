@@ -1,0 +1,206 @@
+"""`trilogue up`, `gateway` and `down`."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from trilogue.actors.protocol.errors import UsageError, counted
+from trilogue.cluster.commands.options import Address, Data, Json, flag, named_path, option
+from trilogue.cluster.commands.output import (
+    end_with,
+    print_lines,
+    step_progress,
+    warn_deprecated,
+)
+from trilogue.cluster.commands.quantity_options import seconds_option
+from trilogue.cluster.config.settings import option_text, settings_of
+from trilogue.cluster.config.spread import spread_advice
+from trilogue.cluster.files import data_run_file
+from trilogue.cluster.locate import locate
+from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line
+
+if TYPE_CHECKING:
+    from trilogue.cluster.admin.up_down import UpResult
+
+app = typer.Typer()
+
+Keys = Annotated[
+    list[Path] | None,
+    option("FILE", "Secret, PEM or JWKS file that verifies JWTs; repeatable. Required beyond loopback.", parser=named_path),
+]
+Origins = Annotated[list[str] | None, option("URL", "Allow web pages from this origin to use the gateway (CORS); repeatable.")]
+Audiences = Annotated[list[str] | None, option("AUD", "Accept only tokens for this audience (`aud`); repeatable.")]
+Issuers = Annotated[list[str] | None, option("ISS", "Accept only tokens from this issuer (`iss`); repeatable.")]
+Leeway = Annotated[
+    float | None, seconds_option("Allowed clock skew of a token's issuer. Default: 60 s for `nbf`, 0 for `exp`.")
+]
+
+
+@app.command(
+    help="""Start the system, wait until every partition accepts messages, and leave it running.
+
+    If it is already running, apply the options to it and wait. Exit code 1: a partition is not ready within --timeout.
+    """
+)
+def up(
+    partitions: Annotated[
+        int | None, option("N", "Number of partitions, fixed at the first start. Default: 4; up to 64 on a cluster.")
+    ] = None,
+    copies: Annotated[int | None, option("N", "Number of stores that hold each message. Default: 3.")] = None,
+    stores: Annotated[
+        int | None,
+        option("N", "Number of stores; can only grow. Default: copies + 1; on 3 or more nodes, enough to lose any one node."),
+    ] = None,
+    store: Annotated[
+        list[str] | None,
+        option(
+            "URL", "A store's location: file://DIR, redis://HOST:PORT/DB or rediss://…. Repeat per store; replaces --stores."
+        ),
+    ] = None,
+    spare_sessions: Annotated[
+        int | None, option("N", "Spare SessionActors. Default: 1; on a cluster, enough to replace those of any node.")
+    ] = None,
+    min_copies: Annotated[
+        int | None, option("N", "Fewest copies to continue with while stores are missing. Default: --copies.")
+    ] = None,
+    keep_for: Annotated[
+        str | None,
+        option("TIME", "Delete messages older than TIME (30d, 2w, 1.5h, 90m). Stays in force until changed or `forever`."),
+    ] = None,
+    keep_bytes: Annotated[
+        str | None,
+        option(
+            "SIZE",
+            "Delete a partition's oldest messages when it exceeds SIZE (50GiB, 50G, 500MB); `all` removes the limit. With "
+            "--keep-for, whichever limit is reached first applies.",
+        ),
+    ] = None,
+    data: Data = None,
+    listen: Annotated[
+        str | None,
+        option(
+            "HOST:PORT",
+            "The actors' host (0.0.0.0 allows remote clients) and first port (0: any). Default: 127.0.0.1:0; on a cluster, "
+            "each machine's own address.",
+        ),
+    ] = None,
+    ray_address: Annotated[
+        str | None, option("ADDR", "Join this Ray cluster (HOST:PORT of its head, or auto) instead of starting one.")
+    ] = None,
+    spread: Annotated[bool | None, typer.Option("--spread/--no-spread", hidden=True)] = None,
+    name: Annotated[str | None, option("NAME", "System name; needed for a second system on the same Ray cluster.")] = None,
+    on: Annotated[
+        list[str] | None,
+        option("WHAT", "Use only Ray nodes with this label (KEY=VALUE) or resource (NAME); repeatable. `any` uses all nodes."),
+    ] = None,
+    cpus: Annotated[float | None, option("N", "CPUs that Ray reserves for each store and SessionActor. Default: 0.")] = None,
+    memory: Annotated[str | None, option("SIZE", "Memory that Ray reserves per store and SessionActor. Default: 1MiB.")] = None,
+    tls: Annotated[
+        str | None, option("DIR", "Certificate directory on each machine (see `trilogue certs`). Persists until `--tls off`.")
+    ] = None,
+    mutual: Annotated[bool | None, flag("Require client certificates (mutual TLS).", "--mutual/--no-mutual")] = None,
+    http: Annotated[
+        str | None, option("[HOST:]PORT", "Serve HTTP and the chat page on this machine, until `down` or `--http off`.")
+    ] = None,
+    http_key: Keys = None,
+    http_origin: Origins = None,
+    http_audience: Audiences = None,
+    http_issuer: Issuers = None,
+    http_leeway: Leeway = None,
+    allow_tmpfs: Annotated[bool, flag("Allow a data directory in RAM, which a power cut erases.", "--allow-tmpfs")] = False,
+    timeout: Annotated[float, seconds_option("How long to wait for the start, such as 90 (seconds) or 5m.", least=1)] = 90.0,
+    json: Json = False,
+) -> None:
+    from trilogue.cluster.admin import gateway_launcher as gateway
+    from trilogue.cluster.admin import up_down
+
+    if spread is not None:
+        warn_deprecated("--spread" if spread else "--no-spread", spread_advice(spread))
+    if store and stores not in (None, len(store)):
+        raise UsageError(f"--stores {stores} and {counted(len(store), '--store option')} disagree: omit --stores")
+    options = gateway.parse_up_http_options(http, http_key, http_origin, http_audience, http_issuer, http_leeway)
+    settings = settings_of(
+        partitions=partitions, copies=copies, stores=store or stores, spare_sessions=spare_sessions, min_copies=min_copies,
+        keep_for=keep_for, keep_bytes=keep_bytes, data=data, listen=listen, allow_tmpfs=allow_tmpfs, name=name, on=on,
+        cpus=cpus, memory=memory, tls=tls, mutual=mutual, spread=spread,
+    )  # fmt: skip
+
+    def state_left() -> str:
+        if data_run_file(settings.data).exists():
+            return f"it is at least partly running: `{shell_command_line('down', '--data', settings.data)}` stops it"
+        return f"nothing is running, and the data is kept in {settings.data}"
+
+    with reporting_interruption("starting the system", state_left), step_progress() as progress:
+        result = up_down.up(settings, ray_address, timeout, progress)
+        if http:
+            result = result._replace(http=gateway.replace_gateway_actor(result.run, options))
+    end_with(result.report, json, lambda _: _print_started(result))
+
+
+def _print_started(result: UpResult) -> None:
+    """Print what is running, where, and which commands to try next."""
+    system, data = result.run, ("--data", result.run.data)
+    stores, sessions = (sum(name.startswith(prefix) for name in system.actors) for prefix in ("store-", "session-"))
+    print_lines(
+        f"trilogue {'is already running' if result.was_running else 'is up'}: "
+        f"{counted(stores, 'store')}, {counted(sessions, 'SessionActor')}",
+        *(
+            f"  changed  {option_text(name, now)} (before: {option_text(name, was)})"
+            for name, (was, now) in result.changed.items()
+        ),
+        f"  address  {next(iter(system.addresses), '')}   (token: {system.token_file})",
+        *[f"  TLS      {system.tls}"] * bool(system.tls),
+        *[f"  HTTP     {result.http}   (open this URL for the chat page)"] * bool(result.http),
+        f"  data     {system.data}",
+        f"  logs     {system.logs}",
+        "next:",
+        f"  {shell_command_line('send', *data, 'room-42', 'hello there')}",
+        f"  {shell_command_line('tail', *data, 'room-42')}",
+        f"  {shell_command_line('status', *data)}",
+        f"  {shell_command_line('down', *data)}",
+    )
+    if other := result.overshadowed:
+        print_lines(f"the system in {other} is still running: see `{shell_command_line('status', '--data', other)}`")
+
+
+@app.command(help="Serve sessions over HTTP (Durable Streams) and the chat page until Ctrl-C. Any number of gateways can run.")
+def gateway(
+    port: Annotated[int, option("N", "Port to listen on; 0 picks a free port.", min=0, max=65_535)] = 4437,
+    listen: Annotated[str, option("HOST", "Host to listen on; 0.0.0.0 allows remote clients.")] = "127.0.0.1",
+    key: Keys = None,
+    origin: Origins = None,
+    address: Address = None,
+    data: Data = None,
+    audience: Audiences = None,
+    issuer: Issuers = None,
+    leeway: Leeway = None,
+) -> None:
+    import uvloop
+
+    from trilogue.cluster.admin.gateway_launcher import parse_gateway_options
+
+    options, known = parse_gateway_options(f"{listen}:{port}", key, origin, audience, issuer, leeway), locate(address, data)
+    from trilogue.cluster.gateway.standalone import serve  # Parsing has checked that its packages are installed.
+
+    logging.basicConfig(format="%(asctime)s %(message)s")
+    with contextlib.suppress(KeyboardInterrupt):
+        run(serve(known, options, lambda url: typer.echo(f"the gateway and its chat page are at {url}")), uvloop.run)
+
+
+@app.command(help="Stop the system that `up` started. The data is kept. Exit code 0: nothing is running any more.")
+def down(address: Address = None, data: Data = None, json: Json = False) -> None:
+    from trilogue.cluster.admin import up_down
+
+    with (
+        reporting_interruption("stopping the system", "parts may still be running: repeat the command"),
+        step_progress() as progress,
+    ):
+        ended = up_down.down(address, data, progress)
+    summary = f"stopped; the data is kept in {ended.data}" if ended is not None else "nothing was running"
+    report = {"ended": ended is not None, "data": ended.data if ended is not None else None}
+    end_with(report, json, summary)

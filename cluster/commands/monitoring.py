@@ -1,0 +1,172 @@
+"""`trilogue status`, `top`, `doctor`, `logs` and `metrics`."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from trilogue.actors.protocol.errors import UsageError
+from trilogue.actors.protocol.limits import LOG_EVENTS_MAX
+from trilogue.cluster.admin.problems import (
+    clocks_in_words,
+    head_in_words,
+    margins_in_words,
+    missing_in_words,
+    niceness_in_words,
+    register_in_words,
+)
+from trilogue.cluster.commands.options import Address, Data, Json, flag, named_by, named_path, option
+from trilogue.cluster.commands.output import (
+    console,
+    end_with,
+    print_lines,
+    print_table,
+)
+from trilogue.cluster.commands.quantity_options import seconds_option
+from trilogue.cluster.config.descriptions import describe_retention
+from trilogue.cluster.config.settings import split_listen
+from trilogue.cluster.locate import locate
+from trilogue.cluster.status import gather, healthy
+from trilogue.cluster.terminal import json_text, reporting_interruption, run, size
+
+app = typer.Typer()
+
+
+@app.command(help="Show the state of every partition and store. Exit code 1 unless all are open and every actor responds.")
+def status(address: Address = None, data: Data = None, json: Json = False) -> None:
+
+    with reporting_interruption("querying the actors' status"):
+        found = run(gather(locate(address, data)))
+    end_with(found, json, lambda _: _print_status(found, named_by(address, data)), healthy(found))
+
+
+def _print_status(found: dict[str, Any], named: Sequence[object]) -> None:
+    ray, retention = found["ray"], found["retention"]
+    facts = (
+        ("cluster", found["cluster"]),
+        ("data", found["data"]),
+        ("address", f"{found['addresses'][0]}  (one of {len(found['addresses'])}; clients can connect to any)"),
+        ("copies", found["protects_against"]),
+        ("quorum", register_in_words(found["register"], found["missing"], named)),
+        ("retention", "" if None in retention.values() else describe_retention(retention["keep_s"], retention["keep_bytes"])),
+        ("margins", f"stores that can be lost {margins_in_words(found['may_lose'])}"),
+        ("Ray", f"{ray['address']}, {ray['temp_dir'] or 'joined'}" if ray else None),
+        ("logs", found["logs"]),
+    )
+    print_lines(*(f"{label:10}{value}" for label, value in facts if value), "")
+    headers = (
+        "partition", "state", "served by", "since (UTC)", "epoch", "failovers", "copies", "stores", "spare stores",
+        "hot sessions", "frames", "address",
+    )  # fmt: skip
+    print_table(headers, map(_partition_row, found["partitions"]))
+    print_lines("")
+    print_table(("store", "state", "on disk", "free", "partitions", "index", "where"), map(_store_row, found["stores"]))
+    if gateways := found.get("gateways"):
+        keys = "state", "readers", "sessions", "requests", "delayed", "refused", "failed", "url"
+        print_lines("")
+        print_table(("gateway", *keys), ((one["state"] == "open", [one[key] for key in ("name", *keys)]) for one in gateways))
+    console().print(f"\nspare SessionActors: {', '.join(found['spare_sessions']) or 'none'}", markup=False)
+    warnings = [*clocks_in_words(found), niceness_in_words(found["actors"]), head_in_words(found), missing_in_words(found)]
+    for text in filter(None, warnings):
+        console().print(f"\n{text}", style="yellow", markup=False)
+
+
+def _partition_row(one: dict[str, Any]) -> tuple[bool, Sequence[object]]:
+    since = (one["since"] or "").replace("T", " ").removesuffix("Z")
+    stores, spares = (" ".join(name.removeprefix("store-") for name in one[key]) for key in ("stores", "spares"))
+    # Show the number of committed frames and, after retention, the first frame whose messages are kept.
+    frames = f"{one['committed']}, from {one['floor'] + 1}" if one["floor"] else one["committed"]
+    return one["state"] == "open", (
+        one["partition"], one["state"], one["actor"], since, one["epoch"], one["failovers"], one["copies"],
+        stores, spares, one["hot_sessions"], frames, one["address"],
+    )  # fmt: skip
+
+
+def _store_row(one: dict[str, Any]) -> tuple[bool, Sequence[object]]:
+    sizes, index = (size(one["bytes"]), size(one["disk_bytes_free"])), one["index"]["trouble"] or f"{one['index']['percent']} %"
+    return one["state"] == "open", (one["name"], one["state"], *sizes, one["partitions"], index, one["url"] or one["directory"])
+
+
+@app.command(help="Show a live view of problems, throughput and latency by partition, store and machine. Ctrl-C exits.")
+def top(
+    seconds: Annotated[int | None, seconds_option("Watch for TIME, then print one snapshot.", least=1, whole=True)] = None,
+    address: Address = None,
+    data: Data = None,
+) -> None:
+    from trilogue.cluster.commands.top import watch
+
+    with contextlib.suppress(KeyboardInterrupt):
+        run(watch(locate(address, data), seconds))
+
+
+@app.command(help="Check clocks, disks, limits, versions, Ray and ports, even before `up`. Exit code 1: a fix is needed.")
+def doctor(address: Address = None, data: Data = None, json: Json = False) -> None:
+    from trilogue.cluster.admin.doctor import examine
+
+    with reporting_interruption("running the checks"):
+        findings = run(examine(address, data))
+    ok = not any(one.advice for one in findings)
+    end_with({"ok": ok, "findings": [one._asdict() for one in findings]}, json, _print_findings, ok)
+
+
+def _print_findings(report: dict[str, Any]) -> None:
+    from rich.table import Table
+    from rich.text import Text
+
+    table = Table(box=None, pad_edge=False, show_header=False)
+    for one in report["findings"]:
+        mark = Text("fix", "bold yellow") if one["advice"] else Text("ok", "green")
+        found = Text.assemble(one["found"], (f"\n-> {one['advice']}" if one["advice"] else "", "yellow"))
+        table.add_row(mark, one["topic"], Text(one["where"]), found)
+    console().print(table)
+
+
+@app.command(help="Print the event log of all machines, or only of this machine if the system is down.")
+def logs(
+    last: Annotated[int, option("N", "Print the last N events.", min=1, max=LOG_EVENTS_MAX)] = 100,
+    level: Annotated[str, option("LEVEL", "Minimum level: info, warning or error.", "--level")] = "info",
+    follow: Annotated[bool, flag("Keep printing new events.", "--follow", "-f")] = False,
+    json: Annotated[bool, flag("Print one JSON object per event.", "--json")] = False,
+    address: Address = None,
+    data: Data = None,
+) -> None:
+    from trilogue.actors.runtime.event_log import LEVELS, line_of
+    from trilogue.cluster.admin.merged_logs import recent_events
+
+    if level.upper() not in LEVELS:
+        raise UsageError(f"--level {level}: use info, warning or error")
+    text_of: Callable[[Any], str] = json_text if json else line_of
+
+    async def print_all() -> None:
+        async for event in recent_events(address, data, LEVELS[level.upper()], last, follow=follow):
+            typer.echo(text_of(event))
+
+    with reporting_interruption("waiting for events"):
+        run(print_all())
+
+
+@app.command(help="Print or serve all metrics in Prometheus format, or write the Grafana dashboard and the alert rules.")
+def metrics(
+    listen: Annotated[str | None, option("HOST:PORT", "Serve the metrics here, without authentication, until Ctrl-C.")] = None,
+    grafana: Annotated[Path | None, option("DIR", "Write the dashboard and the alert rules here.", parser=named_path)] = None,
+    address: Address = None,
+    data: Data = None,
+) -> None:
+    from trilogue.cluster.metrics.dashboard import write_files
+    from trilogue.cluster.metrics.exporter import SystemCollector
+
+    if grafana is not None:
+        files = write_files(grafana)
+        typer.echo(f"import {files['dashboard']} into Grafana, and add {files['alerts']} to the rule_files of Prometheus")
+    if listen is not None:
+        host, port = split_listen(listen)
+        typer.echo(f"the metrics are at http://{SystemCollector(locate(address, data)).serve(host, port)}/metrics")
+        with contextlib.suppress(KeyboardInterrupt):
+            threading.Event().wait()
+    elif grafana is None:
+        typer.echo(SystemCollector(locate(address, data)).text(), nl=False)

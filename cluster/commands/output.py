@@ -1,0 +1,106 @@
+"""Output that all commands share: results on standard output, progress on standard error.
+
+If standard error is not a terminal, progress is printed as plain lines, so that logs stay readable. If the output pipe is
+closed early (`| head`), the command still does all of its work and exits with the same code. Rich is imported on first use,
+so that `trilogue send` starts quickly.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, Final, NoReturn
+
+import typer
+
+from trilogue.cluster.terminal import Bars, Progress, json_text, silence
+
+if TYPE_CHECKING:
+    from trilogue.cluster.console import OutputConsole
+
+SUCCESS, FAILURE, USAGE_ERROR = 0, 1, 2
+PROBLEMS_SHOWN: Final = 20
+
+
+def end_with(report: dict[str, Any], json: bool, show: str | Callable[[dict[str, Any]], None], ok: bool = True) -> NoReturn:
+    """Print the report as JSON, or else print the text `show` or call it. Exit with 0 if `ok`, otherwise with 1."""
+    try:
+        if json:
+            typer.echo(json_text(report, indent=1))
+        elif isinstance(show, str):
+            typer.echo(show)
+        else:
+            show(report)
+    except BrokenPipeError:
+        silence(sys.stdout)
+    raise typer.Exit(SUCCESS if ok else FAILURE)
+
+
+def warn_deprecated(option: str, advice: str) -> None:
+    """Print a deprecation notice on standard error, so that the output of `--json` stays valid."""
+    print(f"warning: {option} is deprecated: {advice}", file=sys.stderr)
+
+
+def console(*, stderr: bool = False) -> OutputConsole:
+    from trilogue.cluster.console import OutputConsole
+
+    return OutputConsole(stderr=stderr)
+
+
+def print_lines(*lines: str, stderr: bool = False) -> None:
+    """Print plain text without wrapping it."""
+    console(stderr=stderr).write_line("\n".join(lines))
+
+
+def print_table(headers: Sequence[str], rows: Iterable[tuple[bool, Sequence[object]]]) -> None:
+    """Print rows of (is_healthy, cells) as plain text. Unhealthy rows are yellow, and an empty cell is a dash."""
+    from rich.table import Table
+    from rich.text import Text
+
+    table = Table(*headers, box=None, pad_edge=False)
+    for is_healthy, cells in rows:
+        table.add_row(
+            *(Text("-" if cell in (None, "") else str(cell)) for cell in cells), style=None if is_healthy else "yellow"
+        )
+    console().print(table)
+
+
+@contextmanager
+def step_progress() -> Iterator[Progress]:
+    """Yield a function that displays the command's current step."""
+    errors, previous = console(stderr=True), ""
+
+    def print_if_new(step: str) -> None:
+        nonlocal previous
+        if step != previous:
+            previous = step
+            errors.write_line(step)
+
+    if errors.is_terminal:
+        with errors.status("…") as status:
+            yield status.update
+    else:
+        yield print_if_new
+
+
+class _RichBars:
+    def __init__(self) -> None:
+        import rich.progress
+
+        errors = console(stderr=True)
+        self.progress = rich.progress.Progress(console=errors, transient=True, disable=not errors.is_terminal)
+        self._tasks: dict[str, Any] = {}
+
+    def advance(self, part: str, done: int, total: int) -> None:
+        if part not in self._tasks:
+            self._tasks[part] = self.progress.add_task(part, total=total)
+        self.progress.update(self._tasks[part], completed=done, total=total)
+
+
+@contextmanager
+def progress_bars() -> Iterator[Bars]:
+    """Yield progress bars, which are drawn only on a terminal."""
+    bars = _RichBars()
+    with bars.progress:
+        yield bars

@@ -1,0 +1,151 @@
+"""`trilogue send`, `tail`, `trim` and `erase`. A message is printed on one line, whatever its body contains."""
+
+from __future__ import annotations
+
+import base64
+import sys
+import time
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from trilogue.actors.printable import printable_text
+from trilogue.actors.protocol.errors import UsageError, counted
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.protocol.messages import Message
+from trilogue.cluster.admin import messages
+from trilogue.cluster.commands.options import Address, Data, Json, Session, flag, named_path, option
+from trilogue.cluster.commands.output import (
+    end_with,
+)
+from trilogue.cluster.commands.quantity_options import seconds_option
+from trilogue.cluster.locate import locate
+from trilogue.cluster.terminal import json_text, reporting_interruption, run
+
+app = typer.Typer()
+
+
+@app.command(help="Send one message and wait until all its copies are stored. Exit code 1: it may still have been stored.")
+def send(
+    session: Session,
+    text: Annotated[str, typer.Argument(metavar="TEXT", help="The message; - reads it from standard input.")],
+    sender: Annotated[str | None, option("NAME", "The sender's name. Default: the token's name, or your user name.")] = None,
+    outbox: Annotated[
+        Path | None,
+        option("FILE", "Keep the message in FILE until acked; the next send with FILE retries it.", parser=named_path),
+    ] = None,
+    timeout: Annotated[float, seconds_option("How long to wait for the ack, such as 10 (seconds), 500ms or 2m.")] = 10.0,
+    address: Address = None,
+    data: Data = None,
+    json: Json = False,
+) -> None:
+
+    known = locate(address, data)
+    with reporting_interruption("reading standard input", "nothing was sent"):
+        body = _read_standard_input() if text == "-" else text
+    state = f"the message may have been stored; {messages.advice_without_ack(known, session, outbox)}"
+    with reporting_interruption("waiting for the ack", state):
+        ack = run(messages.send(known, session, body, sender, outbox, timeout))
+    where = f" on {ack.machines} machines" if ack.machines > 1 else ""
+    summary = f"{ack.session} {ack.seq}: stored on {counted(ack.copies, 'store')}{where}"
+    end_with(ack._asdict(), json, summary)
+
+
+@app.command(help="Print a session's messages: seq, time, sender, text.")
+def tail(
+    session: Session,
+    after: Annotated[int | None, option("SEQ", "Start after this seq. Default: print the newest messages.")] = None,
+    limit: Annotated[int | None, option("N", "Print at most N messages. Default: 10, or all with --after.", min=1)] = None,
+    follow: Annotated[bool, flag("Keep printing new messages.", "--follow", "-f")] = False,
+    json: Annotated[bool, flag("Print one JSON object per message.", "--json")] = False,
+    address: Address = None,
+    data: Data = None,
+) -> None:
+
+    def print_page(page: list[Message]) -> None:
+        for message in page:
+            (print_json if json else print_line)(message)
+        sys.stdout.flush()
+
+    def print_trim(first: int) -> None:
+        print(f"trilogue: {describe_trim(session, first)}", file=sys.stderr)
+
+    with reporting_interruption(f"waiting for messages of {printable(session.encode('utf-8', 'surrogateescape'))}"):
+        run(messages.tail(locate(address, data), session, after, limit, print_page, print_trim, follow=follow))
+
+
+@app.command(help="Permanently delete a session's older messages; seqs are not reused. Exit code 1: it may still have run.")
+def trim(
+    session: Session,
+    before: Annotated[int, option("SEQ", "Delete all messages below this seq; the last seq + 1 deletes every message.")],
+    json: Json = False,
+    address: Address = None,
+    data: Data = None,
+) -> None:
+
+    with reporting_interruption("waiting for the response", "the trim may have been applied, and is safe to repeat"):
+        first = run(messages.trim(locate(address, data), session, before))
+    report = {"session": session, "before": before, "first_available": first}
+    end_with(report, json, describe_trim(session, first))
+
+
+@app.command(help="Permanently erase one message, also from the disks; its seq remains. Exit code 1: it may still have run.")
+def erase(
+    session: Session,
+    seq: Annotated[int, typer.Argument(metavar="SEQ", help="The message's seq.", min=1)],
+    json: Json = False,
+    address: Address = None,
+    data: Data = None,
+) -> None:
+
+    state = "the message may have been erased, and the command is safe to repeat"
+    with reporting_interruption("waiting for the response", state):
+        run(messages.erase(locate(address, data), session, seq))
+    summary = f"message {seq} is erased. It is removed from the disks within ten minutes: `trilogue logs` shows when"
+    end_with({"session": session, "seq": seq}, json, summary)
+
+
+def _read_standard_input() -> bytes:
+    """Return all of standard input, unchanged. Raises `UsageError` if it is empty or too large for one message."""
+    most = DEFAULT_LIMITS.body_bytes_max
+    if sys.stdin is not None and sys.stdin.isatty():
+        print("trilogue: type the message, then press Ctrl-D", file=sys.stderr)
+    body = sys.stdin.buffer.read(most + 1) if sys.stdin is not None else b""
+    if not body:  # The command before the pipe has probably failed.
+        raise UsageError("- reads the message from standard input, which is empty: nothing was sent")
+    if len(body) > most:
+        raise UsageError(f"standard input has more than {most:,} bytes, the limit of one message: nothing was sent")
+    return body
+
+
+def describe_trim(session: str, first: int) -> str:
+    """Describe which messages were deleted, given that the session now begins at seq `first`."""
+    name = printable(session.encode())
+    if first == 1:
+        return f"{name} begins with message 1: nothing is gone"
+    gone = "message 1 is" if first == 2 else f"messages 1 to {first - 1} are"
+    return f"{name} begins with message {first} now: {gone} gone"
+
+
+def print_line(message: Message) -> None:
+    """Print seq, time, sender and text on one line."""
+    when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(message.stored_at_us / 1_000_000))
+    mark = f"({message.edit}) " if message.edit else ""
+    print(f"{message.seq:>6}  {when}  {printable(message.sender.encode())}  {mark}{printable(message.body)}")
+
+
+def print_json(message: Message) -> None:
+    """Print the message as one line of JSON. A body that is not UTF-8 goes in `body_base64` instead of `text`."""
+    value: dict[str, Any] = message._asdict()
+    body = value.pop("body")
+    try:
+        value["text"] = body.decode()
+    except UnicodeDecodeError:
+        value["body_base64"] = base64.b64encode(body).decode()
+    print(json_text(value))
+
+
+def printable(body: bytes) -> str:
+    """Return the body as one line, with invalid UTF-8 and terminal control characters escaped."""
+    return printable_text(body.decode("utf-8", "backslashreplace"))

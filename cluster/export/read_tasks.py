@@ -1,0 +1,145 @@
+"""One read task of `read_sessions`: read a partition's ranges from a store, and cut them into blocks.
+
+1. A block ends after `part_rows_max` messages, or with the message that brings its bodies to `part_bytes`. A retried task
+   therefore returns the same blocks, and Ray may keep those of the first attempt.
+2. Messages trimmed in the meantime are skipped. A retried task cannot know which blocks Ray has kept, so it fails if any
+   message of its part is gone.
+3. A task reads in an event loop on its own thread, so that connections stay open while Ray processes a block. Meanwhile one
+   finished block is buffered and the next is being read.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
+from contextlib import aclosing, suppress
+from itertools import accumulate
+from queue import SimpleQueue
+from typing import Final, NamedTuple
+
+import pyarrow as pa
+
+from trilogue.actors.protocol.errors import HistoryTrimmed, TrilogueError
+from trilogue.actors.protocol.format.records import Run, part_of
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
+from trilogue.client import Client
+from trilogue.client.client import tables_of
+from trilogue.client.reading.bulk import SeqRange
+from trilogue.client.reading.tables import SCHEMA, Columns
+from trilogue.cluster.export.manifest import rows_of
+
+PLAIN: Final = pa.schema([f.with_type(pa.string()) if pa.types.is_dictionary(f.type) else f for f in SCHEMA])
+"""`SCHEMA` with plain strings instead of dictionaries, because Ray joins, sorts and groups blocks from different tasks."""
+
+
+class DatasetPart(NamedTuple):
+    """The input of one read task: seq ranges of one partition's sessions, read from a store on `host` if possible."""
+
+    address: str
+    token: str
+    partition: int
+    ranges: pa.Table
+    host: str = ""
+    tls: str = ""
+
+
+def read(part: DatasetPart, columns: list[str], *, is_again: bool, limits: Limits = DEFAULT_LIMITS) -> Iterator[pa.Table]:
+    """Yield a part's blocks. `is_again` is true if the task may be a retry."""
+    for block in _ahead(lambda: _blocks(part, is_again, limits)):
+        yield block.select(columns)
+
+
+async def _blocks(part: DatasetPart, is_again: bool, limits: Limits) -> AsyncGenerator[pa.Table, None]:
+    async def spans() -> AsyncIterator[SeqRange]:
+        for session, first_seq, last_seq in rows_of(part.ranges):
+            yield SeqRange(session, first_seq - 1, last_seq)
+
+    cutter = Cutter(limits)
+    async with Client(address=part.address, token=part.token, tls=part.tls) as client:
+        tables = tables_of(client)
+        stores = tables.stores_of(part.partition, part.host or None)
+        try:
+            async for runs in tables.runs(stores, spans(), passes_over_gone=not is_again):
+                for one in runs:
+                    for block in cutter.take(one):
+                        yield block
+        except HistoryTrimmed as trimmed:
+            raise TrilogueError(
+                f"a task of this dataset was run again because its output was lost, and session {trimmed.session!r} begins "
+                f"with seq {trimmed.first_available} by now, so the same rows cannot be read: create the dataset again"
+            ) from None
+    if (rest := cutter.rest()) is not None:
+        yield rest
+
+
+class Cutter:
+    """Cuts runs into blocks (rule 1), independently of the boundaries of runs and pages."""
+
+    def __init__(self, limits: Limits) -> None:
+        self._rows_max, self._bytes = limits.part_rows_max, limits.part_bytes
+        self._columns, self._blocks = Columns(), 0
+
+    def take(self, run: Run) -> Iterator[pa.Table]:
+        """Add a run, and yield the blocks that it completes."""
+        while True:
+            columns, count = self._columns, len(run.bodies)
+            if columns.count + count < self._rows_max and columns.size_bytes + sum(map(len, run.bodies)) < self._bytes:
+                columns.take(run)
+                return
+            ends = enumerate(accumulate(map(len, run.bodies), initial=columns.size_bytes))
+            behind = min(next((k for k, size in ends if k and size >= self._bytes), count), self._rows_max - columns.count)
+            columns.take(part_of(run, run.first_seq, behind))
+            yield self._cut()
+            if behind == count:
+                return
+            run = part_of(run, run.first_seq + behind, count - behind)
+
+    def rest(self) -> pa.Table | None:
+        """Return the final block, or None if no rows remain. If no block was cut so far, return it even when empty."""
+        return self._cut() if self._columns.count or not self._blocks else None
+
+    def _cut(self) -> pa.Table:
+        columns, self._columns = self._columns, Columns()
+        self._blocks += 1
+        return pa.Table.from_batches([columns.batch(columns.cut())]).cast(PLAIN)
+
+
+def _ahead(source: Callable[[], AsyncGenerator[pa.Table, None]]) -> Iterator[pa.Table]:
+    """Yield the blocks of an async generator that runs on its own thread, one block ahead (rule 3)."""
+    given: SimpleQueue[pa.Table | BaseException | None] = SimpleQueue()
+    taken = asyncio.Semaphore(1)
+    runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
+    loop = runner.get_loop()
+
+    async def fill() -> None:
+        async with aclosing(source()) as blocks:
+            async for block in blocks:
+                await taken.acquire()
+                given.put(block)
+
+    def work() -> None:
+        try:
+            with runner:
+                loop.run_until_complete(filling)
+            given.put(None)
+        except BaseException as error:
+            given.put(error)
+
+    filling = loop.create_task(fill(), name="trilogue-blocks")
+    thread = threading.Thread(target=work, name="trilogue-blocks", daemon=True)
+    thread.start()
+    try:
+        while (block := given.get()) is not None:
+            if isinstance(block, BaseException):
+                raise block
+            _tell(loop, taken.release)
+            yield block
+    finally:
+        _tell(loop, filling.cancel)
+        thread.join()
+
+
+def _tell(loop: asyncio.AbstractEventLoop, what: Callable[[], object]) -> None:
+    with suppress(RuntimeError):  # The loop is already closed.
+        loop.call_soon_threadsafe(what)

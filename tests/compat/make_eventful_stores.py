@@ -20,7 +20,6 @@ import golden
 import releases
 from local_system.waiting import eventually
 
-RELEASE = "fd2d941"
 TARGET = Path(__file__).with_name("eventful_stores")
 DEADLINE_S = 120
 SMALL_SEGMENTS = (
@@ -94,13 +93,14 @@ def store(root, port):
 
 
 def main():
+    """Run `store` on the release's code. Only this function runs on the current code, so its imports are local."""
     from make_golden import pack
-    from trilogue.bench.redis_server import RedisServer, find_server
 
     from local_system.system import directory_on_disk
+    from trilogue.bench.harness.redis_process import RedisServer, find_server
 
     scratch = directory_on_disk("trilogue-eventful-")
-    code, root = releases.install(RELEASE, scratch / "code"), scratch / "files"
+    code, root = releases.install(releases.FIRST, scratch / "code"), scratch / "files"
     for name, old, new in SMALL_SEGMENTS:
         path = code / "trilogue" / name
         path.write_text(path.read_text().replace(old, new))

@@ -68,9 +68,9 @@ def test_any_machine_but_the_head_may_fail_and_copies_spread_again_when_it_retur
         machines.on(lost)
         machines.start_ray(lost)
         until_apart(machines)
-    judged = sender.judge()
-    assert judged["wrong"] == []
-    assert judged["messages"] > 0
+    result = sender.check()
+    assert result["wrong"] == []
+    assert result["messages"] > 0
 
 
 @pytest.mark.guarantee("G1", "G2", "G3", "G5")
@@ -94,7 +94,7 @@ def test_any_machine_including_the_supervisors_can_be_drained_under_load_and_reu
             machines.start_ray(leaves)
         machines.trilogue(1, "drain", "--undo", address)
         until_apart(machines)
-    assert sender.judge()["wrong"] == []
+    assert sender.check()["wrong"] == []
 
 
 @pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5", "G9", "G11")
@@ -107,7 +107,7 @@ def test_a_disconnected_machine_is_treated_as_lost_and_status_reports_it(
         pull_cable(machines, lost, watcher, senders[watcher])
         for sender in senders.values():
             sender.until_acked()
-    assert [sender.judge()["wrong"] for sender in senders.values()] == [[], []]
+    assert [sender.check()["wrong"] for sender in senders.values()] == [[], []]
 
 
 def pull_cable(machines: Machines, lost: int, watcher: int, sender: Sender) -> None:
@@ -161,7 +161,7 @@ def test_a_backup_taken_under_load_is_restored_completely_on_other_machines(mach
     sender = Sender(machines, 1)
     acked = sender.ask("acked")["acked"]
     machines.trilogue(2, "backup", "--to", str(machines.root / "disk" / "backup"))
-    assert sender.judge()["wrong"] == []
+    assert sender.check()["wrong"] == []
     backup = (machines.root / "disks" / "2" / "backup").rename(machines.root / "backup")
     for machine in machines.addresses:
         machines.off(machine)
@@ -220,7 +220,7 @@ def test_only_nodes_that_match_the_placement_options_are_used_and_others_are_dra
         eventually(lambda: not actors_on(machines, 1), COMMAND_TIMEOUT_S, lambda: machines.trilogue(2, "nodes"))
         print(f"the longest wait for an ack was {sender.until_acked():.1f} s")
         assert copies_are_apart(machines, 2)
-        assert sender.judge()["wrong"] == []
+        assert sender.check()["wrong"] == []
 
 
 def places_of(machines: Machines, watcher: int) -> set[str]:
@@ -242,7 +242,7 @@ def test_copies_change_from_three_to_five_and_back_online_and_any_machine_may_fa
         machines.on(3)
         machines.start_ray(3)
         until_apart(machines)
-    assert sender.judge()["wrong"] == []
+    assert sender.check()["wrong"] == []
 
 
 @pytest.mark.guarantee("G1", "G2", "G11")
@@ -296,7 +296,7 @@ def test_a_temporary_ray_head_outage_does_not_stall_senders(machines_with_redis:
         machines.start_gcs(command)
         until_apart(machines)
         print(f"the GCS was down: the longest waits for an ack were {waited_s:.2f} and {sender.until_acked():.2f} s")
-    assert sender.judge()["wrong"] == []
+    assert sender.check()["wrong"] == []
 
 
 @pytest.mark.guarantee("G1", "G2", "G4", "G5", "G11")
@@ -311,7 +311,7 @@ def test_messages_keep_flowing_after_the_ray_head_machine_is_lost(
     machines.on(1)
     machines.start_ray(1)
     until_apart(machines)
-    assert sender.judge()["wrong"] == []
+    assert sender.check()["wrong"] == []
 
 
 JOB = """
@@ -343,13 +343,13 @@ def test_a_cluster_survives_a_simulated_year_of_failures_and_maintenance(nodes: 
         for machine in homes:
             machines.start_ray(machine, *LABEL)
         machines.up(2, "--partitions", "2", "--on", LABEL[1])
-        machines.let_know(client, 2)
+        machines.copy_addresses(client, 2)
         sender = Sender(machines, client)
         for year in range(ROUNDS):
             live_a_year(machines, homes, sender, year)
-        judged = sender.judge()
-        print(f"{judged['messages']:,} messages")
-        assert judged["wrong"] == []
+        result = sender.check()
+        print(f"{result['messages']:,} messages")
+        assert result["wrong"] == []
         machines.trilogue(3, "verify")
 
 

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.long
 def test_stores_on_three_machines_are_migrated_and_keep_their_messages():
     with Machines(3) as machines:
         for machine in machines.addresses:
-            releases.install("fd2d941", machines.code(machine))
+            releases.install(releases.FIRST, machines.code(machine))
             machines.start_ray(machine)
         machines.up(1, "--partitions", "2", "--stores", "3", "--spread", "--listen", "0.0.0.0:0")
         for k in range(4):

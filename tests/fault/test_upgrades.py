@@ -17,7 +17,6 @@ from trilogue.actors.net.handshake import VERSION
 
 pytestmark = pytest.mark.long
 
-PREVIOUS_RELEASE = "8c22d5b"
 END_ACTORS = """import os; os.system("pkill -9 -f '^ray::(StoreActor|SessionActor|Supervisor)'")"""
 
 
@@ -64,7 +63,7 @@ def test_a_cluster_is_upgraded_machine_by_machine_under_load(machines: Machines)
         upgraded.add(machine)
         until_upgraded(machines, upgraded)
         print(f"machine {machine} upgraded: the longest wait for an ack was {sender.until_acked():.2f} s")
-    assert sender.judge()["wrong"] == []
+    assert sender.check()["wrong"] == []
 
 
 @pytest.mark.guarantee("G1", "G2", "G3", "G5")
@@ -76,7 +75,7 @@ def test_a_machine_is_upgraded_in_place_by_stopping_its_processes(machines: Mach
         upgraded.add(machine)
         until_upgraded(machines, upgraded)
         print(f"machine {machine} upgraded: the longest wait for an ack was {sender.until_acked():.2f} s")
-    assert sender.judge()["wrong"] == []
+    assert sender.check()["wrong"] == []
 
 
 def until_installed_code_runs(machines: Machines) -> set[str]:
@@ -110,7 +109,7 @@ def test_a_cluster_of_the_previous_release_is_upgraded_machine_by_machine_under_
     """Use both upgrade procedures. The sender keeps the previous release's client until the end."""
     with Machines(3) as machines:
         for machine in machines.addresses:
-            loaded_code.watch(releases.install(PREVIOUS_RELEASE, machines.code(machine)))
+            loaded_code.watch(releases.install(releases.PREVIOUS, machines.code(machine)))
             machines.start_ray(machine)
         machines.up(1, "--partitions", "2")
         sender = Sender(machines, 2)
@@ -126,7 +125,7 @@ def test_a_cluster_of_the_previous_release_is_upgraded_machine_by_machine_under_
         machines.trilogue(1, "down")  # The current `up` must also accept the files that the upgrade left on each machine.
         machines.up(1)
         sender.until_acked()
-        judged = sender.judge()
-        print(f"{judged['messages']} messages were checked")
-        assert judged["wrong"] == []
+        result = sender.check()
+        print(f"{result['messages']} messages were checked")
+        assert result["wrong"] == []
         machines.trilogue(1, "verify")

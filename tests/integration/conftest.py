@@ -125,19 +125,19 @@ def run(work: Awaitable[Any], seconds: float = COME_BACK_S) -> Any:
     return asyncio.run(bounded())
 
 
-def message_type(system: Any, *bodies: bytes) -> list[Any]:
+def send(system: Any, *bodies: bytes) -> list[Any]:
     """Send these bodies to a `BareSystem` and return their acks."""
 
-    async def send() -> list[Any]:
+    async def post_all() -> list[Any]:
         async with system.client("alice") as client:
             return await asyncio.gather(*(client.post("room", body) for body in bodies))
 
-    acks: list[Any] = run(send())
+    acks: list[Any] = run(post_all())
     return acks
 
 
 def read(system: Any) -> list[bytes]:
-    """Return all the bodies that `say` has stored."""
+    """Return all the bodies that `send` has stored."""
 
     async def history() -> list[bytes]:
         async with system.client("bob") as client:

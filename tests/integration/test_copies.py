@@ -17,7 +17,7 @@ from trilogue.actors.protocol.limits import Limits
 from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.status import gather
 
-from .conftest import message_type, read, run
+from .conftest import read, run, send
 
 PATIENT = Limits(member_grace_ms=60_000)  # Allow for a store that starts slowly on a busy machine.
 
@@ -40,10 +40,10 @@ def test_with_min_copies_two_acks_report_two_copies_until_the_lost_store_returns
     with BareSystem(tmp_path, stores=3, record=NEW._replace(min_copies=2)) as system:
         system.start(*system.stores, "session-0")
         system.take("session-0")
-        assert [(ack.seq, ack.copies) for ack in message_type(system, b"1", b"2")] == [(1, 3), (2, 3)]
+        assert [(ack.seq, ack.copies) for ack in send(system, b"1", b"2")] == [(1, 3), (2, 3)]
 
         system.kill("store-2")
-        assert [(ack.seq, ack.copies) for ack in message_type(system, b"3", b"4")] == [(3, 2), (4, 2)]
+        assert [(ack.seq, ack.copies) for ack in send(system, b"3", b"4")] == [(3, 2), (4, 2)]
         shown: dict[str, Any] = run(gather(LocatedSystem(system.addresses, TOKEN, None)))
         (partition,) = shown["partitions"]
         assert (partition["state"], partition["copies"]) == ("open", 2)
@@ -53,7 +53,7 @@ def test_with_min_copies_two_acks_report_two_copies_until_the_lost_store_returns
         system.start("store-2")
         status = system.until("session-0", copies=3, ranges=lambda ranges: len(ranges) == 1)
         assert sorted(status["members"]) == ["store-1", "store-2", "store-3"]
-        assert [(ack.seq, ack.copies) for ack in message_type(system, b"5")] == [(5, 3)]
+        assert [(ack.seq, ack.copies) for ack in send(system, b"5")] == [(5, 3)]
         assert read(system) == [b"1", b"2", b"3", b"4", b"5"]
         committed = system.status("session-0")["committed"]
         whole = frames_of(system, "store-1", committed)
@@ -66,11 +66,11 @@ def test_writes_wait_for_a_lost_store_if_all_copies_are_required_and_there_is_no
     with BareSystem(tmp_path, stores=2, record=NEW._replace(copies=2, min_copies=2)) as system:
         system.start(*system.stores, "session-0")
         system.take("session-0")
-        message_type(system, b"1")
+        send(system, b"1")
         system.kill("store-1")
         system.until("session-0", state=lambda state: state.startswith("waiting: store-1 ("))
         system.start("store-1")
-        assert [(ack.seq, ack.copies) for ack in message_type(system, b"2")] == [(2, 2)]
+        assert [(ack.seq, ack.copies) for ack in send(system, b"2")] == [(2, 2)]
         assert system.until("session-0", state="open")["ranges"] == [[1, ["store-1", "store-2"]]]
 
 
@@ -79,7 +79,7 @@ def test_a_store_that_starts_slowly_is_not_replaced_by_a_spare(tmp_path: Path) -
     with BareSystem(tmp_path, stores=4, limits=PATIENT) as system:
         system.start(*system.stores, "session-0")
         system.take("session-0")
-        message_type(system, b"1", b"2")
+        send(system, b"1", b"2")
         before = system.status("session-0")
         system.kill(*system.stores, "session-0")
 

@@ -19,7 +19,7 @@ from trilogue.cluster.admin.rescue import Layout, Rescue, RescueFacts
 from trilogue.cluster.admin.rescue_plan import is_vacant
 from trilogue.cluster.locate import connection_to
 
-from .conftest import message_type, read, run
+from .conftest import read, run, send
 
 COPIES = 3
 
@@ -88,7 +88,7 @@ def test_losing_two_of_three_voters_loses_no_message_and_the_partition_reopens(
     tmp_path: Path,
 ) -> None:
     with started(tmp_path) as system:
-        acks = message_type(system, b"1", b"2", b"3")
+        acks = send(system, b"1", b"2", b"3")
         assert [(ack.seq, ack.copies) for ack in acks] == [(1, 3), (2, 3), (3, 3)]
         former = system.status("session-0")["epoch"]
         lose(system, "store-2", "store-3")
@@ -107,7 +107,7 @@ def test_losing_two_of_three_voters_loses_no_message_and_the_partition_reopens(
         status = system.until("session-1", state="open", copies=3)
         assert status["epoch"] > former
         assert read(system) == [b"1", b"2", b"3"]
-        assert [(ack.seq, ack.copies) for ack in message_type(system, b"4")] == [(4, 3)]
+        assert [(ack.seq, ack.copies) for ack in send(system, b"4")] == [(4, 3)]
         assert read(system) == [b"1", b"2", b"3", b"4"]
         with pytest.raises(Unavailable, match="nothing to rescue"):
             rescue(system)
@@ -116,7 +116,7 @@ def test_losing_two_of_three_voters_loses_no_message_and_the_partition_reopens(
 @pytest.mark.guarantee("G1", "G11")
 def test_without_enough_stores_the_rescued_partition_waits_for_them(tmp_path: Path) -> None:
     with started(tmp_path, stores=3) as system:
-        message_type(system, b"1", b"2")
+        send(system, b"1", b"2")
         lose(system, "store-2", "store-3")
         facts, report = rescue(system, "store-2", "store-3")
         assert facts.whole
@@ -129,12 +129,12 @@ def test_without_enough_stores_the_rescued_partition_waits_for_them(tmp_path: Pa
         system.start("store-2", "store-3")
         system.until("session-1", state="open", copies=3)
         assert read(system) == [b"1", b"2"]
-        assert [(ack.seq, ack.copies) for ack in message_type(system, b"3")] == [(3, 3)]
+        assert [(ack.seq, ack.copies) for ack in send(system, b"3")] == [(3, 3)]
 
 
 def test_rescue_refuses_a_healthy_register_and_a_store_whose_state_is_intact(tmp_path: Path) -> None:
     with started(tmp_path) as system:
-        message_type(system, b"1")
+        send(system, b"1")
         for lost in ((), ("store-4",)):
             with pytest.raises(Unavailable, match="nothing to rescue: 3 of the 3"):
                 rescue(system, *lost)
@@ -152,7 +152,7 @@ def test_rescue_refuses_a_healthy_register_and_a_store_whose_state_is_intact(tmp
 @pytest.mark.guarantee("G8")
 def test_an_emptied_store_that_is_not_declared_lost_is_detected(tmp_path: Path) -> None:
     with started(tmp_path) as system:
-        message_type(system, b"1")
+        send(system, b"1")
         lose(system, "store-2", "store-3")
         system.start("store-2", "store-3")
         for name in ("store-2", "store-3"):
@@ -164,7 +164,7 @@ def test_an_emptied_store_that_is_not_declared_lost_is_detected(tmp_path: Path) 
 @pytest.mark.guarantee("G8")
 def test_losing_min_copies_stores_is_reported_as_possible_data_loss(tmp_path: Path) -> None:
     with started(tmp_path, min_copies=2) as system:
-        message_type(system, b"1")
+        send(system, b"1")
         lose(system, "store-2", "store-3")
 
         async def facts() -> RescueFacts:
@@ -186,7 +186,7 @@ def test_losing_min_copies_stores_is_reported_as_possible_data_loss(tmp_path: Pa
 @pytest.mark.guarantee("G9")
 def test_a_lost_store_that_returns_after_a_rescue_has_no_vote_and_no_effect(tmp_path: Path) -> None:
     with started(tmp_path) as system:
-        message_type(system, b"1")
+        send(system, b"1")
         system.kill("store-2", "store-3")
         aside = [(system.root / name, system.root / f"{name}.aside") for name in ("store-2", "store-3")]
         for here, there in aside:
@@ -197,7 +197,7 @@ def test_a_lost_store_that_returns_after_a_rescue_has_no_vote_and_no_effect(tmp_
         rescue(system, "store-2", "store-3")
         system.take("session-1", epoch=known_epoch(system))
         system.until("session-1", state="open", copies=3)
-        message_type(system, b"2")
+        send(system, b"2")
 
         system.kill("store-2", "store-3")
         for here, there in aside:
@@ -205,7 +205,7 @@ def test_a_lost_store_that_returns_after_a_rescue_has_no_vote_and_no_effect(tmp_
             there.rename(here)
         system.start("store-2", "store-3")
         system.until("session-1", state="open", copies=3)
-        assert [ack.seq for ack in message_type(system, b"3")] == [3]
+        assert [ack.seq for ack in send(system, b"3")] == [3]
         assert read(system) == [b"1", b"2", b"3"]
 
 
@@ -217,7 +217,7 @@ def test_an_interrupted_rescue_is_completed_by_the_next_one(tmp_path: Path, monk
         raise Killed
 
     with started(tmp_path) as system:
-        message_type(system, b"1")
+        send(system, b"1")
         lose(system, "store-2", "store-3")
         system.start("store-2")  # store-2 becomes a voter in the new voter set.
         system.until("store-2", state="open")

@@ -26,7 +26,7 @@ from trilogue.cluster.gateway import Gateway
 from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.status import gather
 
-from .conftest import eventually, message_type, read, run
+from .conftest import eventually, read, run, send
 
 CLIENT = """
 import json, sys
@@ -52,12 +52,12 @@ def later(tmp_path: Path) -> Path:
     return next_version.install(tmp_path / "next")
 
 
-def say_later(system: BareSystem, later: Path, body: str) -> list[bytes]:
-    """Send `body` from a client of the next version, and return the bodies that it then reads."""
+def send_with(system: BareSystem, code: Path, body: str) -> list[bytes]:
+    """Send `body` from a client of the version in `code`, and return the bodies that it then reads."""
     command = [sys.executable, "-c", CLIENT, ",".join(system.addresses), TOKEN, body]
-    done = subprocess.run(command, env=next_version.environment(later), capture_output=True, text=True, timeout=600)
+    done = subprocess.run(command, env=next_version.environment(code), capture_output=True, text=True, timeout=600)
     assert done.returncode == 0, done.stderr
-    return [said.encode() for said in json.loads(done.stdout)]
+    return [text.encode() for text in json.loads(done.stdout)]
 
 
 @pytest.mark.parametrize("first_is_later", [False, True], ids=["the old one first", "the new one first"])
@@ -69,22 +69,21 @@ def test_stores_writers_and_clients_of_two_versions_work_together_and_take_over_
     with BareSystem(tmp_path, stores=3, sessions=2) as system:
         system.start("store-1", "session-0", code=versions[0])
         system.start("store-2", "store-3", "session-1", code=versions[1])
-        said: list[bytes] = []
+        sent: list[bytes] = []
         for session, code in zip(system.sessions, versions, strict=True):
             system.take(session)
             system.until(session, state="open", copies=3, version=VERSION if code is None else next_version.NEXT)
-            message_type(system, f"{session}, today".encode())
-            said += [f"{session}, today".encode(), f"{session}, later".encode()]
-            assert say_later(system, later, f"{session}, later") == said
-            assert read(system) == said
+            send(system, f"{session}, today".encode())
+            sent += [f"{session}, today".encode(), f"{session}, later".encode()]
+            assert send_with(system, later, f"{session}, later") == sent
+            assert read(system) == sent
             system.kill(session)
-    logs = "".join(log.read_text() for log in tmp_path.glob("*.log"))
-    assert "unknown shape" not in logs, "no process may send a message that its peer cannot parse"
+    assert system.parse_errors() == [], "no process may send a message that its peer cannot parse"
 
 
 @pytest.mark.long
 def test_large_bodies_wait_for_the_upgrade_and_the_released_version_reads_them(tmp_path: Path) -> None:
-    released, large = releases.install("8c22d5b", tmp_path / "released"), b"x" * (2 << 20)
+    released, large = releases.install(releases.PREVIOUS, tmp_path / "released"), b"x" * (2 << 20)
 
     async def post(seq: int, body: bytes) -> int:
         gateway = Gateway(client=lambda limits: system.client("gateway", limits=limits))
@@ -95,24 +94,20 @@ def test_large_bodies_wait_for_the_upgrade_and_the_released_version_reads_them(t
         await gateway.close()
         return status
 
-    def restart(name: str, code: Path | None) -> None:
-        system.kill(name)
-        system.start(name, code=code)
-
     with BareSystem(tmp_path, stores=3, sessions=2) as system:
         system.start("store-1", "session-1", code=released)
         system.start("store-2", "store-3", "session-0")
         system.take("session-0")
         system.until("session-0", state="open", copies=3)
         assert [run(post(0, body)) for body in (large, b"small")] == [413, 200]
-        restart("store-1", None)
+        system.restart("store-1")
         eventually(lambda: run(post(1, large)) == 200, "the upgraded store is connected")
-        restart("store-1", released)
+        system.restart("store-1", released)
         system.kill("session-0")
         system.take("session-1")
         system.until("session-1", state="open", copies=3)
         assert [run(post(2, body)) for body in (large, b"again")] == [413, 200]
-        assert say_later(system, released, "read") == [b"small", large, b"again", b"read"]
+        assert send_with(system, released, "read") == [b"small", large, b"again", b"read"]
 
 
 def test_objects_passed_through_ray_load_in_both_versions_despite_an_added_field(later: Path) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from local_system.bare import FixedBook
+from local_system.bare_actor import FixedBook
 from trilogue.actors.config import SessionConfig, StoreConfig
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.actors.protocol.format.wire_messages import MessageType

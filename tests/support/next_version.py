@@ -15,7 +15,7 @@ import trilogue.actors
 from trilogue.actors.net.handshake import OLDEST, VERSION
 
 NEXT = VERSION + 1
-ROOMS = ("actors", "client", "cluster", "bench")
+PACKAGES = ("actors", "client", "cluster", "bench")
 FIELD = '    phase: str = "full"\n'
 SHOWN = '"version": VERSION, "phase": [self._config.phase, self._limits.phase_ms],'
 
@@ -36,12 +36,13 @@ CHANGES = (
         "actors/session/actor.py",
         "self._log.copies, limits.body_bytes_max])\n",
         "self._log.copies, limits.body_bytes_max])\n"
-        f"            if connection.version >= {NEXT}:\n                connection.send([Say.PHASE, 'full'])\n",
+        f"            if connection.version >= {NEXT}:\n                connection.send([MessageType.PHASE, 'full'])\n",
     ),
     (
         "client/connection/links.py",
-        "            case Say.REFUSED:\n",
-        "            case Say.PHASE:\n                assert message[1:] == ['full']\n            case Say.REFUSED:\n",
+        "            case MessageType.REFUSED:\n",
+        "            case MessageType.PHASE:\n                assert message[1:] == ['full']\n"
+        "            case MessageType.REFUSED:\n",
     ),
     # An extra trailing item in a message from a SessionActor to a store.
     (
@@ -62,19 +63,19 @@ def install_today(directory: Path) -> None:
     """Install the current version into `directory`, replacing its contents."""
     here = Path(next(iter(trilogue.actors.__path__))).parent
     releases.uninstall(directory)
-    for room in ROOMS:
-        shutil.copytree(here / room, directory / "trilogue" / room, ignore=shutil.ignore_patterns("__pycache__"))
+    for package in PACKAGES:
+        shutil.copytree(here / package, directory / "trilogue" / package, ignore=shutil.ignore_patterns("__pycache__"))
 
 
 def install(directory: Path, *, alone: bool = False) -> Path:
     """Install the next version into `directory` and return it. With `alone`, it drops support for the current wire version."""
     install_today(directory)
-    forgets = [("actors/net/handshake.py", f"\nOLDEST: Final = {OLDEST}\n", f"\nOLDEST: Final = {NEXT}\n")] * alone
-    for name, was, becomes in (*CHANGES, *forgets):
+    drop_support = [("actors/net/handshake.py", f"\nOLDEST: Final = {OLDEST}\n", f"\nOLDEST: Final = {NEXT}\n")] * alone
+    for name, old, new in (*CHANGES, *drop_support):
         path = directory / "trilogue" / name
         text = path.read_text()
-        assert text.count(was) == 1, f"{name} has changed: update its patch in CHANGES ({was!r})"
-        path.write_text(text.replace(was, becomes))
+        assert text.count(old) == 1, f"{name} has changed: update its patch in CHANGES ({old!r})"
+        path.write_text(text.replace(old, new))
     return directory
 
 

@@ -9,6 +9,15 @@ import tomllib
 from pathlib import Path
 
 REPOSITORY = Path(__file__).parents[2]
+FIRST, PREVIOUS = "fd2d941", "8c22d5b"
+PROGRAMS = {
+    FIRST: ("golden_scenario", "make_eventful_stores"),
+    PREVIOUS: ("golden_scenario", "golden_app", "make_agent_threads", "local_system.bare_actor", "local_system.steady_sender"),
+}
+"""The test programs that run on each release's code. They may import only what that release and the current code both have.
+
+`tests/compat/test_release_programs.py` checks this, because an editable install supplies current modules that a release lacks.
+"""
 
 
 def git(*arguments: str) -> bytes:

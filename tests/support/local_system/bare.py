@@ -1,18 +1,17 @@
 """Stores and SessionActors as plain processes, without Ray or a Supervisor. The test starts them and assigns partitions.
 
-Run as a program, this module is one of those processes, on the same kind of event loop as Ray's actors.
+Each process runs ``bare_actor``.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import asdict
@@ -20,13 +19,10 @@ from pathlib import Path
 from types import MappingProxyType, TracebackType
 from typing import Any
 
-import uvloop
-
 from local_system.waiting import eventually
-from trilogue.actors.config import SessionConfig, StoreConfig
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.net.dialling import connect
-from trilogue.actors.protocol.errors import DataError, TrilogueError, Unavailable
+from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.client import Ack, Client
@@ -42,6 +38,7 @@ NO_TIMEOUTS = Limits(request_timeout_ms=3_600_000, handshake_timeout_ms=3_600_00
 """Limits under which requests effectively never time out, so a lost response hangs the test instead of being retried."""
 CLOCK = "clock"
 """The name of the file that holds the wall clock offset in seconds."""
+PARSE_ERROR = re.compile("unknown shape|of this shape|malformed|cannot parse|ProtocolError")
 
 
 class BareSystem:
@@ -75,13 +72,23 @@ class BareSystem:
     def start(self, *names: str, code: Path | None = None) -> None:
         """Start these actors without waiting for them. `code` selects another version (see ``next_version``)."""
         for name in names:
-            command = [sys.executable, "-m", "local_system.bare", json.dumps(self._config(name)), str(self.root / CLOCK)]
+            config = json.dumps(self._config(name))
+            command = [sys.executable, "-m", "local_system.bare_actor", config, str(self.root / CLOCK)]
             places = str(code or ""), str(Path(__file__).parents[1]), os.environ.get("PYTHONPATH")
             path = os.pathsep.join(filter(None, places))
             with (self.root / f"{name}.log").open("ab") as log:
                 self._processes[name] = subprocess.Popen(
                     command, env={**os.environ, "PYTHONPATH": path}, stdout=log, stderr=log
                 )
+
+    def restart(self, name: str, code: Path | None = None) -> None:
+        """`kill -9` the actor unless it has exited, and start it again."""
+        self.kill(name)
+        self.start(name, code=code)
+
+    def has_exited(self, name: str) -> bool:
+        """Return whether the actor's process has exited by itself."""
+        return self._processes[name].poll() is not None
 
     def set_clocks(self, wrong_by_s: int) -> None:
         """Offset the wall clocks of all the system's processes by `wrong_by_s` seconds."""
@@ -167,6 +174,10 @@ class BareSystem:
             connection.close()
         return found
 
+    def parse_errors(self) -> list[str]:
+        """Return the log lines in which an actor reports a message that it could not parse."""
+        return [line for log in self.root.glob("*.log") for line in log.read_text().splitlines() if PARSE_ERROR.search(line)]
+
     def address_of(self, name: str) -> str:
         """Return the address on which the actor listens or will listen."""
         return self._addresses[name]
@@ -187,8 +198,8 @@ class BareSystem:
         if name in self.stores:
             url = self._urls.get(name, "")
             return {**common, "directory": str(self.root / name), "allow_tmpfs": True, "url": url}
-        told = {name: getattr(record, name) for name in ("copies", "min_copies", "keep_s", "keep_bytes")}
-        return {**common, **told, "stores": self.stores, "book": self._addresses}
+        options = {name: getattr(record, name) for name in ("copies", "min_copies", "keep_s", "keep_bytes")}
+        return {**common, **options, "stores": self.stores, "book": self._addresses}
 
 
 @contextmanager
@@ -201,46 +212,5 @@ def serving(root: Path, *, stores: int = 3, limits: Limits = DEFAULT_LIMITS) -> 
         yield system
 
 
-class FixedBook:
-    """An address book with static addresses."""
-
-    def __init__(self, addresses: dict[str, str]) -> None:
-        self._addresses = addresses
-
-    async def address_of(self, name: str) -> str:
-        """Return the actor's address without checking that the actor is running."""
-        if name not in self._addresses:
-            raise Unavailable(f"{name} is not known")
-        return self._addresses[name]
-
-
 def _nothing(*_: Any) -> None:
     """Discard an actor's unsolicited message."""
-
-
-def read_clock_with(file: Path) -> None:
-    """Offset this process's wall clock by the seconds in `file`, while that file exists."""
-    right = time.time_ns
-    time.time_ns = lambda: right() + (int(file.read_text()) * 1_000_000_000 if file.exists() else 0)
-
-
-async def run(config: dict[str, Any]) -> None:
-    """Run the configured actor until the process is stopped."""
-    from trilogue.actors.session.actor import SessionActor
-    from trilogue.actors.store.actor import StoreActor
-
-    book = config.pop("book", None)
-    config["limits"] = Limits(**config["limits"])
-    actor: Any
-    if book is None:
-        actor = StoreActor(StoreConfig(**config))
-    else:
-        actor = SessionActor(SessionConfig(**{**config, "stores": tuple(config["stores"])}), FixedBook(book))
-    with contextlib.suppress(DataError):  # The actor keeps running and reports why it cannot serve.
-        await actor.ready()
-    await asyncio.Event().wait()
-
-
-if __name__ == "__main__":
-    read_clock_with(Path(sys.argv[2]))
-    uvloop.run(run(json.loads(sys.argv[1])))

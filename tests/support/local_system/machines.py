@@ -25,7 +25,7 @@ from local_system.waiting import eventually
 SCRIPT = Path(__file__).parents[1] / "machines.sh"
 RAY_PORT = 6379
 RAY_TRIES = 5
-LOOK_S = 5.0
+POLL_S = 5.0
 REDIS_PORT = 6390
 JOBS_PORT = 8265
 OBJECT_STORE_BYTES = 78_643_200
@@ -90,7 +90,7 @@ class Machines:
         (``next_version``)."""
         return self.root / "disks" / str(machine) / "code"
 
-    def let_know(self, machine: int, source: int = 1) -> None:
+    def copy_addresses(self, machine: int, source: int = 1) -> None:
         """Give a machine outside the Ray cluster the system's addresses, copied from `source`."""
         there, here = (self.root / "disks" / str(one) / "data" for one in (source, machine))
         here.mkdir(exist_ok=True)
@@ -190,7 +190,7 @@ class Machines:
 
     def status(self, machine: int) -> dict[str, Any]:
         """Return the output of `trilogue status` on a machine, or an empty dict if the system does not respond."""
-        time.sleep(LOOK_S)  # Each poll starts a process, so polling without a pause would use a whole core.
+        time.sleep(POLL_S)  # Each poll starts a process, so polling without a pause would use a whole core.
         done = self.run(machine, "-m", "trilogue.cluster", "status", "--json", "--data", str(self.data))
         return dict(json.loads(done.stdout)) if done.stdout.startswith("{") else {}
 
@@ -228,8 +228,8 @@ class Sender:
         longest = self.ask("longest")
         return dict(longest["longest_s"]), float(longest["late_s"])
 
-    def judge(self) -> dict[str, Any]:
+    def check(self) -> dict[str, Any]:
         """Stop the program and return {"messages": number sent, "wrong": anomalies}."""
-        judged = self.ask("judge")
+        result = self.ask("check")
         self._process.wait(COMMAND_TIMEOUT_S)
-        return judged
+        return result

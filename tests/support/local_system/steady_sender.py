@@ -1,6 +1,7 @@
-"""Send numbered messages to several sessions continuously. On the command "judge", read them all back and compare.
+"""Send numbered messages to several sessions continuously. On the command "check", read them all back and compare.
 
 Run it as ``python -m local_system.steady_sender DATA``. It responds to each command on standard input with one line of JSON.
+It also runs on released code (see ``releases.PROGRAMS``).
 """
 
 from __future__ import annotations
@@ -32,10 +33,10 @@ class Steady:
         self._longest_s = dict.fromkeys(SESSIONS, 0.0)
         self._late_s = 0.0
         self._pause_s = PAUSES_S["fast"]
-        self._over = False
+        self._stopping = False
 
     async def send(self) -> None:
-        while not self._over:
+        while not self._stopping:
             began_s, number = time.monotonic(), len(self._rounds)
             self._rounds.append([self._client.post(session, f"{number}".encode()) for session in SESSIONS])
             for session, future in zip(SESSIONS, self._rounds[-1], strict=True):
@@ -47,12 +48,12 @@ class Steady:
     def _note(self, session: str, began_s: float, _: object) -> None:
         self._longest_s[session] = max(self._longest_s[session], time.monotonic() - began_s)
 
-    async def answer(self, word: str) -> dict[str, object]:
+    async def respond(self, command: str) -> dict[str, object]:
         while self._acked < len(self._rounds) and all(future.done() for future in self._rounds[self._acked]):
             self._acked += 1
-        match word:
+        match command:
             case "fast" | "slow":
-                self._pause_s = PAUSES_S[word]
+                self._pause_s = PAUSES_S[command]
                 return {}
             case "sent":
                 return {"sent": len(self._rounds)}
@@ -62,10 +63,10 @@ class Steady:
                 longest_s, self._longest_s = self._longest_s, dict.fromkeys(SESSIONS, 0.0)
                 late_s, self._late_s = self._late_s, 0.0
                 return {"longest_s": longest_s, "late_s": late_s}
-        self._over = True
-        return await self._judge()
+        self._stopping = True
+        return await self._check()
 
-    async def _judge(self) -> dict[str, object]:
+    async def _check(self) -> dict[str, object]:
         wrong: list[str] = []
         for k, session in enumerate(SESSIONS):
             acks = [await one[k] for one in self._rounds]
@@ -77,7 +78,7 @@ class Steady:
 
 
 async def main(data: Path) -> None:
-    """Serve commands until "judge" has been handled."""
+    """Serve commands until "check" has been handled."""
     run = find_run_file(data)
     assert run is not None
     loop = asyncio.get_running_loop()
@@ -85,15 +86,15 @@ async def main(data: Path) -> None:
     async with Client(address=where, token=run.token(), sender="steady", outbox=outbox) as client:
         steady = Steady(client)
         sending = asyncio.create_task(steady.send())
-        word = ""
-        while word != "judge":
+        command = ""
+        while command != "check":
             reading = loop.run_in_executor(None, sys.stdin.readline)
             await asyncio.wait([reading, sending], return_when=asyncio.FIRST_COMPLETED)
             if sending.done():
                 print(f"sending failed: {sending.exception()}", file=sys.stderr, flush=True)
                 os._exit(1)  # A thread is still blocked reading standard input.
-            word = reading.result().strip()
-            print(json.dumps(await steady.answer(word)), flush=True)
+            command = reading.result().strip()
+            print(json.dumps(await steady.respond(command)), flush=True)
         await sending
 
 

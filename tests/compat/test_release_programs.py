@@ -1,0 +1,37 @@
+"""The test programs that run on a release's code import only that release's modules, and also load on the current code."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import releases
+
+IMPORT_AND_LIST_FILES = """
+import importlib, sys
+for program in sys.argv[1:]:
+    importlib.import_module(program)
+print(*(module.__file__ for name, module in sys.modules.items() if name.startswith("trilogue.")), sep="\\n")
+"""
+
+
+def source_files_loaded(programs, *code):
+    """Import the programs in a new process, with `code` first in its PYTHONPATH. Return the trilogue files that it loaded."""
+    path = os.pathsep.join(map(str, (*code, Path(__file__).parent, Path(releases.__file__).parent)))
+    command = [sys.executable, "-c", IMPORT_AND_LIST_FILES, *programs]
+    done = subprocess.run(command, env={**os.environ, "PYTHONPATH": path}, capture_output=True, text=True, timeout=600)
+    assert done.returncode == 0, done.stderr
+    return [Path(line) for line in done.stdout.splitlines()]
+
+
+@pytest.mark.parametrize("release", releases.PROGRAMS)
+def test_programs_that_run_on_a_release_load_no_current_module(release, tmp_path):
+    loaded = source_files_loaded(releases.PROGRAMS[release], releases.install(release, tmp_path))
+    assert loaded
+    assert [path for path in loaded if not path.is_relative_to(tmp_path)] == []
+
+
+def test_the_same_programs_load_on_the_current_code():
+    assert source_files_loaded({program for programs in releases.PROGRAMS.values() for program in programs})

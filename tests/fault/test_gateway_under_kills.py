@@ -13,6 +13,7 @@ import signal
 import subprocess
 import sys
 import threading
+import warnings
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -28,13 +29,18 @@ from redis_server import missing
 from trilogue.client import SyncClient
 
 SOURCES, INSTALLED = Path(__file__).parents[1] / "support/durable_streams", Path(sys.prefix, "durable_streams")
-LISTED = {
-    name: part.startswith("# pass")
-    for part in (SOURCES / "conformance.txt").read_text().split("\n\n")
-    for name in part.splitlines()[1:]
-}
-PASSING = {name for name, passes in LISTED.items() if passes}
-TRIES = 5
+
+
+def cases_in(file: str) -> dict[str, str]:
+    """Return {conformance test: the heading that it is listed under}."""
+    sections = [section.splitlines() for section in (SOURCES / file).read_text().split("\n\n")]
+    return {name: heading for heading, *names in sections for name in names}
+
+
+LISTED = cases_in("conformance.txt")
+PASSING = {name for name, heading in LISTED.items() if heading == "# pass"}
+TIMING_SENSITIVE = cases_in("timing_sensitive.txt").keys()
+"""The tests with a deadline of their own, which cannot be configured and which a slow machine can miss."""
 
 
 @pytest.fixture(scope="module")
@@ -84,12 +90,15 @@ def suite(system: LocalSystem, gateway: LocalGateway, names: set[str], *, kills:
 
 
 def test_exactly_the_listed_conformance_tests_pass(system: LocalSystem, gateway: LocalGateway) -> None:
-    found = suite(system, gateway, {*LISTED})
-    assert {name for name, why in found.items() if not why} <= PASSING
-    for _ in range(TRIES):  # The suite has its own timeouts, as short as 100 ms, which a slow machine can miss.
-        if failed := {name for name in PASSING if found[name]}:
-            found |= suite(system, gateway, failed)
-    assert {name: found[name] for name in PASSING if found[name]} == {}
+    """A timing-sensitive test that fails is retried once, with a warning. Any other failure is final."""
+    assert TIMING_SENSITIVE <= PASSING
+    failures = {name: why for name, why in suite(system, gateway, {*LISTED}).items() if why}
+    assert LISTED.keys() - failures.keys() <= PASSING, "these tests pass, but are listed as refused"
+    assert {name: failures[name] for name in PASSING - TIMING_SENSITIVE if name in failures} == {}
+    if retried := failures.keys() & TIMING_SENSITIVE:
+        for name in sorted(retried):
+            warnings.warn(f"retrying the conformance test {name!r}, which failed with {failures[name][:500]}", stacklevel=1)
+        assert {name: why for name, why in suite(system, gateway, retried).items() if why} == {}
 
 
 @pytest.mark.long
@@ -111,16 +120,16 @@ def test_the_official_client_loses_and_duplicates_nothing_in_failovers(system: L
             eventually(lambda wanted=head() + 10: head() >= wanted, COMMAND_TIMEOUT_S, "it writes")  # noqa: B008
             if role:
                 kill(system, 0, role)
-        said = json.loads(process.communicate(timeout=COMMAND_TIMEOUT_S)[0])
-    print(f"{said['written']} values were written")
-    assert (said["errors"], said["read"]) == ([], [[*range(said["written"])]] * 2)
+        result = json.loads(process.communicate(timeout=COMMAND_TIMEOUT_S)[0])
+    print(f"{result['written']} values were written")
+    assert (result["errors"], result["read"]) == ([], [[*range(result["written"])]] * 2)
 
 
-def insist(http: httpx.Client, method: str, path: str, **more: Any) -> httpx.Response:
+def request_until_served(http: httpx.Client, method: str, path: str, **more: Any) -> httpx.Response:
     def once() -> httpx.Response | None:
         with contextlib.suppress(httpx.TransportError):
-            if (answer := http.request(method, path, **more)).status_code != 503:
-                return answer.raise_for_status()
+            if (response := http.request(method, path, **more)).status_code != 503:
+                return response.raise_for_status()
         return None
 
     return eventually(once, COMMAND_TIMEOUT_S, f"{method} {path} is answered")
@@ -131,21 +140,23 @@ def insist(http: httpx.Client, method: str, path: str, **more: Any) -> httpx.Res
 def test_unread_counts_are_exact_while_writers_stores_and_the_gateway_are_killed(
     system: LocalSystem, gateway: LocalGateway, sessions: int, kills: int
 ) -> None:
-    heads, dice, over = {f"{sessions}/{k}": 1 for k in range(sessions)}, random.Random(1), threading.Event()
+    heads, rng, stopping = {f"{sessions}/{k}": 1 for k in range(sessions)}, random.Random(1), threading.Event()
     positions, member = dict.fromkeys(heads, 0), f"ann-{sessions}"
 
     def use(http: httpx.Client) -> int:
         http.headers["trilogue-sender"] = member
-        insist(http, "POST", "read", json=positions)
+        request_until_served(http, "POST", "read", json=positions)
         for rounds in itertools.count():
-            assert insist(http, "GET", "unread").json() == {name: head - positions[name] for name, head in heads.items()}
-            if over.is_set():
+            assert request_until_served(http, "GET", "unread").json() == {
+                name: head - positions[name] for name, head in heads.items()
+            }
+            if stopping.is_set():
                 return rounds
-            for written, read in (dice.sample([*heads], 2) for _ in range(5)):
+            for written, read in (rng.sample([*heads], 2) for _ in range(5)):
                 producer = {"producer-id": "p", "producer-epoch": "0", "producer-seq": str(heads[written] - 1)}
-                insist(http, "POST", f"stream/{written}", json=rounds, headers=producer)
+                request_until_served(http, "POST", f"stream/{written}", json=rounds, headers=producer)
                 heads[written] += 1
-                insist(http, "POST", "read", json={read: (seq := dice.randint(0, heads[read]))})
+                request_until_served(http, "POST", "read", json={read: (seq := rng.randint(0, heads[read]))})
                 positions[read] = max(seq, positions[read])
         raise AssertionError
 
@@ -163,6 +174,6 @@ def test_unread_counts_are_exact_while_writers_stores_and_the_gateway_are_killed
                 else:
                     kill(system, number % 2, role)
         finally:
-            over.set()
+            stopping.set()
         print(f"{using.result()} unread counts were exact")
         assert client.unread(member) == {name: head - positions[name] for name, head in heads.items()}

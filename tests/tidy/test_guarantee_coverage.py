@@ -1,29 +1,96 @@
-"""Each guarantee in docs/guarantees.md is tested on two levels, and each fault listed in ARCHITECTURE.md has a test."""
+"""CI tests each guarantee of docs/guarantees.md on two levels, and each fault listed in ARCHITECTURE.md has a test.
+
+The markers are read from the source, because collecting all tests would import every dependency.
+"""
 
 from __future__ import annotations
 
+import ast
 import re
+import subprocess
+import sys
+from collections.abc import Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
+from guarantees import GUARANTEES
+
 ROOT = Path(__file__).parents[2]
 TESTS = ROOT / "tests"
-PROMISES = re.findall(r"^### (G\d+) ", (ROOT / "docs" / "guarantees.md").read_text(), re.MULTILINE)
 TABLE = (ROOT / "ARCHITECTURE.md").read_text().partition("## What fails")[2]
 FAULTS = re.findall(r"^\| ([^|]+) \|[^|]*\|[^|]*\| ([^|]*) \|$", TABLE, re.MULTILINE)[2:]
 OF_THE_ROW_ABOVE = "the same"
+NOT_IN_CI = {"long", "skip", "xfail"}
+
+
+class MarkedTest(NamedTuple):
+    name: str
+    guarantees: list[str]
+    runs_in_ci: bool
+
+
+def marked_tests(scope: ast.Module | ast.ClassDef, inherited: tuple[ast.expr, ...] = ()) -> Iterator[MarkedTest]:
+    """Yield the tests of a module or class, with their own markers and those of the enclosing scopes."""
+    for node in scope.body:
+        if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "pytestmark":
+            inherited += tuple(getattr(node.value, "elts", [node.value]))
+    for node in scope.body:
+        if isinstance(node, ast.ClassDef) and node.name.startswith("Test"):
+            yield from marked_tests(node, (*inherited, *node.decorator_list))
+        elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name.startswith("test"):
+            marks = [
+                (ast.unparse(getattr(mark, "func", mark)).removeprefix("pytest.mark."), getattr(mark, "args", []))
+                for mark in (*inherited, *node.decorator_list)
+            ]
+            guarantees = [ast.literal_eval(argument) for name, args in marks if name == "guarantee" for argument in args]
+            yield MarkedTest(node.name, guarantees, NOT_IN_CI.isdisjoint(name for name, _ in marks))
+
+
+@pytest.fixture(scope="module")
+def marked() -> list[tuple[Path, MarkedTest]]:
+    """The tests of every file that uses the marker, each with its path below `tests/`."""
+    texts = {path.relative_to(TESTS): path.read_text() for path in TESTS.rglob("test_*.py")}
+    return [(path, test) for path, text in texts.items() if "mark.guarantee" in text for test in marked_tests(ast.parse(text))]
 
 
 def test_there_are_eleven_guarantees() -> None:
-    assert len(set(PROMISES)) == 11
+    assert len(set(GUARANTEES)) == 11
 
 
-@pytest.mark.parametrize("promise", PROMISES)
-def test_each_guarantee_appears_in_test_names_on_two_levels(promise: str) -> None:
-    named = re.compile(rf"def test_\w*_{promise}(?:_|\()", re.IGNORECASE)
-    floors = {path.relative_to(TESTS).parts[0] for path in TESTS.rglob("test_*.py") if named.search(path.read_text())}
-    assert len(floors) >= 2
+def test_markers_name_only_documented_guarantees(marked: list[tuple[Path, MarkedTest]]) -> None:
+    assert [f"{path}::{test.name}: {name}" for path, test in marked for name in test.guarantees if name not in GUARANTEES] == []
+
+
+def test_ci_tests_each_guarantee_on_two_levels(marked: list[tuple[Path, MarkedTest]]) -> None:
+    in_ci = [(path.parts[0], test.guarantees) for path, test in marked if test.runs_in_ci]
+    levels = {name: {level for level, names in in_ci if name in names} for name in GUARANTEES}
+    assert {name: found for name, found in levels.items() if len(found) < 2} == {}
+
+
+@pytest.mark.parametrize(
+    ("before", "runs_in_ci"),
+    [
+        ("", True),
+        ("@pytest.mark.parametrize('k', [1, pytest.param(2, marks=pytest.mark.long)])", True),
+        ("@pytest.mark.long", False),
+        ("@pytest.mark.skip(reason='')", False),
+        ("pytestmark = pytest.mark.long", False),
+        ("pytestmark = [pytest.mark.timeout(1), pytest.mark.long]", False),
+    ],
+)
+def test_long_and_skipped_tests_do_not_count(before: str, runs_in_ci: bool) -> None:
+    module = ast.parse(f"{before}\n@pytest.mark.guarantee('G1', 'G5')\ndef test_it(): ...")
+    assert [*marked_tests(module)] == [("test_it", ["G1", "G5"], runs_in_ci)]
+
+
+def test_the_guarantee_option_selects_the_tests_with_that_marker(marked: list[tuple[Path, MarkedTest]]) -> None:
+    file = Path("integration/test_copies.py")
+    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "--guarantee", "G1", TESTS / file]
+    listed = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=600).stdout
+    assert re.findall(r"::(\w+)", listed) == [test.name for path, test in marked if path == file and "G1" in test.guarantees]
+    assert "deselected" in listed
 
 
 def test_each_fault_of_the_table_names_a_test_that_exists() -> None:

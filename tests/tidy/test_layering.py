@@ -7,14 +7,18 @@ import os
 import subprocess
 import sys
 import tomllib
+from collections import Counter
+from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
+import grimp
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 FOLDERS = ("actors", "client", "cluster", "bench")
 MODULES = sorted(path for folder in FOLDERS for path in (ROOT / folder).rglob("*.py"))
-PROTOCOL = sorted((ROOT / "actors" / "protocol").glob("*.py"))
+PROTOCOL = sorted((ROOT / "actors" / "protocol").rglob("*.py"))
+MODULES_PER_FOLDER_MAX = 14
 ALLOWED_IN_PROTOCOL = {
     "__future__", "array", "bisect", "collections", "dataclasses", "enum", "hashlib", "itertools", "msgpack", "struct",
     "fnmatch", "functools", "re", "typing", "unicodedata", "zlib_ng",
@@ -33,7 +37,7 @@ def imported(path: Path) -> set[str]:
     return found
 
 
-@pytest.mark.parametrize("path", PROTOCOL, ids=lambda path: path.name)
+@pytest.mark.parametrize("path", PROTOCOL, ids=lambda path: str(path.relative_to(ROOT)))
 def test_protocol_is_pure(path: Path) -> None:
     """The protocol may import only the listed modules: no clock, randomness, files or event loop."""
     foreign = {name for name in imported(path) if not name.startswith("trilogue.actors.protocol")}
@@ -60,13 +64,28 @@ def test_every_package_of_the_tree_is_declared() -> None:
     assert in_tree | {"trilogue.cluster.gateway.page"} == set(declared)
 
 
-def test_contracts_of_import_linter_cover_every_folder_and_module_of_the_actors() -> None:
+def test_no_folder_has_more_than_fourteen_modules() -> None:
+    counts = Counter(path.parent for path in MODULES if path.name != "__init__.py")
+    assert {folder: count for folder, count in counts.items() if count > MODULES_PER_FOLDER_MAX} == {}
+
+
+def test_there_is_no_import_cycle() -> None:
+    """Imports inside functions and under `TYPE_CHECKING` count too."""
+    graph = grimp.build_graph(*(f"trilogue.{folder}" for folder in FOLDERS), cache_dir=None)
+    assert len(graph.modules) >= len(MODULES)
+    try:
+        TopologicalSorter({module: graph.find_modules_directly_imported_by(module) for module in graph.modules}).prepare()
+    except CycleError as error:
+        pytest.fail(f"an import cycle: {' imports '.join(reversed(error.args[1]))}", pytrace=False)
+
+
+def test_no_new_module_can_escape_the_layers_of_import_linter() -> None:
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]
     assert settings["root_packages"] == [f"trilogue.{folder}" for folder in FOLDERS]
-    layers = " | ".join(settings["contracts"][0]["layers"]).split(" | ")
-    entries = [path for path in (ROOT / "actors").iterdir() if path.suffix == ".py" or (path / "__init__.py").exists()]
-    names = {f"trilogue.actors.{path.stem}" for path in entries} - {"trilogue.actors.__init__"}
-    assert names | {"trilogue.client", "trilogue.cluster", "trilogue.bench"} == set(layers)
+    assert settings["contracts"][0]["layers"] == settings["root_packages"][::-1]
+    inside_packages = [contract for contract in settings["contracts"] if "containers" in contract]
+    assert any("trilogue.actors" in contract["containers"] for contract in inside_packages)
+    assert [contract["name"] for contract in inside_packages if not contract.get("exhaustive")] == []
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,7 @@
 """No message is lost, duplicated or reordered under load when actors are killed or paused, or a disk is lost.
 
 This file injects one fault of each kind into one system (`make shortfaults`). `make fault` runs more (``test_long_campaigns``).
+The tests pass in any order. In this order, `verify` and the checker see the data that all the faults left.
 """
 
 from __future__ import annotations
@@ -17,91 +18,102 @@ from local_system.damage import Change, Rewriting, bodies_of, with_bodies, witho
 from local_system.redis_system import RedisSystem
 
 
+@pytest.fixture
+def running(campaign: Campaign) -> Campaign:
+    """The shared system, up and under load, whichever test ran before."""
+    campaign.resume()
+    return campaign
+
+
+@pytest.fixture
+def stopped(campaign: Campaign) -> Campaign:
+    """The shared system, shut down after its load, so that its journals and its history no longer change."""
+    campaign.shut_down()
+    return campaign
+
+
 @pytest.mark.parametrize("kind", ["session", "store", "supervisor"])
 @pytest.mark.guarantee("G2", "G3", "G4", "G5", "G6", "G7", "G11")
-def test_killing_an_actor_under_load_causes_no_loss_duplicates_or_reordering(campaign: Campaign, kind: str) -> None:
-    campaign.until_acked(100)
-    campaign.kill_actor(campaign.victim(kind))
-    campaign.check()
+def test_killing_an_actor_under_load_causes_no_loss_duplicates_or_reordering(running: Campaign, kind: str) -> None:
+    running.until_acked(100)
+    running.kill_actor(running.victim(kind))
+    running.check()
 
 
 @pytest.mark.guarantee("G2", "G3", "G5", "G9", "G11")
-def test_a_paused_writer_is_replaced_and_acks_nothing_when_resumed(campaign: Campaign) -> None:
-    campaign.until_acked(50)
-    pause_owner(campaign, 0)
-    campaign.check()
+def test_a_paused_writer_is_replaced_and_acks_nothing_when_resumed(running: Campaign) -> None:
+    running.until_acked(50)
+    pause_owner(running, 0)
+    running.check()
 
 
 @pytest.mark.guarantee("G1", "G2", "G11")
-def test_a_store_whose_directory_is_deleted_is_replaced_and_recreated(campaign: Campaign) -> None:
-    campaign.until_acked(50)
-    campaign.delete_store(campaign.victim("store"))
-    campaign.check()
+def test_a_store_whose_directory_is_deleted_is_replaced_and_recreated(running: Campaign) -> None:
+    running.until_acked(50)
+    running.delete_store(running.victim("store"))
+    running.check()
 
 
 @pytest.mark.guarantee("G2", "G3", "G4", "G5", "G10", "G11")
-def test_killing_all_processes_under_load_causes_no_loss_duplicates_or_reordering(
-    campaign: Campaign,
-) -> None:
-    campaign.until_acked(100)
-    campaign.kill_everything()
-    campaign.check()
+def test_killing_all_processes_under_load_causes_no_loss_duplicates_or_reordering(running: Campaign) -> None:
+    running.until_acked(100)
+    running.kill_everything()
+    running.check()
 
 
 @pytest.mark.guarantee("G4", "G5", "G10")
-def test_killing_a_sender_loses_no_message_in_its_outbox(campaign: Campaign) -> None:
+def test_killing_a_sender_loses_no_message_in_its_outbox(running: Campaign) -> None:
     for name in ("alice", "gateway"):
-        campaign.until_acked(100)
-        campaign.kill_program(name)
-    campaign.check()
+        running.until_acked(100)
+        running.kill_program(name)
+    running.check()
 
 
 @pytest.mark.guarantee("G1", "G2")
-def test_after_all_kills_verify_finds_nothing_and_down_leaves_nothing_but_the_data(campaign: Campaign) -> None:
-    campaign.finish()
-    report = campaign.system.verify()
-    campaign.system.down()
-    history = campaign.judged()
+def test_verify_finds_nothing_and_down_leaves_nothing_but_the_data(running: Campaign) -> None:
+    running.until_acked(200)
+    running.rest()
+    report = running.system.verify()
+    running.system.down()
+    history = running.checked_history()
     assert report["counts"]["messages"] >= len({ack.mark for ack in history.acked})
 
 
-def test_the_checker_detects_corruption_injected_into_a_copy_of_the_journals(campaign: Campaign, tmp_path: Path) -> None:
+def test_the_checker_detects_corruption_injected_into_a_copy_of_the_journals(stopped: Campaign, tmp_path: Path) -> None:
     """Validate the checker: each corruption is applied to this run's real journals, with valid CRCs, and must be detected."""
-    if isinstance(campaign.system, RedisSystem):
+    if isinstance(stopped.system, RedisSystem):
         pytest.skip("this test can only corrupt journals in files")
-    campaign.finish()
-    history, stores = campaign.judged(), campaign.system.stores
-    rewriting, session = Rewriting(stores), campaign.sessions[0]
-    in_force = read_register(stores).partitions[0].ranges[-1].members
-    members = [store for store in stores if store.name in in_force]
+    history, stores = stopped.checked_history(), stopped.system.stores
+    rewriting, session = Rewriting(stores), stopped.sessions[0]
+    replica_names = read_register(stores).partitions[0].ranges[-1].members
+    members = [store for store in stores if store.name in replica_names]
     bodies = bodies_of(members[0])
-    lane = [one for one in history.handed if (one.session, one.outbox) == (session, "alice")]
+    sent = [one for one in history.handed if (one.session, one.outbox) == (session, "alice")]
     seqs = {ack.mark: ack.seq for ack in history.acked}
-    first, second = [seqs[one.mark] for one in lane if one.mark in seqs][3:5]
+    first, second = [seqs[one.mark] for one in sent if one.mark in seqs][3:5]
 
     def found(name: str, change: dict[Path, Change]) -> set[Kind]:
         """Return the anomaly kinds that the checker finds after these changes to the stores."""
-        return {one.kind for one in campaign.anomalies(history, rewriting.copies(tmp_path / name, change))}
+        return {one.kind for one in stopped.anomalies(history, rewriting.copies(tmp_path / name, change))}
 
     assert found("same", dict.fromkeys(stores, list)) == set()
     gone = without(session, first)
     assert {Kind.LOST, Kind.GAP, Kind.NOT_COMMITTED} <= found("gone", dict.fromkeys(stores, gone))
     assert Kind.STORES_DISAGREE in found("gone on one", {members[1]: gone})
-    doubled = with_bodies(session, {second: bodies[session, first]})
-    assert {Kind.DUPLICATED, Kind.LOST} <= found("doubled", dict.fromkeys(stores, doubled))
+    duplicated = with_bodies(session, {second: bodies[session, first]})
+    assert {Kind.DUPLICATED, Kind.LOST} <= found("duplicated", dict.fromkeys(stores, duplicated))
     swapped = with_bodies(session, {first: bodies[session, second], second: bodies[session, first]})
     assert {Kind.REORDERED, Kind.SENDER_ORDER} <= found("swapped", dict.fromkeys(stores, swapped))
     changed = with_bodies(session, {first: bodies[session, first] + b"!"})
     assert {Kind.MADE_UP, Kind.LOST} <= found("changed", dict.fromkeys(stores, changed))
 
 
-def test_the_checker_detects_corruption_injected_into_a_copy_of_the_history(campaign: Campaign) -> None:
-    campaign.finish()
-    history, stores = campaign.judged(), campaign.system.stores
+def test_the_checker_detects_corruption_injected_into_a_copy_of_the_history(stopped: Campaign) -> None:
+    history, stores = stopped.checked_history(), stopped.system.stores
     reading = next(one for one in history.readings if one.reader == "memory.1")
     del reading.reads[len(reading.reads) // 2]
     twice = history.acked[len(history.acked) // 2]
     history.acked.append(twice._replace(seq=twice.seq + 1))
-    found = Counter(one.kind for one in campaign.anomalies(history, stores))
+    found = Counter(one.kind for one in stopped.anomalies(history, stores))
     assert found[Kind.CURSOR_SKIPPED] == 1
     assert found[Kind.CONFLICTING_ANSWERS] >= 1

@@ -24,7 +24,7 @@ KILLS_OF_EVERYTHING = 20
 
 
 @pytest.fixture(autouse=True)
-def _judged_in_the_end(campaign: Campaign) -> Iterator[None]:
+def _check_history_at_the_end(campaign: Campaign) -> Iterator[None]:
     """Check the whole history after each test."""
     yield
     campaign.check()
@@ -204,7 +204,7 @@ def test_a_client_survives_connection_resets_dropped_acks_delays_and_stalls(camp
         acked_more(100)
         assert network.cuts > KILLS
         campaign.rest()
-        campaign.judged()
+        campaign.checked_history()
         campaign.end_program("far-away")
         campaign.pour()
 

@@ -206,8 +206,8 @@ def test_a_store_on_a_full_redis_server_is_replaced_and_returns_when_memory_is_f
 @pytest.mark.guarantee("G1", "G2")
 def test_verify_reads_all_stores_and_no_password_is_leaked_to_files(campaign: Campaign) -> None:
     system = servers_of(campaign)
-    campaign.finish()
-    campaign.judged()
+    campaign.rest()
+    campaign.checked_history()
     shown = system.run("status")
     assert all(f"redis://{server.address}/0" in shown.stdout for server in system.servers.values()), shown.stdout
     report = system.verify()
@@ -222,6 +222,7 @@ def test_verify_reads_all_stores_and_no_password_is_leaked_to_files(campaign: Ca
     configurations = {server.directory / "server.conf" for server in system.servers.values()}
     assert _with_password(system.root) <= configurations
     assert PASSWORD not in shown.stdout + shown.stderr
+    campaign.resume()
 
 
 def _with_password(root: Path) -> set[Path]:

@@ -241,17 +241,22 @@ class Campaign:
     def check(self) -> History:
         """Quiesce the system, read everything back and check the history. Then resume the load."""
         self.rest()
-        history = self.judged()
+        history = self.checked_history()
         self.pour()
         return history
 
-    def finish(self) -> None:
-        """Quiesce the system and stop the programs. This is idempotent."""
-        if self.programs:
+    def shut_down(self) -> None:
+        """Quiesce the system and run `trilogue down`, unless it is down already. The idle programs keep running."""
+        if self.system.is_up:
             self.until_acked(200)
             self.rest()
-            for name in list(self.programs):
-                self.end_program(name)
+            self.system.down()
+
+    def resume(self) -> None:
+        """Start the system if it is down, and make all programs send."""
+        if not self.system.is_up:
+            self.system.up()
+        self.pour()
 
     def rest(self) -> None:
         """Pause the load, wait for all acks, read everything back, and wait for all readers to catch up."""
@@ -274,7 +279,7 @@ class Campaign:
         late = [ack for ack in history.acked if ack.at_ns > since_ns and ack.epoch < epoch and handed[ack.mark] in sessions]
         assert not late, f"seed {self.seed}: a deposed writer got {len(late)} messages acked, {late[0]} among them"
 
-    def judged(self) -> History:
+    def checked_history(self) -> History:
         """Return the history, or raise AssertionError with the anomalies that the checker finds in it."""
         history = load(self.history_directory)
         assert history.acked, "nothing was acked"

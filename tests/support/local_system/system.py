@@ -91,7 +91,7 @@ class LocalSystem:
         """Like `up`, without checking the exit code. Any processes that it leaves running are tracked for teardown."""
         usual = "--partitions", str(self.partitions), "--timeout", str(COMMAND_TIMEOUT_S)
         done = self.run("up", *usual, *self._up_options, *options, timeout_s=UP_TIMEOUT_S)
-        if (self.data / "run.json").exists():
+        if self.is_up:
             self._sessions.add(self.run_file()["ray"]["session_id"])
         return done
 
@@ -108,7 +108,7 @@ class LocalSystem:
         assert done.returncode == 0, f"trilogue down: {done.stdout}{done.stderr}"
         left = [process.name() for process in self.processes()]
         assert not left, f"`trilogue down` left {left}"
-        assert not (self.data / "run.json").exists(), "`trilogue down` left the run file"
+        assert not self.is_up, "`trilogue down` left the run file"
         assert not temporary.exists(), f"`trilogue down` left {temporary}"
 
     # ------------------------------------------------------------------ inspection
@@ -116,6 +116,11 @@ class LocalSystem:
     def run_file(self) -> dict[str, Any]:
         """The contents of the run file that `up` wrote."""
         return dict(json.loads((self.data / "run.json").read_bytes()))
+
+    @property
+    def is_up(self) -> bool:
+        """Whether `up` has run since the last `down`."""
+        return (self.data / "run.json").exists()
 
     @property
     def token(self) -> str:

@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import signal
-import subprocess
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
 
 from local_system.campaign import ACTOR_BOUND_S, SPARE_BOUND_S, Campaign
+from local_system.small_disk import small_disk
 from local_system.system import LocalSystem
 from local_system.waiting import eventually
 from trilogue.actors.protocol.format.wire_messages import MessageType
@@ -27,25 +26,19 @@ FULL = "store-2"
 
 
 @pytest.fixture
-def small_disk() -> Iterator[LocalSystem]:
+def system() -> Iterator[LocalSystem]:
     """Yield a system, not yet started, in which one store has a small file system that `ballast` nearly fills."""
     system = LocalSystem(1, up_options=("--allow-tmpfs",))
-    directory = system.data / FULL
-    directory.mkdir(parents=True)
-    mount = ["mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "tmpfs", str(directory)]
-    if os.geteuid() != 0 or subprocess.run(mount, capture_output=True).returncode != 0:
+    try:
+        with small_disk(system.data / FULL, size_bytes=DISK_BYTES, free_bytes=JOURNAL_FILE_BYTES + SPARE_BYTES):
+            yield system
+    finally:
         system.end()
-        pytest.skip("NOT TESTED: a full disk. It requires root and permission to mount a small tmpfs")
-    with (directory / "ballast").open("wb") as ballast:
-        os.posix_fallocate(ballast.fileno(), 0, DISK_BYTES - JOURNAL_FILE_BYTES - SPARE_BYTES)
-    yield system
-    system.end()
 
 
 @pytest.fixture
-def campaign(small_disk: LocalSystem, new_campaign: Callable[[LocalSystem, int], Campaign]) -> Iterator[Campaign]:
+def campaign(system: LocalSystem, new_campaign: Callable[[LocalSystem, int], Campaign]) -> Iterator[Campaign]:
     """One partition, whose second store has a small disk, and a sender of big messages."""
-    system = small_disk
     with system, new_campaign(system, 4) as campaign:
         everything: dict[str, int | None] = dict.fromkeys(campaign.sessions, 0)
         big = {"body_bytes": 200_000, "waiting_max": 40, "gap_ms": 30.0}
@@ -94,7 +87,7 @@ def test_a_store_with_a_full_disk_is_replaced_serves_reads_and_returns_when_spac
     campaign.kill_actor(campaign.random.choice(campaign.owner(0)["members"]))
     assert FULL in campaign.owner(0)["members"], "the recovered store was the only spare"
     campaign.rest()
-    campaign.judged()
+    campaign.checked_history()
     assert system.verify()["ok"]
 
 

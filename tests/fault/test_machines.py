@@ -5,13 +5,12 @@ from __future__ import annotations
 import json
 import os
 import time
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import pytest
 
-from local_system.machines import Machines, Sender
+from local_system.machines import Machines, Sender, copies_are_apart, until_apart
 from local_system.system import COMMAND_TIMEOUT_S, UP_TIMEOUT_S
 from local_system.waiting import eventually
 from redis_server import missing
@@ -36,24 +35,6 @@ def machines() -> Iterator[Machines]:
             machines.start_ray(machine)
         machines.up(1, "--partitions", "2")
         yield machines
-
-
-def copies_are_apart(machines: Machines, watcher: int = 1) -> bool:
-    """Return whether all actors are open and the system can survive the loss of any one machine.
-
-    No machine may have two copies of a partition, two voters, or more SessionActors than there are spares.
-    """
-    status = machines.status(watcher)
-    if not status or status["missing"]:
-        return False
-    if any(len(one["stores"]) + len(one["spares"]) < len(status["stores"]) for one in status["partitions"]):
-        return False  # A restarted store is still replaying its log.
-    sessions = Counter(one["address"].rpartition(":")[0] for one in status["actors"].values() if one["role"] == "session")
-    if max(sessions.values()) > len(status["spare_sessions"]):
-        return False
-    at = {store["name"]: store["address"].rpartition(":")[0] for store in status.get("stores", ())}
-    groups = [one["stores"] for one in status.get("partitions", ())] + [status.get("register", {}).get("stores", [])]
-    return all(len({at.get(name, "") for name in group} - {""}) == COUNT for group in groups)
 
 
 @pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5", "G11")
@@ -378,7 +359,3 @@ def live_a_year(machines: Machines, homes: Sequence[int], sender: Sender, year: 
     machines.trilogue(moved, "drain", "--undo", machines.addresses[drained])
     machines.up(replaced)
     until_apart(machines, moved)
-
-
-def until_apart(machines: Machines, watcher: int = 1) -> None:
-    eventually(lambda: copies_are_apart(machines, watcher), COMMAND_TIMEOUT_S, lambda: str(machines.status(watcher))[:9000])

@@ -13,6 +13,7 @@ import shutil
 import subprocess
 import sys
 import time
+from collections import Counter
 from pathlib import Path
 from types import TracebackType
 from typing import Any
@@ -25,20 +26,19 @@ from local_system.waiting import eventually
 SCRIPT = Path(__file__).parents[1] / "machines.sh"
 RAY_PORT = 6379
 RAY_TRIES = 5
+COPIES = 3
 POLL_S = 5.0
 REDIS_PORT = 6390
 JOBS_PORT = 8265
 OBJECT_STORE_BYTES = 78_643_200
 
 
-def need_root() -> None:
-    """Skip the test with a warning if machines cannot be created. In CI, fail instead."""
-    if os.geteuid() == 0:
-        return
-    word = "NOT TESTED: several machines need root here"
-    if os.environ.get("CI"):
-        pytest.fail(word, pytrace=False)
-    pytest.skip(word)
+def need_namespaces() -> None:
+    """Skip the test if this system cannot create machines."""
+    can_try = os.geteuid() == 0 and all(map(shutil.which, ("ip", "unshare", "nsenter", "pgrep")))
+    probe = ["unshare", "--net", "--mount", "--pid", "--fork", "--mount-proc", "ip", "link", "add", "type", "veth"]
+    if not can_try or subprocess.run(probe, capture_output=True).returncode != 0:
+        pytest.skip("NOT TESTED: several machines. They require root, iproute2, and permission to create namespaces")
 
 
 class Machines:
@@ -48,7 +48,7 @@ class Machines:
     """
 
     def __init__(self, count: int, redis: Path | None = None, *, jobs: bool = False) -> None:
-        need_root()
+        need_namespaces()
         self.count, self._redis, self._jobs = count, redis, jobs
         self.root = directory_on_disk("m-")
         self.data = self.root / "disk" / "data"  # The same path on each machine, backed by a different disk.
@@ -193,6 +193,29 @@ class Machines:
         time.sleep(POLL_S)  # Each poll starts a process, so polling without a pause would use a whole core.
         done = self.run(machine, "-m", "trilogue.cluster", "status", "--json", "--data", str(self.data))
         return dict(json.loads(done.stdout)) if done.stdout.startswith("{") else {}
+
+
+def copies_are_apart(machines: Machines, watcher: int = 1) -> bool:
+    """Return whether all actors are open and the system can survive the loss of any one machine.
+
+    No machine may have two copies of a partition, two voters, or more SessionActors than there are spares.
+    """
+    status = machines.status(watcher)
+    if not status or status["missing"]:
+        return False
+    if any(len(one["stores"]) + len(one["spares"]) < len(status["stores"]) for one in status["partitions"]):
+        return False  # A restarted store is still replaying its log.
+    sessions = Counter(one["address"].rpartition(":")[0] for one in status["actors"].values() if one["role"] == "session")
+    if max(sessions.values()) > len(status["spare_sessions"]):
+        return False
+    at = {store["name"]: store["address"].rpartition(":")[0] for store in status.get("stores", ())}
+    groups = [one["stores"] for one in status.get("partitions", ())] + [status.get("register", {}).get("stores", [])]
+    return all(len({at.get(name, "") for name in group} - {""}) == COPIES for group in groups)
+
+
+def until_apart(machines: Machines, watcher: int = 1) -> None:
+    """Wait until `copies_are_apart`."""
+    eventually(lambda: copies_are_apart(machines, watcher), COMMAND_TIMEOUT_S, lambda: str(machines.status(watcher))[:9000])
 
 
 class Sender:

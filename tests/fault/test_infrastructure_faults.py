@@ -1,0 +1,176 @@
+"""One short case each of a full disk, a killed Redis server, an upgrade and a lost machine, under load.
+
+`make fault` runs the long cases: ``test_full_disk``, ``test_redis_servers``, ``test_upgrades`` and ``test_machines``. In a
+`BareSystem`, the test restarts an actor that exits, as Ray would.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager
+from pathlib import Path
+from threading import Event, Thread
+
+import pytest
+
+import loaded_code
+import releases
+from local_system.bare import PATIENCE_S, TOKEN, BareSystem
+from local_system.machines import Machines, Sender, until_apart
+from local_system.small_disk import small_disk
+from local_system.waiting import eventually
+from redis_server import NewServer
+from redis_store import DURABLE
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.limits import MIB, Limits
+from trilogue.client import Ack, SyncClient
+
+WRITER, SPARE_STORE = "session-0", "store-4"
+FIRST_REPLICAS = ("store-1", "store-2", "store-3")
+SEND_INTERVAL_S = 0.02
+
+
+class Load:
+    """Posts numbered messages at a steady pace, without waiting for their acks."""
+
+    def __init__(self, client: SyncClient) -> None:
+        self.client = client
+        self.acks: list[Future[Ack]] = []
+        self.stopping = Event()
+
+    def run(self) -> None:
+        while not self.stopping.wait(SEND_INTERVAL_S):
+            self.acks.append(self.client.post("room", b"%d" % len(self.acks)))
+
+    def until_acked(self) -> None:
+        """Wait for the ack of a message that is posted after this call."""
+        number = len(self.acks) + 1
+        eventually(lambda: len(self.acks) > number and self.acks[number].done(), PATIENCE_S, "a new message is acked")
+
+
+@contextmanager
+def under_load(system: BareSystem) -> Iterator[Load]:
+    """Open the partition and send to it. Afterwards, require each message once, in order, and acked with three copies."""
+    system.take(WRITER)
+    with SyncClient("alice", address=",".join(system.addresses), token=TOKEN, connect_timeout_s=PATIENCE_S) as client:
+        load = Load(client)
+        sending = Thread(target=load.run)
+        sending.start()
+        try:
+            load.until_acked()
+            yield load
+            load.until_acked()
+        finally:
+            load.stopping.set()
+            sending.join()
+        acks = [future.result(PATIENCE_S) for future in load.acks]
+        assert [(ack.seq, ack.copies) for ack in acks] == [(k + 1, 3) for k in range(len(acks))]
+        assert [one.body for one in client.history("room", limit=10**6)] == [b"%d" % k for k in range(len(acks))]
+
+
+def until_backfilled(system: BareSystem, *replicas: str, writer: str = WRITER) -> None:
+    """Wait until exactly these stores are the replicas, and each holds the whole log."""
+    system.until(writer, state="open", members=lambda found: {*found} == {*replicas}, ranges=lambda found: len(found) == 1)
+
+
+def replace_with_the_spare(system: BareSystem, load: Load) -> None:
+    """Start the spare for the failed store-2. Started earlier, it might have replaced a store that was merely slow."""
+    system.start(SPARE_STORE)
+    load.until_acked()
+    until_backfilled(system, "store-1", "store-3", SPARE_STORE)
+
+
+def use_store_2_again(system: BareSystem) -> None:
+    """Restart store-2 once it has exited, and kill another replica, which only store-2 can replace."""
+    eventually(lambda: system.has_exited("store-2"), PATIENCE_S, "store-2 exits to reopen its journal")
+    system.restart("store-2")
+    system.until("store-2", state="open")
+    system.kill("store-1")
+    until_backfilled(system, "store-2", "store-3", SPARE_STORE)
+
+
+@pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5", "G11")
+def test_a_store_with_a_full_disk_serves_reads_is_replaced_and_is_used_again_once_space_is_freed(tmp_path: Path) -> None:
+    large = [bytes([k]) * MIB for k in range(10)]
+    with (
+        small_disk(tmp_path / "store-2", size_bytes=128 * MIB, free_bytes=14 * MIB) as ballast,  # Room for one journal file.
+        BareSystem(tmp_path, stores=4, limits=Limits(journal_file_bytes=8 * MIB)) as system,
+    ):
+        system.start(*FIRST_REPLICAS, WRITER)
+        with under_load(system) as load:
+            for body in large:
+                load.client.post("large", body)
+            system.until("store-2", state=lambda state: state.startswith("full"))
+            replace_with_the_spare(system, load)
+            first_frame = system.ask("store-2", MessageType.FRAMES, 0, 1, 1)
+            assert first_frame
+            assert first_frame == system.ask("store-1", MessageType.FRAMES, 0, 1, 1)
+
+            ballast.unlink()
+            use_store_2_again(system)
+            load.client.flush()
+            assert [one.body for one in load.client.history("large")] == large
+
+
+@pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5", "G11")
+def test_a_store_whose_redis_server_is_killed_is_replaced_and_is_used_again_once_the_server_is_back(
+    new_server: NewServer, tmp_path: Path
+) -> None:
+    server = new_server(**DURABLE)
+    with BareSystem(tmp_path, stores=4, urls={"store-2": server.url}) as system:
+        system.start(*FIRST_REPLICAS, WRITER)
+        with under_load(system) as load:
+            identity = system.until("store-2", state="open", url=server.url)["store"]
+            server.kill()
+            replace_with_the_spare(system, load)
+
+            server.start()
+            use_store_2_again(system)
+            assert system.until("store-2", state="open")["store"] == identity, "the server must have kept the store's data"
+
+
+@pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5")
+def test_actors_of_the_previous_release_are_upgraded_one_by_one_under_load(tmp_path: Path) -> None:
+    """Each release's writer works with stores of both releases."""
+    released = releases.install(releases.PREVIOUS, tmp_path / "released")
+    loaded_code.watch(released)
+    with BareSystem(tmp_path, stores=3, sessions=2) as system:
+        system.start(*system.stores, WRITER, code=released)
+        system.start("session-1")
+
+        def upgrade(store: str, writer: str) -> None:
+            system.restart(store)
+            load.until_acked()
+            until_backfilled(system, *system.stores, writer=writer)
+
+        with under_load(system) as load:
+            pids = [system.until(name, state="open")["pid"] for name in (*system.stores, WRITER)]
+            assert {loaded_code.loaded_by(released, pid) for pid in pids} == {loaded_code.installed(released)}
+            upgrade("store-1", WRITER)
+            epoch = system.until(WRITER, state="open")["epoch"]
+            system.restart(WRITER)
+            system.take("session-1", epoch=epoch)
+            load.until_acked()
+            upgrade("store-2", "session-1")
+            upgrade("store-3", "session-1")
+        assert system.parse_errors() == []
+
+
+@pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5", "G11")
+def test_messages_are_acked_again_and_none_is_lost_after_a_machine_loses_power() -> None:
+    """Unlike a killed process, a lost machine closes no connection, so its peers must detect the loss by timeouts."""
+    with Machines(3) as machines:
+        for machine in machines.addresses:
+            machines.start_ray(machine)
+        machines.up(1, "--partitions", "2")
+        sender = Sender(machines, 1)
+        until_apart(machines)
+        actors = eventually(lambda: machines.status(1), PATIENCE_S, "the system responds")["actors"].values()
+        writers_hosts = {one["address"].rpartition(":")[0] for one in actors if one.get("partition") is not None}
+        # Each machine has replicas and a voter. Machine 1 also has the sender and the Ray head.
+        machines.off(2 if machines.addresses[2] in writers_hosts else 3)
+        sender.until_acked()
+        result = sender.check()
+        assert result["wrong"] == []
+        assert result["messages"] > 0

@@ -47,8 +47,8 @@ def test_gateway_started_by_up_serves_the_documented_curl_commands_restarts_and_
     url = json.loads(system.try_up("--http", "0", "--json").stdout)["http"]
     session = re.search(r"```console\n.*?\n(.*?)\$ curl -N", DOCUMENT, re.DOTALL)[1].replace("http://127.0.0.1:4437", url)
     script = "\n".join(line[2:] for line in session.splitlines() if line.startswith("$ "))
-    said = subprocess.run(["bash", "-ec", script], env=system.environment | {"no_proxy": "*"}, capture_output=True, check=True)
-    assert said.stdout.startswith(b'[{"text":"who wants tea?"}]')
+    done = subprocess.run(["bash", "-ec", script], env=system.environment | {"no_proxy": "*"}, capture_output=True, check=True)
+    assert done.stdout.startswith(b'[{"text":"who wants tea?"}]')
     [actor] = [one for one in system.processes() if "Gateway" in one.cmdline()[0]]
     actor.kill()
     actor.wait()
@@ -152,20 +152,23 @@ def abuse(port: int) -> dict[str, set[int]]:
         return begin(f"POST /v1/stream/room HTTP/1.1\r\nhost: h\r\ncontent-type: application/json\r\n{authorization}{more}")
 
     def answer(one: socket.socket) -> int:
-        with one, one.makefile("rb") as said:
-            status = int(said.readline().split()[1])
-            assert json.loads(next(line for line in said if line.startswith(b"{")))["detail"]
+        with one, one.makefile("rb") as response:
+            status = int(response.readline().split()[1])
+            assert json.loads(next(line for line in response if line.startswith(b"{")))["detail"]
             return status
 
     eve, slow = token_of("eve"), [begin("GET / HTTP/1.1\r\nx: ") for _ in range(500)]
-    said, chunked = post(eve, f"content-length: {10**8}\r\n\r\n"), post(eve, f"transfer-encoding: chunked\r\n\r\n{10**8:x}\r\n")
+    declared, chunked = (
+        post(eve, f"content-length: {10**8}\r\n\r\n"),
+        post(eve, f"transfer-encoding: chunked\r\n\r\n{10**8:x}\r\n"),
+    )
     for number in range(1000):
-        for one, part in ((said, bytes(10**5)), (chunked, bytes(10**5)), (slow[number % len(slow)], b"x")):
+        for one, part in ((declared, bytes(10**5)), (chunked, bytes(10**5)), (slow[number % len(slow)], b"x")):
             with contextlib.suppress(ConnectionError):  # The connection may have timed out.
                 one.sendall(part)
     asked = {
         "no token": [post("")], "expired": [post(token_of("eve", -1))], "another's": [post(token_of("eve", write=["own"]))],
-        "forged": [post(eve, "trilogue-sender: ann\r\n\r\n")], "100 MB": [said, chunked], "slow": slow,
+        "forged": [post(eve, "trilogue-sender: ann\r\n\r\n")], "100 MB": [declared, chunked], "slow": slow,
         "long head": [post("x" * 40_000)], "no HTTP": [begin("\x16\3\1 hello")],
         "tunnel": [begin("CONNECT localhost:1 HTTP/1.1\r\nhost: h\r\n\r\n")],
     }  # fmt: skip
@@ -174,7 +177,7 @@ def abuse(port: int) -> dict[str, set[int]]:
 
 @pytest.mark.guarantee("G11")
 def test_each_abuse_gets_one_clear_refusal_while_a_normal_member_is_still_served(system: LocalSystem) -> None:
-    """Run with `-s` to see the normal member's latencies."""
+    """The normal member's latency is printed (`-s`), not asserted."""
 
     def wait_ms() -> float:
         began_s = time.perf_counter()

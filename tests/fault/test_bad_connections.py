@@ -1,6 +1,6 @@
-"""Misbehaving connections to a writer and a store do not affect a normal client, whose p99 latency is printed (`-s`).
+"""A normal client is still served while a writer and a store get misbehaving connections, and memory and logs stay bounded.
 
-Run as a program, this file opens the misbehaving connections.
+The client's latency is printed (`-s`), not asserted. Run as a program, this file opens the misbehaving connections.
 """
 
 from __future__ import annotations
@@ -32,39 +32,39 @@ from trilogue.actors.protocol.limits import KIB, MIB
 from trilogue.client import Client, Rights, new_token
 from trilogue.cluster.admin.certs import issue
 
-BAD, HALF_OPEN, ALONE, TURN = 10_000, 200, 3_000, 200
+BAD, HALF_OPEN, ALONE, BATCH = 10_000, 200, 3_000, 200
 
 
 async def intrude(token: str, tls: str, *addresses: str) -> None:
-    deaf = await connect(addresses[0], Trust(token, tls=tls), on_message=lambda *_: None, on_closed=lambda *_: None)
-    deaf.pause_reading()
+    never_reading = await connect(addresses[0], Trust(token, tls=tls), on_message=lambda *_: None, on_closed=lambda *_: None)
+    never_reading.pause_reading()
     print("ready", flush=True)
-    deaf.send_packed(pack([MessageType.HISTORY, 1, "large", 0, 1]) * 10_000)
+    never_reading.send_packed(pack([MessageType.HISTORY, 1, "large", 0, 1]) * 10_000)
     hello = bytearray() if tls else pack([b"TRLG", 4, bytes(32), bytes(32)])
     if tls:
         Tls(tls, hello.extend, accepts=False)
     half_open: deque[socket.socket] = deque()
     kinds = itertools.cycle(itertools.product([b"", hello, os.urandom(900), b"GET / HTTP/1.1\r\n\r\n"], addresses))
-    for number, (said, address) in enumerate(itertools.islice(kinds, BAD)):
+    for number, (data, address) in enumerate(itertools.islice(kinds, BAD)):
         while len(half_open) < HALF_OPEN:
             half_open.append(socket.create_connection(split_address(addresses[0])))
             half_open[-1].send(hello[: 20 * (number % 3)])
         if number % 10 == 0:  # Close some connections before the actor does.
             half_open.popleft().close()
         with contextlib.suppress(ConnectionError), socket.create_connection(split_address(address)) as bad:
-            bad.send(said)
+            bad.send(data)
             bad.recv(1)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("has_tls", [False, True])
 @pytest.mark.guarantee("G11")
-def test_invalid_half_open_and_never_reading_connections_do_not_affect_other_clients(tmp_path: Path, has_tls: bool) -> None:
+def test_a_client_is_still_served_beside_invalid_half_open_and_never_reading_connections(tmp_path: Path, has_tls: bool) -> None:
     tls = str(issue(tmp_path)) if has_tls else ""
 
-    async def waits_s(client: Client, goes_on: Callable[[int], bool]) -> list[float]:
+    async def waits_s(client: Client, should_continue: Callable[[int], bool]) -> list[float]:
         found: list[float] = []
-        while goes_on(len(found)):
+        while should_continue(len(found)):
             began_s = time.perf_counter()
             await client.send("room", bytes(256))
             found.append(time.perf_counter() - began_s)
@@ -78,10 +78,10 @@ def test_invalid_half_open_and_never_reading_connections_do_not_affect_other_cli
             assert intruder.stdout.readline() == "ready\n"
             beside, between = list[float](), list[float]()
             while intruder.poll() is None:  # Alternate the measurements, because the machine's speed varies within seconds.
-                beside += await waits_s(client, lambda count: count < 3 * TURN and intruder.poll() is None)
+                beside += await waits_s(client, lambda count: count < 3 * BATCH and intruder.poll() is None)
                 intruder.send_signal(signal.SIGSTOP)
                 try:
-                    between += await waits_s(client, lambda count: count < TURN)
+                    between += await waits_s(client, lambda count: count < BATCH)
                 finally:
                     intruder.send_signal(signal.SIGCONT)
             alone += await waits_s(client, lambda count: count < ALONE)

@@ -79,7 +79,7 @@ def test_states_match_their_sessions_sends_are_stored_once_and_step_results_neve
             for fault in faults:
                 await hurt(fault, system, workers, client, names, dice)
             await client.flush()
-            assert await judged(system, client, names) == []
+            assert await find_anomalies(system, client, names) == []
 
     with LocalSystem(PARTITIONS) as system, contextlib.ExitStack() as ends:
         workers = [ends.enter_context(contextlib.closing(RestartingWorker(system, *seat))) for seat in SEATS]
@@ -112,7 +112,7 @@ def actor_to_kill(system: LocalSystem, role: str, dice: Random) -> int:
     return system.pid_of(owner["name"] if role == "session" else dice.choice(owner["members"]))
 
 
-async def judged(system: LocalSystem, client: Client, names: list[str]) -> list[str]:
+async def find_anomalies(system: LocalSystem, client: Client, names: list[str]) -> list[str]:
     """Return the anomalies that remain at the deadline. Earlier anomalies may just be unfinished work."""
     app, clock = App(GROUP), asyncio.get_running_loop().time
     app.on("s-*")(print)

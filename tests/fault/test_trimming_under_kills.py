@@ -21,10 +21,10 @@ RETRIES = 200
 ON_DISK_BYTES_MAX = 4 * KEEP_BYTES
 """Allows for retained data, the active file, the numbers of trimmed messages, and files not yet worth compacting."""
 
-Story = Callable[[TrimmedSystem], Awaitable[None]]
+Scenario = Callable[[TrimmedSystem], Awaitable[None]]
 
 
-def play(story: Story) -> None:
+def run_scenario(scenario: Scenario) -> None:
     """Run the scenario on a dedicated on-disk system, and check the result."""
     seed = seed_of_this_run()
 
@@ -32,7 +32,7 @@ def play(story: Story) -> None:
         root = directory_on_disk("trilogue-trim-")
         try:
             async with TrimmedSystem(root, seed) as one:
-                await story(one)
+                await scenario(one)
                 await finish(one)
         finally:
             shutil.rmtree(root, ignore_errors=True)
@@ -77,7 +77,7 @@ def the_net_is_no_hole(one: TrimmedSystem, contents: list[StoreContents], member
 
 @pytest.mark.guarantee("G2", "G3", "G5", "G8")
 def test_trims_and_kills_lose_no_untrimmed_message_and_reclaim_disk_space() -> None:
-    async def story(one: TrimmedSystem) -> None:
+    async def scenario(one: TrimmedSystem) -> None:
         await one.until_written(2 * MIB)
         await one.kill_owner()
         await one.until_written(MIB)
@@ -85,17 +85,17 @@ def test_trims_and_kills_lose_no_untrimmed_message_and_reclaim_disk_space() -> N
         await one.lose_directory()
         await one.until_written(max(MIB // 2, 3 * ON_DISK_BYTES_MAX - one.written_bytes))
 
-    play(story)
+    run_scenario(scenario)
 
 
 @pytest.mark.long
 @pytest.mark.guarantee("G2", "G3", "G5", "G8")
 def test_a_minute_of_trims_and_kills_loses_nothing_that_was_not_trimmed() -> None:
-    async def story(one: TrimmedSystem) -> None:
+    async def scenario(one: TrimmedSystem) -> None:
         faults: list[Callable[[], Awaitable[object]]] = [one.kill_owner, one.kill_store] * 8 + [one.lose_directory] * 3
         one.random.shuffle(faults)
         for fault in faults:
             await one.until_written(MIB // 2)
             await fault()
 
-    play(story)
+    run_scenario(scenario)

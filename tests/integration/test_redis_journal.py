@@ -666,11 +666,11 @@ def test_a_store_on_a_redis_cluster_survives_a_failover_even_if_the_node_in_its_
     replica.kill()
     with pytest.raises(ServerUnusable, match=rf"{seed.address}/0 cannot be reached"):
         store.open()
-    stranger = RedisServer(
-        seed.binary, tmp_path / "stranger", {name.replace("_", "-"): value for name, value in DURABLE.items()}
+    other_server = RedisServer(
+        seed.binary, tmp_path / "other_server", {name.replace("_", "-"): value for name, value in DURABLE.items()}
     )
-    stranger.port = replica.port
-    with stranger, pytest.raises(ServerUnusable, match=rf"{seed.address}/0 cannot be reached"):
+    other_server.port = replica.port
+    with other_server, pytest.raises(ServerUnusable, match=rf"{seed.address}/0 cannot be reached"):
         store.open()
 
 

@@ -57,16 +57,16 @@ def test_acked_messages_survive_kill_9_of_the_server_and_a_flushed_server_is_bac
         assert system.status("store-3")["url"] == url
 
         server.kill()
-        eventually(lambda: system.status("store-3") == {}, WAIT_S, "the store has noticed, and has ended")
+        eventually(lambda: system.status("store-3") == {}, WAIT_S, "the store notices and exits")
         system.start("store-3")
-        eventually(lambda: "start it, or give" in state(system), WAIT_S, "it says what it waits for")
+        eventually(lambda: "start it, or give" in state(system), WAIT_S, "the store reports what it waits for")
         server.start()
         eventually(lambda: state(system) == "open", WAIT_S, lambda: f"it is open again: {state(system)}")
         send(system, b"three")
 
         client = redis.Redis.from_url(server.url)
         client.flushall()
-        eventually(lambda: system.status("store-3") == {}, WAIT_S, "the store has noticed, and has ended")
+        eventually(lambda: system.status("store-3") == {}, WAIT_S, "the store notices and exits")
         system.start("store-3")
         send(system, b"four")
         system.until("session-0", ranges=lambda ranges: len(ranges) == 1, members=lambda members: len(members) == 3)
@@ -85,7 +85,7 @@ def test_a_store_with_damaged_data_on_the_server_opens_and_is_backfilled(server:
         [segment] = client.keys("trilogue:*:1")
         client.setrange(segment, 70, b"x")
         client.hset(client.keys("trilogue:*}")[0], "owner", "a test")
-        eventually(lambda: system.status("store-3") == {}, WAIT_S, "it ends, to read its server anew")
+        eventually(lambda: system.status("store-3") == {}, WAIT_S, "the store exits to reread its server")
         system.start("store-3")
         eventually(lambda: state(system) == "open", WAIT_S, lambda: f"it opens: {state(system)}")
         assert system.status("store-3")["store"] == was

@@ -94,13 +94,13 @@ class System:
         return asked
 
 
-def play(place: Path, story: Callable[[System], Coroutine[Any, Any, None]], *up: str) -> None:
+def run_scenario(place: Path, scenario: Callable[[System], Coroutine[Any, Any, None]], *up: str) -> None:
     async def bounded() -> None:
         system = System(place)
         async with asyncio.timeout(DEADLINE_S):
             try:
                 await system.up(*(up or STORES))
-                await story(system)
+                await scenario(system)
             finally:
                 await system.down(*system.connections)
 
@@ -108,7 +108,7 @@ def play(place: Path, story: Callable[[System], Coroutine[Any, Any, None]], *up:
 
 
 def test_register_serves_after_all_initial_voters_bootstrap_it(tmp_path: Path) -> None:
-    async def story(system: System) -> None:
+    async def scenario(system: System) -> None:
         client = system.client()
         assert await client.voter_set() == VoterSet(1, {name: f"id of {name}" for name in FOUNDERS})
         assert await client.read("k") == ValueFound(0, None)
@@ -116,22 +116,22 @@ def test_register_serves_after_all_initial_voters_bootstrap_it(tmp_path: Path) -
         assert await client.compare_and_set("k", 0, b"b") == VersionConflict(1, b"a", False)
         assert await system.client().read("k") == ValueFound(1, b"a")
 
-    play(tmp_path, story)
+    run_scenario(tmp_path, scenario)
 
 
 def test_register_is_not_bootstrapped_while_an_initial_voter_is_missing(tmp_path: Path) -> None:
-    async def story(system: System) -> None:
+    async def scenario(system: System) -> None:
         with pytest.raises(Unavailable, match=r"founding it needs all .* missing: store-3 \(not connected\)"):
             await system.client(QUICK).compare_and_set("k", 0, b"a")
         assert all(store.acceptor.voter_set is None for name, store in system.stores.items() if name != "store-3")
         await system.up("store-3")
         assert await system.client().compare_and_set("k", 0, b"a") == ValueWritten(1)
 
-    play(tmp_path, story, "store-1", "store-2", "store-4")
+    run_scenario(tmp_path, scenario, "store-1", "store-2", "store-4")
 
 
 def test_concurrent_bootstraps_agree(tmp_path: Path) -> None:
-    async def story(system: System) -> None:
+    async def scenario(system: System) -> None:
         clients = [system.client() for _ in range(5)]
         outcomes = await asyncio.gather(*(client.compare_and_set("k", 0, b"%d" % k) for k, client in enumerate(clients)))
         assert sum(isinstance(outcome, ValueWritten) for outcome in outcomes) == 1
@@ -140,11 +140,11 @@ def test_concurrent_bootstraps_agree(tmp_path: Path) -> None:
             outcome in (ValueWritten(1), VersionConflict(found.version, found.data, outcome[-1])) for outcome in outcomes
         )  # type: ignore[misc]
 
-    play(tmp_path, story)
+    run_scenario(tmp_path, scenario)
 
 
 def test_write_takes_two_rounds_and_read_takes_one_round_without_writing(tmp_path: Path) -> None:
-    async def story(system: System) -> None:
+    async def scenario(system: System) -> None:
         client = system.client()
         await client.voter_set()
         system.asked("store-1")
@@ -153,12 +153,12 @@ def test_write_takes_two_rounds_and_read_takes_one_round_without_writing(tmp_pat
         assert await client.read("k") == ValueFound(1, b"a")
         assert system.asked("store-1") == [MessageType.PREPARE]
 
-    play(tmp_path, story)
+    run_scenario(tmp_path, scenario)
 
 
 @pytest.mark.guarantee("G11")
 def test_dead_or_unresponsive_acceptor_does_not_delay_operations(tmp_path: Path) -> None:
-    async def story(system: System) -> None:
+    async def scenario(system: System) -> None:
         client = system.client(
             Limits(register_round_ms=20_000, register_wait_ms=40_000, register_move_ms=40_000)
         )  # No timeout may be needed.
@@ -170,11 +170,11 @@ def test_dead_or_unresponsive_acceptor_does_not_delay_operations(tmp_path: Path)
         assert await client.compare_and_set("k", 1, b"b") == ValueWritten(2)
         assert await client.read("k") == ValueFound(2, b"b")
 
-    play(tmp_path, story)
+    run_scenario(tmp_path, scenario)
 
 
 def test_quorum_loss_is_reported_and_the_write_outcome_is_unknown(tmp_path: Path) -> None:
-    async def story(system: System) -> None:
+    async def scenario(system: System) -> None:
         client = system.client(QUICK)
         await client.voter_set()
         await system.down("store-1")
@@ -185,11 +185,11 @@ def test_quorum_loss_is_reported_and_the_write_outcome_is_unknown(tmp_path: Path
         assert "store-1 (not connected)" in str(raised.value)
         assert "store-2 (" in str(raised.value)
 
-    play(tmp_path, story)
+    run_scenario(tmp_path, scenario)
 
 
 def test_operation_resumes_when_the_quorum_returns(tmp_path: Path) -> None:
-    async def story(system: System) -> None:
+    async def scenario(system: System) -> None:
         client = system.client()
         await client.voter_set()
         await system.down("store-1", "store-2")
@@ -200,7 +200,7 @@ def test_operation_resumes_when_the_quorum_returns(tmp_path: Path) -> None:
         await system.up("store-1")
         assert await change == ValueWritten(1)
 
-    play(tmp_path, story)
+    run_scenario(tmp_path, scenario)
 
 
 @pytest.mark.guarantee("G2")
@@ -214,15 +214,15 @@ def test_concurrent_clients_increment_a_counter_without_gaps(tmp_path: Path) -> 
                 made.append(outcome.version)
         return made
 
-    async def story(system: System) -> None:
+    async def scenario(system: System) -> None:
         made = await asyncio.gather(*(count(system.client(), f"c{k}") for k in range(3)))
         assert sorted(version for versions in made for version in versions) == list(range(1, 13))
 
-    play(tmp_path, story)
+    run_scenario(tmp_path, scenario)
 
 
 def test_wiped_acceptor_cannot_vote_until_a_new_voter_set_includes_it(tmp_path: Path) -> None:
-    async def story(system: System) -> None:
+    async def scenario(system: System) -> None:
         client = system.client()
         assert await client.compare_and_set("k", 0, b"a") == ValueWritten(1)
         await system.empty("store-1")
@@ -237,12 +237,12 @@ def test_wiped_acceptor_cannot_vote_until_a_new_voter_set_includes_it(tmp_path: 
         await system.down("store-2")
         assert (await client.read("k")).version in (1, 2)
 
-    play(tmp_path, story)
+    run_scenario(tmp_path, scenario)
 
 
 @pytest.mark.guarantee("G11")
 def test_every_client_follows_a_voter_set_change(tmp_path: Path) -> None:
-    async def story(system: System) -> None:
+    async def scenario(system: System) -> None:
         mover, old = system.client(), system.client()
         assert await old.compare_and_set("k", 0, b"a") == ValueWritten(1)
         await system.down("store-1")
@@ -256,12 +256,12 @@ def test_every_client_follows_a_voter_set_change(tmp_path: Path) -> None:
         assert await fresh.read("k") == ValueFound(2, b"b")
         assert await fresh.compare_and_set("absent", 0, b"c") == ValueWritten(1)
 
-    play(tmp_path, story)
+    run_scenario(tmp_path, scenario)
 
 
 @pytest.mark.parametrize("last", [MessageType.FOUND, MessageType.PREPARE], ids=["decided", "told"])
 def test_interrupted_voter_set_change_is_finished_by_another_client(tmp_path: Path, last: MessageType) -> None:
-    async def story(system: System) -> None:
+    async def scenario(system: System) -> None:
         mover, other = system.client(), system.client()
         assert await mover.compare_and_set("k", 0, b"a") == ValueWritten(1)
         chosen = VoterSet(2, {name: f"id of {name}" for name in STORES[1:]})
@@ -273,11 +273,11 @@ def test_interrupted_voter_set_change_is_finished_by_another_client(tmp_path: Pa
         assert await system.client().read("k") == ValueFound(1, b"a")
         assert system.stores["store-4"].acceptor.voter_set is not None
 
-    play(tmp_path, story)
+    run_scenario(tmp_path, scenario)
 
 
 def test_concurrent_voter_set_changes_agree_on_one_set_per_number(tmp_path: Path) -> None:
-    async def story(system: System) -> None:
+    async def scenario(system: System) -> None:
         first, second = system.client(), system.client()
         await first.compare_and_set("k", 0, b"a")
         moved = await asyncio.gather(first.move_voter_set(STORES[1:], ["k"]), second.move_voter_set(STORES[:1], ["k"]))
@@ -285,11 +285,11 @@ def test_concurrent_voter_set_changes_agree_on_one_set_per_number(tmp_path: Path
         assert all(by_number[voter_set.number] == voter_set for voter_set in moved)
         assert await system.client().read("k") == ValueFound(1, b"a")
 
-    play(tmp_path, story)
+    run_scenario(tmp_path, scenario)
 
 
 def test_voter_set_survives_a_restart_of_all_stores(tmp_path: Path) -> None:
-    async def story(system: System) -> None:
+    async def scenario(system: System) -> None:
         client = system.client()
         await client.compare_and_set("k", 0, b"a")
         await client.move_voter_set(STORES[1:], ["k"])
@@ -298,13 +298,13 @@ def test_voter_set_survives_a_restart_of_all_stores(tmp_path: Path) -> None:
         assert await client.read("k") == ValueFound(1, b"a")
         assert (await system.client().voter_set()).number == 2
 
-    play(tmp_path, story)
+    run_scenario(tmp_path, scenario)
 
 
 def test_oversized_value_is_refused_before_any_request_is_sent(tmp_path: Path) -> None:
-    async def story(system: System) -> None:
+    async def scenario(system: System) -> None:
         with pytest.raises(ProtocolError, match="at most"):
             await system.client().compare_and_set("k", 0, bytes(DEFAULT_LIMITS.register_data_bytes_max + 1))
         assert system.asked("store-1") == []
 
-    play(tmp_path, story)
+    run_scenario(tmp_path, scenario)

@@ -45,9 +45,9 @@ class LocalGateway:
             self.process = subprocess.Popen(
                 command, env=self._system.environment, stdout=subprocess.PIPE, stderr=log, text=True
             )
-        said = self.process.stdout.readline()
-        assert "http://" in said, self._log.read_text()
-        self.url = said.split()[-1]
+        line = self.process.stdout.readline()
+        assert "http://" in line, self._log.read_text()
+        self.url = line.split()[-1]
         self.port = int(self.url.rpartition(":")[2])
 
     def kill(self) -> None:

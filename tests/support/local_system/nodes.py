@@ -44,18 +44,18 @@ class SystemOnNodes(LocalSystem):
             )
         self._sessions.add(self._program.pid)
         assert self._program.stdout is not None
-        said: list[str] = []
+        lines: list[str] = []
         # Ray may write to standard output, too.
-        eventually(lambda: self._said(said), UP_TIMEOUT_S, lambda: (self.root / "nodes.log").read_text()[-2000:])
+        eventually(lambda: self._next_line_is_up(lines), UP_TIMEOUT_S, lambda: (self.root / "nodes.log").read_text()[-2000:])
         self.environment["TRILOGUE_ADDRESS"] = ",".join(self.run_file()["addresses"])
         self.environment["TRILOGUE_TOKEN_FILE"] = self.run_file()["token_file"]
 
-    def _said(self, said: list[str]) -> bool:
+    def _next_line_is_up(self, lines: list[str]) -> bool:
         assert self._program is not None
         assert self._program.stdout is not None
-        said.append(self._program.stdout.readline())
-        assert said[-1], (self.root / "nodes.log").read_text()[-2000:]
-        return said[-1].strip() == UP
+        lines.append(self._program.stdout.readline())
+        assert lines[-1], (self.root / "nodes.log").read_text()[-2000:]
+        return lines[-1].strip() == UP
 
     def node_of(self, actor: str) -> psutil.Process:
         """Return the raylet of the node that the actor runs on."""

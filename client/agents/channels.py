@@ -19,7 +19,7 @@ from typing import Any
 
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.client import Client
-from trilogue.client.agents.entries import CheckpointEntry, Reference
+from trilogue.client.agents.checkpoint_entries import CheckpointEntry, Reference
 from trilogue.client.agents.threads import Thread
 
 INLINE_BYTES_MAX = 1024

@@ -1,4 +1,4 @@
-"""A checkpoint saver for LangGraph. `entries.py` describes its records.
+"""A checkpoint saver for LangGraph. ``checkpoint_entries`` describes its records.
 
 Each run is a writer. It begins with `get_tuple`, which notes a `View` in the run's config. LangGraph passes that config on to
 all writes of the run, and to its subgraphs.
@@ -16,7 +16,7 @@ from typing import Any
 
 from trilogue.client import Client, SyncClient, UsageError
 from trilogue.client.agents.channels import SharedValues, next_text_version, split, unify_versions
-from trilogue.client.agents.entries import (
+from trilogue.client.agents.checkpoint_entries import (
     CheckpointEntry,
     Resolver,
     append,

@@ -22,7 +22,7 @@ from trilogue.client.sync import with_client_async
 
 Result = TypeVar("Result")
 
-FORMAT = 2  # The newest format that this code reads. `entries.py` describes the difference from format 1.
+FORMAT = 2  # The newest format that this code reads. ``checkpoint_entries`` describes the difference from format 1.
 SENDER = "trilogue-agents"
 PART_BYTES_MAX = 512 * 1024
 PAGE_MESSAGES_MAX = 64

@@ -28,7 +28,7 @@ from trilogue.client.handlers.values.encoder import (
     record_for,
 )
 from trilogue.client.handlers.values.hints import ANY, COLLECTIONS, UNDECLARED, Hint, Option, is_record, members_of
-from trilogue.client.handlers.values.records import RecordSchema
+from trilogue.client.handlers.values.models import RecordSchema
 from trilogue.client.handlers.values.scalars import SCALARS
 from trilogue.client.handlers.values.value_format import PRIMITIVES, BadValue, Mark, Memory, Mismatch, Raw
 

@@ -15,7 +15,7 @@ import pydantic
 
 from trilogue.client.handlers.values.classes import attributes_of, name_of
 from trilogue.client.handlers.values.hints import ANY, COLLECTIONS, UNDECLARED, Hint, Option, is_record, members_of
-from trilogue.client.handlers.values.records import RecordSchema, record_of
+from trilogue.client.handlers.values.models import RecordSchema, record_of
 from trilogue.client.handlers.values.scalars import SCALARS
 from trilogue.client.handlers.values.value_format import PRIMITIVES, BadValue, Mark, Memory, Mismatch, Raw, pack_exact
 

@@ -10,7 +10,7 @@ from enum import Enum
 from typing import Any, Final, NamedTuple
 
 from trilogue.client.handlers.values.hints import Hint, Option, is_record
-from trilogue.client.handlers.values.records import record_of
+from trilogue.client.handlers.values.models import record_of
 from trilogue.client.handlers.values.scalars import SCALARS
 from trilogue.client.handlers.values.value_format import PRIMITIVES
 

@@ -91,13 +91,13 @@ class Client:
         self._find = partial(find, address, token, os.path.abspath(tls) if tls else None)
         self._limits = limits
         self._close_timeout_s, self._connect_timeout_s = close_timeout_s, connect_timeout_s
-        self._home = ClientOwner()
+        self._owner = ClientOwner()
         self._tasks = Tasks(_died)
         self._outbox = Outbox(limits, _fresh_id, lambda: None)  # an empty one, until `open` makes the real one
         self._file: OutboxOnDisk | None = None
         self._due = Timer(self._expire)  # Fires at the next message deadline.
         self._linger = Timer(self._pump)  # Fires when delayed messages must be submitted.
-        self._presence = ClientStateTracker(lambda: self._outbox.messages, NOT_OPEN, limits)
+        self._tracker = ClientStateTracker(lambda: self._outbox.messages, NOT_OPEN, limits)
         self._links: Links | None = None
         self._tables: Tables | None = None
         self._unsent = 0  # Messages that were pending at close, until `close` has reported them.
@@ -127,9 +127,9 @@ class Client:
         Raises `InvalidSession`, `InvalidSender`, `InvalidRange`, `InvalidKey`, `MessageTooLarge`, `TypeError` (for a str body)
         or `Overloaded` (the outbox is full: await `drain`). In all these cases nothing was enqueued.
         """
-        home = self._home
-        if not home.is_open or home.pid != ownership.pid or home.thread != get_ident() or not self._loop.is_running():
-            home.check_open()
+        owner = self._owner
+        if not owner.is_open or owner.pid != ownership.pid or owner.thread != get_ident() or not self._loop.is_running():
+            owner.check_open()
         if deadline_s is not None:
             check_deadline(deadline_s)
         if key is not None:
@@ -144,9 +144,9 @@ class Client:
         self, session: str, body: bytes, *, sender: str | None = None, deadline_s: float | None = None, key: str | None = None
     ) -> Ack:
         """Like `post`, but wait for the `Ack`. Cancellation only stops the waiting; the message is still sent."""
-        home = self._home
-        if not home.is_open or home.pid != ownership.pid or home.thread != get_ident() or not self._loop.is_running():
-            home.check_open()
+        owner = self._owner
+        if not owner.is_open or owner.pid != ownership.pid or owner.thread != get_ident() or not self._loop.is_running():
+            owner.check_open()
         if deadline_s is not None:
             check_deadline(deadline_s)
         if key is not None:
@@ -182,12 +182,12 @@ class Client:
         that is recorded in the outbox file if there is one. Returns False and changes nothing if the message was already sent
         or settled. In contrast, ``future.cancel()`` only stops the waiting.
         """
-        self._home.check_open()
+        self._owner.check_open()
         return self._give_up(future)
 
     async def drain(self) -> None:
         """Wait until the outbox has room for a message of any size. If it is full, wait until it is half empty."""
-        self._home.check_open()
+        self._owner.check_open()
         outbox = self._outbox
         if not outbox.has_room:
             while not outbox.is_half_empty:
@@ -197,7 +197,7 @@ class Client:
 
     async def saved(self) -> None:
         """Wait until all messages posted so far are durable in the outbox file (G10). Raises `OutboxUnusable`."""
-        self._home.check_open()
+        self._owner.check_open()
         if self._file is None:
             raise UsageError("this client's outbox is in memory, so nothing is ever saved: use Client(outbox=FILE)")
         await self._file.saved()
@@ -207,19 +207,19 @@ class Client:
 
         If a message is permanently refused, its error is raised after all others are acked. Its own future fails too.
         """
-        self._home.check_open()
+        self._owner.check_open()
         await self._flush()
 
     @property
     def waiting(self) -> int:
         """The number of pending messages, including those from a previous process and those given up but not yet settled."""
-        self._home.check_process()
+        self._owner.check_process()
         return self._outbox.messages
 
     @property
     def conflicts(self) -> list[str]:
         """One line for each message of a previous process that was permanently refused, with the reason (the last 1000)."""
-        self._home.check_process()
+        self._owner.check_process()
         return list(self._outbox.conflicts)
 
     @property
@@ -230,8 +230,8 @@ class Client:
         seconds, or some process of the system is still reachable, and "offline" otherwise. An unresponsive connection is
         detected within 6 s while a response is due, and within 14 s while it is idle.
         """
-        self._home.check_process()
-        return self._presence.state
+        self._owner.check_process()
+        return self._tracker.state
 
     def states(self) -> States:
         """Iterate over the current state and each change of `standing` or `trouble`: ``async for state in client.states()``.
@@ -239,13 +239,13 @@ class Client:
         A slow reader skips to the newest state. A change of `waiting` alone is not reported. The iteration ends when the client
         closes. The iterator stays usable after a cancelled wait.
         """
-        self._home.check_process()
-        return States(self._presence, self._home.check_loop)
+        self._owner.check_process()
+        return States(self._tracker, self._owner.check_loop)
 
     @property
     def trouble(self) -> str:
         """A one-line reason why messages cannot be sent now, or an empty string if there is no known error."""
-        self._home.check_process()
+        self._owner.check_process()
         return self._links.trouble if self._links is not None else NOT_OPEN
 
     # ------------------------------------------------------------------ reading
@@ -325,7 +325,7 @@ class Client:
         `SessionClosed`, or `InvalidRange` if the message is missing or erased. After `Unavailable` the edit may still take
         effect.
         """
-        self._home.check_open()
+        self._owner.check_open()
         body = as_bytes(body)
         check_size(len(body), self._limits)
         await self._edit(session, seq, body, sender)
@@ -335,7 +335,7 @@ class Client:
 
         The stores remove all versions of the body from their files within about `erase_every_ms`.
         """
-        self._home.check_open()
+        self._owner.check_open()
         await self._edit(session, seq, None, sender)
 
     async def edits(self, session: str, after: int = 0) -> list[Edit]:
@@ -343,12 +343,12 @@ class Client:
 
         Each edit has `seq`, `revision` and `body`, which is None if erased. Raises the same errors as `heads`.
         """
-        self._home.check_open()
+        self._owner.check_open()
         stores = self._bulk.stores_of(partition_of(check_session(session), await self._bulk.partitions()))
         return [edit async for edit in self._bulk.all_edits(stores, (session, check_count("after", after, 0, SEQ_MAX)))]
 
     async def _edit(self, session: str, seq: int, body: bytes | None, sender: str | None) -> None:
-        await self._relays.replace(
+        await self._mutations.replace(
             check_writable(session), check_count("seq", seq, 1, SEQ_MAX), body, self._outbox.name(sender)
         )
 
@@ -360,7 +360,7 @@ class Client:
         A `seq` of 0 only adds the session to the member's list, and None removes it. Raises `InvalidRange` if `seq` is beyond
         the session's last message. After `Unavailable` the position may still be recorded.
         """
-        self._home.check_open()
+        self._owner.check_open()
         await self._positions.read(self._outbox.name(member), {check_session(session): seq})
 
     async def unread(self, member: str | None = None) -> dict[str, int]:
@@ -369,7 +369,7 @@ class Client:
         The counts reflect every `send` and `read` that returned before the call, in any client. Sessions that the token may not
         read are omitted. Raises the same errors as `heads`.
         """
-        self._home.check_open()
+        self._owner.check_open()
         rights = self._outbox.rights()
         return await self._positions.unread(self._outbox.name(member), rights.may("read") if rights is not None else None)
 
@@ -382,20 +382,20 @@ class Client:
         reachable. With an outbox file it is enough that the address is known: messages wait in the file until the system
         responds.
         """
-        self._home.check_process()
-        if self._home.is_shut:
+        self._owner.check_process()
+        if self._owner.is_shut:
             raise ClientClosed(CLOSED)
-        if self._home.pid is not None:
+        if self._owner.pid is not None:
             raise UsageError("this client is open already: share it, or make another one")
-        self._home.begin()
+        self._owner.begin()
         self._loop = asyncio.get_running_loop()
         try:
             await self._start()
         except BaseException:
-            self._home.is_shut = True
+            self._owner.is_shut = True
             await self._end()
             raise
-        self._home.is_open = True
+        self._owner.is_open = True
         return self
 
     async def __aenter__(self) -> Client:
@@ -418,12 +418,12 @@ class Client:
         closes without waiting, and the next call raises `Unsent`. In a forked child it does nothing, because the parent owns
         the client.
         """
-        home = self._home
-        if home.is_inherited:
+        owner = self._owner
+        if owner.is_inherited:
             return
-        if home.is_open:
-            home.check_loop()
-            home.is_open, home.is_shut = False, True
+        if owner.is_open:
+            owner.check_loop()
+            owner.is_open, owner.is_shut = False, True
             self._outbox.shut(ClientClosed(CLOSED))
             try:
                 with contextlib.suppress(TimeoutError, TrilogueError):
@@ -447,15 +447,15 @@ class Client:
         self._outbox.new_pacer = partial(Pacer, *lingers_s, self._linger.at, self._poll_soon)
         self._deadlines = Deadlines(self._outbox)
         found = await self._find()
-        self._presence.begin()
+        self._tracker.begin()
         routes = Routes(found, self._find, limits, self._tasks)
         self._outbox.rights = lambda: routes.trust.rights
-        self._links = Links(routes, self._outbox, self._tasks, self._presence)
+        self._links = Links(routes, self._outbox, self._tasks, self._tracker)
         self._history = History(self._links)
         self._writes = Writes(self._history, self._tasks)
-        self._relays, self._bulk = MutationSender(self._history), BulkReader(self._history)
-        self._positions = Positions(self._history, self._relays)
-        self._subscriptions = SubscriptionManager(self._history, self._tasks, self._home, self._file)
+        self._mutations, self._bulk = MutationSender(self._history), BulkReader(self._history)
+        self._positions = Positions(self._history, self._mutations)
+        self._subscriptions = SubscriptionManager(self._history, self._tasks, self._owner, self._file)
         await self._reach(routes)
         self._links.begin()
 
@@ -487,7 +487,7 @@ class Client:
             await self._tasks.end(ClientClosed(CLOSED))
             self._links.close(ClientClosed(CLOSED))
             self._writes.close()
-        self._presence.end(CLOSED)
+        self._tracker.end(CLOSED)
         try:
             if self._file is not None:
                 await self._file.close()
@@ -502,9 +502,9 @@ class Client:
 
     def _wake(self) -> None:
         """Schedule a save and submit, so that all messages of this loop iteration go out together."""
-        self._loop.call_soon(self._send_off)
+        self._loop.call_soon(self._save_and_submit)
 
-    def _send_off(self) -> None:
+    def _save_and_submit(self) -> None:
         self._outbox.save()
         self._pump()
 
@@ -549,21 +549,21 @@ class Client:
         return cancelled
 
     def _open_history(self) -> History:
-        self._home.check_open()
+        self._owner.check_open()
         return self._history
 
     def _open_writes(self) -> Writes:
-        self._home.check_open()
+        self._owner.check_open()
         return self._writes
 
     def _open_subscriptions(self) -> SubscriptionManager:
-        self._home.check_open()
+        self._owner.check_open()
         return self._subscriptions
 
 
 def tables_of(client: Client) -> Tables:
     """Return the `Tables` of an open client, for programs that read whole partitions."""
-    client._home.check_open()
+    client._owner.check_open()
     if client._tables is None:
         from trilogue.client.reading.tables import Tables  # Imported lazily, because Arrow is slow to load.
 
@@ -573,7 +573,7 @@ def tables_of(client: Client) -> Tables:
 
 def parts_of(client: Client) -> tuple[History, MutationSender, Positions, BulkReader]:
     """Return the internal parts of an open client that a gateway uses."""
-    return client._open_history(), client._relays, client._positions, client._bulk
+    return client._open_history(), client._mutations, client._positions, client._bulk
 
 
 def _fresh_id() -> str:

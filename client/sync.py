@@ -92,7 +92,7 @@ class SyncClient:
         self._closed = False  # Set when closing begins; new messages are then refused.
         self._opened: Future[None] = Future()
         self._ended: Future[None] = Future()  # Resolves when the client's thread exits, with any error from closing.
-        self._has_told = False  # True once `close` has returned or raised that error.
+        self._has_reported = False  # True once `close` has returned or raised that error.
         self._main: asyncio.Task[None] | None = None  # The main task of the client's thread.
         self._calls: set[Future[Any]] = set()  # Calls that wait for the client's thread.
         self._lock = threading.RLock()  # Reentrant, because a signal handler may call `post` during a `post`.
@@ -280,7 +280,7 @@ class SyncClient:
     def close(self) -> None:
         """Close the client; see `Client.close`. If the call is interrupted, closing continues: call it again to wait."""
         thread = self._thread
-        if thread is None or self._has_told or self._pid != ownership.pid:
+        if thread is None or self._has_reported or self._pid != ownership.pid:
             return
         if threading.current_thread() is thread:
             raise UsageError(OWN_THREAD)
@@ -290,7 +290,7 @@ class SyncClient:
         error = self._ended.exception()
         thread.join()
         atexit.unregister(self._close_at_exit)
-        self._has_told = True
+        self._has_reported = True
         if error is not None:
             raise error
 
@@ -463,7 +463,7 @@ class _Messages(Iterator[Message]):
         self._client, self._source = client, source
         self._pid = ownership.pid
         self._taken: deque[Message] = deque()
-        self._turn = asyncio.Lock()  # An interrupted call may still be reading when the next call starts.
+        self._read_lock = asyncio.Lock()  # An interrupted call may still be reading when the next call starts.
 
     def __next__(self) -> Message:
         taken = self._taken
@@ -489,7 +489,7 @@ class _Messages(Iterator[Message]):
 
     async def _fill(self) -> bool:
         """Wait for messages, and return False at the end of the iteration. Runs in the client's loop."""
-        async with self._turn:
+        async with self._read_lock:
             if not self._taken:
                 try:
                     self._taken.extend(await self._source.batch())
@@ -527,12 +527,12 @@ class _States(Iterator[ClientState]):
         self._seen: ClientState | None = None
 
     def __next__(self) -> ClientState:
-        seen, presence = self._seen, self._client._client._presence
+        seen, tracker = self._seen, self._client._client._tracker
         try:
-            state = self._client._call(lambda: presence.after(seen))
+            state = self._client._call(lambda: tracker.after(seen))
         except ClientClosed:
             self._client._ended.exception()  # Wait for closing to finish, so that the final state is reported.
-            state = presence.news(seen)
+            state = tracker.changed_state(seen)
         if state is None:
             raise StopIteration
         self._seen = state

@@ -83,7 +83,7 @@ class Thread:
     def __init__(self, client: Client, session: str) -> None:
         self._client, self.session = client, session
         self._end: ThreadHead | None = None
-        self._turn = asyncio.Lock()
+        self._write_lock = asyncio.Lock()
 
     async def read(self, take: Callable[[AsyncIterator[ThreadRecord]], Awaitable[Result]]) -> tuple[Result, int]:
         """Pass the records to `take`, newest first. Return its result and the last message number, for a `View`."""
@@ -112,7 +112,7 @@ class Thread:
         """Store a record, or raise `ConflictingRetry` (rule 1). Without a view, it is attributed to the last writer."""
         data = msgpack.packb(value)
         pieces = [data[at : at + PART_BYTES_MAX] for at in range(0, len(data), PART_BYTES_MAX)]
-        async with self._turn:
+        async with self._write_lock:
             while True:
                 end = await self._end_for(view)
                 part = RecordPart(new_id(), (view or end).writer, max(mark, end.mark), replaces, 0, len(pieces), b"")

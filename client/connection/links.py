@@ -100,9 +100,11 @@ class DeliveryListener(Protocol):
 
 
 class PartitionLink:
-    """One partition's connection. It calls `on_news` when its `trouble` may have changed."""
+    """One partition's connection. It calls `on_trouble` when its `trouble` may have changed."""
 
-    def __init__(self, flow: PartitionFlow, routes: Routes, limits: Limits, tasks: Tasks, on_news: Callable[[], None]) -> None:
+    def __init__(
+        self, flow: PartitionFlow, routes: Routes, limits: Limits, tasks: Tasks, on_trouble: Callable[[], None]
+    ) -> None:
         self.flow = flow
         self.partition = flow.partition
         self.connection: Connection | None = None
@@ -110,7 +112,7 @@ class PartitionLink:
         self.trouble = "not connected yet"
         self.tried = False  # True once the link has been open or its first attempt has failed.
         self._route: Route | None = None  # The route of the current or the last connection.
-        self._routes, self._limits, self._tasks, self._on_news = routes, limits, tasks, on_news
+        self._routes, self._limits, self._tasks, self._on_trouble = routes, limits, tasks, on_trouble
         self._loop = asyncio.get_running_loop()
         self._requests = 0  # Number of requests in flight.
         self._polls = 0  # Number of long polls in flight.
@@ -123,11 +125,11 @@ class PartitionLink:
         # Detection of unresponsive connections (rules 3 and 4).
         self._heard_at = self._pinged_at = 0.0
         self._retry_at = 0.0  # When `PartitionFlow.retry` is due.
-        self._look_at = 0.0  # When the timer fires.
-        self._timer = Timer(self._look)
+        self._check_at = 0.0  # When the timer fires.
+        self._timer = Timer(self._check_connection)
         self._is_watched = False  # True if the timer runs at the short interval rather than the idle interval.
-        self._leaving: asyncio.Task[None] | None = None  # Polls whether the partition has moved.
-        self._look_s = limits.look_ms / 1000
+        self._move_watch: asyncio.Task[None] | None = None  # Polls whether the partition has moved.
+        self._check_s = limits.look_ms / 1000
         self._tick_s, self._tick_min_s = limits.link_tick_ms / 1000, limits.link_tick_min_ms / 1000
         flow.submit_now = self._submit_now
         flow.jitter = random.random()
@@ -202,7 +204,7 @@ class PartitionLink:
         self._requests += 1
         try:
             self._watch()
-            answer = await connection.request(message_type, *items)
+            response = await connection.request(message_type, *items)
         except Refused as refused:
             if has_moved(refused.code):
                 self.leave(connection, refused.text)
@@ -213,7 +215,7 @@ class PartitionLink:
         self._heard_at = self._loop.time()
         self._proven = True
         try:
-            return read(answer)
+            return read(response)
         except Unavailable as error:
             self.leave(connection, str(error))
             raise
@@ -228,13 +230,13 @@ class PartitionLink:
         self._polls += 1
         try:
             self._watch()
-            answer = await connection.request(message_type, *items, timeout_ms=wait_ms + self._limits.request_timeout_ms)
+            response = await connection.request(message_type, *items, timeout_ms=wait_ms + self._limits.request_timeout_ms)
         except Refused as refused:
             raise Unavailable(refused.text) from None
         finally:
             self._polls -= 1
         self._heard_at, self._proven = self._loop.time(), True
-        return answer
+        return response
 
     def leave(self, connection: Connection | None, why: str) -> None:
         """Close this connection if it is still current, because its SessionActor no longer owns the partition."""
@@ -257,7 +259,7 @@ class PartitionLink:
         """Record the current error ("" if there is none), and notify the client."""
         self.trouble = trouble
         self.tried = True
-        self._on_news()
+        self._on_trouble()
 
     # ------------------------------------------------------------------ connecting
 
@@ -308,10 +310,10 @@ class PartitionLink:
         try:
             connection = await self._reach(route)
         except BaseException as error:
-            said = self.trouble if self.connection is not None else ""
+            reason = self.trouble if self.connection is not None else ""
             self._lost("")
-            if said and isinstance(error, Unavailable):  # Keep the reason that the peer sent before `connect` returned.
-                raise Unavailable(said) from None
+            if reason and isinstance(error, Unavailable):  # Keep the reason that the peer sent before `connect` returned.
+                raise Unavailable(reason) from None
             raise
         finally:
             self._connecting = False
@@ -328,7 +330,7 @@ class PartitionLink:
         connecting = asyncio.ensure_future(
             self._routes.connect(address, on_message=self._on_message, on_closed=self._on_closed)
         )
-        moved = asyncio.ensure_future(self._routes.elsewhere(self.partition, route, self._look_s))
+        moved = asyncio.ensure_future(self._routes.elsewhere(self.partition, route, self._check_s))
         try:
             await asyncio.wait((connecting, moved), return_when=asyncio.FIRST_COMPLETED)
             if not connecting.done():
@@ -351,7 +353,7 @@ class PartitionLink:
         for reader in list(self.readers.values()):
             reader.lost()
         self.readers.clear()
-        self._stop_leaving()
+        self._stop_move_watch()
         self._timer.stop()
         self._is_watched = False
         self._gone.set()
@@ -373,11 +375,11 @@ class PartitionLink:
                 if self.flow.waiting:
                     self.pump()
             else:
-                self._take(connection, message)
+                self._dispatch(connection, message)
         except (ValueError, TypeError, IndexError, KeyError, AttributeError) as error:
             raise ProtocolError(f"message {message[:1]} has an unknown shape: {error}") from error
 
-    def _take(self, connection: Connection, message: list[Any]) -> None:
+    def _dispatch(self, connection: Connection, message: list[Any]) -> None:
         match message[0]:
             case MessageType.DELIVER:
                 _, numbers, raw = message
@@ -452,7 +454,7 @@ class PartitionLink:
     def _watch(self) -> None:
         """Schedule a check of the connection: soon if a response is due, and otherwise after `ping_idle_ms`."""
         if self.connection is not None and not self._is_watched:
-            self._set_timer(self._look_s)
+            self._set_timer(self._check_s)
 
     def _set_timer(self, seconds: float) -> None:
         now = self._loop.time()
@@ -463,16 +465,16 @@ class PartitionLink:
             at = min(now + seconds, self._retry_at)
         else:
             at = max(self._heard_at + self._limits.ping_idle_ms / 1000, now + self._tick_s)
-        if not self._timer.is_set or at < self._look_at:
-            self._look_at = at
+        if not self._timer.is_set or at < self._check_at:
+            self._check_at = at
             self._timer.at(at)
 
-    def _look(self) -> None:
+    def _check_connection(self) -> None:
         connection, now = self.connection, self._loop.time()
         self._is_watched = False
         if connection is None:
             return
-        if now - self._look_at > self._tick_s:  # This process was stopped or busy, so restart the timeout (rule 3).
+        if now - self._check_at > self._tick_s:  # This process was stopped or busy, so restart the timeout (rule 3).
             self._heard_at, self._pinged_at = now, 0.0
         if self._is_pinged:
             if now - self._pinged_at >= self._limits.pong_ms / 1000:
@@ -481,35 +483,35 @@ class PartitionLink:
         elif now - self._heard_at >= (self._limits.ping_ms if self._is_expecting else self._limits.ping_idle_ms) / 1000:
             self._pinged_at = now
             self._tasks.spawn(self._ping(connection), "trilogue-ping")
-        if not self._is_in_doubt(now):
-            self._stop_leaving()
-        elif self._leaving is None:
-            self._leaving = self._tasks.spawn(self._leave_if_elsewhere(connection), "trilogue-look-elsewhere")
+        if not self._may_have_moved(now):
+            self._stop_move_watch()
+        elif self._move_watch is None:
+            self._move_watch = self._tasks.spawn(self._leave_if_moved(connection), "trilogue-look-elsewhere")
         if now >= self._retry_at:
             due = self.flow.retry(now) if connection.writable else None
             self._retry_at = now + self._tick_s if due is None else min(max(due, now + self._tick_min_s), now + self._tick_s)
-        left_s = self._look_s - (now - self._heard_at)
-        self._set_timer(left_s if left_s >= self._tick_min_s else self._look_s)
+        left_s = self._check_s - (now - self._heard_at)
+        self._set_timer(left_s if left_s >= self._tick_min_s else self._check_s)
         self.pump()
 
-    def _is_in_doubt(self, now: float) -> bool:
+    def _may_have_moved(self, now: float) -> bool:
         """Whether the connection has been quiet long enough to check if the partition has moved."""
         if self.flow.in_flight_messages or self._requests:
-            return now - self._heard_at >= self._look_s
-        return self._is_pinged and (not self.flow.is_open or now - self._pinged_at >= self._look_s)
+            return now - self._heard_at >= self._check_s
+        return self._is_pinged and (not self.flow.is_open or now - self._pinged_at >= self._check_s)
 
-    async def _leave_if_elsewhere(self, connection: Connection) -> None:
+    async def _leave_if_moved(self, connection: Connection) -> None:
         assert self._route is not None
         await self._routes.elsewhere(self.partition, self._route, 0.0)
-        self._leaving = None
-        silent = self._loop.time() - self._heard_at >= self._look_s
-        if connection is self.connection and (silent or not self.flow.is_open):
+        self._move_watch = None
+        is_quiet = self._loop.time() - self._heard_at >= self._check_s
+        if connection is self.connection and (is_quiet or not self.flow.is_open):
             self.leave(connection, f"{connection.peer} does not respond, and partition {self.partition} has moved")
 
-    def _stop_leaving(self) -> None:
-        if self._leaving is not None:
-            self._leaving.cancel()
-            self._leaving = None
+    def _stop_move_watch(self) -> None:
+        if self._move_watch is not None:
+            self._move_watch.cancel()
+            self._move_watch = None
 
     async def _ping(self, connection: Connection) -> None:
         try:
@@ -521,13 +523,13 @@ class PartitionLink:
 
 
 class Links:
-    """All links of one client. It reports their connectivity and errors to `presence`."""
+    """All links of one client. It reports their connectivity and errors to `tracker`."""
 
-    def __init__(self, routes: Routes, outbox: Outbox, tasks: Tasks, presence: ClientStateTracker) -> None:
+    def __init__(self, routes: Routes, outbox: Outbox, tasks: Tasks, tracker: ClientStateTracker) -> None:
         self.routes = routes
         self.heads = outbox.heads
         self.limits = outbox.limits
-        self._outbox, self._tasks, self._presence = outbox, tasks, presence
+        self._outbox, self._tasks, self._tracker = outbox, tasks, tracker
         self._links: dict[int, PartitionLink] = {}
         self._loop = asyncio.get_running_loop()
         self._known = asyncio.Event()  # Set once the number of partitions is known.
@@ -538,7 +540,7 @@ class Links:
     def begin(self) -> None:
         """Start looking up the number of partitions, retrying indefinitely."""
         if self.routes.partitions is None:
-            self._tasks.spawn(self._learn(), "trilogue-learn")
+            self._tasks.spawn(self._discover_partitions(), "trilogue-learn")
         else:
             self._reached(self.routes.partitions)
 
@@ -620,7 +622,7 @@ class Links:
         """Update the client's state, ignoring links that are still on their first connection attempt."""
         links = [link for link in self._links.values() if link.tried]
         reached = any(link.connection is not None for link in links) or (self.routes.partitions is not None and not links)
-        self._presence.update(self._all_trouble(links), reached)
+        self._tracker.update(self._all_trouble(links), reached)
 
     def _all_trouble(self, links: Iterable[PartitionLink]) -> str:
         if self.routes.partitions is None:
@@ -629,7 +631,7 @@ class Links:
             network = [link.why() for link in links if link.trouble]
         return "; ".join([self._outbox.trouble, *network] if self._outbox.trouble else network)
 
-    async def _learn(self) -> None:
+    async def _discover_partitions(self) -> None:
         async def once() -> None:
             try:
                 await self.routes.refresh()

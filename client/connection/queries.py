@@ -75,8 +75,8 @@ class History:
     async def _page(self, decode: Decode[Item], session: str, after: int, limit: int, *size: int) -> tuple[list[Item], int]:
         seen = self.links.heads.of(session)
 
-        def read(answer: Any) -> tuple[list[Item], int]:
-            raw, head = answer
+        def read(response: Any) -> tuple[list[Item], int]:
+            raw, head = response
             check_head(session, head, seen)
             if type(raw) is int:
                 if raw <= after + 1:
@@ -99,10 +99,10 @@ class History:
         check_session(session)
         check_count("before", before, 1, SEQ_MAX)
 
-        def read(answer: Any) -> int:
-            if type(answer) is not int or answer < before:
-                raise Unavailable(f"TRIM of session {session!r} before {before} got the invalid response {str(answer)[:80]}")
-            return answer
+        def read(response: Any) -> int:
+            if type(response) is not int or response < before:
+                raise Unavailable(f"TRIM of session {session!r} before {before} got the invalid response {str(response)[:80]}")
+            return response
 
         return await self.links.ask(session, read, MessageType.TRIM, session, before)
 
@@ -136,13 +136,13 @@ class History:
     async def _heads_chunk(self, sessions: list[str]) -> list[int]:
         seen = self.links.heads.of_all(sessions)
 
-        def read(answer: Any) -> list[int]:
-            if type(answer) is not list or len(answer) != len(sessions) or {*map(type, answer)} != {int}:
+        def read(response: Any) -> list[int]:
+            if type(response) is not list or len(response) != len(sessions) or {*map(type, response)} != {int}:
                 raise Unavailable("the response to HEADS is malformed")
-            for session, head, before in compress(zip(sessions, answer, seen, strict=True), map(ne, answer, seen)):
+            for session, head, before in compress(zip(sessions, response, seen, strict=True), map(ne, response, seen)):
                 check_head(session, head, before)
                 self.links.heads.note(session, head)
-            return answer
+            return response
 
         return await self.links.ask(sessions[0], read, MessageType.HEADS, sessions)
 
@@ -172,9 +172,9 @@ def check_head(session: str, head: int, seen: int) -> None:
         raise Unavailable(f"session {session!r} is reported to end at {head}, but this client has seen {seen}")
 
 
-def _read_newest(session: str, seen: int, answer: Any) -> tuple[list[Message], int]:
+def _read_newest(session: str, seen: int, response: Any) -> tuple[list[Message], int]:
     """Parse a NEWEST response into its messages and the head. The list is empty if there is a gap or a trim."""
-    raw, head = answer
+    raw, head = response
     check_head(session, head, seen)
     if type(raw) is int:
         return [], head

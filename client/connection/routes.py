@@ -44,42 +44,42 @@ class Dialer:
         self.attempts = 0
         self._limits = limits
         self._pace = ReconnectPacer()
-        self._turn = asyncio.Lock()  # The lock is FIFO, so attempts begin in arrival order.
-        self._answer = asyncio.Event()  # Set when the next response arrives.
-        self._under_way: dict[str, asyncio.Future[TrilogueError | None]] = {}
+        self._lock = asyncio.Lock()  # The lock is FIFO, so attempts begin in arrival order.
+        self._responded = asyncio.Event()  # Set when the next response arrives.
+        self._in_flight: dict[str, asyncio.Future[TrilogueError | None]] = {}
 
     async def connect(self, address: str, trust: Trust | str, *, on_message: OnMessage, on_closed: OnClosed) -> Connection:
         """Wait until the backoff allows an attempt, then call `wire.connect`."""
-        while (ahead := self._under_way.get(address)) is not None:
+        while (ahead := self._in_flight.get(address)) is not None:
             if (error := await asyncio.shield(ahead)) is not None:
                 raise type(error)(*error.args)
-        mine = self._under_way[address] = asyncio.get_running_loop().create_future()
+        mine = self._in_flight[address] = asyncio.get_running_loop().create_future()
         failure: TrilogueError | None = None
         try:
-            await self._wait_for_turn()
+            await self._wait_for_backoff()
             self.attempts += 1
             return await connect(address, trust, on_message=on_message, on_closed=on_closed, limits=self._limits)
         except TrilogueError as error:
             failure = error
             raise
         finally:
-            del self._under_way[address]
+            del self._in_flight[address]
             mine.set_result(failure)
 
     def answered(self) -> None:
         """Reset the backoff and release waiting attempts, because a response shows that the network works."""
         self._pace.answered()
-        if self._turn.locked():
-            self._answer.set()
+        if self._lock.locked():
+            self._responded.set()
 
-    async def _wait_for_turn(self) -> None:
+    async def _wait_for_backoff(self) -> None:
         clock = asyncio.get_running_loop().time
-        async with self._turn:
+        async with self._lock:
             while (left_s := self._pace.wait_s(clock())) > 0:
-                self._answer.clear()
+                self._responded.clear()
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(left_s):
-                        await self._answer.wait()
+                        await self._responded.wait()
             self._pace.began(clock(), random.random())
 
 
@@ -106,13 +106,13 @@ class Routes:
         self._find, self._limits, self._tasks = find, limits, tasks
         self._loop = asyncio.get_running_loop()
         self._look_up_at = 0.0
-        self._asked: set[str] = set()  # Addresses with a WHERE request in flight, from this or an earlier look-up.
+        self._querying: set[str] = set()  # Addresses with a WHERE request in flight, from this or an earlier look-up.
         self._failed: set[str] = set()  # Addresses whose last request failed.
         self._named: set[str] = set()  # Addresses that the last response listed.
-        self._news = asyncio.Event()  # set by the next change of `writers`
+        self._changed = asyncio.Event()  # set by the next change of `writers`
         self._kept: dict[str, Connection] = {}  # Connections for requests, by address.
-        self._questions = 0  # Number of requests in flight.
-        self._idle = Timer(self._hang_up)
+        self._requests = 0  # Number of requests in flight.
+        self._idle = Timer(self._close_if_idle)
 
     # ------------------------------------------------------------------ the routing table
 
@@ -121,15 +121,15 @@ class Routes:
         known = self.writers.get(partition)
         if known is None or (route.epoch >= known.epoch and route != known):
             self.writers[partition] = route
-            self._news.set()
-            self._news = asyncio.Event()
+            self._changed.set()
+            self._changed = asyncio.Event()
 
     async def other(self, partition: int, than: Route | None, within_s: float) -> bool:
         """Wait up to `within_s` for a writer other than `than`, without sending requests. Return whether one is known."""
         try:
             async with asyncio.timeout(within_s):
                 while self.writers.get(partition) in (None, than):
-                    await self._news.wait()
+                    await self._changed.wait()
         except TimeoutError:
             return False
         return True
@@ -152,7 +152,7 @@ class Routes:
         await asyncio.sleep(max(self._look_up_at - self._loop.time(), 0.0))
         self._look_up_at = self._loop.time() + self._limits.where_gap_ms / 1000
         try:
-            await self._ask_around()
+            await self._query_addresses()
         except (Unavailable, NotAuthorized, ProtocolError) as error:
             try:
                 found = await self._find()  # The system may have moved to other addresses.
@@ -165,48 +165,48 @@ class Routes:
             self.trust = found.trust
             self._named.update(found.addresses)
             self.addresses = dict.fromkeys([*found.addresses, *self.addresses])
-            await self._ask_around()
+            await self._query_addresses()
 
-    async def _ask_around(self) -> None:
+    async def _query_addresses(self) -> None:
         """Query known and newly learned addresses until a response is valid. If none is, raise the most severe error."""
         problems: list[TrilogueError] = []
 
         async def ask(address: str) -> None:
             try:
-                await self._tasks.share(f"WHERE of {address}", partial(self._ask_where, address))
+                await self._tasks.share(f"WHERE of {address}", partial(self._query_where, address))
             except TrilogueError as error:
                 problems.append(error)
                 raise Unavailable(str(error)) from None
 
-        asked = set[str]()
-        while addresses := self._next_to_ask(asked):
-            asked.update(addresses)
-            asks = [partial(ask, address) for address in sorted(addresses, key=self._asked.__contains__)]
+        queried = set[str]()
+        while addresses := self._next_addresses(queried):
+            queried.update(addresses)
+            queries = [partial(ask, address) for address in sorted(addresses, key=self._querying.__contains__)]
             with contextlib.suppress(Unavailable):
-                await first_response(asks, self._limits.where_next_ms / 1000, at_once=WHERE_AT_ONCE)
+                await first_response(queries, self._limits.where_next_ms / 1000, at_once=WHERE_AT_ONCE)
                 return
         if not problems:
             raise Unavailable('no address is known: pass address="HOST:PORT"')
-        raise max(problems, key=_weight)
+        raise max(problems, key=_severity)
 
-    def _next_to_ask(self, asked: set[str]) -> list[str]:
+    def _next_addresses(self, queried: set[str]) -> list[str]:
         """Return the addresses that this look-up has not queried yet, in the order of rule 6."""
-        turns, stale, places = dict[str, int](), list[str](), Counter[str]()
+        ranks, stale, per_machine = dict[str, int](), list[str](), Counter[str]()
         for address in self.addresses:
-            if address in asked:
+            if address in queried:
                 continue
             if address in self._failed and address not in self._named:
                 stale.append(address)
             else:
-                places[machine := address.rpartition(":")[0]] += 1
-                turns[address] = places[machine]
-        likely = sorted(turns, key=turns.__getitem__)
+                per_machine[machine := address.rpartition(":")[0]] += 1
+                ranks[address] = per_machine[machine]
+        likely = sorted(ranks, key=ranks.__getitem__)
         return [*likely[: WHERE_AT_ONCE - 1], *stale[:1], *likely[WHERE_AT_ONCE - 1 :]] if likely else stale
 
-    async def _ask_where(self, address: str) -> None:
+    async def _query_where(self, address: str) -> None:
         self.addresses.pop(address, None)
         self.addresses[address] = None  # Move the address to the end of the query order.
-        self._asked.add(address)
+        self._querying.add(address)
         try:
             self._learn(address, await self.ask(address, MessageType.WHERE, timeout_ms=self._limits.where_timeout_ms))
         except Refused as refused:
@@ -215,11 +215,11 @@ class Routes:
             self._failed.add(address)
             raise
         finally:
-            self._asked.discard(address)
+            self._querying.discard(address)
 
-    def _learn(self, address: str, answer: Any) -> None:
-        match answer:
-            case {"cluster": str(cluster), "partitions": int(partitions)} if isinstance(answer.get("writers", {}), dict):
+    def _learn(self, address: str, response: Any) -> None:
+        match response:
+            case {"cluster": str(cluster), "partitions": int(partitions)} if isinstance(response.get("writers", {}), dict):
                 pass
             case _:
                 raise ProtocolError(f"{address} sent a WHERE response that this version cannot parse: upgrade the older side")
@@ -228,8 +228,8 @@ class Routes:
         if self.cluster not in (None, cluster) or self.partitions not in (None, partitions):
             raise ProtocolError(f"{address} belongs to another system than this client's: open a new Client for it")
         self.cluster, self.partitions = cluster, partitions
-        others = [a for a in answer.get("addresses") or () if isinstance(a, str)]
-        for partition, writer in answer.get("writers", {}).items():
+        others = [a for a in response.get("addresses") or () if isinstance(a, str)]
+        for partition, writer in response.get("writers", {}).items():
             match writer:
                 case [int(epoch), str(where)]:
                     others.append(where)
@@ -237,29 +237,29 @@ class Routes:
         new = [where for where in others if where not in self.addresses]
         self.addresses = dict.fromkeys([*new, *self.addresses][:ADDRESSES_MAX])
         self._named, self._failed = {*others}, (self._failed & self.addresses.keys()) - {address}
-        if "writers" not in answer:
+        if "writers" not in response:
             raise Unavailable(f"{address} does not currently know the partitions' writers")
 
     # ------------------------------------------------------------------ requests
 
     async def ask(self, address: str, message_type: MessageType, *items: Any, timeout_ms: int | None = None) -> Any:
         """Send a request and return the response. Raises `Refused`, `Unavailable`, `NotAuthorized` or `ProtocolError`."""
-        self._questions += 1
+        self._requests += 1
         try:
             connection = self._kept.get(address)
             if connection is None:
                 connection = await self._tasks.share(f"a connection to {address}", partial(self._connect, address))
             heard = connection.heard
             try:
-                answer = await connection.request(message_type, *items, timeout_ms=timeout_ms)
+                response = await connection.request(message_type, *items, timeout_ms=timeout_ms)
             except Unavailable:
                 if connection.heard == heard:
                     connection.close()  # Nothing arrived during the whole request, so the peer is unresponsive.
                 raise
             self.dialer.answered()
-            return answer
+            return response
         finally:
-            self._questions -= 1
+            self._requests -= 1
             self._idle.stop()
             self._idle.after(self._limits.questions_kept_ms / 1000)
 
@@ -297,8 +297,8 @@ class Routes:
             case [MessageType.OPEN, int(partition), int(epoch), *_] if connection.peer_info.get("cluster") == self.cluster:
                 self.note(partition, Route(epoch, connection.peer))
 
-    def _hang_up(self) -> None:
-        if not self._questions:
+    def _close_if_idle(self) -> None:
+        if not self._requests:
             self.close()
 
     def close(self) -> None:
@@ -308,6 +308,6 @@ class Routes:
             connection.close("the client closes")
 
 
-def _weight(error: TrilogueError) -> int:
+def _severity(error: TrilogueError) -> int:
     """Rank errors for reporting: permanent errors outrank transient ones."""
     return 2 if isinstance(error, NotAuthorized) else 1 if isinstance(error, ProtocolError) else 0

@@ -72,17 +72,17 @@ class ClientStateTracker:
         self._ended = True
         self._wake()
 
-    def news(self, seen: ClientState | None) -> ClientState | None:
+    def changed_state(self, seen: ClientState | None) -> ClientState | None:
         """Return the current state if it differs from `seen` in a field other than `waiting`, and otherwise None."""
         now = self.state
         return now if seen is None or now._replace(waiting=seen.waiting) != seen else None
 
     async def after(self, seen: ClientState | None) -> ClientState | None:
         """Wait for a state that differs from `seen`. Return None if the client is closed and `seen` is its final state."""
-        while (news := self.news(seen)) is None and not self._ended:
+        while (changed_state := self.changed_state(seen)) is None and not self._ended:
             self._changed = self._changed or asyncio.Event()
             await self._changed.wait()
-        return news
+        return changed_state
 
     def _become(self, standing: Standing, trouble: str) -> None:
         if standing != self._standing:
@@ -101,8 +101,8 @@ class ClientStateTracker:
 class States:
     """An async iterator that yields the current state and then each change."""
 
-    def __init__(self, presence: ClientStateTracker, check_loop: Callable[[], None]) -> None:
-        self._presence, self._check_loop = presence, check_loop
+    def __init__(self, tracker: ClientStateTracker, check_loop: Callable[[], None]) -> None:
+        self._tracker, self._check_loop = tracker, check_loop
         self._seen: ClientState | None = None
         self._closed = False
 
@@ -111,7 +111,7 @@ class States:
 
     async def __anext__(self) -> ClientState:
         self._check_loop()
-        state = None if self._closed else await self._presence.after(self._seen)
+        state = None if self._closed else await self._tracker.after(self._seen)
         if state is None:
             raise StopAsyncIteration
         self._seen = state

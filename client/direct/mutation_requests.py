@@ -53,56 +53,58 @@ class MutationSender:
         """Return the session's head and properties."""
         return await self._ask(Mutation(session))
 
-    async def once(self, relay: Mutation, sender: str) -> MutationResult:
+    async def once(self, mutation: Mutation, sender: str) -> MutationResult:
         """Apply the mutation exactly once, under a number that this client allocates."""
         channel, epoch = self._channels.pop() if self._channels else (_new_channel(), 0)
-        answer = await self._ask(_numbered(relay, sender_id_of(sender, channel), number_of(epoch, 0)))
+        result = await self._ask(_numbered(mutation, sender_id_of(sender, channel), number_of(epoch, 0)))
         if epoch < EPOCH_MAX:
             self._channels.append((channel, epoch + 1))
-        return answer._replace(outcome=MutationOutcome.DONE) if answer.outcome == MutationOutcome.DUPLICATE else answer
+        return result._replace(outcome=MutationOutcome.DONE) if result.outcome == MutationOutcome.DUPLICATE else result
 
-    async def of_producer(self, relay: Mutation, sender: str, producer: str) -> MutationResult:
-        """Apply the mutation under the producer's number `relay.n`, in session life `relay.life` or else the current life."""
-        life = max(relay.life, 0)
+    async def of_producer(self, mutation: Mutation, sender: str, producer: str) -> MutationResult:
+        """Apply the mutation under the producer's number `mutation.n`, in session life `mutation.life` or else the current life."""
+        life = max(mutation.life, 0)
         while True:
-            answer = await self._ask(_numbered(relay._replace(life=life), producer_id_of(sender, producer, life), relay.n))
-            if answer.outcome != MutationOutcome.OTHER_LIFE or relay.life != ANY:
-                return answer
-            life = answer.properties.life
+            result = await self._ask(
+                _numbered(mutation._replace(life=life), producer_id_of(sender, producer, life), mutation.n)
+            )
+            if result.outcome != MutationOutcome.OTHER_LIFE or mutation.life != ANY:
+                return result
+            life = result.properties.life
 
-    async def create(self, relay: Mutation, sender: str) -> MutationResult:
+    async def create(self, mutation: Mutation, sender: str) -> MutationResult:
         """Send a CREATE, and record `sender` as the creator (rule 3).
 
         The outcome is OVERTAKEN if the session already has messages but no content type. No creator is recorded in that case.
         """
         # A random epoch distinguishes a retry of this mutation (DUPLICATE) from another CREATE by the same sender.
-        relay, properties = relay._replace(n=number_of(1 + secrets.randbelow(EPOCH_MAX), 0)), Properties()
+        mutation, properties = mutation._replace(n=number_of(1 + secrets.randbelow(EPOCH_MAX), 0)), Properties()
         while True:
-            answer = await self.of_producer(relay._replace(life=properties.life, if_head=properties.after), sender, _CREATOR)
-            if answer.outcome != MutationOutcome.OTHER_LIFE:
-                return answer._replace(outcome=_OF_CREATE.get(answer.outcome, answer.outcome))
-            properties = answer.properties
+            result = await self.of_producer(mutation._replace(life=properties.life, if_head=properties.after), sender, _CREATOR)
+            if result.outcome != MutationOutcome.OTHER_LIFE:
+                return result._replace(outcome=_OF_CREATE.get(result.outcome, result.outcome))
+            properties = result.properties
 
     async def created_life(self, session: str, sender: str) -> int | None:
         """Return the session's current life if `sender` has created it, and otherwise None."""
         # Epoch 0 is stale for a creator, and no session has this head, so the refusal just reports the last number.
-        answer = await self.of_producer(Mutation(session, APPEND, n=1, if_head=_IMPOSSIBLE_HEAD), sender, _CREATOR)
-        return answer.properties.life if answer.last_n else None
+        result = await self.of_producer(Mutation(session, APPEND, n=1, if_head=_IMPOSSIBLE_HEAD), sender, _CREATOR)
+        return result.properties.life if result.last_n else None
 
     async def replace(self, session: str, seq: int, body: bytes | None, sender: str) -> None:
         """Implement `Client.replace`, or `Client.erase` if `body` is None. The caller has validated the arguments."""
         rights = self._links.routes.trust.rights
         of_anyone = rights is None or bool(rights.may("trim")(session))
-        answer = await self.once(Mutation(session, REPLACE, body=body, seq=seq, of_anyone=of_anyone), sender)
-        if answer.outcome == MutationOutcome.NOT_OWN:
+        result = await self.once(Mutation(session, REPLACE, body=body, seq=seq, of_anyone=of_anyone), sender)
+        if result.outcome == MutationOutcome.NOT_OWN:
             raise Forbidden(f"message {seq} of session {session!r} is not from {sender}: that needs the right to trim")
-        if answer.outcome == MutationOutcome.CLOSED:
+        if result.outcome == MutationOutcome.CLOSED:
             raise SessionClosed(f"session {session!r} is closed: its messages can only be erased")
-        if answer.outcome != MutationOutcome.DONE:
+        if result.outcome != MutationOutcome.DONE:
             raise InvalidRange(f"session {session!r} has no message {seq}, or it was deleted: nothing was changed")
 
-    async def _ask(self, relay: Mutation) -> MutationResult:
-        seen, size_bytes, was_sent = self._links.heads.of(relay.session), len(relay.body or b""), False
+    async def _ask(self, mutation: Mutation) -> MutationResult:
+        seen, size_bytes, was_sent = self._links.heads.of(mutation.session), len(mutation.body or b""), False
 
         def check_writer(connection: Connection) -> None:
             nonlocal was_sent
@@ -113,20 +115,20 @@ class MutationSender:
 
         def read(item: Any) -> MutationResult:
             outcome, seq, head, last_n, properties = item
-            if relay.action != REPLACE:
-                check_head(relay.session, head, seen)
+            if mutation.action != REPLACE:
+                check_head(mutation.session, head, seen)
             return MutationResult(outcome, seq, head, last_n, Properties._make(properties))
 
-        answer = await self._links.ask(relay.session, read, MessageType.RELAY, relay, check=check_writer)
-        if answer.outcome == MutationOutcome.TOO_LARGE:
+        result = await self._links.ask(mutation.session, read, MessageType.RELAY, mutation, check=check_writer)
+        if result.outcome == MutationOutcome.TOO_LARGE:
             raise MessageTooLarge(too_large_text(size_bytes, SMALL_BODY_BYTES_MAX))
-        self._links.heads.note(relay.session, answer.head)
-        return answer
+        self._links.heads.note(mutation.session, result.head)
+        return result
 
 
 def _new_channel() -> str:
     return RELAYED + secrets.token_hex((OUTBOX_ID_HEX_DIGITS - len(RELAYED)) // 2)
 
 
-def _numbered(relay: Mutation, sender_id: str, n: int) -> Mutation:
-    return Mutation(relay.session, relay.action, sender_id, n, time_ns() // 1000, *relay[5:])
+def _numbered(mutation: Mutation, sender_id: str, n: int) -> Mutation:
+    return Mutation(mutation.session, mutation.action, sender_id, n, time_ns() // 1000, *mutation[5:])

@@ -37,10 +37,10 @@ class MemberPositions:
         """Apply the next message of the positions session."""
         self.upto += 1
         try:
-            said = json.loads(body)
+            update = json.loads(body)
         except (ValueError, RecursionError):
             return
-        for session, seq in said.items() if isinstance(said, dict) else ():
+        for session, seq in update.items() if isinstance(update, dict) else ():
             with contextlib.suppress(InvalidSession):
                 some = self.positions.setdefault(partition_of(check_session(session), self.partitions), {})
                 before = len(some)
@@ -58,8 +58,8 @@ class MemberPositions:
 class Positions:
     """Reads and writes members' read positions for one client."""
 
-    def __init__(self, history: History, relays: MutationSender) -> None:
-        self._history, self._relays, self._limits = history, relays, history.links.limits
+    def __init__(self, history: History, mutations: MutationSender) -> None:
+        self._history, self._mutations, self._limits = history, mutations, history.links.limits
         self._kept: OrderedDict[str, tuple[MemberPositions, int]] = (
             OrderedDict()
         )  # An LRU cache of (positions, weight) by member.
@@ -67,8 +67,8 @@ class Positions:
 
     async def unread(self, member: str, may_read: Callable[[str], object] | None) -> dict[str, int]:
         """Implement `Client.unread`, restricted to the sessions that `may_read` accepts."""
-        folded = await self._folded(member)
-        positions = [some.copy() for some in folded.positions.values()]
+        known = await self._load(member)
+        positions = [some.copy() for some in known.positions.values()]
         sessions = [[*filter(may_read, some)] for some in positions]
         heads = await self._history.heads_by_partition(sessions)
         return {
@@ -85,50 +85,50 @@ class Positions:
         for session, head in (await self._history.heads(name for name, seq in positions.items() if seq)).items():
             if (positions[session] or 0) > head:
                 raise InvalidRange(f"session {session!r} ends at {head}: nobody can have read up to {positions[session]}")
-        folded, limits = await self._folded(member), self._limits
-        new = sum(seq is not None and not folded.has(session) for session, seq in positions.items())
-        if folded.count + new > limits.positions_sessions_max:
+        known, limits = await self._load(member), self._limits
+        new = sum(seq is not None and not known.has(session) for session, seq in positions.items())
+        if known.count + new > limits.positions_sessions_max:
             raise InvalidRange(f"{member} may have at most {limits.positions_sessions_max} sessions: remove some first")
-        if folded.upto - folded.first >= limits.positions_messages_max:
-            await retry_until(self._history.links.deadline(), partial(self._shorten, member))
-        await self._append(member, {name: seq for name, seq in positions.items() if seq is not None or folded.has(name)}, ANY)
+        if known.upto - known.first >= limits.positions_messages_max:
+            await retry_until(self._history.links.deadline(), partial(self._compact, member))
+        await self._append(member, {name: seq for name, seq in positions.items() if seq is not None or known.has(name)}, ANY)
 
-    async def _shorten(self, member: str) -> None:
-        folded = await self._folded(member)
-        if (upto := folded.upto) - folded.first >= self._limits.positions_messages_max:
-            await self._append(member, {name: seq for some in folded.positions.values() for name, seq in some.items()}, upto)
-            folded.first = await self._history.trim(POSITIONS + member, upto + 1)
+    async def _compact(self, member: str) -> None:
+        known = await self._load(member)
+        if (upto := known.upto) - known.first >= self._limits.positions_messages_max:
+            await self._append(member, {name: seq for some in known.positions.values() for name, seq in some.items()}, upto)
+            known.first = await self._history.trim(POSITIONS + member, upto + 1)
 
     async def _append(self, member: str, positions: Mapping[str, int | None], if_head: int) -> None:
         items, size = [*positions.items()], self._limits.positions_message_sessions_max
         for at in range(0, len(items), size):
             body = json.dumps(dict(items[at : at + size]), separators=(",", ":")).encode()
-            answer = await self._relays.once(Mutation(POSITIONS + member, APPEND, body=body, if_head=if_head), member)
-            if answer.outcome == MutationOutcome.OVERTAKEN:
+            result = await self._mutations.once(Mutation(POSITIONS + member, APPEND, body=body, if_head=if_head), member)
+            if result.outcome == MutationOutcome.OVERTAKEN:
                 raise Unavailable(f"other writers keep changing the positions of {member}: try again")
-            if answer.outcome != MutationOutcome.DONE:
+            if result.outcome != MutationOutcome.DONE:
                 raise SessionClosed(f"session {POSITIONS + member!r} is closed: use another name")
-            if_head = ANY if if_head == ANY else answer.seq
+            if_head = ANY if if_head == ANY else result.seq
 
-    async def _folded(self, member: str) -> MemberPositions:
+    async def _load(self, member: str) -> MemberPositions:
         session, partitions = check_session(POSITIONS + check_sender(member)), await self._history.links.partitions()
-        folded, limits = self._kept[member][0] if member in self._kept else MemberPositions(partitions), self._limits
+        known, limits = self._kept[member][0] if member in self._kept else MemberPositions(partitions), self._limits
         while True:
             try:
-                runs, head = await self._history.page(session, folded.upto, limits.history_messages_max)
+                runs, head = await self._history.page(session, known.upto, limits.history_messages_max)
             except HistoryTrimmed as trimmed:
-                folded = MemberPositions(partitions, trimmed.first_available, trimmed.first_available - 1)
+                known = MemberPositions(partitions, trimmed.first_available, trimmed.first_available - 1)
                 continue
             for run in runs:
-                for body in run.bodies[folded.upto + 1 - run.first_seq :]:  # A concurrent call may have applied some already.
-                    folded.take(body, limits.positions_sessions_max)
-            if folded.upto >= head:
-                self._keep(member, folded)
-                return folded
+                for body in run.bodies[known.upto + 1 - run.first_seq :]:  # A concurrent call may have applied some already.
+                    known.take(body, limits.positions_sessions_max)
+            if known.upto >= head:
+                self._keep(member, known)
+                return known
 
-    def _keep(self, member: str, folded: MemberPositions) -> None:
-        weight = folded.count + 2 * len(folded.positions) + 4  # Measured in positions; a dict takes the memory of two.
-        self._weight += weight - self._kept.pop(member, (folded, 0))[1]
-        self._kept[member] = folded, weight
+    def _keep(self, member: str, known: MemberPositions) -> None:
+        weight = known.count + 2 * len(known.positions) + 4  # Measured in positions; a dict takes the memory of two.
+        self._weight += weight - self._kept.pop(member, (known, 0))[1]
+        self._kept[member] = known, weight
         while self._weight > self._limits.positions_kept_max:
             self._weight -= self._kept.popitem(last=False)[1][1]

@@ -34,7 +34,7 @@ from trilogue.client.connection.queries import History
 from trilogue.client.ownership import CLOSED
 
 UNKNOWN = "may be stored (repeat the call to find out)"
-Then = Callable[[Written | TrilogueError], object]
+OnOutcome = Callable[[Written | TrilogueError], object]
 """A callback that receives a run's outcome, or the error that left the outcome unknown."""
 
 
@@ -43,8 +43,8 @@ class Writes:
 
     def __init__(self, history: History, tasks: Tasks) -> None:
         self._history, self._links, self._limits, self._tasks = history, history.links, history.links.limits, tasks
-        self._waiting: defaultdict[int, deque[tuple[list[Any], Then]]] = defaultdict(deque)  # by partition
-        self._under_way: Counter[int] = Counter()
+        self._waiting: defaultdict[int, deque[tuple[list[Any], OnOutcome]]] = defaultdict(deque)  # by partition
+        self._in_flight: Counter[int] = Counter()
         self._starting: set[int] = set()  # Partitions with a WRITE task that has not collected its runs yet.
         self._stored_on = 0, 0, 0  # The epoch, copies and machines of the response that is being dispatched.
         self._callers: set[asyncio.Future[Any]] = set()
@@ -55,7 +55,7 @@ class Writes:
         done: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         self._callers.add(done)
         done.add_done_callback(self._callers.discard)
-        self.post(partition, session, sender_id, n, [body], partial(self._tell, done))
+        self.post(partition, session, sender_id, n, [body], partial(self._resolve, done))
         written, (epoch, copies, machines) = await done
         what = f"number {n} of {sender!r} in session {session!r}"
         if isinstance(written, Forbidden):
@@ -71,18 +71,18 @@ class Writes:
         self._links.heads.note(session, written.number)
         return Ack(session, written.number, sender, sender_id, n, copies, epoch, written.duplicate, machines)
 
-    def post(self, partition: int, session: str, sender_id: str, first_n: int, bodies: list[bytes], then: Then) -> None:
+    def post(self, partition: int, session: str, sender_id: str, first_n: int, bodies: list[bytes], notify: OnOutcome) -> None:
         """Enqueue a run of at most `body_bytes_max` for a session of this partition."""
-        self._waiting[partition].append(([session, sender_id, first_n, [time_ns() // 1000] * len(bodies), bodies], then))
+        self._waiting[partition].append(([session, sender_id, first_n, [time_ns() // 1000] * len(bodies), bodies], notify))
         if partition not in self._starting:
             self._start(partition)
 
     def close(self) -> None:
         """Fail all pending calls. Call this after the tasks have stopped."""
         for done in self._callers:
-            self._tell(done, ClientClosed(CLOSED))
+            self._resolve(done, ClientClosed(CLOSED))
 
-    def _tell(self, done: asyncio.Future[Any], outcome: Written | TrilogueError) -> None:
+    def _resolve(self, done: asyncio.Future[Any], outcome: Written | TrilogueError) -> None:
         if not done.done():
             done.set_result((outcome, self._stored_on))
 
@@ -96,41 +96,41 @@ class Writes:
             raise Unavailable(f"{what} {UNKNOWN}: {error}") from None
 
     def _start(self, partition: int) -> None:
-        has_room = self._under_way[partition] < self._limits.writes_at_once_max
+        has_room = self._in_flight[partition] < self._limits.writes_at_once_max
         if has_room and self._waiting[partition] and partition not in self._starting:
             self._starting.add(partition)
-            self._under_way[partition] += 1
+            self._in_flight[partition] += 1
             self._tasks.spawn(self._ask(partition), "trilogue-write")
 
     async def _ask(self, partition: int) -> None:
         self._starting.remove(partition)
-        runs, thens = self._take(self._waiting[partition])
+        runs, callbacks = self._take(self._waiting[partition])
         self._start(partition)
         outcomes: list[Written | TrilogueError]
         try:
             self._stored_on, outcomes = await self._links.ask(partition, _read, MessageType.WRITE, runs)
         except TrilogueError as error:
             outcomes = [error] * len(runs)
-        self._under_way[partition] -= 1
-        for then, outcome in zip(thens, outcomes, strict=True):
-            then(outcome)
+        self._in_flight[partition] -= 1
+        for notify, outcome in zip(callbacks, outcomes, strict=True):
+            notify(outcome)
         self._start(partition)
 
-    def _take(self, waiting: deque[tuple[list[Any], Then]]) -> tuple[list[list[Any]], list[Then]]:
+    def _take(self, waiting: deque[tuple[list[Any], OnOutcome]]) -> tuple[list[list[Any]], list[OnOutcome]]:
         """Dequeue the runs of the next WRITE, which holds at most one run per session and sender."""
         runs: dict[tuple[str, str], list[Any]] = {}
-        thens: list[Then] = []
+        callbacks: list[OnOutcome] = []
         room = self._limits.submit_bytes_max
         while waiting and room > 0 and (sender := (waiting[0][0][0], waiting[0][0][1])) not in runs:
-            run, then = waiting.popleft()
+            run, notify = waiting.popleft()
             runs[sender] = run
-            thens.append(then)
+            callbacks.append(notify)
             room -= RECORD_OVERHEAD_BYTES + MESSAGE_OVERHEAD_BYTES * len(run[4]) + sum(map(len, run[4]))
-        return [*runs.values()], thens
+        return [*runs.values()], callbacks
 
 
-def _read(answer: Any) -> tuple[tuple[int, int, int], list[Written | TrilogueError]]:
-    epoch, copies, machines, items = answer
+def _read(response: Any) -> tuple[tuple[int, int, int], list[Written | TrilogueError]]:
+    epoch, copies, machines, items = response
     for code, _, _ in items:
         if code and code != Code.OUT_OF_ORDER and not is_final(code):
             raise Unavailable(f"a write was temporarily refused: {Code(code).name}")

@@ -128,10 +128,10 @@ class PartitionAccess:
     async def named(self, prefix: str) -> AsyncIterator[SessionBounds]:
         """Yield the reserved sessions whose names start with `prefix`."""
         async with aclosing(self._bulk.sessions(self._bulk.stores_of(self._partition), prefix, reserved=True)) as sessions:
-            async for stretch in sessions:
-                if not stretch.session.startswith(prefix):
+            async for bounds in sessions:
+                if not bounds.session.startswith(prefix):
                     return
-                yield stretch
+                yield bounds
 
 
 async def partitions_of(client: Client) -> int:

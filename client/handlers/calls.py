@@ -183,7 +183,7 @@ class Context:
 
     def send(self, session: str, body: bytes) -> None:
         """Send a message as "@GROUP/SESSION" when this event commits. It is stored exactly once, in call order per session."""
-        self._check_counts("send")
+        self._check_committable("send")
         call, body = self._call, as_bytes(body)
         call.sends.append((check_writable(session), body))
         call.sends_bytes += len(session.encode()) + len(body) + SEND_OVERHEAD_BYTES
@@ -196,7 +196,7 @@ class Context:
         The timer never fires early by the workers' clocks, but can fire late after an outage. A negative delay fires
         immediately. An existing timer with the same name is rescheduled.
         """
-        self._check_counts("later")
+        self._check_committable("later")
         total_s = seconds + 60 * (minutes + 60 * (hours + 24 * days))
         if not total_s <= LATER_S_MAX:
             raise InvalidRange(f"a timer delay of {total_s} s is invalid: pass a number of at most 100 years")
@@ -205,7 +205,7 @@ class Context:
 
     def cancel(self, name: str) -> bool:
         """Cancel the timer with this name, and return whether it existed."""
-        self._check_counts("cancel")
+        self._check_committable("cancel")
         timers = self._call.timers
         self._call.timers = {other: timer for other, timer in timers.items() if other != name}
         return name in timers
@@ -227,7 +227,7 @@ class Context:
         upto = call.event.seq or call.cursor
         return call.host.history(call.cell.session, max(0, upto - check_count("last", last, 1, LIMIT_MAX)), upto)
 
-    def _check_counts(self, what: str) -> None:
+    def _check_committable(self, what: str) -> None:
         if in_step.get():
             raise UsageError(f"ctx.{what} in a step would be lost when the step is skipped: call it after `await ctx.once`")
         if self._call.is_over:
@@ -253,7 +253,7 @@ class HandlerCall:
         "_done_state",
         "_done_timers",
         "_log",
-        "_order",
+        "_effect",
         "_steps",
         "cell",
         "cursor",
@@ -266,9 +266,9 @@ class HandlerCall:
         "timers",
     )  # fmt: skip
 
-    def __init__(self, order: CallHandlerEffect, host: Host) -> None:
-        commit = order.commit
-        self._order, self.cell, self.host = order, order.cell, host
+    def __init__(self, effect: CallHandlerEffect, host: Host) -> None:
+        commit = effect.commit
+        self._effect, self.cell, self.host = effect, effect.cell, host
         self.cursor, self._done_state, self._done_timers = commit.cursor, commit.state, commit.timers
         self.timers: Timers = commit.timers
         self.sends: list[tuple[str, bytes]] = []
@@ -286,8 +286,8 @@ class HandlerCall:
         end_us = now_us() + 1000 * limits.call_ms
         try:
             context.state = codec.load(self._done_state)
-            if self._order.timer:
-                context.cancel(self._order.timer)
+            if self._effect.timer:
+                context.cancel(self._effect.timer)
             for event in self._events():
                 self.event = event
                 returned = function(event, context)
@@ -321,14 +321,14 @@ class HandlerCall:
         self.is_over = True
         if reason is None:
             return self._result()
-        timer, text = self._order.timer, reason[-self.host.limits.parked_text_max :]
+        timer, text = self._effect.timer, reason[-self.host.limits.parked_text_max :]
         failure = Parked(text, self.host.now_us(), self.cursor + (not timer), timer)
         return self._result(failure)._replace(attempts_max=attempts_max)
 
     @property
     def can_claim(self) -> bool:
         """Whether the call is running without a claim for this event, and may take one."""
-        return not self.is_over and self._claimed_at != self.cursor and self._order.claiming is not Claiming.NEVER
+        return not self.is_over and self._claimed_at != self.cursor and self._effect.claiming is not Claiming.NEVER
 
     async def claim(self) -> None:
         """Commit the finished events with a claim on the session. If that commit fails, the call is over."""
@@ -378,10 +378,10 @@ class HandlerCall:
 
     def _result(self, failure: Parked | None = None) -> CallResult:
         sends, self.sends, self._done_sends = self.sends[: self._done_sends], self.sends[self._done_sends :], 0
-        return CallResult(self.cursor, self._done_state, self._done_timers, self._steps, self._order.timer, sends, failure)
+        return CallResult(self.cursor, self._done_state, self._done_timers, self._steps, self._effect.timer, sends, failure)
 
     def _events(self) -> Iterator[Event]:
-        cell, commit, timer, runs, _, _ = self._order
+        cell, commit, timer, runs, _, _ = self._effect
         if timer:
             due_us, body = commit.timers[timer]
             yield Event(cell.session, 0, cell.sender, body, False, timer, due_us)

@@ -99,7 +99,7 @@ MESSAGE_OVERHEAD_BYTES: Final = 48
 DEATHS_MAX: Final = 4
 CLAIMED_MESSAGES_MAX: Final = 256  # Limit for a call that claims its session first.
 CLAIM_POLL_MS: Final = 100
-REST_S_MAX: Final = 3  # A longer retry delay is committed instead of kept in memory.
+MEMORY_DELAY_S_MAX: Final = 3  # A longer retry delay is committed instead of kept in memory.
 ECHOES_MAX: Final = 100  # Warn after this many consecutive commits in which a handler only triggers itself.
 DUE_AT_ONCE_US: Final = 50_000
 
@@ -121,7 +121,7 @@ class Dispatcher:
         self._worker, self._token = worker, token
         self.now_us = 0
         self.effects: list[Effect] = []
-        self.is_on = False
+        self.is_owner = False
         self.busy: dict[str, HandledSession] = {}
         self._idle: OrderedDict[str, HandledSession] = OrderedDict()  # In LRU order.
         self._idle_bytes = 0
@@ -139,16 +139,16 @@ class Dispatcher:
 
     # ------------------------------------------------------------------ the partition
 
-    def turn(self, is_on: bool) -> None:
+    def set_owner(self, is_owner: bool) -> None:
         """Gain or lose ownership of the partition. After a loss, running calls still commit, but no new call starts."""
-        if is_on != self.is_on:
-            self.is_on = is_on
+        if is_owner != self.is_owner:
+            self.is_owner = is_owner
             self._idle.clear()
             self._idle_bytes = 0
-            self._lose_place()
+            self._drop_checkpoint()
 
     @property
-    def wants_above(self) -> int | None:
+    def feed_after(self) -> int | None:
         """The frame to resume the feed after, or None to pause the feed."""
         limits = self._limits
         is_overdue = abs(self.now_us - self._checkpoint_us) >= 1000 * limits.checkpoint_overdue_ms
@@ -164,7 +164,7 @@ class Dispatcher:
         """Whether a checkpoint is loaded, and the next checkpoint could list all busy sessions."""
         return self._frame is not None and len(self.busy) <= self._limits.checkpoint_sessions_max
 
-    def news(self, above: int, upto: int, runs: Iterable[Sequence[Any]], *, are_old: bool = False) -> None:
+    def consume_feed(self, above: int, upto: int, runs: Iterable[Sequence[Any]], *, are_old: bool = False) -> None:
         """Consume the feed's runs in frames `above` + 1 to `upto`. With `are_old`, bodies may be trimmed and are ignored."""
         if above != self._frame:
             return
@@ -185,13 +185,13 @@ class Dispatcher:
             if not are_old:
                 self._keep(cell, run)
         for cell in touched:
-            self._go_on(cell)
+            self._advance(cell)
 
     def tick(self) -> None:
         """Fire due alarms, load the next span's alarms, and write a checkpoint if one is due."""
         alarms, span = self._alarms, self.now_us // SPAN_US
         while self._has_room and alarms and alarms[0][0] <= self.now_us:
-            self._ring(*heappop(alarms))
+            self._fire_alarm(*heappop(alarms))
         if not self._has_room or self._loading is not None:
             return
         if span != self._span:  # This is also true if the clock was set back.
@@ -208,9 +208,9 @@ class Dispatcher:
 
     # ------------------------------------------------------------------ checkpoints
 
-    def checkpoint_loaded(self, asked: LoadCheckpointEffect, number: int, body: bytes | None) -> None:
-        """Resume from the newest checkpoint, which `asked` has loaded."""
-        if asked is not self._checkpointing:
+    def checkpoint_loaded(self, effect: LoadCheckpointEffect, number: int, body: bytes | None) -> None:
+        """Resume from the newest checkpoint, which `effect` has loaded."""
+        if effect is not self._checkpointing:
             return
         frame, span, busy, patterns, self._begin = checkpoint_of(body, self.now_us)
         # Delay the next checkpoint: it would list the same sessions, and two workers would keep waking them for each other.
@@ -218,12 +218,12 @@ class Dispatcher:
         self._frame = frame if {*self._patterns} <= {*patterns} else self._begin
         self._load_alarms(span, span)
         for session, begins_after in busy.items():
-            self._ring(NEVER, session, begins_after)
+            self._fire_alarm(NEVER, session, begins_after)
 
-    def _lose_place(self) -> None:
+    def _drop_checkpoint(self) -> None:
         self._frame = self._loading = self._checkpointing = None
         self._alarms, self._passed, self._span_name, self._span_head = [], [], "", 0
-        if self.is_on:
+        if self.is_owner:
             self._checkpointing = LoadCheckpointEffect(self._names.checkpoints)
             self.effects.append(self._checkpointing)
 
@@ -241,20 +241,20 @@ class Dispatcher:
         self._has_changed, self._checkpoint_us, self._passed = False, self.now_us, []
         self.effects.append(self._checkpointing)
 
-    def _checkpoint_written(self, write: WriteRunEffect, counts: bool) -> None:
+    def _checkpoint_written(self, write: WriteRunEffect, is_stored: bool) -> None:
         if write is not self._checkpointing:
             return
-        if counts:
+        if is_stored:
             self._checkpointing, self._checkpoints = None, write.first_n
             self.effects += write.what
         else:
-            self._lose_place()
+            self._drop_checkpoint()
 
     # ------------------------------------------------------------------ alarms
 
-    def alarms_loaded(self, asked: LoadAlarmsEffect, span: int, runs: Iterable[Sequence[Any]]) -> None:
-        """Schedule the alarms of a time span, which `asked` has loaded."""
-        if asked is not self._loading:
+    def alarms_loaded(self, effect: LoadAlarmsEffect, span: int, runs: Iterable[Sequence[Any]]) -> None:
+        """Schedule the alarms of a time span, which `effect` has loaded."""
+        if effect is not self._loading:
             return
         if self._span_head and span > self._span:
             self._passed.append(TrimSessionEffect(self._span_name, self._span_head + 1))
@@ -277,15 +277,15 @@ class Dispatcher:
         if run[1] == self._span_name:
             self._span_head = max(self._span_head, run[4] + len(run[7]) - 1)
 
-    def _ring(self, due_us: int, session: str, begins_after: int | None = None) -> None:
+    def _fire_alarm(self, due_us: int, session: str, begins_after: int | None = None) -> None:
         if due_us == AT_ONCE and session in self.busy:  # Pause, or an operator's commit would always lose the race.
-            self.busy[session].rest_ms = self._limits.operator_ms
+            self.busy[session].delay_ms = self._limits.operator_ms
             self.busy[session].must_check = True
         cell = self.busy.get(session) or self._wake(session)
         if cell is not None:
-            cell.is_stale, cell.rang_us = True, max(cell.rang_us, due_us)
+            cell.is_stale, cell.fired_us = True, max(cell.fired_us, due_us)
             cell.begins_after = min((seq for seq in (begins_after, cell.begins_after) if seq is not None), default=None)
-            self._go_on(cell)
+            self._advance(cell)
 
     # ------------------------------------------------------------------ sessions in memory
 
@@ -304,8 +304,8 @@ class Dispatcher:
     def _make_idle(self, cell: HandledSession) -> None:
         del self.busy[cell.session]
         self._has_changed = True
-        if self.is_on and not cell.is_new:
-            cell.waiting, cell.waiting_bytes, cell.rang_us, cell.tries = [], 0, 0, 0
+        if self.is_owner and not cell.is_new:
+            cell.waiting, cell.waiting_bytes, cell.fired_us, cell.tries = [], 0, 0, 0
             self._idle[cell.session] = cell
             self._idle_bytes += cell.commit_bytes
             while len(self._idle) > self._limits.idle_sessions_max or self._idle_bytes > self._limits.idle_bytes_max:
@@ -324,12 +324,12 @@ class Dispatcher:
 
     # ------------------------------------------------------------------ what a session does next
 
-    def _go_on(self, cell: HandledSession) -> None:
+    def _advance(self, cell: HandledSession) -> None:
         """Advance the session until it has to wait for a response or becomes idle."""
         while not cell.awaited:
             commit = cell.commit
-            if cell.rest_ms and (cell.refused or not (cell.unsent or cell.results or cell.is_called)):
-                self._await(cell, DelayEffect(cell, cell.rest_ms))
+            if cell.delay_ms and (cell.refused or not (cell.unsent or cell.results or cell.is_called)):
+                self._await(cell, DelayEffect(cell, cell.delay_ms))
             elif cell.unsent:
                 self._send(cell)
             elif cell.results:
@@ -337,10 +337,10 @@ class Dispatcher:
             elif cell.is_called:
                 self._watch_call(cell)
                 return
-            elif self.is_on and (commit is None or cell.is_stale):
+            elif self.is_owner and (commit is None or cell.is_stale):
                 self._await(cell, LoadCommitEffect(cell, cell.is_stale))
                 cell.is_stale = False
-            elif not self.is_on or commit is None or not self._begin_next(cell, commit):
+            elif not self.is_owner or commit is None or not self._begin_next(cell, commit):
                 self._make_idle(cell)
                 return
 
@@ -348,9 +348,9 @@ class Dispatcher:
         cell.awaited += 1
         self.effects.append(effect)
 
-    def _answered(self, cell: HandledSession) -> None:
+    def _responded(self, cell: HandledSession) -> None:
         cell.awaited -= 1
-        self._go_on(cell)
+        self._advance(cell)
 
     def _begin_next(self, cell: HandledSession, commit: HandlerCommit) -> bool:
         """Start the next event (rules 4, 5, 6, 10 and 18). Return False if there is nothing to do."""
@@ -379,14 +379,14 @@ class Dispatcher:
                 runs = [*takewhile(lambda run: run.stored_at_us <= due_us, runs)]
                 timer = "" if runs else first
         if timer or runs:
-            order = CallHandlerEffect(cell, commit, timer, () if timer else runs)
+            effect = CallHandlerEffect(cell, commit, timer, () if timer else runs)
             if claim is not None or self.is_careful or commit.cursor < cell.singly_upto:
-                order = self._guarded(order)
-                if order.deaths >= DEATHS_MAX:
-                    self._give_up_on_killer(order)
+                effect = self._guarded(effect)
+                if effect.deaths >= DEATHS_MAX:
+                    self._give_up_after_deaths(effect)
                     return True
             cell.is_called, cell.called_us = True, self.now_us
-            self.effects.append(order)
+            self.effects.append(effect)
         elif commit.timers and not commit.alarm_us:
             self._commit(cell, commit)
         else:
@@ -399,8 +399,8 @@ class Dispatcher:
         cell.number, cell.commit_bytes, cell.is_new = number, len(body or b""), body is None
         if body is not None:
             commit = commit_of(body)
-            has_rung = 0 < commit.alarm_us <= max(cell.rang_us, self.now_us)
-            cell.commit, cell.unsent = commit._replace(alarm_us=0) if has_rung else commit, commit.sends
+            has_fired = 0 < commit.alarm_us <= max(cell.fired_us, self.now_us)
+            cell.commit, cell.unsent = commit._replace(alarm_us=0) if has_fired else commit, commit.sends
             cell.head = max(cell.head, head, commit.cursor + bool(commit.steps and not commit.steps_timer))
             if commit.parked is not None and commit.parked.retry_us:
                 cell.head = max(cell.head, commit.parked.seq)
@@ -412,55 +412,57 @@ class Dispatcher:
                 cell.waiting, cell.waiting_bytes = [], 0
         if before is None or before.cursor != cell.commit.cursor:
             cell.tries = 0
-        cell.rest_ms = 0
-        self._answered(cell)
+        cell.delay_ms = 0
+        self._responded(cell)
 
-    def read(self, asked: ReadMessagesEffect, runs: Sequence[Sequence[Any]]) -> None:
+    def read(self, effect: ReadMessagesEffect, runs: Sequence[Sequence[Any]]) -> None:
         """Handle the response to a read, which has the first untrimmed messages of the requested range."""
-        cell, commit = asked.cell, asked.cell.commit
+        cell, commit = effect.cell, effect.cell.commit
         assert commit is not None
         cell.waiting, cell.waiting_bytes = [], 0
         for run in runs:
             self._keep(cell, run)
-        last_gone = runs[0][4] - 1 if runs else asked.upto
-        if not runs and asked.upto < cell.head:
-            self._await(cell, ReadMessagesEffect(cell, asked.upto, min(cell.head, asked.upto + self._limits.page_messages_max)))
+        last_gone = runs[0][4] - 1 if runs else effect.upto
+        if not runs and effect.upto < cell.head:
+            self._await(
+                cell, ReadMessagesEffect(cell, effect.upto, min(cell.head, effect.upto + self._limits.page_messages_max))
+            )
         elif cell.is_new:
             cell.commit = HandlerCommit(last_gone)
         elif last_gone > commit.cursor:
             reason = f"messages {commit.cursor + 1} to {last_gone} were trimmed before they were handled"
             self._commit(cell, commit._replace(parked=Parked(reason, self.now_us, last_gone), claim=None))
-        self._answered(cell)
+        self._responded(cell)
 
-    def rested(self, cell: HandledSession) -> None:
+    def delay_ended(self, cell: HandledSession) -> None:
         """Resume the session after its delay."""
-        cell.rest_ms = 0
-        self._answered(cell)
+        cell.delay_ms = 0
+        self._responded(cell)
 
     # ------------------------------------------------------------------ claims
 
     def still_running(self, cell: HandledSession) -> None:
         """Call this periodically for a running call. It renews the claim (rule 18), or replaces alarms (rules 16, 21)."""
         if cell.is_called and not self._has_room:
-            cell.must_check, cell.must_renew = True, not self.is_on
-            self._go_on(cell)
+            cell.must_check, cell.must_renew = True, not self.is_owner
+            self._advance(cell)
 
-    def checked(self, asked: CheckCommitEffect, number: int, is_alive: bool) -> None:
+    def checked(self, effect: CheckCommitEffect, number: int, is_alive: bool) -> None:
         """Handle a check: `number` is that of the newest commit, and `is_alive` refers to the worker that holds the claim."""
-        cell = asked.cell
+        cell = effect.cell
         if number > cell.number:
             cell.commit = None
-        elif asked.claim is not None and not is_alive:
+        elif effect.claim is not None and not is_alive:
             assert cell.commit is not None
             cell.dead_claim, cell.singly_upto = cell.number, min(cell.head, cell.commit.cursor + CLAIMED_MESSAGES_MAX)
-        elif asked.claim is not None:
+        elif effect.claim is not None:
             if cell.watched is None or cell.watched[0] != cell.number:
                 cell.watched = cell.number, self.now_us
             if abs(self.now_us - cell.watched[1]) >= 1000 * self._limits.feed_silent_ms:
                 cell.expired_claim = cell.number
             else:
-                cell.rest_ms = CLAIM_POLL_MS
-        self._answered(cell)
+                cell.delay_ms = CLAIM_POLL_MS
+        self._responded(cell)
 
     def _watch_call(self, cell: HandledSession) -> None:
         """Cancel a running call, check its commit or renew its claim, while it has no result to commit (rules 18 and 21)."""
@@ -476,18 +478,18 @@ class Dispatcher:
     def _holds(self, commit: HandlerCommit) -> bool:
         return commit.claim is not None and commit.claim.token == self._token
 
-    def _guarded(self, order: CallHandlerEffect) -> CallHandlerEffect:
+    def _guarded(self, effect: CallHandlerEffect) -> CallHandlerEffect:
         """Decide how a call claims its session, and limit its messages (rules 19 and 20)."""
-        cell, cursor, deaths = order.cell, order.commit.cursor, _deaths(order.cell, order.commit)
-        claim = order.commit.claim
+        cell, cursor, deaths = effect.cell, effect.commit.cursor, _deaths(effect.cell, effect.commit)
+        claim = effect.commit.claim
         # The holder may only be slow. Seizing a claim at most once keeps two slow workers from undoing each other forever.
         if claim is not None and cell.expired_claim == cell.number and (claim.is_seized or not self.is_careful):
-            return order._replace(claiming=Claiming.NEVER)
+            return effect._replace(claiming=Claiming.NEVER)
         is_suspect = deaths > 0 or cursor < cell.singly_upto
         if not is_suspect and not self.is_careful:
-            return order
-        runs = _up_to(order.runs, cursor + (1 if is_suspect else CLAIMED_MESSAGES_MAX))
-        return order._replace(runs=runs, claiming=Claiming.FIRST, deaths=deaths)
+            return effect
+        runs = _up_to(effect.runs, cursor + (1 if is_suspect else CLAIMED_MESSAGES_MAX))
+        return effect._replace(runs=runs, claiming=Claiming.FIRST, deaths=deaths)
 
     # ------------------------------------------------------------------ failures
 
@@ -506,18 +508,18 @@ class Dispatcher:
             self._give_up(cell, commit, failure, result.sends)
             return
         delay_s = policy.delay_s(cell.tries, crc32(f"{cell.name}{self.now_us}".encode()) / 2**32)
-        if before is not None or cell.tries >= self._limits.call_tries_max or delay_s > REST_S_MAX:
+        if before is not None or cell.tries >= self._limits.call_tries_max or delay_s > MEMORY_DELAY_S_MAX:
             failure = failure._replace(retry_us=self.now_us + round(1e6 * delay_s))
             self._commit(cell, commit._replace(parked=failure), result.sends)
             return
-        cell.rest_ms = round(1000 * delay_s)
+        cell.delay_ms = round(1000 * delay_s)
         if commit.cursor > last.cursor or last.claim is not None or commit.steps != last.steps:
             self._commit(cell, commit, result.sends)
 
-    def _give_up_on_killer(self, order: CallHandlerEffect) -> None:
-        cell, commit, timer = order.cell, order.commit, order.timer
-        reason = f"{order.deaths} workers have died while they handled this event: it may exhaust memory, or crash a library"
-        failure = Parked(reason, self.now_us, commit.cursor + (not timer), timer, attempts=order.deaths)
+    def _give_up_after_deaths(self, effect: CallHandlerEffect) -> None:
+        cell, commit, timer = effect.cell, effect.commit, effect.timer
+        reason = f"{effect.deaths} workers have died while they handled this event: it may exhaust memory, or crash a library"
+        failure = Parked(reason, self.now_us, commit.cursor + (not timer), timer, attempts=effect.deaths)
         self._give_up(cell, commit._replace(claim=None), failure, ())
 
     def _give_up(
@@ -550,7 +552,7 @@ class Dispatcher:
         cell.is_called = result is not None and result.waiter is not None
         if result is not None:
             cell.results.append(result)
-        self._go_on(cell)
+        self._advance(cell)
 
     def _take_result(self, cell: HandledSession, result: CallResult) -> None:
         last = cell.commit
@@ -594,12 +596,12 @@ class Dispatcher:
                 WarnEffect(f"echo {cell.handler.pattern}", f"{text}: if that is not intended, check `event.own`")
             )
 
-    def _tries_again(self, cell: HandledSession) -> bool:
+    def _will_retry(self, cell: HandledSession) -> bool:
         """Count a refused send, and return whether it will be retried after a delay."""
         cell.tries += 1
         if cell.tries >= self._limits.call_tries_max:
             return False
-        cell.rest_ms = round(1000 * retry_after_s(cell.tries - 1))
+        cell.delay_ms = round(1000 * retry_after_s(cell.tries - 1))
         return True
 
     def _commit(
@@ -639,20 +641,20 @@ class Dispatcher:
         if cell is not None and write.sender_id != WRITER:
             self._sent(cell, write, outcome)
             return
-        counts = outcome is not None and not outcome.code and not outcome.duplicate
-        if counts and write.first_n % self._limits.commits_kept_max == 0:
+        is_stored = outcome is not None and not outcome.code and not outcome.duplicate
+        if is_stored and write.first_n % self._limits.commits_kept_max == 0:
             self.effects.append(TrimSessionEffect(write.session, write.first_n))
         if cell is None:
-            self._checkpoint_written(write, counts)
+            self._checkpoint_written(write, is_stored)
             return
-        if counts:
+        if is_stored:
             cell.number, cell.commit, cell.unsent = write.first_n, write.what, write.what.sends
             cell.commit_bytes, cell.is_new = len(write.bodies[0]), False
         else:
             cell.commit = None
         if write.waiter is not None:
-            self.effects.append(ResumeCallEffect(write.waiter, counts))
-        self._answered(cell)
+            self.effects.append(ResumeCallEffect(write.waiter, is_stored))
+        self._responded(cell)
 
     def _sent(self, cell: HandledSession, write: WriteRunEffect, outcome: Written | None) -> None:
         """Handle a send's outcome. It is refused only by a replaced SessionActor, or if its target is closed or was
@@ -664,13 +666,13 @@ class Dispatcher:
             violated("a send was written before its commit")
         if outcome.code != Code.OK:
             cell.unsent, cell.refused = [*cell.unsent, write.what], True
-        if cell.awaited == 1 and cell.refused and not self._tries_again(cell):
+        if cell.awaited == 1 and cell.refused and not self._will_retry(cell):
             refused, cell.unsent, cell.refused = cell.unsent, (), False
             if not commit.needs_operator:
                 reason = f"session {refused[0][0]!r} refuses the handler's messages: is it closed, or was a backup restored?"
                 parked = Parked(reason, self.now_us, commit.cursor, refused=refused)
                 self._commit(cell, commit._replace(parked=parked, next_n={}, claim=None))
-        self._answered(cell)
+        self._responded(cell)
 
 
 def _deaths(cell: HandledSession, commit: HandlerCommit) -> int:

@@ -20,7 +20,7 @@ class PendingRun(NamedTuple):
 
 
 class CallResult(NamedTuple):
-    """A call's output since its last result. If `waiter` is set, the call is suspended until a `ResumeCallEffect` effect."""
+    """A call's output since its last result. If `waiter` is set, the call is suspended until a `ResumeCallEffect`."""
 
     cursor: int
     state: bytes
@@ -43,12 +43,12 @@ class Claiming(Enum):
 
 
 class HandledSession:
-    """The in-memory state of one session. Only the dispatcher modifies it."""
+    """The in-memory state of one session, called its *cell*. Only the dispatcher modifies it."""
 
     __slots__ = (
         "awaited", "begins_after", "called_us", "commit", "commit_bytes", "dead_claim", "echoes", "expired_claim", "failed_us",
-        "handler", "head", "is_called", "is_new", "is_stale", "must_check", "must_renew", "name", "number", "rang_us",
-        "refused", "rest_ms", "results", "sender", "session", "singly_upto", "tries", "unsent", "waiting", "waiting_bytes",
+        "handler", "head", "is_called", "is_new", "is_stale", "must_check", "must_renew", "name", "number", "fired_us",
+        "refused", "delay_ms", "results", "sender", "session", "singly_upto", "tries", "unsent", "waiting", "waiting_bytes",
         "watched",
     )  # fmt: skip
 
@@ -58,7 +58,7 @@ class HandledSession:
         self.commit: HandlerCommit | None = None  # Message `number` of the session `name`, or None if it must be loaded.
         self.is_new = False  # True if no commit is stored, and `commit` only holds the starting cursor.
         self.is_stale = False  # True if an alarm has fired since the commit was loaded.
-        self.rang_us = 0  # Due time of the latest alarm that has fired.
+        self.fired_us = 0  # Due time of the latest alarm that has fired.
         self.begins_after: int | None = None  # The seq before the first message that this worker has seen.
         self.head = 0  # The last known seq.
         self.waiting: list[PendingRun] = []  # Consecutive runs, without gaps.
@@ -68,7 +68,7 @@ class HandledSession:
         self.results: list[CallResult] = []
         self.unsent: Sequence[Send] = ()
         self.refused = False  # True if one of the sends was refused.
-        self.tries = self.rest_ms = 0
+        self.tries = self.delay_ms = 0
         self.called_us = self.failed_us = 0  # When the call began, and when the event first failed.
         self.must_check = self.must_renew = False  # Pending commit check and claim renewal for the running call.
         self.watched: tuple[int, int] | None = None  # A commit with another worker's claim, and when it was first seen.
@@ -144,7 +144,7 @@ class WriteRunEffect(NamedTuple):
 
 
 class DelayEffect(NamedTuple):
-    """Wait for `ms` milliseconds. The response event is `rested`."""
+    """Wait for `ms` milliseconds. The response event is `delay_ended`."""
 
     cell: HandledSession
     ms: int

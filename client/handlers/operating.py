@@ -53,13 +53,13 @@ def _now_us() -> int:
     return time_ns() // 1000
 
 
-async def _places(client: Client, group: str) -> list[tuple[PartitionAccess, GroupSessionNames]]:
+async def _all_partitions(client: Client, group: str) -> list[tuple[PartitionAccess, GroupSessionNames]]:
     count = await partitions_of(client)
     PartitionAccess(client, 0).links.routes.trust.need_all_rights("run or manage handlers")
     return [(PartitionAccess(client, number), GroupSessionNames(check_group(group), number, count)) for number in range(count)]
 
 
-async def _place_of(client: Client, group: str, session: str) -> tuple[PartitionAccess, GroupSessionNames]:
+async def _partition_for(client: Client, group: str, session: str) -> tuple[PartitionAccess, GroupSessionNames]:
     count = await partitions_of(client)
     number = partition_of(check_session(session), count)
     return PartitionAccess(client, number), GroupSessionNames(check_group(group), number, count)
@@ -82,13 +82,13 @@ async def begin_group(client: Client, group: Group) -> None:
             first = Checkpoint(frame, _now_us() // SPAN_US, {}, group.patterns, frame)
             await access.write_next(names.checkpoints, number + 1, pack(first))
 
-    await asyncio.gather(*(begin(*place) for place in await _places(client, group.name)))
+    await asyncio.gather(*(begin(*one) for one in await _all_partitions(client, group.name)))
 
 
 async def has_retention(client: Client) -> bool:
     """Return whether the system deletes old messages automatically."""
     return await PartitionAccess(client, 0).links.ask(
-        0, lambda said: bool(said["keep_s"] or said["keep_bytes"]), MessageType.STATUS
+        0, lambda status: bool(status["keep_s"] or status["keep_bytes"]), MessageType.STATUS
     )
 
 
@@ -103,10 +103,10 @@ async def groups(client: Client) -> list[str]:
 
 async def remove(client: Client, group: str) -> int:
     """Delete the group's states and timers, and return the number of sessions. Raises `UsageError` if it has workers."""
-    places, removed = await _places(client, group), 0
-    if any(await asyncio.gather(*(workers_of(*place) for place in places))):
+    partitions, removed = await _all_partitions(client, group), 0
+    if any(await asyncio.gather(*(workers_of(*one) for one in partitions))):
         raise UsageError(f"{group} has workers: `trilogue handlers stop {group}` first")
-    for access, names in reversed(places):  # Partition 0 goes last, so that `groups` lists the group until the end.
+    for access, names in reversed(partitions):  # Partition 0 goes last, so that `groups` lists the group until the end.
         removed += await _trim_all(access, names.all_commits)
         await _trim_all(access, names.all_alarms)
         heads = await access.heads([names.checkpoints, names.parked, names.takeovers, names.workers])
@@ -139,7 +139,7 @@ async def _trim_all(access: PartitionAccess, prefix: str) -> int:
 
 async def state(client: Client, group: Group, session: str, after: int, timeout_s: float | None) -> Any:
     """Implement `App.state`."""
-    access, names = await _place_of(client, group.name, session)
+    access, names = await _partition_for(client, group.name, session)
     handler = group.handler_of(session)
     if handler is None:
         raise UsageError(f"{group.name} has no handler for session {session!r}: its patterns are {group.patterns}")
@@ -182,7 +182,7 @@ async def _commit_with(client: Client, access: PartitionAccess, name: str, seq: 
 
 async def order(client: Client, group: str, session: str, what: Order) -> bool:
     """Retry, skip, pause or resume a session, and return whether it changed. Raises `UsageError` if that is impossible."""
-    access, names = await _place_of(client, group, session)
+    access, names = await _partition_for(client, group, session)
     name, seen = names.commits(session), list[tuple[object, ...]]()
 
     async def once() -> bool:
@@ -192,9 +192,9 @@ async def order(client: Client, group: str, session: str, what: Order) -> bool:
         seen.append(_obstacle(commit))
         is_same = what == "pause" or seen[-1] == seen[0]  # A retry must not skip a second message.
         changed = _changed(commit, what, head) if is_same else None
-        counts = changed is None or await access.write_next(name, number + 1, pack(changed))
+        is_stored = changed is None or await access.write_next(name, number + 1, pack(changed))
         await _wake(access, names, session)
-        if not counts:
+        if not is_stored:
             raise Unavailable(f"a worker kept changing session {session!r} concurrently: try again")
         return changed is not None
 
@@ -240,12 +240,12 @@ def _changed(commit: HandlerCommit, what: Order, head: int) -> HandlerCommit | N
 
 async def status(client: Client, group: str) -> dict[str, Any]:
     """Return the data of `trilogue handlers status --json`. For a large backlog, `behind` is a lower bound (not `exact`)."""
-    places = await _places(client, group)
+    partitions = await _all_partitions(client, group)
     workers: dict[str, list[int]] = {}
-    for number, found in enumerate(await asyncio.gather(*(workers_of(*place) for place in places))):
-        for name, is_on in found.items():
-            workers.setdefault(name, []).extend([number] * is_on)
-    parts = await asyncio.gather(*(_behind(*place) for place in places))
+    for number, found in enumerate(await asyncio.gather(*(workers_of(*one) for one in partitions))):
+        for name, is_owner in found.items():
+            workers.setdefault(name, []).extend([number] * is_owner)
+    parts = await asyncio.gather(*(_behind(*one) for one in partitions))
     behind = {
         "sessions": sum(one["sessions"] for one in parts),
         "messages": sum(one["messages"] for one in parts),
@@ -253,7 +253,7 @@ async def status(client: Client, group: str) -> dict[str, Any]:
         "exact": all(one["exact"] for one in parts),
     }
     parked = sorted((item for one in parts for item in one["parked"]), key=lambda item: -item["for_s"])
-    notices = await read_notices(*places[0], workers)
+    notices = await read_notices(*partitions[0], workers)
     conflict = pattern_conflict(notices)
     warnings = [*[conflict] * (conflict is not None), *dict.fromkeys(text for one in notices.values() for text in one.warnings)]
     return {
@@ -331,8 +331,8 @@ async def _noted(access: PartitionAccess, names: GroupSessionNames) -> dict[str,
 
 async def forget_unparked(client: Client, group: str) -> None:
     """Run `review_parked` in each partition."""
-    for place in await _places(client, group):
-        await review_parked(*place)
+    for one in await _all_partitions(client, group):
+        await review_parked(*one)
 
 
 async def review_parked(access: PartitionAccess, names: GroupSessionNames) -> None:

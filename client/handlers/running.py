@@ -30,7 +30,7 @@ class CallHost(Host, Protocol):
     """The partition's interface to its running calls."""
 
     @property
-    def is_on(self) -> bool:
+    def is_owner(self) -> bool:
         """Whether this worker owns the partition."""
 
     def report(self, cell: HandledSession, result: CallResult | None) -> None:
@@ -101,10 +101,10 @@ class RunningCalls:
         self._slots = asyncio.Semaphore(host.limits.calls_at_once_max)
         self._sweep_timer = Timer(self._sweep)
 
-    def start(self, order: CallHandlerEffect) -> None:
+    def start(self, effect: CallHandlerEffect) -> None:
         """Start a call in a task."""
-        one = self._running[order.cell] = _Running(HandlerCall(order, self._host))
-        work = self._run_claimed(order, one) if order.claiming is Claiming.FIRST else self._run(one)
+        one = self._running[effect.cell] = _Running(HandlerCall(effect, self._host))
+        work = self._run_claimed(effect, one) if effect.claiming is Claiming.FIRST else self._run(one)
         one.task = self._tasks.spawn(work, "trilogue-handler")
         if not self._sweep_timer.is_set:
             self._sweep_timer.after(SWEEP_S)
@@ -126,15 +126,15 @@ class RunningCalls:
         for one in [*self._running.values()]:
             self._forget(one)
 
-    async def _run_claimed(self, order: CallHandlerEffect, one: _Running) -> None:
-        async with self._isolation.slot(order.deaths):
+    async def _run_claimed(self, effect: CallHandlerEffect, one: _Running) -> None:
+        async with self._isolation.slot(effect.deaths):
             await self._run(one, claims_first=True)
-            await self._host.committed(order.cell)
+            await self._host.committed(effect.cell)
 
     async def _run(self, one: _Running, *, claims_first: bool = False) -> None:
         call, handler = one.call, one.call.cell.handler
         async with self._slots:
-            if self._host.is_on:
+            if self._host.is_owner:
                 one.began_s = self._loop.time()
                 if claims_first:
                     await call.claim()

@@ -78,11 +78,11 @@ _live_tokens: set[bytes] = set()  # The claim tokens of this process's running w
 class HandlerWorker:
     """One worker of a group, in the event loop of its open client."""
 
-    def __init__(self, group: Group, client: Client, seat: WorkerSlot) -> None:
-        self.group, self.client, self.seat = group, client, seat
+    def __init__(self, group: Group, client: Client, slot: WorkerSlot) -> None:
+        self.group, self.client, self.slot = group, client, slot
         self.tasks = Tasks(lambda _, error: self.stop(error))
         self.stopped = asyncio.Event()
-        self.token, self.isolation, self.notices = secrets.token_bytes(8), Isolation(), Notices(group, seat.worker)
+        self.token, self.isolation, self.notices = secrets.token_bytes(8), Isolation(), Notices(group, slot.worker)
         self._error: BaseException | None = None
 
     async def run(self, on_ready: Callable[[], object] = lambda: None) -> None:
@@ -151,15 +151,15 @@ class _PartitionWorker:
         self._access = PartitionAccess(worker.client, names.partition)
         self.limits = limits = self._access.limits
         group, self.warn = worker.group, worker.notices.warn
-        self._dispatcher = Dispatcher(names, group.patterns, group.handler_of, limits, worker.seat.worker, worker.token)
+        self._dispatcher = Dispatcher(names, group.patterns, group.handler_of, limits, worker.slot.worker, worker.token)
         self._loop = asyncio.get_running_loop()
         self._context = copy_context()  # No call may inherit another call's context variables.
         self._context.run(spawned.set, self._plain_call_spawned)
         self._plain_cell: HandledSession | None = None  # The session whose non-async handler is running.
         self._effects: deque[Effect] = deque()
-        self._is_due = self._has_ended = False
+        self._is_scheduled = self._has_ended = False
         self._progress = asyncio.Event()  # Set whenever all effects have been executed.
-        self._timer = Timer(self._soon)
+        self._timer = Timer(self._schedule)
         self._calls = RunningCalls(self, self._tasks, worker.isolation)
         self._owning: asyncio.Task[None] | None = None  # A task that runs while this worker owns the partition.
         self._counted = asyncio.Event()  # Set once `recover` has counted the takeover.
@@ -176,7 +176,7 @@ class _PartitionWorker:
             self._access.links.ask, self._names.partition, lambda _: None, MessageType.DISMISS, self._names.group, True
         )
         self._tasks.spawn(retry_forever(leave), "trilogue-leave")
-        self._turn(False, 0)
+        self._set_owner(False, 0)
         await self._until(lambda: not self._dispatcher.busy, self.limits.worker_end_ms)
         self._calls.abandon()
         await self._until(lambda: not self._dispatcher.busy, self.limits.settle_ms)
@@ -187,10 +187,10 @@ class _PartitionWorker:
         self._timer.stop()
         self._calls.close()
 
-    async def _until(self, is_so: Callable[[], bool], ms: int) -> None:
+    async def _until(self, condition: Callable[[], bool], ms: int) -> None:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(ms / 1000):
-                while not is_so():
+                while not condition():
                     self._progress.clear()
                     await self._progress.wait()
 
@@ -199,34 +199,34 @@ class _PartitionWorker:
     async def _follow(self) -> None:
         dispatcher, limits = self._dispatcher, self.limits
         while True:
-            if dispatcher.is_on and dispatcher.wants_above is None:
-                await self._until(lambda: dispatcher.wants_above is not None, limits.feed_tick_ms)
-            above = dispatcher.wants_above
-            turn, upto, pages = await retry_forever(partial(self._ask_feed, above))
-            if turn == FeedOwnership.END or self._worker.stopped.is_set():
+            if dispatcher.is_owner and dispatcher.feed_after is None:
+                await self._until(lambda: dispatcher.feed_after is not None, limits.feed_tick_ms)
+            above = dispatcher.feed_after
+            ownership, upto, pages = await retry_forever(partial(self._poll_feed, above))
+            if ownership == FeedOwnership.END or self._worker.stopped.is_set():
                 self._worker.stop()
                 return
-            self._turn(turn == FeedOwnership.ON, upto)
-            if above is None or turn == FeedOwnership.OFF:
+            self._set_owner(ownership == FeedOwnership.ON, upto)
+            if above is None or ownership == FeedOwnership.OFF:
                 continue
             if pages is None:
                 upto, runs = await retry_forever(partial(self._access.frames, above, upto))
-                self._now().news(above, upto, runs, are_old=True)
+                self._now().consume_feed(above, upto, runs, are_old=True)
             else:
-                dispatcher.news(above, upto, chain.from_iterable(map(unpack_items, pages)))
-                self._carry_out()
+                dispatcher.consume_feed(above, upto, chain.from_iterable(map(unpack_items, pages)))
+                self._run_effects()
                 await asyncio.sleep(0)  # Let the commits go out before the next feed request.
 
-    def _turn(self, is_on: bool, upto: int) -> None:
-        if is_on != self._dispatcher.is_on:
+    def _set_owner(self, is_owner: bool, upto: int) -> None:
+        if is_owner != self._dispatcher.is_owner:
             if self._owning is not None:
                 self._owning.cancel()
-            if is_on:
+            if is_owner:
                 self._counted.clear()
                 self._owning = self._tasks.spawn(self._own(upto), "trilogue-partition")
             else:
                 self._counted.set()
-        self._now().turn(is_on)
+        self._now().set_owner(is_owner)
 
     async def _own(self, backlog_upto: int) -> None:
         await recover(self._access, self._names, self._dispatcher, backlog_upto, self._counted)
@@ -236,31 +236,31 @@ class _PartitionWorker:
                 await review_parked(self._access, self._names)
             await asyncio.sleep(REVIEW_S)
 
-    async def _ask_feed(self, above: int | None) -> Any:
-        link, seat = self._access.links.link(self._names.partition), self._worker.seat
-        if link.connection is None and (seat.place - link.partition) % seat.places and not self._dispatcher.is_on:
+    async def _poll_feed(self, above: int | None) -> Any:
+        link, slot = self._access.links.link(self._names.partition), self._worker.slot
+        if link.connection is None and (slot.place - link.partition) % slot.places and not self._dispatcher.is_owner:
             await link.readable(self._access.links.deadline())
             await asyncio.sleep(self.limits.look_ms / 1000)  # After a failover, let the previous owner request the feed first.
-        return await link.poll(self.limits.feed_wait_ms, MessageType.FEED, above, *seat)
+        return await link.poll(self.limits.feed_wait_ms, MessageType.FEED, above, *slot)
 
     # ------------------------------------------------------------------ effects
 
     def _now(self) -> Dispatcher:
         """Return the dispatcher with its clock updated, and schedule the execution of its effects."""
-        if not self._is_due:
-            self._soon()
+        if not self._is_scheduled:
+            self._schedule()
         return self._dispatcher
 
-    def _soon(self) -> None:
+    def _schedule(self) -> None:
         self._dispatcher.now_us = self.now_us()
-        self._is_due = True
-        self._loop.call_soon(self._carry_out, context=self._context)
+        self._is_scheduled = True
+        self._loop.call_soon(self._run_effects, context=self._context)
 
-    def _carry_out(self) -> None:
-        if not self._is_due or self._has_ended:
+    def _run_effects(self) -> None:
+        if not self._is_scheduled or self._has_ended:
             return
         dispatcher, effects, clock = self._dispatcher, self._effects, self._loop.time
-        self._is_due = False
+        self._is_scheduled = False
         end_s = clock() + self.limits.worker_turn_ms / 1000
         try:
             dispatcher.tick()
@@ -269,7 +269,7 @@ class _PartitionWorker:
                 dispatcher.effects.clear()
                 self._do(effects.popleft())
                 if clock() > end_s:
-                    self._soon()
+                    self._schedule()
                     return
         except Exception as error:
             self._worker.stop(error)
@@ -303,7 +303,7 @@ class _PartitionWorker:
         elif isinstance(effect, WarnEffect):
             self.warn(*effect)
         else:
-            self._tasks.spawn(self._answer(effect), "trilogue-answer")
+            self._tasks.spawn(self._do_async(effect), "trilogue-answer")
 
     def _written(self, write: WriteRunEffect, outcome: Written | TrilogueError) -> None:
         try:
@@ -313,10 +313,10 @@ class _PartitionWorker:
         except Exception as error:
             self._worker.stop(error)
 
-    async def _answer(self, effect: DelayEffect | LoadCheckpointEffect | LoadAlarmsEffect) -> None:
+    async def _do_async(self, effect: DelayEffect | LoadCheckpointEffect | LoadAlarmsEffect) -> None:
         if isinstance(effect, DelayEffect):
             await asyncio.sleep(effect.ms / 1000)
-            self._now().rested(effect.cell)
+            self._now().delay_ended(effect.cell)
         elif isinstance(effect, LoadCheckpointEffect):
             [newest] = await retry_forever(partial(self._access.newest, [effect.session]))
             self._now().checkpoint_loaded(effect, *newest)
@@ -341,14 +341,14 @@ class _PartitionWorker:
         return len(checks)
 
     def _is_alive(self, claim: Claim, connected: set[str]) -> bool:
-        if claim.worker == self._worker.seat.worker:  # a restarted container has its predecessor's host name and process id
+        if claim.worker == self._worker.slot.worker:  # a restarted container has its predecessor's host name and process id
             return claim.token in _live_tokens
         return claim.worker in connected
 
     async def _read(self, reads: list[ReadMessagesEffect]) -> int:
         found = await self._access.read([SeqRange(one.cell.session, one.after, one.upto) for one in reads])
-        for asked, runs in zip(reads, found, strict=False):
-            self._now().read(asked, runs)
+        for effect, runs in zip(reads, found, strict=False):
+            self._now().read(effect, runs)
         return len(found)
 
     async def _trim(self, trims: list[TrimSessionEffect]) -> int:
@@ -358,8 +358,8 @@ class _PartitionWorker:
     # ------------------------------------------------------------------ calls
 
     @property
-    def is_on(self) -> bool:
-        return self._dispatcher.is_on
+    def is_owner(self) -> bool:
+        return self._dispatcher.is_owner
 
     def report(self, cell: HandledSession, result: CallResult | None) -> None:
         self._handled(self._now(), cell, result)
@@ -371,18 +371,18 @@ class _PartitionWorker:
         number = cell.number
         await self._until(lambda: cell.number != number or not cell.awaited, self.limits.settle_ms)
 
-    def _call_at_once(self, order: CallHandlerEffect) -> None:
+    def _call_at_once(self, effect: CallHandlerEffect) -> None:
         """Run a non-async handler inline, because a task would cost as much as the rest of the commit."""
-        began_s, self._plain_cell = self._loop.time(), order.cell
+        began_s, self._plain_cell = self._loop.time(), effect.cell
         try:
-            HandlerCall(order, self).run().send(None)
+            HandlerCall(effect, self).run().send(None)
         except StopIteration as end:
             self._plain_cell = None
-            self._handled(self._dispatcher, order.cell, end.value)
+            self._handled(self._dispatcher, effect.cell, end.value)
         else:
             violated("the call of a non-async handler was suspended")
         if (took_s := self._loop.time() - began_s) > self.limits.feed_tick_ms / 1000:
-            text = f"the handler of session {order.cell.session!r} has blocked its worker for {took_s:.1f} s"
+            text = f"the handler of session {effect.cell.session!r} has blocked its worker for {took_s:.1f} s"
             self.warn("slow", f"{text}: make the handler async, and do slow work in ctx.once")
 
     def _plain_call_spawned(self, task: asyncio.Task[Any], module: str) -> None:

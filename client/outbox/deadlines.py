@@ -49,7 +49,7 @@ class GiveUpRequest:
             return True  # It was refused before it was saved, and its number was reused.
         return any(first <= n < first + early.messages for first, early in queue.early.items())
 
-    def tell(self, may_be_stored: bool) -> None:
+    def notify(self, may_be_stored: bool) -> None:
         """Fail the message's waiter with `GivenUp`, unless it is already done."""
         if not self.waiter.done():
             self.waiter.set_exception(self.error(may_be_stored))
@@ -73,8 +73,8 @@ class Deadlines:
 
     def watch(self, queue: SenderQueue, waiter: Waiter, due: float, deadline_s: float) -> None:
         """Give up the queue's newest message at time `due`."""
-        given = GiveUpRequest(queue, queue.next_n - 1 + queue.shift, waiter, f"had no answer within {deadline_s:g} s")
-        heappush(self._due, (due, next(self._order), given))
+        request = GiveUpRequest(queue, queue.next_n - 1 + queue.shift, waiter, f"had no answer within {deadline_s:g} s")
+        heappush(self._due, (due, next(self._order), request))
         if len(self._due) > self._prune_at:
             self._due = [entry for entry in self._due if not entry[2].has_outcome]
             heapify(self._due)
@@ -98,30 +98,30 @@ class Deadlines:
     def expire(self, now: float) -> float | None:
         """Give up the expired messages. Return when to call again, or None if no deadline remains."""
         while self._due and self._due[0][0] <= now:
-            due, _, given = heappop(self._due)
-            if given.has_outcome or given.queue.stopped is not None:
+            due, _, request = heappop(self._due)
+            if request.has_outcome or request.queue.stopped is not None:
                 continue
-            if given.was_submitted is None:
-                if given.n not in given.queue.refusals:
-                    self._give_up(given)
-                    heappush(self._due, (due + self._settle_s, next(self._order), given))
-            elif given.is_durable:
-                given.tell(may_be_stored=True)
+            if request.was_submitted is None:
+                if request.n not in request.queue.refusals:
+                    self._give_up(request)
+                    heappush(self._due, (due + self._settle_s, next(self._order), request))
+            elif request.is_durable:
+                request.notify(may_be_stored=True)
             else:
-                heappush(self._due, (now + self._settle_s, next(self._order), given))
+                heappush(self._due, (now + self._settle_s, next(self._order), request))
         return self._due[0][0] if self._due else None
 
-    def _give_up(self, given: GiveUpRequest) -> None:
-        queue, n = given.queue, given.n
-        given.was_submitted = n <= queue.submitted_n
+    def _give_up(self, request: GiveUpRequest) -> None:
+        queue, n = request.queue, request.n
+        request.was_submitted = n <= queue.submitted_n
         if queue.flow is not None:
-            queue.flow.give_up(queue, [n], given.error(may_be_stored=False))
+            queue.flow.give_up(queue, [n], request.error(may_be_stored=False))
         else:
-            queue.refusals[n] = given.error(may_be_stored=False)
+            queue.refusals[n] = request.error(may_be_stored=False)
 
         def saved(failure: TrilogueError | None) -> None:
-            given.is_durable = True
-            if failure is not None or not given.was_submitted:
-                given.tell(may_be_stored=failure is not None)  # After a disk failure, the next process may still send it.
+            request.is_durable = True
+            if failure is not None or not request.was_submitted:
+                request.notify(may_be_stored=failure is not None)  # After a disk failure, the next process may still send it.
 
         self._outbox.give_up(queue, n, saved)

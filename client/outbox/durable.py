@@ -24,7 +24,7 @@ from trilogue.actors.protocol.errors import ClientClosed, OutboxDiskFull, Outbox
 from trilogue.actors.protocol.limits import OUTBOX_DELETABLE_MAX, OUTBOX_DISK_TRIES, Limits
 from trilogue.client.outbox.outbox import GIVEN_UP_BEFORE, OnDurable, Outbox, SenderQueue, logger
 
-RIDING_QUEUES_MAX = 64
+PIGGYBACK_QUEUES_MAX = 64
 
 QueueRow = tuple[str, str, str, int, int]  # session, sender, outbox_id, next_n, retired
 NumberRow = tuple[str, str, str, int]  # session, sender, outbox_id, n
@@ -93,7 +93,7 @@ class GivenUpNumbers:
 
     def __init__(self) -> None:
         self._waiting: list[tuple[SenderQueue, int, OnDurable]] = []  # Holds `n + queue.shift`, which survives renumbering.
-        self._under_way: list[tuple[SenderQueue, int, OnDurable]] = []
+        self._in_flight: list[tuple[SenderQueue, int, OnDurable]] = []
         self._in_file: dict[tuple[str, str, str], int] = {}  # The highest given-up number of each sender queue.
 
     @property
@@ -101,9 +101,9 @@ class GivenUpNumbers:
         """Whether any number is waiting to be written."""
         return bool(self._waiting)
 
-    def add(self, queue: SenderQueue, n: int, tell: OnDurable) -> None:
-        """Schedule this number for a later commit, and call `tell` when it is durable."""
-        self._waiting.append((queue, n + queue.shift, tell))
+    def add(self, queue: SenderQueue, n: int, notify: OnDurable) -> None:
+        """Schedule this number for a later commit, and call `notify` when it is durable."""
+        self._waiting.append((queue, n + queue.shift, notify))
 
     def found(self, rows: Iterable[NumberRow]) -> None:
         """Record that these numbers are in the file."""
@@ -115,15 +115,15 @@ class GivenUpNumbers:
         """Return the rows for the next commit. `saving` maps each sender queue to its number of messages in that commit."""
         rows: list[NumberRow] = []
         waiting, self._waiting = self._waiting, []
-        for queue, place, tell in waiting:
+        for queue, place, notify in waiting:
             n = place - queue.shift
             if n < queue.first_n:
                 continue  # The message is already settled.
             if n < queue.first_n + queue.saved + saving.get(queue, 0):
                 rows.append((queue.session, queue.sender, queue.outbox_id, n))
-                self._under_way.append((queue, place, tell))
+                self._in_flight.append((queue, place, notify))
             else:
-                self._waiting.append((queue, place, tell))
+                self._waiting.append((queue, place, notify))
         self.found(rows)
         return tuple(rows)
 
@@ -138,13 +138,13 @@ class GivenUpNumbers:
                     del self._in_file[key]
         return tuple(rows)
 
-    def tell_unsaved(self) -> None:
+    def notify_unsaved(self) -> None:
         """On a full disk, notify the waiters whose message is unsaved too, since both will be written together."""
-        for entries in (self._waiting, self._under_way):
-            for at, (queue, place, tell) in enumerate(entries):
+        for entries in (self._waiting, self._in_flight):
+            for at, (queue, place, notify) in enumerate(entries):
                 if place - queue.shift >= queue.first_n + queue.saved:
-                    entries[at] = (queue, place, _nobody)
-                    tell(None)
+                    entries[at] = (queue, place, _ignore)
+                    notify(None)
 
     def drop(self) -> None:
         """Forget the given-up numbers of unsaved messages that were removed from their sender queues."""
@@ -152,14 +152,14 @@ class GivenUpNumbers:
 
     def committed(self, error: TrilogueError | None) -> None:
         """Notify the waiters of the finished commit. After an error nothing more is written, so all waiters get the error."""
-        told, self._under_way = self._under_way, []
+        waiters, self._in_flight = self._in_flight, []
         if error is not None:
-            told, self._waiting = told + self._waiting, []
-        for _, _, tell in told:
-            tell(error)
+            waiters, self._waiting = waiters + self._waiting, []
+        for _, _, notify in waiters:
+            notify(error)
 
 
-def _nobody(_: TrilogueError | None) -> None:
+def _ignore(_: TrilogueError | None) -> None:
     """Do nothing. Serves as the `OnDurable` callback when there is no waiter."""
 
 
@@ -186,8 +186,8 @@ class FileOutbox(Outbox):
         self._next_batch = 1
         self._live = 0  # Number of batches in the file.
         # The commit in flight, the messages that it saves, and how many sender queues it removes from `dirty`.
-        self._under_way: tuple[OutboxCommit, list[QueueSlice], int] | None = None
-        self._is_resting = False  # True while a commit that found the disk full waits for its retry.
+        self._in_flight: tuple[OutboxCommit, list[QueueSlice], int] | None = None
+        self._awaits_space = False  # True while a commit that found the disk full waits for its retry.
         self._marks_done = 0  # Total number of sender queues that commits have removed from `dirty`.
         self._savers: deque[tuple[int, OnDurable]] = deque()  # `when_saved` callbacks, with their target `_marks_done`.
         self._rows: list[QueueRow] = []  # Final rows of retired or stopped sender queues, for the next commit.
@@ -234,9 +234,9 @@ class FileOutbox(Outbox):
             self.messages += queue.saved
             self.bytes += queue.saved_bytes + queue.key_bytes
         if stored.log_is_lost:
-            self._number_anew()
+            self._restart_numbering()
 
-    def _number_anew(self) -> None:
+    def _restart_numbering(self) -> None:
         """Start a new numbering, because the next numbers may have been used by messages that were lost with the WAL."""
         text = f"the outbox {self.path} was not closed, and its log ({self.path}-wal) is gone"
         self.conflicts.append(f"{text}: messages that the previous process had accepted may be lost")
@@ -273,23 +273,23 @@ class FileOutbox(Outbox):
     def save(self) -> None:
         """Begin a commit if there is anything to write. If a commit is in flight, its completion begins the next one."""
         self._is_woken = False
-        if self._under_way is None and self.failed is None and self._is_due:
+        if self._in_flight is None and self.failed is None and self._has_changes:
             self._begin()
 
     def tidy(self) -> None:
         """Delete settled batches in a separate commit."""
-        if self._under_way is None and self.failed is None and (self._deletable or self._rows or self._released):
+        if self._in_flight is None and self.failed is None and (self._deletable or self._rows or self._released):
             self._begin(tidying=True)
 
     @property
-    def _is_due(self) -> bool:
+    def _has_changes(self) -> bool:
         return bool(self.dirty or self._rows or self._cursors or self._given_up.due)
 
     @property
     def idle(self) -> bool:
         """Whether no commit is in flight or due, so that the file can be closed."""
-        is_due = self._is_due or self._released or self._deletable
-        return self._under_way is None and (self.failed is not None or not is_due)
+        has_changes = self._has_changes or self._released or self._deletable
+        return self._in_flight is None and (self.failed is not None or not has_changes)
 
     def _begin(self, tidying: bool = False) -> None:
         for released in self._released:
@@ -298,7 +298,7 @@ class FileOutbox(Outbox):
         batch = FileBatch(self._next_batch)
         saving, marks = self._take_dirty(batch)
         rows, self._rows = self._rows, []
-        delete = self._take_deletable(rows) if tidying or not saving or self._deletes_ride else []
+        delete = self._take_deletable(rows) if tidying or not saving or self._should_piggyback_deletes else []
         forget = self._retired and self._live == 0 and not saving
         self._retired = (self._retired or any(row[4] for row in rows)) and not forget
         if saving:
@@ -325,7 +325,7 @@ class FileOutbox(Outbox):
             given_up=self._given_up.take({one.queue: one.messages for one in saving}) if self._given_up.due else (),
             settled=self._given_up.settled(rows),
         )
-        self._under_way = (commit, saving, marks)
+        self._in_flight = (commit, saving, marks)
         self._start(commit)
 
     def _take_dirty(self, batch: FileBatch) -> tuple[list[QueueSlice], int]:
@@ -353,17 +353,17 @@ class FileOutbox(Outbox):
 
     def committed(self, error: TrilogueError | None) -> None:
         """Handle the result of the commit. After `OutboxDiskFull` it stays in flight, and the caller must `retry` later."""
-        assert self._under_way is not None
-        self._say(str(error) if error is not None else "")
+        assert self._in_flight is not None
+        self._set_trouble(str(error) if error is not None else "")
         if isinstance(error, OutboxDiskFull):
             self.disk_tries += 1
-            self._is_resting = True
-            self._given_up.tell_unsaved()
+            self._awaits_space = True
+            self._given_up.notify_unsaved()
             if self.disk_tries >= OUTBOX_DISK_TRIES:
-                self._refuse_what_is_unsaved()
+                self._refuse_for_full_disk()
             return
-        commit, saving, marks = self._under_way
-        self._under_way = None
+        commit, saving, marks = self._in_flight
+        self._in_flight = None
         self.disk_tries = 0
         if error is not None:
             self._fail(error)
@@ -377,64 +377,64 @@ class FileOutbox(Outbox):
         while self._savers and self._savers[0][0] <= self._marks_done:
             self._savers.popleft()[1](None)
         confirming, self._confirming = self._confirming, []
-        for tell in confirming:
-            tell(None)
+        for notify in confirming:
+            notify(None)
         self._given_up.committed(None)
         self.save()
-        if self._under_way is None and self._deletable:
+        if self._in_flight is None and self._deletable:
             self._tidy_soon()
 
-    def when_saved(self, tell: OnDurable) -> None:
-        """Call `tell` once all messages enqueued so far are in the file, or with the error that prevents this."""
-        under_way = self._under_way[2] if self._under_way is not None else 0
-        target = self._marks_done + under_way + len(self.dirty)
+    def when_saved(self, notify: OnDurable) -> None:
+        """Call `notify` once all messages enqueued so far are in the file, or with the error that prevents this."""
+        in_flight = self._in_flight[2] if self._in_flight is not None else 0
+        target = self._marks_done + in_flight + len(self.dirty)
         if self.failed is not None or target == self._marks_done:
-            tell(self.failed)
+            notify(self.failed)
         else:
-            self._savers.append((target, tell))
+            self._savers.append((target, notify))
 
-    def confirm(self, name: str, session: str, seq: int, tell: OnDurable) -> None:
-        """Advance the named reader's cursor to `seq`, and call `tell` when that is durable."""
+    def confirm(self, name: str, session: str, seq: int, notify: OnDurable) -> None:
+        """Advance the named reader's cursor to `seq`, and call `notify` when that is durable."""
         if self.failed is not None:
-            tell(self.failed)
+            notify(self.failed)
             return
         self._cursors[(name, session)] = max(seq, self._cursors.get((name, session), 0))
-        self._confirmers.append(tell)
+        self._confirmers.append(notify)
         self.save()
 
-    def give_up(self, queue: SenderQueue, n: int, tell: OnDurable) -> None:
-        """Record that number `n` was given up, and call `tell` when that is durable."""
+    def give_up(self, queue: SenderQueue, n: int, notify: OnDurable) -> None:
+        """Record that number `n` was given up, and call `notify` when that is durable."""
         if self.failed is not None:
-            tell(self.failed)
+            notify(self.failed)
             return
-        self._given_up.add(queue, n, tell)
-        if self._is_resting:
-            self._given_up.tell_unsaved()
+        self._given_up.add(queue, n, notify)
+        if self._awaits_space:
+            self._given_up.notify_unsaved()
         self.save()
 
     # ------------------------------------------------------------------ a full or broken disk
 
     def retry(self) -> None:
         """Retry the commit that found the disk full."""
-        assert self._under_way is not None
-        commit, saving, marks = self._under_way
+        assert self._in_flight is not None
+        commit, saving, marks = self._in_flight
         if self._given_up.due:
             more = self._given_up.take({one.queue: one.messages for one in saving})
             commit = commit._replace(given_up=commit.given_up + more)
-            self._under_way = commit, saving, marks
-        self._is_resting = False
+            self._in_flight = commit, saving, marks
+        self._awaits_space = False
         self._start(commit)
 
     def give_up_disk(self) -> int:
         """Refuse all unsaved messages because the client is closing on a full disk, and return their count."""
-        refused = self._refuse_what_is_unsaved()
-        self.failed, self._under_way = OutboxDiskFull(self.trouble), None
+        refused = self._refuse_for_full_disk()
+        self.failed, self._in_flight = OutboxDiskFull(self.trouble), None
         return refused
 
-    def _refuse_what_is_unsaved(self) -> int:
+    def _refuse_for_full_disk(self) -> int:
         """Refuse all unsaved messages and return their count. The rest of the commit will still be retried."""
-        assert self._under_way is not None
-        commit, saving, marks = self._under_way
+        assert self._in_flight is not None
+        commit, saving, marks = self._in_flight
         error = OutboxDiskFull(f"{self.trouble}; unsaved messages are not stored: send them again afterwards")
         in_file = self._renamed | self._renaming  # The file has the messages of these queues under their old numbers.
         kept: list[tuple[QueueSlice, StoredRun]] = []
@@ -453,8 +453,8 @@ class FileOutbox(Outbox):
             given_up=tuple(row for row in commit.given_up if row[3] < ends.get(row[:3], row[3] + 1)),
             outbox_id=commit.outbox_id or self._stored_id,  # Force a write: only a write shows whether there is space.
         )
-        self._under_way = commit, [one for one, _ in kept], marks
-        self._tell_waiting(error)
+        self._in_flight = commit, [one for one, _ in kept], marks
+        self._fail_callbacks(error)
         self.wake()
         return refused
 
@@ -465,18 +465,18 @@ class FileOutbox(Outbox):
         self._named.clear()
         self.refuse_unsaved(self.queues.values(), error)
         self.dirty = []
-        self._tell_waiting(error)
+        self._fail_callbacks(error)
         self._given_up.committed(error)
 
-    def _tell_waiting(self, error: TrilogueError) -> None:
+    def _fail_callbacks(self, error: TrilogueError) -> None:
         """Fail all callbacks that wait for a commit. Confirmed cursors are still written once there is space."""
-        told = [*(tell for _, tell in self._savers), *self._confirming, *self._confirmers]
+        waiters = [*(notify for _, notify in self._savers), *self._confirming, *self._confirmers]
         self._savers.clear()
         self._confirming, self._confirmers = [], []
-        for tell in told:
-            tell(error)
+        for notify in waiters:
+            notify(error)
 
-    def _say(self, trouble: str) -> None:
+    def _set_trouble(self, trouble: str) -> None:
         if trouble != self.trouble:
             self.trouble = trouble
             self.on_trouble()
@@ -504,10 +504,10 @@ class FileOutbox(Outbox):
         self._deletable_bytes += batch.bytes
 
     @property
-    def _deletes_ride(self) -> bool:
+    def _should_piggyback_deletes(self) -> bool:
         """Whether deletes should join the next commit: they update few sender queues, or they free a lot of data."""
         return (
-            len(self._deletable_queues) <= RIDING_QUEUES_MAX
+            len(self._deletable_queues) <= PIGGYBACK_QUEUES_MAX
             or self._deletable_messages >= OUTBOX_DELETABLE_MAX
             or self._deletable_bytes >= self.limits.outbox_commit_bytes_max
         )
@@ -539,14 +539,14 @@ class FileOutbox(Outbox):
         """Renumber the sender queue, and put all its messages at the front of the next commit."""
         super().rename(queue)
         for n in queue.refusals:
-            self._given_up.add(queue, n, _nobody)
+            self._given_up.add(queue, n, _ignore)
         if queue.bodies:
             self._renamed.add(queue)
             self.dirty.remove(queue)
             self.dirty.insert(0, queue)
             waiting, self._savers = self._savers, deque()
-            for _, tell in waiting:  # The order has changed, so each waiter must wait for all dirty queues.
-                self.when_saved(tell)
+            for _, notify in waiting:  # The order has changed, so each waiter must wait for all dirty queues.
+                self.when_saved(notify)
 
     def abandon(self, queue: SenderQueue) -> None:
         """Stop the sender queue. Its batches stay in the file for the next process and its operator."""

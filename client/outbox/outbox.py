@@ -174,7 +174,7 @@ class SenderQueue:
         self.outbox_id = outbox_id
         self.sender_id = sender_id_of(self.sender, outbox_id)
 
-    def number_anew(self) -> None:
+    def renumber(self) -> None:
         """Renumber the queued messages from 1. None of them may have been submitted."""
         before = self.first_n - 1
         self.shift += before
@@ -268,7 +268,7 @@ class SenderQueue:
                 self.sent_bytes -= size
         self.first_n += messages
         if self.flushes:
-            self._tell_flushes()
+            self._notify_flushes()
         return futures, size + key_bytes
 
     def drop_unsaved(self, error: TrilogueError) -> tuple[list[Waiter | None], int]:
@@ -283,7 +283,7 @@ class SenderQueue:
             for place, flush in self.flushes:
                 flush.error = flush.error or (error if place > last else None)
             self.flushes = [(min(place, last), flush) for place, flush in self.flushes]
-            self._tell_flushes()
+            self._notify_flushes()
         return futures, size
 
     def _pop_keys(self, start: int, end: int) -> int:
@@ -292,7 +292,7 @@ class SenderQueue:
         keys = [self.keys.pop(place + k, "") for k in range(start, end)]
         return sum(len(key.encode()) for key in keys)
 
-    def _tell_flushes(self) -> None:
+    def _notify_flushes(self) -> None:
         assert self.flushes is not None
         first = self.first_n + self.shift
         while self.flushes and self.flushes[0][0] < first:
@@ -547,7 +547,7 @@ class Outbox:
         self.retire(queue)
         suspect = queue.outbox_id == self.outbox_id
         queue.rename(self._fresh_id())
-        queue.number_anew()
+        queue.renumber()
         queue.conflicted = False
         queue.early.clear()
         queue.saved = queue.saved_bytes = 0
@@ -563,9 +563,9 @@ class Outbox:
     def settled(self, queue: SenderQueue) -> None:
         """Handle newly settled messages of this queue, whose batches the file may no longer need."""
 
-    def give_up(self, queue: SenderQueue, n: int, tell: OnDurable) -> None:
-        """Record that number `n` was given up, and call `tell` once the next process would also skip it."""
-        tell(None)
+    def give_up(self, queue: SenderQueue, n: int, notify: OnDurable) -> None:
+        """Record that number `n` was given up, and call `notify` once the next process would also skip it."""
+        notify(None)
 
     def retire(self, queue: SenderQueue) -> None:
         """Record that the queue's numbering under its current outbox id has ended."""
@@ -590,7 +590,7 @@ class Outbox:
         """Whether the outbox is at most half full, so that `drain` calls can return."""
         return self.messages <= self._messages_max // 2 and self.bytes <= self._bytes_max // 2
 
-    def tell_drainers(self) -> None:
+    def wake_drainers(self) -> None:
         """Resolve the pending `drain` calls if the outbox is half empty."""
         if self.is_half_empty:
             drainers, self.drainers = self.drainers, []
@@ -613,7 +613,7 @@ class Outbox:
         """The number of given-up messages whose numbers the system has not skipped yet."""
         return sum(len(queue.refusals) for queue in self.queues.values())
 
-    def unheard(self, queue: SenderQueue, n: int, error: TrilogueError) -> None:
+    def log_refusal(self, queue: SenderQueue, n: int, error: TrilogueError) -> None:
         """Log the refusal of a previous process's message, which has no future to report it."""
         text = f"session {queue.session!r}, sender {queue.sender!r}, number {n}: {error}"
         self.conflicts.append(text)
@@ -631,7 +631,7 @@ class Outbox:
             for future in futures:
                 if future is not None and not future.done():
                     future.set_exception(type(error)(*error.args))
-        self.tell_drainers()
+        self.wake_drainers()
         return refused
 
     def shut(self, refusal: TrilogueError) -> None:
@@ -645,7 +645,7 @@ class Outbox:
     def fail_rest(self) -> list[Waiter]:
         """Fail all pending waiters because the client is closing, and return them."""
         error = self.left_behind(self.messages)
-        told: list[Waiter] = []
+        waiters: list[Waiter] = []
         for queue in self.queues.values():
             for _, flush in queue.flushes or ():
                 flush.error = flush.error or error
@@ -653,9 +653,9 @@ class Outbox:
             for future in futures:
                 if future is not None and not future.done():
                     future.set_exception(error)
-                    told.append(future)
+                    waiters.append(future)
         self.messages = self.bytes = 0
-        return told
+        return waiters
 
 
 def check_size(body_bytes: int, limits: Limits) -> None:
@@ -689,7 +689,7 @@ class PartitionFlow:
         self.submit_now: Callable[[SenderQueue], bool] = lambda _: False  # Set by the link; submits a lone message directly.
         self._outbox, self._limits = outbox, outbox.limits
         self.pacer = outbox.new_pacer()
-        self._answers: deque[tuple[float, float]] = deque(maxlen=ANSWERS_KEPT_MAX)  # (submitted at, acked at), both ascending.
+        self._acks: deque[tuple[float, float]] = deque(maxlen=ANSWERS_KEPT_MAX)  # (submitted at, acked at), both ascending.
         self._watched: list[SenderQueue] = []
 
     def add(self, queue: SenderQueue) -> None:
@@ -758,7 +758,7 @@ class PartitionFlow:
             queue.queued = False
             first, upto = queue.sent, queue.saved
             if queue.conflicted or queue.refusals or queue.stopped is not None or queue.held:
-                upto = self._upto_in_trouble(queue, given_up, min(messages_left, run_messages_max), now)
+                upto = self._submittable_upto(queue, given_up, min(messages_left, run_messages_max), now)
                 if queue.sent != first:  # Numbers were given up, so the rest of the queue goes in the next submission.
                     messages_left -= queue.sent - first
                     bytes_left -= (queue.sent - first) * queue.overhead_bytes
@@ -778,7 +778,7 @@ class PartitionFlow:
                 run.append(keys)
                 bytes_left -= sum(len(key) for key in keys if key is not None)
             runs.append(run)
-            self._count_in(queue, messages, size, now)
+            self._mark_sent(queue, messages, size, now)
             messages_left -= messages
             bytes_left -= size + queue.overhead_bytes
             if end < queue.saved:
@@ -809,7 +809,7 @@ class PartitionFlow:
             self._watched.append(queue)
         return [queue.session, queue.sender_id, n, queue.times, queue.bodies]
 
-    def _count_in(self, queue: SenderQueue, messages: int, size: int, now: float) -> None:
+    def _mark_sent(self, queue: SenderQueue, messages: int, size: int, now: float) -> None:
         if queue.sent == 0:
             queue.tried_at = now
         queue.sent += messages
@@ -823,7 +823,7 @@ class PartitionFlow:
             queue.watched = True
             self._watched.append(queue)
 
-    def _upto_in_trouble(self, queue: SenderQueue, given_up: list[list[Any]], messages_max: int, now: float) -> int:
+    def _submittable_upto(self, queue: SenderQueue, given_up: list[list[Any]], messages_max: int, now: float) -> int:
         """Return the index up to which this queue may be submitted, and add its next given-up numbers to `given_up`."""
         if queue.stopped is not None or queue.held:
             return 0
@@ -835,13 +835,13 @@ class PartitionFlow:
             end = min(upto, queue.sent + messages_max)
             while n in queue.refusals and queue.sent < end:
                 given_up.append([queue.session, queue.sender_id, n])
-                self._count_in(queue, 1, len(queue.bodies[queue.sent]) + MESSAGE_OVERHEAD_BYTES, now)
+                self._mark_sent(queue, 1, len(queue.bodies[queue.sent]) + MESSAGE_OVERHEAD_BYTES, now)
                 n += 1
             return 0
         refused = min((number for number in queue.refusals if number > n), default=queue.next_n)
         return min(upto, refused - queue.first_n)
 
-    def _go_back(self, queue: SenderQueue, n: int) -> None:
+    def _rewind(self, queue: SenderQueue, n: int) -> None:
         """Rewind the queue, so that `n` and all later numbers are submitted again."""
         messages, size = queue.recall(max(n - queue.first_n, 0))
         self.in_flight_messages -= messages
@@ -853,7 +853,7 @@ class PartitionFlow:
             return None
         next_due: float | None = None
         still: list[SenderQueue] = []
-        answers = [*self._answers]
+        acks = [*self._acks]
         for queue in self._watched:
             if queue.sent == 0 and not queue.held:
                 queue.watched = False
@@ -861,14 +861,14 @@ class PartitionFlow:
             still.append(queue)
             wait_s = retry_after_s(queue.tries, self.jitter)
             due = queue.tried_at + wait_s
-            if not queue.held and (earlier := bisect_right(answers, (queue.tried_at, inf))):
-                due = max(due, answers[earlier - 1][1] + wait_s)
+            if not queue.held and (earlier := bisect_right(acks, (queue.tried_at, inf))):
+                due = max(due, acks[earlier - 1][1] + wait_s)
             if due <= now:
                 queue.tries += 1
                 queue.tried_at = now
                 queue.held = False
                 queue.back_to = 0
-                self._go_back(queue, queue.first_n)
+                self._rewind(queue, queue.first_n)
                 self.ready(queue, first=True)
                 due = now + retry_after_s(queue.tries, self.jitter)
             if next_due is None or due < next_due:
@@ -915,15 +915,15 @@ class PartitionFlow:
             if queue.conflicted:
                 self._end_conflict(queue)
         if oldest != inf:
-            answers = self._answers
-            while answers and answers[-1][0] >= oldest:
-                answers.pop()
-            answers.append((oldest, now))
+            acks = self._acks
+            while acks and acks[-1][0] >= oldest:
+                acks.pop()
+            acks.append((oldest, now))
         self.pacer.responded(len(runs), has_waiting=bool(self.waiting))
         if len(heads) > outbox.heads.half:
             outbox.heads.bound()
         if outbox.drainers:
-            outbox.tell_drainers()
+            outbox.wake_drainers()
 
     def refused(self, now: float, epoch: int, runs: Iterable[list[Any]]) -> bool:
         """Handle runs that were refused. Return True if the partition has moved and must be looked up."""
@@ -952,7 +952,7 @@ class PartitionFlow:
             else:
                 self._stop(queue, error_of(code, text))  # The names were refused, so no message of the queue can be stored.
         if self._outbox.drainers:
-            self._outbox.tell_drainers()
+            self._outbox.wake_drainers()
         return moved
 
     def give_up(self, queue: SenderQueue, numbers: Sequence[int], error: TrilogueError) -> None:
@@ -961,7 +961,7 @@ class PartitionFlow:
             queue.refusals.update(dict.fromkeys(numbers, error))
             if numbers[0] - queue.first_n < queue.sent:
                 queue.back_to = numbers[0]
-                self._go_back(queue, numbers[0])
+                self._rewind(queue, numbers[0])
             self.ready(queue, first=True)
 
     def _out_of_order(self, queue: SenderQueue, first_n: int, expected_n: int) -> None:
@@ -974,12 +974,12 @@ class PartitionFlow:
             self._stop(queue, ProofOfLoss(text))
         elif expected_n <= first_n and not queue.held and queue.back_to != expected_n:
             queue.back_to = expected_n
-            self._go_back(queue, expected_n)
+            self._rewind(queue, expected_n)
             self.ready(queue, first=True)
 
     def _hold(self, queue: SenderQueue, n: int, now: float) -> None:
         """After a transient refusal, hold `n` and all later messages until the next retry."""
-        self._go_back(queue, n)
+        self._rewind(queue, n)
         queue.held = True
         queue.tried_at = now
         if not queue.watched:
@@ -988,7 +988,7 @@ class PartitionFlow:
 
     def _stop(self, queue: SenderQueue, error: TrilogueError) -> None:
         """Fail all messages of the queue and refuse new ones. Saved messages stay in the file."""
-        self._go_back(queue, queue.first_n)
+        self._rewind(queue, queue.first_n)
         queue.stopped = error
         self._outbox.abandon(queue)
         self._fail(queue, len(queue.bodies), error)
@@ -1050,13 +1050,13 @@ class PartitionFlow:
     def _fail(self, queue: SenderQueue, messages: int, error: TrilogueError) -> None:
         """Fail the next `messages` messages, which are not stored and never will be."""
         n = queue.first_n
-        is_news = error is not GIVEN_UP_BEFORE
+        is_unreported = error is not GIVEN_UP_BEFORE
         for _, flush in queue.flushes or ():
-            flush.error = flush.error or (error if is_news else None)
+            flush.error = flush.error or (error if is_unreported else None)
         for future in self._pop(queue, messages):
             queue.refusals.pop(n, None)
-            if future is None and is_news:
-                self._outbox.unheard(queue, n, error)
+            if future is None and is_unreported:
+                self._outbox.log_refusal(queue, n, error)
             elif future is not None and not future.done():
                 future.set_exception(type(error)(*error.args))
             n += 1

@@ -90,8 +90,8 @@ _CONFIRM = "INSERT INTO cursors VALUES (?, ?, ?) ON CONFLICT (name, session) DO 
 
 _pack = msgpack.Packer(use_bin_type=True, autoreset=True).pack
 
-_Place = tuple[int, int]  # device and inode
-_open_files: dict[_Place, int] = {}  # Maps each open file to its owner's pid, so that a forked child detects its parent's.
+_FileId = tuple[int, int]  # device and inode
+_open_files: dict[_FileId, int] = {}  # Maps each open file to its owner's pid, so that a forked child detects its parent's.
 
 
 class OutboxFile:
@@ -123,7 +123,7 @@ class OutboxFile:
         Raises `OutboxDiskFull` if nothing was stored; the commit can be retried. Raises `OutboxUnusable` if the outcome is
         unknown; the caller must not commit again.
         """
-        self._check_place()
+        self._check_path()
         execute = self._database.execute
         try:
             execute("BEGIN IMMEDIATE")
@@ -152,20 +152,20 @@ class OutboxFile:
                 execute("ROLLBACK")
             raise _unusable(self.path, error) from error
 
-    def _check_place(self) -> None:
+    def _check_path(self) -> None:
         """Ensure that the file and its log exist at their paths, where the next process will expect them."""
         if os.getpid() != self._pid:
             raise OutboxUnusable(f"the outbox {self.path} belongs to process {self._pid}, from which this one was forked")
         try:
-            if _place_of(self.path) != self._place:
-                self._make_anew()
+            if _file_id_of(self.path) != self._file_id:
+                self._recreate()
             if not os.path.exists(self._log):
                 self._database.execute("PRAGMA journal_mode = DELETE")  # Checkpoints the contents of the removed log.
                 self._database.execute("PRAGMA journal_mode = WAL")
         except (sqlite3.Error, OSError) as error:
             raise _unusable(self.path, error) from error
 
-    def _make_anew(self) -> None:
+    def _recreate(self) -> None:
         """Recreate a removed or renamed file at its original path, and switch to the copy."""
         if os.path.exists(self.path):
             text = f"the outbox {self.path} was replaced while it was in use: open a new client"
@@ -185,8 +185,8 @@ class OutboxFile:
 
     def _hold(self) -> None:
         """Register the open file, and protect its connection from garbage collection, also in a forked child (rule 6)."""
-        self._place = _place_of(self.path)
-        _open_files[self._place] = self._pid
+        self._file_id = _file_id_of(self.path)
+        _open_files[self._file_id] = self._pid
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(self._database))
 
     def cursors(self, name: str) -> dict[str, int]:
@@ -204,20 +204,20 @@ class OutboxFile:
         if os.getpid() != self._pid:
             return
         try:
-            if _place_of(self.path) != self._place and not self._is_back():
+            if _file_id_of(self.path) != self._file_id and not self._try_recreate():
                 return  # Closing the connection would remove the log of the file that now has this path.
             with contextlib.suppress(sqlite3.OperationalError):
                 self._database.execute("PRAGMA journal_mode = DELETE")
             self._database.close()
         except (sqlite3.Error, OSError) as error:
             raise _unusable(self.path, error) from error
-        if _open_files.pop(self._place, None) is not None:
+        if _open_files.pop(self._file_id, None) is not None:
             ctypes.pythonapi.Py_DecRef(ctypes.py_object(self._database))
 
-    def _is_back(self) -> bool:
+    def _try_recreate(self) -> bool:
         """Recreate the removed file. Return False if that fails but the file held no messages."""
         try:
-            self._make_anew()
+            self._recreate()
         except (TrilogueError, sqlite3.Error, OSError):
             if self._database.execute("SELECT 1 FROM batches").fetchone():
                 raise
@@ -250,7 +250,7 @@ def _unusable(path: str, error: Exception) -> OutboxUnusable:
     return OutboxUnusable(f"{text}; check its disk, or use another file (this one is left as it is)")
 
 
-def _place_of(path: str) -> _Place:
+def _file_id_of(path: str) -> _FileId:
     """Return the device and inode of the file at `path`, or (0, 0) if it does not exist."""
     try:
         seen = os.stat(path)
@@ -264,7 +264,7 @@ def _opened(path: str, log: str, outbox_id: str | None) -> tuple[sqlite3.Connect
 
     A new file gets `outbox_id`. If that is None, a `NOT NULL` constraint prevents the creation of a new file.
     """
-    parent = _open_files.get(_place_of(path))
+    parent = _open_files.get(_file_id_of(path))
     if parent is not None and parent != os.getpid():
         text = f"the outbox {path} was open in process {parent} when this one was forked from it"
         raise OutboxInUse(f"{text}: use another file, or open it in a process that is not a fork (multiprocessing: spawn)")
@@ -360,7 +360,7 @@ class OutboxOnDisk:
         self._retrying = Timer(lambda: self.outbox.retry())
         self._jobs: SimpleQueue[Callable[[], object] | None] = SimpleQueue()
         self._file: OutboxFile | None = None  # Used only in the I/O thread.
-        self._quiet: asyncio.Future[None] | None = None  # During `close`, resolves when the next commit finishes.
+        self._closing_commit: asyncio.Future[None] | None = None  # During `close`, resolves when the next commit finishes.
         self._refused_at_end = 0
         self.outbox = FileOutbox(limits, fresh_id, wake, self._commit, self._tidy_soon, sender)
 
@@ -395,13 +395,13 @@ class OutboxOnDisk:
         outbox = self.outbox
         try:
             while not outbox.idle:
-                self._quiet = self._loop.create_future()
+                self._closing_commit = self._loop.create_future()
                 if self._retrying.is_set:
                     self._retrying.stop()
                     outbox.retry()
                 outbox.save()
                 outbox.tidy()
-                await self._quiet
+                await self._closing_commit
         finally:
             self._tidying.stop()
             await self._end_thread()
@@ -434,13 +434,13 @@ class OutboxOnDisk:
         if error is not None and not isinstance(error, TrilogueError):
             error = OutboxUnusable(f"the outbox {outbox.path} failed: {type(error).__name__}: {error}; check its disk")
         outbox.committed(error)
-        if outbox.disk_tries and self._quiet is not None:
+        if outbox.disk_tries and self._closing_commit is not None:
             self._refused_at_end = outbox.give_up_disk()
         elif outbox.disk_tries:
             self._retrying.after(retry_after_s(outbox.disk_tries - 1))
         self._on_saved()
-        if self._quiet is not None and not self._quiet.done():
-            self._quiet.set_result(None)
+        if self._closing_commit is not None and not self._closing_commit.done():
+            self._closing_commit.set_result(None)
 
     async def _in_thread(self, work: Callable[[], Result]) -> Result:
         """Run `work` in the I/O thread after all earlier jobs, and return its result or raise its exception."""

@@ -100,14 +100,14 @@ class ReadPlanner:
 
     def next(self) -> list[Window]:
         """Return the windows of the next request, or an empty list if all have been requested."""
-        room, asked = self._page_messages, list[Window]()
-        while self._spans and len(asked) < self._sessions_max:
+        room, pending = self._page_messages, list[Window]()
+        while self._spans and len(pending) < self._sessions_max:
             session, after, upto = self._spans[0]
             count = upto - after
-            if count > room and asked:
+            if count > room and pending:
                 break
             last = min(upto, after + room)
-            asked.append(Window(HistoryRange(session, after, last, not self._begun), upto))
+            pending.append(Window(HistoryRange(session, after, last, not self._begun), upto))
             room -= last - after
             self._wanted -= last - after
             self._begun = last < upto
@@ -115,9 +115,9 @@ class ReadPlanner:
                 self._spans[0] = SeqRange(session, last, upto)
                 break
             self._spans.popleft()
-        return asked
+        return pending
 
-    def match(self, asked: list[Window], page: RecordsPage) -> tuple[list[Run], list[Window]]:
+    def match(self, pending: list[Window], page: RecordsPage) -> tuple[list[Run], list[Window]]:
         """Return the usable runs of a response, and the windows that must be requested again before any others.
 
         Pass responses in request order. Raises `HistoryTrimmed` for trimmed messages unless `passes_over_gone` is set.
@@ -127,7 +127,7 @@ class ReadPlanner:
             self._bytes_each = (self._bytes_each + 3 * page.size_bytes / messages) / 4
         taken: list[Run] = []
         at = 0
-        for k, (piece, upto) in enumerate(asked):
+        for k, (piece, upto) in enumerate(pending):
             if piece.inside:
                 self._next_seq = piece.after + 1
             while at < len(runs) and runs[at].session == piece.session and runs[at].first_seq <= self._next_seq:
@@ -142,7 +142,7 @@ class ReadPlanner:
                     self._pass_over(*page.gone)
                 again = HistoryRange(piece.session, self._next_seq - 1, piece.last, True)
                 rest = [Window(again, upto)] if again.after < again.last else []
-                return taken, [*rest, *asked[k + 1 :]]
+                return taken, [*rest, *pending[k + 1 :]]
         return taken, []
 
     def _pass_over(self, session: str, first_available: int) -> None:
@@ -151,9 +151,9 @@ class ReadPlanner:
         self._next_seq = max(self._next_seq, first_available)
 
 
-def parse_records_page(answer: object) -> RecordsPage:
+def parse_records_page(response: object) -> RecordsPage:
     """Parse a RECORDS response. Raises `ProtocolError` if it is malformed."""
-    match answer:
+    match response:
         case [bytes(records), None]:
             return RecordsPage(unpack_runs(records), len(records), None)
         case [bytes(records), [str(session), int(first_available)]]:
@@ -175,9 +175,9 @@ def unpack_runs(records: bytes) -> list[Run]:
     return runs  # type: ignore[return-value]
 
 
-def page_problem(asked: list[Window], page: RecordsPage) -> str | None:
+def page_problem(pending: list[Window], page: RecordsPage) -> str | None:
     """Return an error text if the page does not start at the requested seq, or None if the page is usable."""
-    piece = asked[0].piece
+    piece = pending[0].piece
     if not piece.inside:
         return None  # It is possible that no run begins in this window.
     first = page.runs[0] if page.runs else None
@@ -194,15 +194,15 @@ def page_problem(asked: list[Window], page: RecordsPage) -> str | None:
 class PartitionStores:
     """Sends requests to the stores that hold the whole partition, preferring those on `host`."""
 
-    def __init__(self, links: Links, partition: int, host: str | None, silent_until: dict[str, float]) -> None:
-        """`silent_until` maps each unresponsive store to the time until which it is tried last. All reads share it."""
+    def __init__(self, links: Links, partition: int, host: str | None, unresponsive_until: dict[str, float]) -> None:
+        """`unresponsive_until` maps each unresponsive store to the time until which it is tried last. All reads share it."""
         self.serving = ""  # Address of the store that responded last.
-        self._links, self._partition, self._host, self._silent_until = links, partition, host, silent_until
-        self._patience_s, self._silence_s = links.limits.hedge_ms / 1000, links.limits.request_timeout_ms / 1000
+        self._links, self._partition, self._host, self._unresponsive_until = links, partition, host, unresponsive_until
+        self._hedge_s, self._penalty_s = links.limits.hedge_ms / 1000, links.limits.request_timeout_ms / 1000
         self._clock = asyncio.get_running_loop().time
-        self._named_last: tuple[int, list[str]] | None = None
+        self._holders: tuple[int, list[str]] | None = None
         self._failed: set[str] = set()
-        self._naming = asyncio.Lock()
+        self._holders_lock = asyncio.Lock()
 
     async def ask(self, read: Read[Result], message_type: MessageType, *items: Any) -> Result:
         """Retry a request until `read` accepts the response, and return its result. Raises `Unavailable` at the deadline."""
@@ -210,21 +210,21 @@ class PartitionStores:
         async def once() -> Result:
             named = None
             try:
-                named = await self._known()
+                named = await self._load_holders()
                 upto = () if message_type == MessageType.FRAMES else named[:1]  # A FRAMES request carries its own upper bound.
-                self.serving, answer = await self._first_answer(named[1], message_type, self._partition, *upto, *items)
+                self.serving, response = await self._first_response(named[1], message_type, self._partition, *upto, *items)
                 try:
-                    return read(answer)
+                    return read(response)
                 except Unavailable:
                     self._failed.add(self.serving)
                     raise
             except Refused as refused:
                 if is_final(refused.code) and refused.code != Code.CORRUPT:  # Another store may have an intact copy.
                     raise error_of(refused.code, refused.text) from None
-                self._ask_who_holds_it(named)
+                self._forget_holders(named)
                 raise Unavailable(refused.text) from None
             except Unavailable:
-                self._ask_who_holds_it(named)
+                self._forget_holders(named)
                 raise
 
         try:
@@ -234,34 +234,34 @@ class PartitionStores:
 
     async def committed(self) -> int:
         """Return the last committed frame, which is the upper bound of all requests."""
-        return (await self._known())[0]
+        return (await self._load_holders())[0]
 
     async def addresses(self) -> list[str]:
         """Return the addresses of the stores. Raises `Unavailable` if no store holds the partition by the deadline."""
-        return (await self._known())[1]
+        return (await self._load_holders())[1]
 
-    def _ask_who_holds_it(self, named: tuple[int, list[str]] | None) -> None:
+    def _forget_holders(self, named: tuple[int, list[str]] | None) -> None:
         """Invalidate the cached store list, unless a concurrent request has already replaced `named`."""
-        if named is self._named_last:
-            self._named_last = None
+        if named is self._holders:
+            self._holders = None
 
-    async def _known(self) -> tuple[int, list[str]]:
+    async def _load_holders(self) -> tuple[int, list[str]]:
         """Return the last committed frame of the partition and the stores that hold it."""
 
-        def read(answer: Any) -> tuple[int, list[str]]:
-            match answer:
+        def read(response: Any) -> tuple[int, list[str]]:
+            match response:
                 case [int(committed), [*named]] if all(type(address) is str for address in named):
                     if not named:
                         raise Unavailable(f"no store holds all of partition {self._partition} now")
                     return committed, [*dict.fromkeys(named)]
             raise ProtocolError("the response to HOLDERS is malformed")
 
-        async with self._naming:
-            if self._named_last is None:
-                self._named_last = await self._links.ask(self._partition, read, MessageType.HOLDERS, self._partition)
-            return self._named_last
+        async with self._holders_lock:
+            if self._holders is None:
+                self._holders = await self._links.ask(self._partition, read, MessageType.HOLDERS, self._partition)
+            return self._holders
 
-    async def _first_answer(self, addresses: list[str], *question: Any) -> tuple[str, Any]:
+    async def _first_response(self, addresses: list[str], *request: Any) -> tuple[str, Any]:
         """Return the first response and the store's address. Raises `Unavailable` or `Refused` if all stores fail."""
         routes = self._links.routes
         heard: dict[str, int] = {}  # Each store's receive counter at the time of its request.
@@ -270,10 +270,10 @@ class PartitionStores:
             before = dict(heard)
             while any(before.get(one) != routes.heard(one) for one in heard):  # A response is in flight.
                 before = {one: routes.heard(one) for one in heard}
-                await asyncio.sleep(self._patience_s)
+                await asyncio.sleep(self._hedge_s)
             heard[address] = routes.heard(address)
             try:
-                return address, await routes.ask(address, *question)
+                return address, await routes.ask(address, *request)
             except (Unavailable, Refused):
                 self._failed.add(address)
                 del heard[address]
@@ -281,17 +281,17 @@ class PartitionStores:
 
         if self._failed.issuperset(addresses):
             self._failed.clear()
-        asks = [partial(ask, address) for address in sorted(addresses, key=self._rank)]
-        address, answer = await first_response(asks, self._patience_s)
+        requests = [partial(ask, address) for address in sorted(addresses, key=self._rank)]
+        address, response = await first_response(requests, self._hedge_s)
         # These stores were tried earlier and have neither responded nor failed.
-        for silent in list(heard)[: list(heard).index(address)]:
-            self._silent_until[silent] = self._clock() + self._silence_s
-        return address, answer
+        for store in list(heard)[: list(heard).index(address)]:
+            self._unresponsive_until[store] = self._clock() + self._penalty_s
+        return address, response
 
     def _rank(self, address: str) -> tuple[bool, bool, bool]:
         """Return the sort key that decides which store is tried first."""
         is_elsewhere = self._host is not None and address.rpartition(":")[0].strip("[]") != self._host
-        return address in self._failed, self._silent_until.get(address, 0.0) > self._clock(), is_elsewhere
+        return address in self._failed, self._unresponsive_until.get(address, 0.0) > self._clock(), is_elsewhere
 
 
 # ---------------------------------------------------------------------- reading
@@ -310,7 +310,7 @@ class BulkReader:
 
     def __init__(self, history: History) -> None:
         self._history, self._links = history, history.links
-        self._silent_until: dict[str, float] = {}
+        self._unresponsive_until: dict[str, float] = {}
 
     async def partitions(self) -> int:
         """Return the number of partitions."""
@@ -332,7 +332,7 @@ class BulkReader:
 
     def stores_of(self, partition: int, host: str | None = None) -> PartitionStores:
         """Return a reader of the partition's stores. It sees everything that is committed before its first request."""
-        return PartitionStores(self._links, partition, host, self._silent_until)
+        return PartitionStores(self._links, partition, host, self._unresponsive_until)
 
     async def sessions(
         self, stores: PartitionStores, above: str = "", *, reserved: bool = False
@@ -342,8 +342,8 @@ class BulkReader:
         Sessions that are created during the scan may be missing. Reserved sessions are included only if `reserved` is set.
         """
 
-        def read(answer: Any) -> tuple[list[SessionBounds], str]:
-            match answer:
+        def read(response: Any) -> tuple[list[SessionBounds], str]:
+            match response:
                 case [list(items), str(next_above)] if not next_above or next_above > above:
                     if all(type(item) is list and [*map(type, item)] == [str, int, int] for item in items):
                         return [SessionBounds(*item) for item in items], next_above
@@ -351,9 +351,9 @@ class BulkReader:
 
         while True:
             page, above = await stores.ask(read, MessageType.SESSIONS, above)
-            for stretch in page:
-                if reserved or not stretch.session.startswith(RESERVED):
-                    yield stretch
+            for bounds in page:
+                if reserved or not bounds.session.startswith(RESERVED):
+                    yield bounds
             if not above:
                 return
             if above.startswith(RESERVED) and not reserved:
@@ -367,8 +367,8 @@ class BulkReader:
         Without `above`, only that session is read. With `above`, later sessions are read too, but only frames after `above`.
         """
 
-        def read(answer: Any) -> tuple[list[Edit], tuple[str, int] | None]:
-            match answer:
+        def read(response: Any) -> tuple[list[Edit], tuple[str, int] | None]:
+            match response:
                 case [list(items), None | [str(), int()] as more]:
                     edits = [edit for edit in map(unpack_record, items) if isinstance(edit, Edit)]
                     return edits, (more[0], more[1]) if more else None
@@ -394,11 +394,11 @@ class BulkReader:
         limits = self._links.limits
         page_bytes = limits.history_bytes_max // PAGE_SHARE
         plan = ReadPlanner(page_bytes, limits.records_sessions_max, passes_over_gone=passes_over_gone)
-        asked: deque[tuple[list[Window], asyncio.Task[RecordsPage]]] = deque()
+        pending: deque[tuple[list[Window], asyncio.Task[RecordsPage]]] = deque()
         ahead, is_more = 1, True
         try:
             while True:
-                while len(asked) < ahead:
+                while len(pending) < ahead:
                     while is_more and plan.wants_more:
                         span = await anext(spans, None)
                         is_more = span is not None
@@ -406,25 +406,25 @@ class BulkReader:
                             plan.add(span)
                     if not (windows := plan.next()):
                         break
-                    asked.append((windows, _ask(stores, windows)))
-                if not asked:
+                    pending.append((windows, _ask(stores, windows)))
+                if not pending:
                     return
-                windows, answer = asked.popleft()
-                taken, rest = plan.match(windows, await answer)
+                windows, response = pending.popleft()
+                taken, rest = plan.match(windows, await response)
                 if rest:
-                    asked.appendleft((rest, _ask(stores, rest)))
+                    pending.appendleft((rest, _ask(stores, rest)))
                 ahead = PAGES_AHEAD  # The message size is now known, so read ahead.
                 if taken:
                     yield taken
         finally:
-            for _, answer in asked:
-                answer.cancel()
-            await asyncio.gather(*(answer for _, answer in asked), return_exceptions=True)
+            for _, response in pending:
+                response.cancel()
+            await asyncio.gather(*(response for _, response in pending), return_exceptions=True)
 
 
 def _ask(stores: PartitionStores, windows: list[Window]) -> asyncio.Task[RecordsPage]:
-    def read(answer: Any) -> RecordsPage:
-        page = parse_records_page(answer)
+    def read(response: Any) -> RecordsPage:
+        page = parse_records_page(response)
         if (problem := page_problem(windows, page)) is not None:
             raise Unavailable(problem)
         return page

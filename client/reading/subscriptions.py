@@ -58,7 +58,7 @@ SYNC_PAGES_AT_ONCE = 16
 
 Sessions = str | Mapping[str, int | None]
 OnChange = Callable[[str], object] | None
-Places = Mapping[str, int | None]
+StartSeqs = Mapping[str, int | None]
 """Maps each session to the seq to start after, or to None for new messages only."""
 
 _numbers = itertools.count(1)
@@ -85,14 +85,14 @@ class Inbox:
             if run.first_seq > self.at + 1:
                 self._keep(run)
                 continue
-            ready += self._hand_on(run, last_seq)
+            ready += self._deliver(run, last_seq)
             while self._early:
                 start = next((seq for seq in self._early if seq <= self.at + 1), None)
                 if start is None:
                     break
                 early = self._early.pop(start)
                 self._early_messages -= len(early.bodies)
-                ready += self._hand_on(early, start + len(early.bodies) - 1)
+                ready += self._deliver(early, start + len(early.bodies) - 1)
         return ready
 
     def follow_on(self, first_seq: int, last_seq: int) -> bool:
@@ -111,7 +111,7 @@ class Inbox:
             return self.at, self._seen_upto
         return None
 
-    def _hand_on(self, run: Run, last_seq: int) -> list[Message]:
+    def _deliver(self, run: Run, last_seq: int) -> list[Message]:
         if last_seq <= self.at:
             return []
         part = part_of(run, self.at + 1, last_seq - self.at)
@@ -133,7 +133,7 @@ class Inbox:
 class PartitionReader:
     """Reads the sessions of a subscription that belong to one partition. `run` is its task."""
 
-    def __init__(self, buffer: Buffer, sessions: Places, history: History) -> None:
+    def __init__(self, buffer: Buffer, sessions: StartSeqs, history: History) -> None:
         self.messages = self.size_bytes = 0  # The SessionActor's remaining credit.
         self._buffer, self._history, self._links = buffer, history, history.links
         self._any_session = next(iter(sessions))
@@ -141,7 +141,7 @@ class PartitionReader:
         self._inboxes = {session: Inbox(after, self._early_max) for session, after in sessions.items() if after is not None}
         # Runs of `after=None` sessions, buffered until the SUBSCRIBE response reports their starting seq.
         self._before: dict[str, list[Run]] = {session: [] for session in sessions if session not in self._inboxes}
-        self._holes: dict[str, None] = {}  # Sessions with missing messages.
+        self._gaps: dict[str, None] = {}  # Sessions with missing messages.
         self._link: PartitionLink | None = None
         self._connection: Connection | None = None
         self._number = 0
@@ -221,7 +221,7 @@ class PartitionReader:
         self._connection = connection = await link.readable(math.inf)
         self._number = number = next(_numbers)
         self._over = False
-        self._holes.clear()
+        self._gaps.clear()
         self.messages = self.size_bytes = 0
         for runs in self._before.values():
             runs.clear()
@@ -248,14 +248,14 @@ class PartitionReader:
     async def _follow(self) -> None:
         """Fetch missing messages until the subscription ends or the connection is lost."""
         while not self._over:
-            if not self._holes:
+            if not self._gaps:
                 await self._work.wait()
                 self._work.clear()
                 continue
-            session = next(iter(self._holes))
+            session = next(iter(self._gaps))
             missing = self._inboxes[session].missing
             if missing is None:
-                del self._holes[session]
+                del self._gaps[session]
                 continue
             after, upto = missing
             runs, _ = await self._history.page(session, after, upto - after)
@@ -267,7 +267,7 @@ class PartitionReader:
             self._links.heads.note(session, messages[-1].seq)
             self._buffer.arrived(messages, sum(len(message.body) + MESSAGE_COST_BYTES for message in messages))
         if inbox.missing is not None:
-            self._holes[session] = None
+            self._gaps[session] = None
             self._work.set()
 
     def leave(self) -> None:
@@ -282,17 +282,17 @@ class PartitionReader:
         self.messages = self.size_bytes = 0
 
 
-def _seqs(count: int, answer: Any) -> list[int]:
+def _seqs(count: int, response: Any) -> list[int]:
     """Validate a SUBSCRIBE response, which has the starting seq of each of `count` sessions. Raises `ProtocolError`."""
-    if type(answer) is not list or len(answer) != count or {*map(type, answer)} != {int} or min(answer) < 0:
-        raise ProtocolError(f"the response to SUBSCRIBE has {str(answer)[:80]} instead of seqs")
-    return answer
+    if type(response) is not list or len(response) != count or {*map(type, response)} != {int} or min(response) < 0:
+        raise ProtocolError(f"the response to SUBSCRIBE has {str(response)[:80]} instead of seqs")
+    return response
 
 
 class Buffer:
     """Queues the received messages of one subscription, and grants credit for more (rule 3)."""
 
-    def __init__(self, places: Callable[[], Awaitable[Places]], history: History, tasks: Tasks, on_change: OnChange) -> None:
+    def __init__(self, starts: Callable[[], Awaitable[StartSeqs]], history: History, tasks: Tasks, on_change: OnChange) -> None:
         self.on_change = on_change
         self.error: TrilogueError | None = None
         self.changed = asyncio.Event()  # Wakes the consumer when a message arrives or the subscription ends.
@@ -305,7 +305,7 @@ class Buffer:
         self._begun = 0
         self._share_messages, self._share_bytes = WINDOW_MESSAGES, self._window_bytes
         self._tasks = tasks
-        self._running = [tasks.spawn(self._run(places, history), "trilogue-subscription")]
+        self._running = [tasks.spawn(self._run(starts, history), "trilogue-subscription")]
 
     # ------------------------------------------------------------------ called by the consumer
 
@@ -390,10 +390,10 @@ class Buffer:
                 free -= max(messages, 0)
                 free_bytes -= max(size_bytes, 0)
 
-    async def _run(self, places: Callable[[], Awaitable[Places]], history: History) -> None:
+    async def _run(self, starts: Callable[[], Awaitable[StartSeqs]], history: History) -> None:
         """Resolve the starting seq of each session, and start one PartitionReader per partition."""
         try:
-            sessions = await places()
+            sessions = await starts()
         except TrilogueError as error:
             self.close(error)
             return
@@ -426,12 +426,12 @@ class Subscription:
 
     def __init__(
         self,
-        home: ClientOwner,
+        owner: ClientOwner,
         make: Callable[[], Buffer],
         forget: Callable[[Buffer], None],
         confirm: Callable[[str, int], asyncio.Future[None]] | None = None,
     ) -> None:
-        self._home = home
+        self._owner = owner
         self._make, self._forget, self._confirm = make, forget, confirm
         self._buffer: Buffer | None = None
         self._closed = False
@@ -470,7 +470,7 @@ class Subscription:
 
         The future can fail with `OutboxUnusable`. Raises `UsageError` if the subscription has no cursor.
         """
-        self._home.check_loop()
+        self._owner.check_loop()
         if self._confirm is None:
             raise UsageError('there is nothing to confirm without a cursor: use subscribe(..., cursor="a name")')
         seq = message.first_available - 1 if isinstance(message, HistoryTrimmed) else message.seq
@@ -478,9 +478,9 @@ class Subscription:
 
     async def aclose(self) -> None:
         """Close the subscription. Idempotent. Does nothing in a forked child, because the parent owns the subscription."""
-        if self._home.is_inherited:
+        if self._owner.is_inherited:
             return
-        self._home.check_loop()
+        self._owner.check_loop()
         self._closed = True
         if self._buffer is not None:
             self._buffer.drop()
@@ -489,7 +489,7 @@ class Subscription:
 
     async def _filled(self) -> Buffer:
         """Wait until the buffer has a message, and return the buffer."""
-        self._home.check_loop()
+        self._owner.check_loop()
         buffer = self._buffer
         if buffer is None:
             buffer = await self._start()
@@ -503,7 +503,7 @@ class Subscription:
         return buffer
 
     async def _start(self) -> Buffer:
-        self._home.check_loop()
+        self._owner.check_loop()
         if self._closed:
             raise ClientClosed("this subscription was closed: call subscribe again")
         if self._buffer is None:
@@ -526,17 +526,21 @@ class MissedMessages:
     encounters trimmed messages."""
 
     def __init__(
-        self, after: dict[str, int], home: ClientOwner, history: History, subscribe: Callable[[Mapping[str, int]], Subscription]
+        self,
+        after: dict[str, int],
+        owner: ClientOwner,
+        history: History,
+        subscribe: Callable[[Mapping[str, int]], Subscription],
     ) -> None:
         self._at = after  # The last seq that was read in each session.
         self._heads: dict[str, int] | None = None  # The target seq of each unfinished session.
         self._gone: dict[str, int] = {}
-        self._home, self._history, self._subscribe = home, history, subscribe
+        self._owner, self._history, self._subscribe = owner, history, subscribe
         self._pid = ownership.pid
         self._messages: Subscription | None = None
         self._is_by_pages = self._closed = False
         self._waiting: deque[Message] = deque()
-        self._turn = asyncio.Lock()
+        self._read_lock = asyncio.Lock()
 
     def __aiter__(self) -> MissedMessages:
         return self
@@ -556,7 +560,7 @@ class MissedMessages:
 
     async def aclose(self) -> None:
         """Stop the iteration. Does nothing in a forked child, because the parent owns the iterator."""
-        if self._home.is_inherited:
+        if self._owner.is_inherited:
             return
         self._closed = True
         self._waiting.clear()
@@ -566,8 +570,8 @@ class MissedMessages:
     async def _fill(self) -> None:
         """Read until a message is buffered. At the end, raise `HistoryTrimmed` if any were trimmed, else
         `StopAsyncIteration`."""
-        self._home.check_loop()
-        async with self._turn:
+        self._owner.check_loop()
+        async with self._read_lock:
             while not self._waiting:
                 if self._closed:
                     raise StopAsyncIteration
@@ -633,8 +637,8 @@ class CursorFile(Protocol):
 class SubscriptionManager:
     """Creates a client's subscriptions and closes them with the client. `file` is None if there is no outbox file."""
 
-    def __init__(self, history: History, tasks: Tasks, home: ClientOwner, file: CursorFile | None) -> None:
-        self._history, self._tasks, self._home, self._file = history, tasks, home, file
+    def __init__(self, history: History, tasks: Tasks, owner: ClientOwner, file: CursorFile | None) -> None:
+        self._history, self._tasks, self._owner, self._file = history, tasks, owner, file
         self._buffers: set[Buffer] = set()
 
     def subscribe(self, sessions: Sessions, after: int | None, cursor: str | None, on_change: OnChange) -> Subscription:
@@ -647,8 +651,8 @@ class SubscriptionManager:
         file = self._file
         if file is None:
             raise UsageError(f"cursor={cursor!r} needs an outbox file to store it: use Client(outbox=FILE)")
-        make = partial(self._make_buffer, partial(self._places, file, cursor, wanted), on_change)
-        return Subscription(self._home, make, self._buffers.discard, partial(file.confirm, cursor))
+        make = partial(self._make_buffer, partial(self._cursor_starts, file, cursor, wanted), on_change)
+        return Subscription(self._owner, make, self._buffers.discard, partial(file.confirm, cursor))
 
     def sync(self, cursors: Mapping[str, int]) -> MissedMessages:
         """Implement `Client.sync`."""
@@ -658,7 +662,7 @@ class SubscriptionManager:
         begin = {session: after for session, after in wanted.items() if after is not None}
         if len(begin) < len(wanted):
             raise InvalidRange("sync needs a seq to start after for each session: 0 for all of it")
-        return MissedMessages(begin, self._home, self._history, self._follow)
+        return MissedMessages(begin, self._owner, self._history, self._follow)
 
     def close(self, error: TrilogueError) -> None:
         """Close all subscriptions, so that their consumers get `error`."""
@@ -666,29 +670,29 @@ class SubscriptionManager:
             buffer.close(error)
         self._buffers.clear()
 
-    def _follow(self, sessions: Places, on_change: OnChange = None) -> Subscription:
-        async def places() -> Places:
+    def _follow(self, sessions: StartSeqs, on_change: OnChange = None) -> Subscription:
+        async def starts() -> StartSeqs:
             return sessions
 
-        return Subscription(self._home, partial(self._make_buffer, places, on_change), self._buffers.discard)
+        return Subscription(self._owner, partial(self._make_buffer, starts, on_change), self._buffers.discard)
 
-    def _make_buffer(self, places: Callable[[], Awaitable[Places]], on_change: OnChange) -> Buffer:
-        self._home.check_open()
-        buffer = Buffer(places, self._history, self._tasks, on_change)
+    def _make_buffer(self, starts: Callable[[], Awaitable[StartSeqs]], on_change: OnChange) -> Buffer:
+        self._owner.check_open()
+        buffer = Buffer(starts, self._history, self._tasks, on_change)
         self._buffers.add(buffer)
         return buffer
 
-    async def _places(self, file: CursorFile, cursor: str, wanted: Places) -> Places:
+    async def _cursor_starts(self, file: CursorFile, cursor: str, wanted: StartSeqs) -> StartSeqs:
         """Return the starting seq of each session for a cursor. For `after=None`, the current head is confirmed first, so that
         a crash before the first confirmation skips no messages."""
         known = await file.cursors(cursor)
-        places = {session: known.get(session, after) for session, after in wanted.items()}
-        new = [session for session, after in places.items() if after is None]
+        starts = {session: known.get(session, after) for session, after in wanted.items()}
+        new = [session for session, after in starts.items() if after is None]
         if new:
             heads = await self._history.heads(new)
             await asyncio.gather(*(file.confirm(cursor, session, head) for session, head in heads.items()))
-            places |= heads
-        return places
+            starts |= heads
+        return starts
 
 
 def _checked(sessions: Sessions, after: int | None) -> dict[str, int | None]:

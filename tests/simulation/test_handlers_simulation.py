@@ -7,13 +7,16 @@ from handled.bugs import BUGS, first_anomaly
 from handled.seeded_run import FAULTS, play
 from soak import play_handlers_chunk
 
-MET = ["Read", "Rest", "Trim", "Resume", "Check", "Cancel", "written: code 20", "written: code 0, duplicate"]
+EFFECTS = [
+"ReadMessagesEffect", "DelayEffect", "TrimSessionEffect", "ResumeCallEffect", "CheckCommitEffect", "CancelCallEffect",
+]  # fmt: skip
+MUST_OCCUR = [*EFFECTS, "written: code 20", "written: code 0, duplicate"]
 
 
 def test_each_message_timer_and_send_takes_effect_once_and_step_results_never_change() -> None:
     played = play_handlers_chunk(0, 400)
     assert played.failed == []
-    assert [name for name in (*(f"fault: {fault}" for fault in FAULTS), *MET) if not played.covered[name]] == []
+    assert [name for name in (*(f"fault: {fault}" for fault in FAULTS), *MUST_OCCUR) if not played.covered[name]] == []
 
 
 @pytest.mark.parametrize("name", BUGS)

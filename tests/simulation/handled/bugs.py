@@ -38,17 +38,18 @@ BUGS = {
         2, Dispatcher, "_commit", "self._write(", "cell.unsent = commit.sends; self._send(cell); self._write("
     ),
     "the next commit does not wait for sends": Bug(
-        0, Dispatcher, "_go_on", "elif cell.unsent:", "elif cell.unsent and commit and cell.head <= commit.cursor:"
+        0, Dispatcher, "_advance", "elif cell.unsent:", "elif cell.unsent and commit and cell.head <= commit.cursor:"
     ),
     "a loaded commit is not sent again": Bug(0, Dispatcher, "loaded", ", commit.sends", ", ()"),
-    "a send without a response is dropped": Bug(18, Dispatcher, "_sent", "self.effects.append(write)", "self._answered(cell)"),
+    "a send without a response is dropped": Bug(18, Dispatcher, "_sent", "self.effects.append(write)", "self._responded(cell)"),
     "a send is numbered when it leaves": Bug(1, Dispatcher, "_send", "= send\n", "= send[0], self.now_us, 1, send[3]\n"),
     "forgotten numbers begin at 1 again": Bug(7, HandlerCommit, "sending", "else number", "else 1"),
     "an operator drops the sends": Bug(30, HandlerCommit, "paused", "_replace(", "_replace(sends=(), "),
     "no second alarm is set": Bug(86, Dispatcher, "_begin_next", "commit.timers and not commit.alarm_us", "False"),
     "a trimmed commit is not looked up again": Bug(347, PartitionAccess, "newest", "if head != heads[session]", "if False"),
     "commits are stored in another partition": Bug(
-        10, GroupSessionNames, "commits", "self._here(", "Names('g', (self.partition + 1) % self.partitions, self.partitions)._here("
+        10, GroupSessionNames, "commits", "self._here(",
+        "GroupSessionNames('g', (self.partition + 1) % self.partitions, self.partitions)._here("
     ),
     "expired messages are handled again": Bug(218, Dispatcher, "loaded", "if number:", "if False:"),
     "feed batches with a gap are kept": Bug(396, Dispatcher, "_keep", "not follows or ", ""),
@@ -57,14 +58,14 @@ BUGS = {
     "a checkpoint forgets where to begin": Bug(82, Dispatcher, "checkpoint_loaded", "session, begins_after)", "session)"),
     "a new pattern ignores old messages": Bug(9, Dispatcher, "checkpoint_loaded", "else self._begin", "else frame"),
     "a parked session leaves no note": Bug(0, Dispatcher, "_commit", "(self._names.parked, cell.session.encode())", ""),
-    "an alarm trusts the commit in memory": Bug(1, Dispatcher, "_ring", "= True,", "= cell.commit is None,"),
+    "an alarm trusts the commit in memory": Bug(1, Dispatcher, "_fire_alarm", "= True,", "= cell.commit is None,"),
     "alarm spans are skipped": Bug(2, Dispatcher, "tick", "min(span, self._span + 1)", "span"),
     "alarms that come during a read are dropped": Bug(11, Dispatcher, "_take_alarms", "self._loading.last", "self._span"),
     "alarms are trimmed when they are read": Bug(
         628, Dispatcher, "alarms_loaded", "self._take_alarms(run)",
-        "self._take_alarms(run); self.effects.append(Trim(run[1], run[4] + 1))",
+        "self._take_alarms(run); self.effects.append(TrimSessionEffect(run[1], run[4] + 1))",
     ),
-    "a timer is kept after it fires": Bug(2, HandlerCall, "run", "context.cancel(self._order.timer)", "pass"),
+    "a timer is kept after it fires": Bug(2, HandlerCall, "run", "context.cancel(self._effect.timer)", "pass"),
     "a timer comes before a message with steps": Bug(
         3038, Dispatcher, "_begin_next", "commit.steps or (claim is not None and commit.steps_timer)", "False"
     ),
@@ -79,9 +80,9 @@ BUGS = {
     "deaths are not counted": Bug(26, Dispatcher, "_take_result", "_deaths(cell, last) if is_claim else 0", "0"),
     "suspect messages share a call": Bug(79, Dispatcher, "_guarded", "1 if is_suspect else ", ""),
     "a careful worker does not claim": Bug(13, Dispatcher, "_guarded", "is_suspect and not self.is_careful", "is_suspect"),
-    "a hung call is not cancelled": Bug(10, Dispatcher, "_watch_call", "self.effects.append(Cancel(cell))", "pass"),
-    "an operator's alarm checks no call": Bug(10, Dispatcher, "_ring", "must_check = True", "must_check = False"),
-    "a full worker checks no call": Bug(11, Dispatcher, "still_running", "not self._has_room", "not self.is_on"),
+    "a hung call is not cancelled": Bug(10, Dispatcher, "_watch_call", "self.effects.append(CancelCallEffect(cell))", "pass"),
+    "an operator's alarm checks no call": Bug(10, Dispatcher, "_fire_alarm", "must_check = True", "must_check = False"),
+    "a full worker checks no call": Bug(11, Dispatcher, "still_running", "not self._has_room", "not self.is_owner"),
     "a retry never becomes due": Bug(1, Dispatcher, "_begin_next", "not 0 < parked.retry_us <= self.now_us", "True"),
     "stored attempts are forgotten": Bug(1, Dispatcher, "_fail", "before.attempts,", "0,"),
     "a dead letter is not sent": Bug(1, Dispatcher, "_give_up", "[*sends, (target, encoded)]", "sends"),

@@ -268,7 +268,7 @@ class HandlerRun:
                 self.kill(worker)
         is_still = any(worker.held is not None for worker in self._workers)
         for _ in range(40):
-            before = self.world.covered["Handle"] + self.world.covered["Load"]
+            before = self.world.covered["CallHandlerEffect"] + self.world.covered["LoadCommitEffect"]
             for seconds in (*[6, 6] * is_still, LONGEST_S + 1_400):
                 self._drain()
                 self.wait(seconds)
@@ -276,7 +276,7 @@ class HandlerRun:
             has_hung = self._pause_hung_calls()
             self.unpark()
             self._drain()
-            if not has_hung and before == self.world.covered["Handle"] + self.world.covered["Load"]:
+            if not has_hung and before == self.world.covered["CallHandlerEffect"] + self.world.covered["LoadCommitEffect"]:
                 return
         raise NeverIdle("sessions are parked repeatedly")
 

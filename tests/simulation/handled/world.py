@@ -203,7 +203,7 @@ class Worker:
         """Release all partitions, and finish the running calls."""
         self.is_leaving = True
         for shell, one in zip(self.shells, self.world.partitions, strict=True):
-            shell.happen(shell.dispatcher.turn, False)
+            shell.happen(shell.dispatcher.set_owner, False)
             one.tell(one.feeds.dismiss(self.seat.group, self.seat.worker, self.world.now_us // 1000))
 
 
@@ -237,26 +237,26 @@ class Shell:
             )
             self._world.spawn(self._do(effect, call), self._worker)
         dispatcher.effects.clear()
-        if dispatcher.wants_above is not None:
+        if dispatcher.feed_after is not None:
             self._room.set(None)
 
     async def _follow(self) -> None:
         dispatcher = self.dispatcher
         while True:
-            while dispatcher.is_on and dispatcher.wants_above is None:
+            while dispatcher.is_owner and dispatcher.feed_after is None:
                 self._room = Answer()
                 await self._room
-            above = dispatcher.wants_above
+            above = dispatcher.feed_after
             if (fed := await self._home.feed(self._worker.seat, above)) is None:
                 continue
             if self._worker.is_leaving:
                 self._worker.leave()
                 return
-            self.happen(dispatcher.turn, fed.turn == FeedOwnership.ON)
+            self.happen(dispatcher.set_owner, fed.turn == FeedOwnership.ON)
             if above is not None and fed.pages is None:
-                self.happen(dispatcher.news, above, *await self._home.frames(above, fed.upto), are_old=True)
+                self.happen(dispatcher.consume_feed, above, *await self._home.frames(above, fed.upto), are_old=True)
             elif above is not None and fed.turn == FeedOwnership.ON:
-                self.happen(dispatcher.news, above, fed.upto, [run for page in fed.pages for run in unpack_items(page)])
+                self.happen(dispatcher.consume_feed, above, fed.upto, [run for page in fed.pages for run in unpack_items(page)])
 
     def _end(self, call: HandlerCall | None, result: rules.CallResult | None) -> None:
         if call is not None and self.calls.get(call.cell) is call:
@@ -301,7 +301,7 @@ class Shell:
             case rules.ResumeCallEffect(waiter, is_stored):
                 waiter.set(is_stored)
             case rules.DelayEffect(cell, _):
-                self.happen(dispatcher.rested, cell)
+                self.happen(dispatcher.delay_ended, cell)
             case rules.TrimSessionEffect(session, before):
                 await self._world.home_of(session).note(TrimRecord(TRIM, session, before, 0))
             case rules.LoadCheckpointEffect(session):

@@ -327,5 +327,5 @@ def test_given_up_numbers_are_adjusted_when_their_queue_is_renumbered() -> None:
     queue.first_n = 5
     numbers.add(queue, 6, told.append)
     queue.rename(OTHER)
-    queue.number_anew()
+    queue.renumber()
     assert numbers.take({queue: 3}) == (("room", "ann", OTHER, 2),)

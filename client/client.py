@@ -296,8 +296,8 @@ class Client:
         most 8192 messages or 4 MiB are buffered in total; a slow reader gets the rest from the stores and misses nothing.
 
         With `cursor="name"`, `Subscription.confirm` saves the position in the outbox file, and a saved position overrides
-        `after`. A message is delivered once, even if it is edited later. `on_change` is called with a session's name whenever
-        `edits` may have changed: after an edit, on subscribing and after each reconnect.
+        `after`. A message is delivered once, even if it is edited later. `on_change` is called in the event loop with a
+        session's name whenever `edits` may have changed: after an edit, on subscribing and after each reconnect.
 
         Raises `InvalidSession`, `InvalidRange`, or `UsageError` for a cursor without an outbox file. The iteration raises
         `HistoryTrimmed` if the next message of a session was trimmed (see `Subscription`).

@@ -13,10 +13,11 @@ from __future__ import annotations
 import asyncio
 import atexit
 import contextlib
+import inspect
 import logging
 import os
 import threading
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from concurrent.futures import CancelledError, Future, InvalidStateError
 from functools import partial
@@ -33,7 +34,7 @@ from trilogue.client.client import Client
 from trilogue.client.connection.state import ClientState
 from trilogue.client.outbox.deadlines import check_deadline
 from trilogue.client.ownership import CLOSED
-from trilogue.client.reading.subscriptions import MissedMessages, Sessions, Subscription
+from trilogue.client.reading.subscriptions import MissedMessages, OnChange, Sessions, Subscription
 
 if TYPE_CHECKING:
     import pyarrow
@@ -220,13 +221,25 @@ class SyncClient:
         """Return the member's unread count for each session on its list. See `Client.unread`."""
         return self._call(lambda: self._client.unread(member))
 
-    def subscribe(self, sessions: Sessions, after: int | None = 0, *, cursor: str | None = None) -> SyncSubscription:
-        """Return a subscription for ``for message in …`` and ``with …``. See `Client.subscribe`."""
+    def subscribe(
+        self, sessions: Sessions, after: int | None = 0, *, cursor: str | None = None, on_change: OnChange = None
+    ) -> SyncSubscription:
+        """Return a subscription for ``for message in …`` and ``with …``. See `Client.subscribe`.
+
+        `on_change` is a plain function. It runs in a background thread of this subscription, one call at a time, so it may
+        block and may call the client. Changes of one session that arrive meanwhile result in one further call. An exception is
+        logged, and the calls continue. They end when the subscription or the client is closed.
+        """
+        if on_change is not None and (not callable(on_change) or inspect.iscoroutinefunction(on_change)):
+            raise UsageError(f"on_change={on_change!r}: pass a plain function that takes a session's name")
+        notifier = _ChangeNotifier(self, on_change) if on_change is not None else None
 
         async def subscribe() -> Subscription:
-            return self._client.subscribe(sessions, after, cursor=cursor)
+            return self._client.subscribe(sessions, after, cursor=cursor, on_change=notifier)
 
-        return SyncSubscription(self, self._call(subscribe))
+        subscription = SyncSubscription(self, self._call(subscribe))
+        subscription._notifier = notifier
+        return subscription
 
     def sync(self, cursors: Mapping[str, int]) -> Iterator[Message]:
         """Return a blocking iterator over the missed messages of several sessions. See `Client.sync`."""
@@ -456,8 +469,39 @@ def _settle(future: Future[Any], error: BaseException | None, result: object = N
         future.set_result(result) if error is None else future.set_exception(error)
 
 
+class _ChangeNotifier:
+    """Calls a subscription's `on_change` outside the client's thread. Its own thread exists only while calls are pending."""
+
+    def __init__(self, client: SyncClient, on_change: Callable[[str], object]) -> None:
+        self.is_closed = False
+        self._client, self._on_change = client, on_change
+        self._pending: OrderedDict[str, None] = OrderedDict()  # Bounded by the number of subscribed sessions.
+        self._lock, self._is_running = threading.Lock(), False
+
+    def __call__(self, session: str) -> None:
+        with self._lock:
+            self._pending[session] = None
+            if not self._is_running:
+                threading.Thread(target=self._run, name="trilogue-on-change", daemon=True).start()
+                self._is_running = True
+
+    def _run(self) -> None:
+        while True:
+            with self._lock:
+                if not self._pending or self.is_closed or self._client._closed:
+                    self._is_running = False
+                    return
+                session, _ = self._pending.popitem(last=False)
+            try:
+                self._on_change(session)
+            except BaseException:  # Includes `sys.exit`, which would otherwise end all further calls.
+                logger.exception("on_change has failed for session %r", session)
+
+
 class _Messages(Iterator[Message]):
     """A blocking iterator over messages. `_taken` buffers the messages that were read but not yet returned."""
+
+    _notifier: _ChangeNotifier | None = None
 
     def __init__(self, client: SyncClient, source: Subscription | MissedMessages) -> None:
         self._client, self._source = client, source
@@ -481,6 +525,8 @@ class _Messages(Iterator[Message]):
             self._taken.clear()
             await self._source.aclose()
 
+        if self._notifier is not None:
+            self._notifier.is_closed = True
         if self._pid == ownership.pid:
             try:
                 self._client._call(close)

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import inspect
+import queue
 import threading
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from fake_session_actor import TOKEN, FakeSessionActor, opened, threaded_actor
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.client import (
     Client,
     ClientClosed,
@@ -144,6 +148,68 @@ def test_the_sync_client_supports_an_outbox_file(actor: FakeSessionActor, tmp_pa
     assert actor.cluster.bodies("room") == [b"1", b"2"]
 
 
-def test_both_clients_have_the_same_calls() -> None:
-    public = {name for name in dir(Client) if not name.startswith("_")}
-    assert public == {name for name in dir(SyncClient) if not name.startswith("_")}
+def report_change(actor: FakeSessionActor, session: str) -> None:
+    for (number, subscribed), (connection, _) in [*actor.subscriptions.items()]:
+        if subscribed == session:
+            actor.in_its_thread(partial(connection.send, [MessageType.CHANGED, number, session]))
+
+
+@pytest.mark.parametrize("error", [KeyError, SystemExit])
+def test_on_change_may_call_the_client_and_may_raise(actor: FakeSessionActor, caplog, error: type[BaseException]) -> None:
+    calls = queue.Queue()
+
+    def on_change(session: str) -> None:
+        calls.put((session, client.edits(session), client.send("log", b"changed").seq))
+        raise error
+
+    with opened(actor) as client, client.subscribe("room", on_change=on_change) as messages:
+        assert calls.get(timeout=60) == ("room", [], 1)
+        report_change(actor, "room")
+        assert calls.get(timeout=60) == ("room", [], 2)
+        assert "on_change has failed for session 'room'" in caplog.text
+        client.send("room", b"1")
+        assert next(messages).body == b"1"
+
+
+@pytest.mark.parametrize(("closed", "expected"), [("nothing", ["a", "b", "a"]), ("subscription", ["a"]), ("client", ["a"])])
+def test_changes_during_a_slow_on_change_are_merged_and_end_at_close(actor: FakeSessionActor, closed: str, expected) -> None:
+    calls, threads, resume = [], queue.Queue(), threading.Event()
+
+    def on_change(session: str) -> None:
+        calls.append(session)
+        threads.put(threading.current_thread())
+        assert resume.wait(60)
+        if closed != "nothing":
+            (client if closed == "client" else messages).close()
+
+    with opened(actor) as client, client.subscribe({"a": 0, "b": 0}, on_change=on_change) as messages:
+        thread = threads.get(timeout=60)
+        for session in "abab":
+            report_change(actor, session)
+        client.send("a", b"1")
+        assert next(messages).body == b"1"  # The message follows the changes on the same connection.
+        resume.set()
+        thread.join(60)
+        assert not thread.is_alive()
+    assert calls == expected
+
+
+@pytest.mark.parametrize("on_change", ["room", Client.flush])
+def test_on_change_must_be_a_plain_function(actor: FakeSessionActor, on_change) -> None:
+    with opened(actor) as client, pytest.raises(UsageError, match="plain function"):
+        client.subscribe("room", on_change=on_change)
+
+
+def public_calls(kind: type) -> dict[str, object]:
+    """Map each public attribute to "property", or to its parameters with their kinds, defaults and annotations."""
+    members = {name: getattr(kind, name) for name in dir(kind) if name == "__init__" or not name.startswith("_")}
+    return {
+        name: "property"
+        if isinstance(member, property)
+        else [str(one).replace("asyncio.Future", "Future") for one in inspect.signature(member).parameters.values()]
+        for name, member in members.items()
+    }
+
+
+def test_both_clients_have_the_same_calls_and_parameters() -> None:
+    assert public_calls(SyncClient) == public_calls(Client)

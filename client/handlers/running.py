@@ -194,7 +194,7 @@ def _stack_of(coroutine: Any) -> traceback.StackSummary:
     """Return where a suspended coroutine waits, without the worker's own frames."""
     frames = []
     while (frame := getattr(coroutine, "cr_frame", None)) is not None:
-        if frame.f_globals.get("__package__") != __package__:
+        if not frame.f_globals.get("__name__", "").startswith(f"{__package__}."):
             frames.append((frame, frame.f_lineno))
         coroutine = coroutine.cr_await
     return traceback.StackSummary.extract(frames)

@@ -229,6 +229,7 @@ async def test_an_attempt_that_times_out_fails_and_shows_where_it_waited(system:
         assert await handled(system, app, b"", body, b"") == {"seen": [1, 3]}
     [letter] = map(DeadLetter.from_bytes, await system.bodies("dead"))
     assert "in hang\n" in letter.error
+    assert "attempt.py" not in letter.error, "the worker's own frames are omitted"
     assert letter.error.endswith("TimeoutError: the attempt took longer than 1 s")
 
 

@@ -93,7 +93,7 @@ class Client:
         self._close_timeout_s, self._connect_timeout_s = close_timeout_s, connect_timeout_s
         self._owner = ClientOwner()
         self._tasks = Tasks(_died)
-        self._outbox = Outbox(limits, _fresh_id, lambda: None)  # an empty one, until `open` makes the real one
+        self._outbox = Outbox(limits, _fresh_id, lambda: None)  # A placeholder until `open`.
         self._file: OutboxOnDisk | None = None
         self._due = Timer(self._expire)  # Fires at the next message deadline.
         self._linger = Timer(self._pump)  # Fires when delayed messages must be submitted.
@@ -170,10 +170,10 @@ class Client:
         The message bypasses the outbox. After `Unavailable` or a cancellation it may be stored; repeat the call to find out.
         Invalid names and bodies raise the same errors as in `post`.
         """
-        writes = self._open_writes()
+        self._owner.check_open()
         body = self._outbox.check(session, body, sender)
         check_size(len(body), self._limits)
-        return await writes.write(session, self._outbox.name(sender), check_count("n", n, 1, SEQ_MAX), body)
+        return await self._writes.write(session, self._outbox.name(sender), check_count("n", n, 1, SEQ_MAX), body)
 
     def cancel(self, future: asyncio.Future[Ack]) -> bool:
         """Give up the message of a future from `post`, if the message has not been sent yet.
@@ -302,7 +302,8 @@ class Client:
         Raises `InvalidSession`, `InvalidRange`, or `UsageError` for a cursor without an outbox file. The iteration raises
         `HistoryTrimmed` if the next message of a session was trimmed (see `Subscription`).
         """
-        return self._open_subscriptions().subscribe(sessions, after, cursor, on_change)
+        self._owner.check_open()
+        return self._subscriptions.subscribe(sessions, after, cursor, on_change)
 
     def sync(self, cursors: Mapping[str, int]) -> MissedMessages:
         """Iterate over each session's missed messages, from after the given seq to its last message at the time of the call.
@@ -314,7 +315,8 @@ class Client:
         If missed messages were trimmed, `HistoryTrimmed` is raised after all other sessions are delivered. ``error.gone`` maps
         each affected session to its first available seq. To read the rest, call `sync` again with that seq minus one.
         """
-        return self._open_subscriptions().sync(cursors)
+        self._owner.check_open()
+        return self._subscriptions.sync(cursors)
 
     # ------------------------------------------------------------------ editing
 
@@ -348,9 +350,8 @@ class Client:
         return [edit async for edit in self._bulk.all_edits(stores, (session, check_count("after", after, 0, SEQ_MAX)))]
 
     async def _edit(self, session: str, seq: int, body: bytes | None, sender: str | None) -> None:
-        await self._mutations.replace(
-            check_writable(session), check_count("seq", seq, 1, SEQ_MAX), body, self._outbox.name(sender)
-        )
+        session, seq = check_writable(session), check_count("seq", seq, 1, SEQ_MAX)
+        await self._mutations.replace(session, seq, body, self._outbox.name(sender))
 
     # ------------------------------------------------------------------ read positions
 
@@ -552,14 +553,6 @@ class Client:
         self._owner.check_open()
         return self._history
 
-    def _open_writes(self) -> Writes:
-        self._owner.check_open()
-        return self._writes
-
-    def _open_subscriptions(self) -> SubscriptionManager:
-        self._owner.check_open()
-        return self._subscriptions
-
 
 def tables_of(client: Client) -> Tables:
     """Return the `Tables` of an open client, for programs that read whole partitions."""
@@ -577,7 +570,6 @@ def parts_of(client: Client) -> tuple[History, MutationSender, Positions, BulkRe
 
 
 def _fresh_id() -> str:
-    """Return a random 128-bit outbox id in hex."""
     return secrets.token_hex(16)
 
 

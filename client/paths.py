@@ -27,13 +27,11 @@ def absolute_data_path(path: str | os.PathLike[str]) -> Path:
     except RuntimeError:
         raise InvalidSettings(f"{name}: that user's home directory is not known: use an absolute path") from None
     except FileNotFoundError:
-        raise InvalidSettings(
-            f"{name}: the working directory was removed: change to another one, or use an absolute path"
-        ) from None
+        text = f"{name}: the working directory was removed"
+        raise InvalidSettings(f"{text}: change to another one, or use an absolute path") from None
     if all(part in whole.parts for part in RAY_COPIES):
-        raise InvalidSettings(
-            f"{name}: it would be in Ray's copy of working_dir, which Ray deletes: use an absolute path outside it"
-        )
+        text = f"{name}: it would be in Ray's copy of working_dir, which Ray deletes"
+        raise InvalidSettings(f"{text}: use an absolute path outside it")
     return whole
 
 

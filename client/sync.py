@@ -464,7 +464,6 @@ async def with_client_async(client: SyncClient, work: Callable[[Client], Corouti
 
 
 def _settle(future: Future[Any], error: BaseException | None, result: object = None) -> None:
-    """Set the future's result or error, unless it is already done."""
     with contextlib.suppress(InvalidStateError):
         future.set_result(result) if error is None else future.set_exception(error)
 

@@ -84,27 +84,21 @@ async def find(address: str | None, token: str | os.PathLike[str] | None, tls: s
         addresses = split_addresses(named, source)
         if run is not None and set(addresses) & set(run["addresses"]):
             token, tls = token or read_token(run["token_file"]), tls or str(run.get("tls", ""))
-        return DiscoveredSystem(addresses, _required(token, source), source, tls)
+        if not token:
+            raise NotAuthorized(f"{source} names the system, but there is no token: pass token= or set TRILOGUE_TOKEN_FILE")
+        return DiscoveredSystem(addresses, token, source, tls)
     if (found := await _from_ray()) is not None:
         return DiscoveredSystem(found.addresses, token or found.token, found.source, tls or found.tls)
     if run is not None:
-        return DiscoveredSystem(
-            run["addresses"], token or read_token(run["token_file"]), str(run_file()), tls or str(run.get("tls", ""))
-        )
+        token, tls = token or read_token(run["token_file"]), tls or str(run.get("tls", ""))
+        return DiscoveredSystem(run["addresses"], token, str(run_file()), tls)
     raise Unavailable(
         "no trilogue system was named or found: start one with `trilogue up` (or trilogue.cluster.launch), "
         'or give address="HOST:PORT" and token=, or set TRILOGUE_ADDRESS and TRILOGUE_TOKEN_FILE'
     )
 
 
-def _required(token: str | None, source: str) -> str:
-    if not token:
-        raise NotAuthorized(f"{source} names the system, but there is no token: pass token= or set TRILOGUE_TOKEN_FILE")
-    return token
-
-
 def _read_run_file() -> dict[str, Any] | None:
-    """Return the contents of the run file, or None if it is missing or malformed."""
     if (path := run_file()) is None:
         return None
     try:
@@ -155,9 +149,7 @@ async def _from_ray() -> DiscoveredSystem | None:
         return None if absent == {*SUPERVISORS} else _known.get(namespace)
     match where:
         case {"addresses": [_, *_] as addresses, "token": str(token)}:
-            found = DiscoveredSystem(
-                [str(address) for address in addresses], token, "the Supervisor", str(where.get("tls", ""))
-            )
+            found = DiscoveredSystem([*map(str, addresses)], token, "the Supervisor", str(where.get("tls", "")))
             remember(found, namespace)
             return found
     return None

@@ -256,7 +256,6 @@ class PartitionLink:
         self._readable.set()
 
     def _set_trouble(self, trouble: str) -> None:
-        """Record the current error ("" if there is none), and notify the client."""
         self.trouble = trouble
         self.tried = True
         self._on_trouble()
@@ -326,11 +325,9 @@ class PartitionLink:
 
     async def _reach(self, route: Route) -> Connection:
         """Connect to the writer. Raises `Unavailable` on failure, or if the partition moves while the attempt hangs."""
-        address = route.address
-        connecting = asyncio.ensure_future(
-            self._routes.connect(address, on_message=self._on_message, on_closed=self._on_closed)
-        )
-        moved = asyncio.ensure_future(self._routes.elsewhere(self.partition, route, self._check_s))
+        routes, address = self._routes, route.address
+        connecting = asyncio.ensure_future(routes.connect(address, on_message=self._on_message, on_closed=self._on_closed))
+        moved = asyncio.ensure_future(routes.elsewhere(self.partition, route, self._check_s))
         try:
             await asyncio.wait((connecting, moved), return_when=asyncio.FIRST_COMPLETED)
             if not connecting.done():
@@ -443,12 +440,10 @@ class PartitionLink:
 
     @property
     def _is_expecting(self) -> bool:
-        """Whether the link expects a response, a delivery or an OPEN from the SessionActor."""
         return bool(self.flow.busy or self.readers or self._requests or self._polls or not self.flow.is_open)
 
     @property
     def _is_pinged(self) -> bool:
-        """Whether a ping is still waiting for its reply."""
         return self._pinged_at > self._heard_at
 
     def _watch(self) -> None:
@@ -610,8 +605,6 @@ class Links:
         for link in self._links.values():
             link.close(error)
         self.routes.close()
-
-    # ------------------------------------------------------------------ the client's state
 
     @property
     def trouble(self) -> str:

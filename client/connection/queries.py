@@ -73,7 +73,7 @@ class History:
         return await self._page(_runs_after, session, after, limit, *size)
 
     async def _page(self, decode: Decode[Item], session: str, after: int, limit: int, *size: int) -> tuple[list[Item], int]:
-        seen = self.links.heads.of(session)
+        seen, page_limit = self.links.heads.of(session), min(limit, self._messages_max)
 
         def read(response: Any) -> tuple[list[Item], int]:
             raw, head = response
@@ -88,9 +88,7 @@ class History:
                 raise Unavailable(f"the history of session {session!r} after {after} is empty, although its head is {head}")
             return items, head
 
-        items, head = await self.links.ask(
-            session, read, MessageType.HISTORY, session, after, min(limit, self._messages_max), *size
-        )
+        items, head = await self.links.ask(session, read, MessageType.HISTORY, session, after, page_limit, *size)
         self.links.heads.note(session, head)
         return items, head
 

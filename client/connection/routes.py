@@ -49,7 +49,7 @@ class Dialer:
         self._in_flight: dict[str, asyncio.Future[TrilogueError | None]] = {}
 
     async def connect(self, address: str, trust: Trust | str, *, on_message: OnMessage, on_closed: OnClosed) -> Connection:
-        """Wait until the backoff allows an attempt, then call `wire.connect`."""
+        """Wait until the backoff allows an attempt, then connect."""
         while (ahead := self._in_flight.get(address)) is not None:
             if (error := await asyncio.shield(ahead)) is not None:
                 raise type(error)(*error.args)
@@ -109,12 +109,10 @@ class Routes:
         self._querying: set[str] = set()  # Addresses with a WHERE request in flight, from this or an earlier look-up.
         self._failed: set[str] = set()  # Addresses whose last request failed.
         self._named: set[str] = set()  # Addresses that the last response listed.
-        self._changed = asyncio.Event()  # set by the next change of `writers`
+        self._changed = asyncio.Event()  # Set by the next change of `writers`.
         self._kept: dict[str, Connection] = {}  # Connections for requests, by address.
         self._requests = 0  # Number of requests in flight.
         self._idle = Timer(self._close_if_idle)
-
-    # ------------------------------------------------------------------ the routing table
 
     def note(self, partition: int, route: Route) -> None:
         """Record the partition's writer, unless a writer with a higher epoch is known."""
@@ -309,5 +307,4 @@ class Routes:
 
 
 def _severity(error: TrilogueError) -> int:
-    """Rank errors for reporting: permanent errors outrank transient ones."""
     return 2 if isinstance(error, NotAuthorized) else 1 if isinstance(error, ProtocolError) else 0

@@ -1,5 +1,4 @@
-"""Sends mutations (``protocol.sequencing.mutations``) for gateways, edits and read positions. Mutations bypass the outbox.
-Rules:
+"""Sends mutations (``protocol.sequencing.mutations``) for gateways, edits and read positions, bypassing the outbox. Rules:
 
 1. Like any request, a mutation is retried until its deadline. This is safe because each number is applied only once.
 2. If the caller supplies no number, the mutation uses a *channel*: a random sender id with one mutation in flight at a time,
@@ -62,12 +61,11 @@ class MutationSender:
         return result._replace(outcome=MutationOutcome.DONE) if result.outcome == MutationOutcome.DUPLICATE else result
 
     async def of_producer(self, mutation: Mutation, sender: str, producer: str) -> MutationResult:
-        """Apply the mutation under the producer's number `mutation.n`, in session life `mutation.life` or else the current life."""
+        """Apply the mutation under the producer's number `mutation.n`, in its `life` or else the session's current life."""
         life = max(mutation.life, 0)
         while True:
-            result = await self._ask(
-                _numbered(mutation._replace(life=life), producer_id_of(sender, producer, life), mutation.n)
-            )
+            sender_id = producer_id_of(sender, producer, life)
+            result = await self._ask(_numbered(mutation._replace(life=life), sender_id, mutation.n))
             if result.outcome != MutationOutcome.OTHER_LIFE or mutation.life != ANY:
                 return result
             life = result.properties.life

@@ -60,9 +60,7 @@ class Positions:
 
     def __init__(self, history: History, mutations: MutationSender) -> None:
         self._history, self._mutations, self._limits = history, mutations, history.links.limits
-        self._kept: OrderedDict[str, tuple[MemberPositions, int]] = (
-            OrderedDict()
-        )  # An LRU cache of (positions, weight) by member.
+        self._kept = OrderedDict[str, tuple[MemberPositions, int]]()  # An LRU cache of (positions, weight) by member.
         self._weight = 0
 
     async def unread(self, member: str, may_read: Callable[[str], object] | None) -> dict[str, int]:

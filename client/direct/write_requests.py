@@ -1,5 +1,4 @@
-"""Conditional writes: messages whose number the caller chooses (``protocol.sequencing.conditional_writes``). They bypass the
-outbox. Rules:
+"""Conditional writes: the caller chooses the number (``protocol.sequencing.conditional_writes``); no outbox is used. Rules:
 
 1. Runs that are posted for a partition in one event loop iteration are sent in order, in one WRITE as far as they fit.
 2. Like any request, a WRITE is retried until its deadline. This is safe because each number is stored only once.

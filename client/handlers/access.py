@@ -36,7 +36,7 @@ class PartitionAccess:
     """Reads and writes one partition through an open client."""
 
     def __init__(self, client: Client, partition: int) -> None:
-        self.history, self.writes = client._open_history(), client._open_writes()
+        self.history, self.writes = client._open_history(), client._writes
         self.links, self.limits = self.history.links, self.history.links.limits
         self._bulk, self._partition = BulkReader(self.history), partition
 

@@ -129,11 +129,6 @@ def _is_redefinition(old: Function, new: Function) -> bool:
     return first.co_qualname == second.co_qualname and not is_elsewhere_in_file
 
 
-def state_of(handler: Handler, packed: bytes) -> Any:
-    """Deserialize the state of a commit, or return a new state if `packed` is empty."""
-    return StateCodec(handler.state).load(packed)
-
-
 class Superseded(BaseException):
     """Another worker has taken over the session, so this call's results are discarded. Handlers must not catch this."""
 
@@ -248,22 +243,8 @@ class HandlerCall:
     """One call of a handler. `cursor` is the last finished message; `sends` and `timers` include the current event's."""
 
     __slots__ = (
-        "_claimed_at",
-        "_done_sends",
-        "_done_state",
-        "_done_timers",
-        "_log",
-        "_effect",
-        "_steps",
-        "cell",
-        "cursor",
-        "event",
-        "host",
-        "is_over",
-        "outcome",
-        "sends",
-        "sends_bytes",
-        "timers",
+        "_claimed_at", "_done_sends", "_done_state", "_done_timers", "_effect", "_log", "_steps", "cell", "cursor", "event",
+        "host", "is_over", "outcome", "sends", "sends_bytes", "timers",
     )  # fmt: skip
 
     def __init__(self, effect: CallHandlerEffect, host: Host) -> None:

@@ -348,6 +348,9 @@ class Dispatcher:
         cell.awaited += 1
         self.effects.append(effect)
 
+    def _read_after(self, cell: HandledSession, seq: int) -> None:
+        self._await(cell, ReadMessagesEffect(cell, seq, min(cell.head, seq + self._limits.page_messages_max)))
+
     def _responded(self, cell: HandledSession) -> None:
         cell.awaited -= 1
         self._advance(cell)
@@ -364,9 +367,7 @@ class Dispatcher:
             return True
         runs = _after(cell, commit.cursor) if cell.head > commit.cursor else []
         if not runs and cell.head > commit.cursor:
-            self._await(
-                cell, ReadMessagesEffect(cell, commit.cursor, min(cell.head, commit.cursor + self._limits.page_messages_max))
-            )
+            self._read_after(cell, commit.cursor)
             return True
         timer = ""
         if parked is not None:
@@ -424,9 +425,7 @@ class Dispatcher:
             self._keep(cell, run)
         last_gone = runs[0][4] - 1 if runs else effect.upto
         if not runs and effect.upto < cell.head:
-            self._await(
-                cell, ReadMessagesEffect(cell, effect.upto, min(cell.head, effect.upto + self._limits.page_messages_max))
-            )
+            self._read_after(cell, effect.upto)
         elif cell.is_new:
             cell.commit = HandlerCommit(last_gone)
         elif last_gone > commit.cursor:
@@ -536,9 +535,8 @@ class Dispatcher:
             seq, run = failure.seq, _after(cell, commit.cursor)[0]
             sender, body = sender_of(run.sender_id), run.bodies[seq - run.first_seq]
         commit = commit.skipped()._replace(alarm_us=commit.alarm_us, sends=())
-        letter = partial(
-            DeadLetter, self._names.group, cell.session, seq, failure.timer, sender, failure.attempts, failure.reason
-        )
+        group, session = self._names.group, cell.session
+        letter = partial(DeadLetter, group, session, seq, failure.timer, sender, failure.attempts, failure.reason)
         encoded = letter(body).to_bytes()
         if len(pack((commit, sends))) + len(encoded) > self._limits.commit_bytes_max:
             encoded = letter(None).to_bytes()
@@ -576,9 +574,8 @@ class Dispatcher:
         else:
             deaths = _deaths(cell, last) if is_claim else 0
             claim = Claim(self._worker, self._token, cell.called_us, deaths, cell.expired_claim == cell.number)
-            self._commit(
-                cell, commit._replace(parked=last.parked if cursor == last.cursor else None, claim=claim), sends, waiter
-            )
+            parked = last.parked if cursor == last.cursor else None
+            self._commit(cell, commit._replace(parked=parked, claim=claim), sends, waiter)
 
     def _count_echo(self, cell: HandledSession, after: int, commit: HandlerCommit, sends: Sequence[tuple[str, bytes]]) -> None:
         """Warn about a handler that keeps causing its own next event, with no input from elsewhere."""
@@ -592,9 +589,8 @@ class Dispatcher:
         cell.echoes += 1
         if cell.echoes == ECHOES_MAX:
             text = f"the handler of session {cell.session!r} has fed itself {ECHOES_MAX} times in a row, by sends or timers"
-            self.effects.append(
-                WarnEffect(f"echo {cell.handler.pattern}", f"{text}: if that is not intended, check `event.own`")
-            )
+            advice = "if that is not intended, check `event.own`"
+            self.effects.append(WarnEffect(f"echo {cell.handler.pattern}", f"{text}: {advice}"))
 
     def _will_retry(self, cell: HandledSession) -> bool:
         """Count a refused send, and return whether it will be retried after a delay."""
@@ -657,8 +653,7 @@ class Dispatcher:
         self._responded(cell)
 
     def _sent(self, cell: HandledSession, write: WriteRunEffect, outcome: Written | None) -> None:
-        """Handle a send's outcome. It is refused only by a replaced SessionActor, or if its target is closed or was
-        restored."""
+        """Handle a send's outcome. Only a replaced SessionActor, or a closed or restored target, refuses a send."""
         if outcome is None:
             self.effects.append(write)
             return
@@ -681,7 +676,6 @@ def _deaths(cell: HandledSession, commit: HandlerCommit) -> int:
 
 
 def _up_to(runs: Sequence[PendingRun], seq: int) -> list[PendingRun]:
-    """Return the runs without the messages after `seq`."""
     return [run._replace(bodies=run.bodies[: seq + 1 - run.first_seq]) for run in runs if run.first_seq <= seq]
 
 

@@ -46,9 +46,9 @@ class HandledSession:
     """The in-memory state of one session, called its *cell*. Only the dispatcher modifies it."""
 
     __slots__ = (
-        "awaited", "begins_after", "called_us", "commit", "commit_bytes", "dead_claim", "echoes", "expired_claim", "failed_us",
-        "handler", "head", "is_called", "is_new", "is_stale", "must_check", "must_renew", "name", "number", "fired_us",
-        "refused", "delay_ms", "results", "sender", "session", "singly_upto", "tries", "unsent", "waiting", "waiting_bytes",
+        "awaited", "begins_after", "called_us", "commit", "commit_bytes", "dead_claim", "delay_ms", "echoes", "expired_claim",
+        "failed_us", "fired_us", "handler", "head", "is_called", "is_new", "is_stale", "must_check", "must_renew", "name",
+        "number", "refused", "results", "sender", "session", "singly_upto", "tries", "unsent", "waiting", "waiting_bytes",
         "watched",
     )  # fmt: skip
 
@@ -110,8 +110,7 @@ class CancelCallEffect(NamedTuple):
 
 
 class CheckCommitEffect(NamedTuple):
-    """Get the number of the session's newest commit, and whether the claim's worker is alive. The response event is
-    `checked`."""
+    """Get the newest commit's number, and whether the claim's worker is alive. The response event is `checked`."""
 
     cell: HandledSession
     claim: Claim | None
@@ -171,16 +170,6 @@ class LoadAlarmsEffect(NamedTuple):
 
 
 Effect = (
-    LoadCommitEffect
-    | ReadMessagesEffect
-    | CallHandlerEffect
-    | CancelCallEffect
-    | CheckCommitEffect
-    | WarnEffect
-    | ResumeCallEffect
-    | WriteRunEffect
-    | DelayEffect
-    | TrimSessionEffect
-    | LoadCheckpointEffect
-    | LoadAlarmsEffect
-)
+    LoadCommitEffect | ReadMessagesEffect | CallHandlerEffect | CancelCallEffect | CheckCommitEffect | WarnEffect
+    | ResumeCallEffect | WriteRunEffect | DelayEffect | TrimSessionEffect | LoadCheckpointEffect | LoadAlarmsEffect
+)  # fmt: skip

@@ -13,17 +13,12 @@ from time import time_ns
 from typing import Any, Final, Literal
 
 from trilogue.actors.net.requests import retry_until
-from trilogue.actors.protocol.errors import (
-    HistoryTrimmed,
-    SessionParked,
-    Unavailable,
-    UsageError,
-)
+from trilogue.actors.protocol.errors import HistoryTrimmed, SessionParked, Unavailable, UsageError
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import HIDDEN, check_session, partition_of
 from trilogue.client.client import Client
 from trilogue.client.handlers.access import PartitionAccess, partitions_of
-from trilogue.client.handlers.calls import Group, state_of
+from trilogue.client.handlers.calls import Group
 from trilogue.client.handlers.commits import (
     AT_ONCE,
     CHECKPOINTS,
@@ -39,6 +34,7 @@ from trilogue.client.handlers.commits import (
     pack,
 )
 from trilogue.client.handlers.notices import pattern_conflict, read_notices
+from trilogue.client.handlers.states import StateCodec
 from trilogue.client.reading.bulk import SeqRange
 
 Order = Literal["retry", "skip", "pause", "resume"]
@@ -87,9 +83,8 @@ async def begin_group(client: Client, group: Group) -> None:
 
 async def has_retention(client: Client) -> bool:
     """Return whether the system deletes old messages automatically."""
-    return await PartitionAccess(client, 0).links.ask(
-        0, lambda status: bool(status["keep_s"] or status["keep_bytes"]), MessageType.STATUS
-    )
+    links = PartitionAccess(client, 0).links
+    return await links.ask(0, lambda status: bool(status["keep_s"] or status["keep_bytes"]), MessageType.STATUS)
 
 
 async def groups(client: Client) -> list[str]:
@@ -157,7 +152,7 @@ async def state(client: Client, group: Group, session: str, after: int, timeout_
         if traceback:
             error.add_note(parked.reason)
         raise error
-    return state_of(handler, commit.state)
+    return StateCodec(handler.state).load(commit.state)
 
 
 def _is_stuck(commit: HandlerCommit) -> bool:

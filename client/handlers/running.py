@@ -200,9 +200,6 @@ def _stack_of(coroutine: Any) -> traceback.StackSummary:
     return traceback.StackSummary.extract(frames)
 
 
-# ---------------------------------------------------------------------- tasks that outlive their handler
-
-
 class Children:
     """The unfinished tasks that a handler's own code has created. Libraries may keep tasks, for their connections."""
 

@@ -87,18 +87,15 @@ class HandlerWorker:
 
     async def run(self, on_ready: Callable[[], object] = lambda: None) -> None:
         """Run until `stop` is called or an operator stops the group. Messages stored after `on_ready` will be handled."""
-        await begin_group(self.client, self.group)
+        group = self.group
+        await begin_group(self.client, group)
         if await has_retention(self.client):
-            logger.warning(
-                "this system removes old messages: %s loses the states and timers of their sessions", self.group.name
-            )
+            logger.warning("this system removes old messages: %s loses the states and timers of their sessions", group.name)
         count = await partitions_of(self.client)
-        partitions = [_PartitionWorker(self, GroupSessionNames(self.group.name, number, count)) for number in range(count)]
+        names = [GroupSessionNames(group.name, number, count) for number in range(count)]
+        partitions = [_PartitionWorker(self, one) for one in names]
         TaskWatcher.install(asyncio.get_running_loop())
-        self.tasks.spawn(
-            self.notices.publish(PartitionAccess(self.client, 0), GroupSessionNames(self.group.name, 0, count)),
-            "trilogue-notices",
-        )
+        self.tasks.spawn(self.notices.publish(PartitionAccess(self.client, 0), names[0]), "trilogue-notices")
         _live_tokens.add(self.token)
         try:
             on_ready()
@@ -172,9 +169,8 @@ class _PartitionWorker:
 
     async def finish(self) -> None:
         """Give up the partition, and wait for the running calls."""
-        leave = partial(
-            self._access.links.ask, self._names.partition, lambda _: None, MessageType.DISMISS, self._names.group, True
-        )
+        names = self._names
+        leave = partial(self._access.links.ask, names.partition, lambda _: None, MessageType.DISMISS, names.group, True)
         self._tasks.spawn(retry_forever(leave), "trilogue-leave")
         self._set_owner(False, 0)
         await self._until(lambda: not self._dispatcher.busy, self.limits.worker_end_ms)
@@ -408,8 +404,7 @@ class _PartitionWorker:
         return await result if inspect.isawaitable(result) else result
 
     async def _in_thread(self, function: Callable[[], Any]) -> Any:
-        """Run `function` in a daemon thread. `asyncio.to_thread` would block exit on a hung step, and lose a
-        `StopIteration`."""
+        """Run `function` in a daemon thread. `asyncio.to_thread` blocks exit on a hung step, and loses `StopIteration`."""
         outcome: Future[tuple[Any, BaseException | None]] = Future()
         outcome.set_running_or_notify_cancel()
 
@@ -445,10 +440,9 @@ class WorkerThread:
         self.ready: Future[None] = Future()
         self.ended: Future[None] = Future()
         self._loop = new_loop()
-        self._cluster: str | None = None
-        self._worker = HandlerWorker(
-            group, client, WorkerSlot(group.name, f"{socket.gethostname()}:{os.getpid()}", place, places)
-        )
+        self.cluster: str | None = None  # The system's id, once the worker is ready.
+        slot = WorkerSlot(group.name, f"{socket.gethostname()}:{os.getpid()}", place, places)
+        self._worker = HandlerWorker(group, client, slot)
         threading.Thread(target=self._run, name="trilogue-worker", daemon=True).start()
 
     def stop(self) -> None:
@@ -468,11 +462,6 @@ class WorkerThread:
         with contextlib.suppress(RuntimeError):  # The loop is already closed.
             self._loop.call_soon_threadsafe(stop)
             retired.wait(timeout_s)
-
-    @property
-    def cluster(self) -> str | None:
-        """The system's id, or None until the worker is ready."""
-        return self._cluster
 
     def wait(self) -> None:
         """Wait until the worker has stopped, and raise its error if it failed."""
@@ -500,5 +489,5 @@ class WorkerThread:
             await self._worker.run(self._on_ready)
 
     def _on_ready(self) -> None:
-        self._cluster = PartitionAccess(self._worker.client, 0).links.routes.cluster
+        self.cluster = PartitionAccess(self._worker.client, 0).links.routes.cluster
         self.ready.set_result(None)

@@ -198,7 +198,7 @@ class FileOutbox(Outbox):
         self._deletable: list[FileBatch] = []
         self._deletable_queues: dict[SenderQueue, None] = {}
         self._deletable_messages = self._deletable_bytes = 0
-        self._cursors: dict[tuple[str, str], int] = {}  # confirmed seqs for the next commit, by name and session
+        self._cursors: dict[tuple[str, str], int] = {}  # Confirmed seqs for the next commit, by name and session.
         self._confirmers: list[OnDurable] = []  # `confirm` callbacks that wait for the next commit.
         self._confirming: list[OnDurable] = []  # `confirm` callbacks that wait for the commit in flight.
         self._given_up = GivenUpNumbers()

@@ -186,8 +186,6 @@ class SenderQueue:
         """The number that the next enqueued message gets."""
         return self.first_n + len(self.bodies)
 
-    # ------------------------------------------------------------------ contents
-
     def fit(self, at: int, upto: int, messages_max: int, bytes_max: int) -> tuple[int, int]:
         """Return the count and bytes of the messages from index `at` that fit the limits. The last may exceed `bytes_max`."""
         messages = size = 0
@@ -228,8 +226,6 @@ class SenderQueue:
         size = sum(map(len, bodies)) + MESSAGE_OVERHEAD_BYTES * len(bodies)
         self.size_bytes += size
         return size
-
-    # ------------------------------------------------------------------ removing messages
 
     def recall(self, messages: int) -> tuple[int, int]:
         """Mark all but the first `messages` messages as no longer in flight, and return their count and bytes."""
@@ -287,7 +283,6 @@ class SenderQueue:
         return futures, size
 
     def _pop_keys(self, start: int, end: int) -> int:
-        """Remove the keys of the messages from index `start` to `end`, and return their size."""
         place = self.first_n + self.shift
         keys = [self.keys.pop(place + k, "") for k in range(start, end)]
         return sum(len(key.encode()) for key in keys)
@@ -842,7 +837,6 @@ class PartitionFlow:
         return min(upto, refused - queue.first_n)
 
     def _rewind(self, queue: SenderQueue, n: int) -> None:
-        """Rewind the queue, so that `n` and all later numbers are submitted again."""
         messages, size = queue.recall(max(n - queue.first_n, 0))
         self.in_flight_messages -= messages
         self.in_flight_bytes -= size
@@ -1032,18 +1026,8 @@ class PartitionFlow:
                 # A message is a duplicate if its key was used before, or if its number was stored without being submitted from
                 # here (a copied or restored outbox). The client's own retries are not duplicates.
                 duplicate = outcome.duplicate == REPEATED_KEY or (bool(outcome.duplicate) and n > queue.retried_n)
-                place = (
-                    queue.session,
-                    seq,
-                    queue.sender,
-                    sender_id,
-                    n,
-                    outcome.copies,
-                    outcome.epoch,
-                    duplicate,
-                    outcome.machines,
-                )
-                future.set_result(Ack._make(place))
+                details = outcome.copies, outcome.epoch, duplicate, outcome.machines
+                future.set_result(_new(Ack, (queue.session, seq, queue.sender, sender_id, n, *details)))
             n, seq = n + 1, seq + 1
         self._outbox.heads.note(queue.session, seq - 1)
 
@@ -1075,6 +1059,5 @@ class PartitionFlow:
         return futures
 
     def _end_conflict(self, queue: SenderQueue) -> None:
-        """Switch to a new outbox id after a conflict, once all submitted messages are settled."""
         if queue.conflicted and queue.first_n > queue.submitted_n and queue.stopped is None:
             self._outbox.rename(queue)

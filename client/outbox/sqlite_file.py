@@ -38,10 +38,10 @@ import random
 import sqlite3
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import msgpack
 from zlib_ng.zlib_ng import crc32
@@ -230,12 +230,8 @@ class OutboxFile:
         for size in UPSERT_ROWS:
             statement = f"INSERT OR REPLACE INTO lanes VALUES {','.join(['(?,?,?,?,?)'] * size)}"
             while len(rows) - at >= size:
-                self._database.execute(statement, _flat(rows[at : at + size]))
+                self._database.execute(statement, [value for row in rows[at : at + size] for value in row])
                 at += size
-
-
-def _flat(rows: Iterable[QueueRow]) -> list[Any]:
-    return [value for row in rows for value in row]
 
 
 def _unusable(path: str, error: Exception) -> OutboxUnusable:
@@ -300,7 +296,6 @@ def _opened(path: str, log: str, outbox_id: str | None) -> tuple[sqlite3.Connect
 
 
 def _open_current(path: str, outbox_id: str | None) -> sqlite3.Connection:
-    """Open the file, and migrate it first if it has an earlier format."""
     connect = partial(open_sqlite, path, _KIND, ("INSERT INTO outbox VALUES (?)", (outbox_id,)), timeout_s=0)
     # This release never creates FILE-shm, so an earlier release may have the file open. Only the migration checks its lock.
     if not (os.path.exists(f"{path}-shm") and os.path.exists(path)):
@@ -332,14 +327,10 @@ def _runs(path: str, number: int, payload: bytes, crc: int) -> list[StoredRun]:
     runs = msgpack.unpackb(payload, use_list=True, raw=False)
     for session, sender, outbox_id, first_n, times, bodies, *keys in runs:
         names = {type(session), type(sender), type(outbox_id)} == {str}
-        if not names or type(first_n) is not int or len(times) != len(bodies) or not bodies:
-            raise ValueError(f"batch {number} has an unknown shape")
-        if keys and (len(keys) > 1 or len(keys[0]) != len(bodies)):
+        lengths = {len(one) for one in (times, bodies, *keys)}
+        if not names or type(first_n) is not int or len(lengths) > 1 or len(keys) > 1 or not bodies:
             raise ValueError(f"batch {number} has an unknown shape")
     return runs  # type: ignore[no-any-return]
-
-
-# ---------------------------------------------------------------------- the I/O thread
 
 
 class OutboxOnDisk:
@@ -419,15 +410,7 @@ class OutboxOnDisk:
         self._tidying.after(self._tidy_after_s)
 
     def _commit(self, commit: OutboxCommit) -> None:
-        def work() -> None:
-            failure: BaseException | None = None
-            try:
-                self._opened.commit(commit)
-            except BaseException as error:
-                failure = error
-            self._loop.call_soon_threadsafe(self._committed, failure)
-
-        self._jobs.put(work)
+        self._submit(lambda: self._opened.commit(commit), lambda _, error: self._committed(error))
 
     def _committed(self, error: BaseException | None) -> None:
         outbox = self.outbox
@@ -450,6 +433,10 @@ class OutboxOnDisk:
             if not future.done():
                 future.set_result(result) if error is None else future.set_exception(error)  # type: ignore[arg-type]
 
+        self._submit(work, finished)
+        return await future
+
+    def _submit(self, work: Callable[[], Result], finished: Callable[[Result | None, BaseException | None], None]) -> None:
         def job() -> None:
             result, failure = None, None
             try:
@@ -459,7 +446,6 @@ class OutboxOnDisk:
             self._loop.call_soon_threadsafe(finished, result, failure)
 
         self._jobs.put(job)
-        return await future
 
     # ------------------------------------------------------------------ called in the I/O thread
 

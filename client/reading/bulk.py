@@ -46,9 +46,6 @@ BYTES_EACH_FIRST = 128
 """The assumed message size until the first page has arrived."""
 
 
-# ---------------------------------------------------------------------- requests and responses
-
-
 class SeqRange(NamedTuple):
     """The messages of a session with `after` < seq <= `upto`."""
 
@@ -188,9 +185,6 @@ def page_problem(pending: list[Window], page: RecordsPage) -> str | None:
     return None
 
 
-# ---------------------------------------------------------------------- the stores
-
-
 class PartitionStores:
     """Sends requests to the stores that hold the whole partition, preferring those on `host`."""
 
@@ -218,14 +212,13 @@ class PartitionStores:
                 except Unavailable:
                     self._failed.add(self.serving)
                     raise
-            except Refused as refused:
-                if is_final(refused.code) and refused.code != Code.CORRUPT:  # Another store may have an intact copy.
-                    raise error_of(refused.code, refused.text) from None
-                self._forget_holders(named)
-                raise Unavailable(refused.text) from None
-            except Unavailable:
-                self._forget_holders(named)
-                raise
+            except (Refused, Unavailable) as error:
+                # After CORRUPT, another store may have an intact copy.
+                if isinstance(error, Refused) and is_final(error.code) and error.code != Code.CORRUPT:
+                    raise error_of(error.code, error.text) from None
+                if named is self._holders:  # Otherwise a concurrent request has already replaced the list.
+                    self._holders = None
+                raise Unavailable(error.text if isinstance(error, Refused) else str(error)) from None
 
         try:
             return await retry_until(self._links.deadline(), once)
@@ -239,11 +232,6 @@ class PartitionStores:
     async def addresses(self) -> list[str]:
         """Return the addresses of the stores. Raises `Unavailable` if no store holds the partition by the deadline."""
         return (await self._load_holders())[1]
-
-    def _forget_holders(self, named: tuple[int, list[str]] | None) -> None:
-        """Invalidate the cached store list, unless a concurrent request has already replaced `named`."""
-        if named is self._holders:
-            self._holders = None
 
     async def _load_holders(self) -> tuple[int, list[str]]:
         """Return the last committed frame of the partition and the stores that hold it."""
@@ -289,12 +277,8 @@ class PartitionStores:
         return address, response
 
     def _rank(self, address: str) -> tuple[bool, bool, bool]:
-        """Return the sort key that decides which store is tried first."""
         is_elsewhere = self._host is not None and address.rpartition(":")[0].strip("[]") != self._host
         return address in self._failed, self._unresponsive_until.get(address, 0.0) > self._clock(), is_elsewhere
-
-
-# ---------------------------------------------------------------------- reading
 
 
 class SessionBounds(NamedTuple):

@@ -27,7 +27,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from threading import get_ident
 from types import TracebackType
-from typing import Any, Protocol
+from typing import Any
 
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.delivery.fan_out import MESSAGE_COST_BYTES
@@ -50,6 +50,7 @@ from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import ownership
 from trilogue.client.connection.links import Delivery, PartitionLink
 from trilogue.client.connection.queries import SEQ_MAX, History, check_count
+from trilogue.client.outbox.sqlite_file import OutboxOnDisk
 from trilogue.client.ownership import ClientOwner
 
 CURSOR_NAME_BYTES_MAX = 255
@@ -222,14 +223,13 @@ class PartitionReader:
         self._number = number = next(_numbers)
         self._over = False
         self._gaps.clear()
-        self.messages = self.size_bytes = 0
         for runs in self._before.values():
             runs.clear()
         link.readers[number] = self
         sessions: list[tuple[str, int | None]] = [(session, inbox.at) for session, inbox in self._inboxes.items()]
         sessions += [(session, None) for session in self._before]
-        credit = messages, size_bytes = tuple(max(each, 1) for each in self._buffer.share())
-        self.messages, self.size_bytes = messages, size_bytes
+        self.messages = self.size_bytes = 0  # The old credit must not count against the new share.
+        credit = self.messages, self.size_bytes = tuple(max(each, 1) for each in self._buffer.share())
         size = self._links.limits.subscribe_sessions_max
         for at in range(0, len(sessions), size):
             chunk = sessions[at : at + size]
@@ -246,7 +246,6 @@ class PartitionReader:
         return True
 
     async def _follow(self) -> None:
-        """Fetch missing messages until the subscription ends or the connection is lost."""
         while not self._over:
             if not self._gaps:
                 await self._work.wait()
@@ -488,7 +487,6 @@ class Subscription:
             self._forget(self._buffer)
 
     async def _filled(self) -> Buffer:
-        """Wait until the buffer has a message, and return the buffer."""
         self._owner.check_loop()
         buffer = self._buffer
         if buffer is None:
@@ -522,8 +520,7 @@ class Subscription:
 
 
 class MissedMessages:
-    """The async iterator that `Client.sync` returns. It reads through a subscription, and falls back to reading pages once it
-    encounters trimmed messages."""
+    """The async iterator of `Client.sync`. It reads through a subscription, or by pages once it has met trimmed messages."""
 
     def __init__(
         self,
@@ -568,8 +565,7 @@ class MissedMessages:
             await self._messages.aclose()
 
     async def _fill(self) -> None:
-        """Read until a message is buffered. At the end, raise `HistoryTrimmed` if any were trimmed, else
-        `StopAsyncIteration`."""
+        """Read until a message is buffered. Raise `StopAsyncIteration` at the end, or `HistoryTrimmed` after a trim."""
         self._owner.check_loop()
         async with self._read_lock:
             while not self._waiting:
@@ -600,7 +596,6 @@ class MissedMessages:
             self._is_by_pages = True  # A new subscription would fail again at the next trimmed session.
 
     async def _read_pages(self, heads: dict[str, int]) -> None:
-        """Read the next page of up to `SYNC_PAGES_AT_ONCE` sessions."""
         some = list(itertools.islice(heads, SYNC_PAGES_AT_ONCE))
         pages = (self._history.page(session, self._at[session], heads[session] - self._at[session]) for session in some)
         found = await asyncio.gather(*pages, return_exceptions=True)
@@ -624,20 +619,10 @@ class MissedMessages:
                     del heads[session]
 
 
-class CursorFile(Protocol):
-    """Durable storage for cursors, implemented by the outbox file."""
-
-    async def cursors(self, name: str) -> dict[str, int]:
-        """Return the named reader's confirmed seq for each session."""
-
-    def confirm(self, name: str, session: str, seq: int) -> asyncio.Future[None]:
-        """Advance the named reader's cursor to `seq`."""
-
-
 class SubscriptionManager:
     """Creates a client's subscriptions and closes them with the client. `file` is None if there is no outbox file."""
 
-    def __init__(self, history: History, tasks: Tasks, owner: ClientOwner, file: CursorFile | None) -> None:
+    def __init__(self, history: History, tasks: Tasks, owner: ClientOwner, file: OutboxOnDisk | None) -> None:
         self._history, self._tasks, self._owner, self._file = history, tasks, owner, file
         self._buffers: set[Buffer] = set()
 
@@ -682,7 +667,7 @@ class SubscriptionManager:
         self._buffers.add(buffer)
         return buffer
 
-    async def _cursor_starts(self, file: CursorFile, cursor: str, wanted: StartSeqs) -> StartSeqs:
+    async def _cursor_starts(self, file: OutboxOnDisk, cursor: str, wanted: StartSeqs) -> StartSeqs:
         """Return the starting seq of each session for a cursor. For `after=None`, the current head is confirmed first, so that
         a crash before the first confirmation skips no messages."""
         known = await file.cursors(cursor)

@@ -184,9 +184,8 @@ class StepLog:
             raise self._fail(f"step {name!r} succeeded and will not run again, but its result cannot be stored: {reason}")
         try:
             mark = unpack_mark(self._notes()[0].get(name))
-            return (
-                _results().load(packed, self._memory) if mark is None else _results().decode(unpack(packed), mark, self._memory)
-            )
+            codec, memory = _results(), self._memory
+            return codec.load(packed, memory) if mark is None else codec.decode(unpack(packed), mark, memory)
         except BadValue as error:
             raise self._fail(f"the stored result of step {name!r} cannot be loaded: {error}") from None
 

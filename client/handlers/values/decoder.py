@@ -152,11 +152,8 @@ class Decoder:
         else:
             _expect(data, dict)
             keys, items = data, data.values()
-            if (
-                not (marks or members)
-                and key_hint.exact.issuperset(map(type, keys))
-                and hint.exact.issuperset(map(type, items))
-            ):
+            is_unmarked = not (marks or members)
+            if is_unmarked and key_hint.exact.issuperset(map(type, keys)) and hint.exact.issuperset(map(type, items)):
                 return data
         key_marks, item_marks = marks or (None, None)
         keys = self._each(keys, key_marks, repeat(key_hint))

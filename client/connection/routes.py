@@ -279,15 +279,13 @@ class Routes:
         return await self.dialer.connect(address, self.trust, on_message=on_message, on_closed=on_closed)
 
     async def _connect(self, address: str) -> Connection:
-        connection = await self.connect(
-            address, on_message=self._on_message, on_closed=lambda *_: self._forget(address, connection)
-        )
+        def forget(*_: object) -> None:
+            if self._kept.get(address) is connection:
+                del self._kept[address]
+
+        connection = await self.connect(address, on_message=self._on_message, on_closed=forget)
         self._kept[address] = connection
         return connection
-
-    def _forget(self, address: str, connection: Connection) -> None:
-        if self._kept.get(address) is connection:
-            del self._kept[address]
 
     def _on_message(self, connection: Connection, message: list[Any]) -> None:
         """Record the route from an OPEN message. A spare SessionActor broadcasts one when it takes over a partition."""

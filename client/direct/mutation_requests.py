@@ -33,6 +33,7 @@ from trilogue.actors.protocol.sequencing.refusals import too_large_text
 from trilogue.client.connection.queries import History, check_head
 
 _CREATOR: Final = "\N{CROWN} creator"  # Outside Latin-1, so no Producer-Id header can name it. Never change it.
+_CHANNEL_BYTES: Final = (OUTBOX_ID_HEX_DIGITS - len(RELAYED)) // 2
 _IMPOSSIBLE_HEAD: Final = 2**63 - 1
 _OF_CREATE: Final[dict[int, int]] = {
     MutationOutcome.DUPLICATE: MutationOutcome.DONE,
@@ -54,7 +55,7 @@ class MutationSender:
 
     async def once(self, mutation: Mutation, sender: str) -> MutationResult:
         """Apply the mutation exactly once, under a number that this client allocates."""
-        channel, epoch = self._channels.pop() if self._channels else (_new_channel(), 0)
+        channel, epoch = self._channels.pop() if self._channels else (RELAYED + secrets.token_hex(_CHANNEL_BYTES), 0)
         result = await self._ask(_numbered(mutation, sender_id_of(sender, channel), number_of(epoch, 0)))
         if epoch < EPOCH_MAX:
             self._channels.append((channel, epoch + 1))
@@ -122,10 +123,6 @@ class MutationSender:
             raise MessageTooLarge(too_large_text(size_bytes, SMALL_BODY_BYTES_MAX))
         self._links.heads.note(mutation.session, result.head)
         return result
-
-
-def _new_channel() -> str:
-    return RELAYED + secrets.token_hex((OUTBOX_ID_HEX_DIGITS - len(RELAYED)) // 2)
 
 
 def _numbered(mutation: Mutation, sender_id: str, n: int) -> Mutation:

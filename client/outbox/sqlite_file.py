@@ -346,14 +346,14 @@ class OutboxOnDisk:
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._fresh_id, self._on_saved = fresh_id, on_saved
-        self._tidy_after_s = limits.outbox_tidy_ms / 1000
         self._tidying = Timer(lambda: self.outbox.tidy())
         self._retrying = Timer(lambda: self.outbox.retry())
         self._jobs: SimpleQueue[Callable[[], object] | None] = SimpleQueue()
         self._file: OutboxFile | None = None  # Used only in the I/O thread.
         self._closing_commit: asyncio.Future[None] | None = None  # During `close`, resolves when the next commit finishes.
         self._refused_at_end = 0
-        self.outbox = FileOutbox(limits, fresh_id, wake, self._commit, self._tidy_soon, sender)
+        tidy_soon = partial(self._tidying.after, limits.outbox_tidy_ms / 1000)
+        self.outbox = FileOutbox(limits, fresh_id, wake, self._commit, tidy_soon, sender)
 
     async def open(self, path: str) -> None:
         """Open the file and restore its contents. Raises `OutboxInUse` or `OutboxUnusable`."""
@@ -405,9 +405,6 @@ class OutboxOnDisk:
             await self._in_thread(self._close)
         finally:
             self._jobs.put(None)
-
-    def _tidy_soon(self) -> None:
-        self._tidying.after(self._tidy_after_s)
 
     def _commit(self, commit: OutboxCommit) -> None:
         self._submit(lambda: self._opened.commit(commit), lambda _, error: self._committed(error))

@@ -157,7 +157,7 @@ class PartitionReader:
             self.size_bytes += size_bytes
             self._connection.send([MessageType.CREDIT, self._number, messages, size_bytes])
 
-    # ------------------------------------------------------------------ called by the link (`links.Reader`)
+    # ------------------------------------------------------------------ called by the link (`DeliveryListener`)
 
     def delivered(self, delivery: Delivery) -> None:
         """Handle committed runs from the SessionActor."""

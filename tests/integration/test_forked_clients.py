@@ -36,10 +36,10 @@ def in_child(*calls: Callable[[], object]) -> list[str]:
         signal.alarm(CHILD_ENDS_AFTER_S)
         for call in calls:
             try:
-                said = f"returned {call()}"
+                outcome = f"returned {call()}"
             except BaseException as error:
-                said = f"{type(error).__name__}: {error}"
-            os.write(writer, said.replace("\n", " ").encode() + b"\n")
+                outcome = f"{type(error).__name__}: {error}"
+            os.write(writer, outcome.replace("\n", " ").encode() + b"\n")
         gc.collect()
         os._exit(0)
     os.close(writer)

@@ -221,7 +221,7 @@ class FakeSessionActor:
         entries = self.cluster.sessions.get(session, [])[after : after + limit]
         return [[1, session, i, n, seq, 7, [5], [body]] for seq, (i, n, body) in enumerate(entries, after + 1)]
 
-    def said(self, what: MessageType) -> list[list[Any]]:
+    def received(self, what: MessageType) -> list[list[Any]]:
         """Return all received messages of type `what`."""
         return [message for message in self.heard if message[0] == what]
 

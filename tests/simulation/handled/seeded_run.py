@@ -332,5 +332,5 @@ class HandlerRun:
 
 def play(seed: int) -> tuple[list[str], Counter[str]]:
     """Run one seed, and return its anomalies and event counts."""
-    story = HandlerRun(seed)
-    return story.play(), story.world.covered
+    run = HandlerRun(seed)
+    return run.play(), run.world.covered

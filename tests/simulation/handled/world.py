@@ -144,8 +144,8 @@ class Partition(PartitionAccess):
                 if effect.source.take(effect):
                     effect.source.asker.set(effect.source.outcomes[0])
             elif isinstance(effect, submissions.LookupEffect):
-                told = [submissions.StoredSessionState(*state) for state in index.states(effect.asked, 64, MIB)[2]]
-                self._do(sequencer.handle(submissions.LookupResultEvent(effect.asked, told, self._world.now_us)))
+                states = [submissions.StoredSessionState(*state) for state in index.states(effect.asked, 64, MIB)[2]]
+                self._do(sequencer.handle(submissions.LookupResultEvent(effect.asked, states, self._world.now_us)))
             elif isinstance(effect, submissions.RecallEffect):
                 retry = effect.retry
                 found = index.recall(retry.session, retry.sender_id, retry.first_n, retry.last_n, self._log.read)

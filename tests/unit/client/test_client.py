@@ -51,7 +51,7 @@ async def test_posts_in_one_loop_iteration_form_one_submission() -> None:
         await client.send("room", b"0")
         acks = await asyncio.gather(*(client.post("room", b"%d" % k) for k in range(50)))
         assert [ack.seq for ack in acks] == list(range(2, 52))
-        assert [len(run[4]) for _, runs in actor.said(MessageType.SUBMIT) for run in runs] == [1, 50]
+        assert [len(run[4]) for _, runs in actor.received(MessageType.SUBMIT) for run in runs] == [1, 50]
 
 
 @in_loop
@@ -60,7 +60,7 @@ async def test_an_idle_client_sends_immediately_and_batches_the_following_sends(
         await client.send("room", b"0")
         acks = await asyncio.gather(*(client.send("room", b"%d" % k) for k in range(1, 51)))
         assert [ack.seq for ack in acks] == list(range(2, 52))
-        assert [len(run[4]) for _, runs in actor.said(MessageType.SUBMIT) for run in runs] == [1, 1, 49]
+        assert [len(run[4]) for _, runs in actor.received(MessageType.SUBMIT) for run in runs] == [1, 1, 49]
         assert actor.cluster.bodies("room") == [b"%d" % k for k in range(51)]
 
 
@@ -107,7 +107,7 @@ async def test_a_full_outbox_raises_overloaded_and_drain_waits_for_room() -> Non
         with pytest.raises(Overloaded, match="drain"):
             client.post("room", b"4")
         drained = asyncio.create_task(client.drain())
-        await until(lambda: actor.said(MessageType.SUBMIT), "a submission")
+        await until(lambda: actor.received(MessageType.SUBMIT), "a submission")
         assert not drained.done()
         actor.release()
         await drained
@@ -121,7 +121,7 @@ async def test_cancelling_a_send_only_stops_the_waiting() -> None:
     async with system() as (client, actor):
         actor.holding = True
         sending = asyncio.create_task(client.send("room", b"1"))
-        await until(lambda: actor.said(MessageType.SUBMIT), "a submission")
+        await until(lambda: actor.received(MessageType.SUBMIT), "a submission")
         sending.cancel()
         await asyncio.gather(sending, return_exceptions=True)
         later = client.post("room", b"2")
@@ -137,7 +137,7 @@ async def test_the_client_reconnects_without_losing_or_duplicating_messages() ->
         await client.send("room", b"0")
         actor.holding = True
         futures = [client.post("room", b"%d" % k) for k in range(1, 6)]
-        await until(lambda: len(actor.said(MessageType.SUBMIT)) == 2, "a submission")
+        await until(lambda: len(actor.received(MessageType.SUBMIT)) == 2, "a submission")
         actor.holding = False
         actor.hang_up()
         futures += [client.post("room", b"%d" % k) for k in range(6, 9)]
@@ -179,7 +179,7 @@ async def test_nothing_is_submitted_before_open_and_the_reason_is_reported() -> 
         actor.waiting_text = "store-2 is missing"
         future = client.post("room", b"1")
         await until(lambda: "store-2 is missing" in client.trouble, "the reason")
-        assert not actor.said(MessageType.SUBMIT)
+        assert not actor.received(MessageType.SUBMIT)
         actor.open()
         assert (await future).seq == 1
         assert client.trouble == ""

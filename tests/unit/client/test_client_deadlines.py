@@ -29,9 +29,9 @@ async def shut(client: Client, actor: FakeSessionActor) -> None:
 
 
 async def fails(future: asyncio.Future[Ack]) -> GivenUp:
-    with pytest.raises(GivenUp) as told:
+    with pytest.raises(GivenUp) as reported:
         await future
-    return told.value
+    return reported.value
 
 
 @in_loop
@@ -58,7 +58,7 @@ async def test_a_message_that_was_stored_before_its_deadline_is_acked_late() -> 
     async with system() as (client, actor):
         actor.holding = True
         future = client.post("room", b"1", deadline_s=SOON_S)
-        await until(lambda: actor.said(MessageType.GIVE_UP), "the question what became of it")
+        await until(lambda: actor.received(MessageType.GIVE_UP), "the question what became of it")
         actor.release()
         ack = await future
         assert (ack.seq, ack.n) == (1, 1)
@@ -89,7 +89,7 @@ async def test_a_message_whose_submission_was_lost_is_settled_by_a_skip() -> Non
         await client.send("room", b"0")
         actor.silent = True
         future = client.post("room", b"1", deadline_s=SOON_S)
-        await until(lambda: actor.said(MessageType.GIVE_UP), "the question, into the silence")
+        await until(lambda: actor.received(MessageType.GIVE_UP), "the question, into the silence")
         actor.silent = False
         actor.hang_up()
         assert not (await fails(future)).may_be_stored
@@ -103,7 +103,7 @@ async def test_the_deadline_of_an_acked_message_has_no_effect() -> None:
         acks = await asyncio.gather(*(client.send("room", b"%d" % k, deadline_s=SOON_S) for k in range(20)))
         assert [ack.seq for ack in acks] == list(range(1, 21))
         await asyncio.sleep(2 * SOON_S)
-        assert not actor.said(MessageType.GIVE_UP)
+        assert not actor.received(MessageType.GIVE_UP)
 
 
 @in_loop
@@ -145,7 +145,7 @@ async def test_hundreds_of_expired_messages_do_not_reorder_the_others() -> None:
             assert not (await fails(future)).may_be_stored
         actor.open()
         assert [ack.seq for ack in await asyncio.gather(*kept, last)] == [2, 3, 4, 5]
-        assert len(actor.said(MessageType.GIVE_UP)) <= 10, "consecutive numbers are given up together"
+        assert len(actor.received(MessageType.GIVE_UP)) <= 10, "consecutive numbers are given up together"
 
 
 @pytest.mark.parametrize("deadline_s", [0, -1.0, float("nan"), float("inf")])
@@ -172,7 +172,7 @@ async def test_cancel_withdraws_only_messages_that_were_not_sent() -> None:
         assert not client.cancel(acked)
         actor.holding = True
         sent = client.post("room", b"1")
-        await until(lambda: len(actor.said(MessageType.SUBMIT)) == 2, "its submission")
+        await until(lambda: len(actor.received(MessageType.SUBMIT)) == 2, "its submission")
         assert not client.cancel(sent)
         actor.wait("a store is missing")
         await until(lambda: client.trouble, "the reason")
@@ -244,27 +244,27 @@ async def test_given_up_is_raised_only_after_it_is_recorded_in_the_file(tmp_path
         await shut(client, actor)
         future = client.post("room", b"1")
         assert client.cancel(future)
-        told: list[list[tuple[int]]] = []
+        reported: list[list[tuple[int]]] = []
 
         def look(_: object) -> None:
             for suffix in ("", "-wal"):  # Read a copy, because the file itself is locked.
                 shutil.copy(f"{path}{suffix}", f"{path}-copy{suffix}")
             with sqlite3.connect(f"{path}-copy") as file:
-                told.append(file.execute("SELECT n FROM given_up").fetchall())
+                reported.append(file.execute("SELECT n FROM given_up").fetchall())
 
         future.add_done_callback(look)
         await fails(future)
-        await until(lambda: told, "the callback")
-        assert told == [[(2,)]]
+        await until(lambda: reported, "the callback")
+        assert reported == [[(2,)]]
 
 
 def test_the_sync_client_supports_deadlines_and_cancel(tmp_path: Path) -> None:
     nowhere = {"address": "127.0.0.1:1", "token": TOKEN, "close_timeout_s": 0.0}
     with SyncClient("ann", outbox=tmp_path / "ann.db", **nowhere) as client:  # type: ignore[arg-type]
         future = client.post("room", b"1", deadline_s=SOON_S)
-        with pytest.raises(GivenUp) as told:
+        with pytest.raises(GivenUp) as reported:
             future.result(timeout=10)
-        assert not told.value.may_be_stored
+        assert not reported.value.may_be_stored
         second = client.post("room", b"2")
         assert client.cancel(second)
         with pytest.raises(GivenUp):

@@ -58,7 +58,7 @@ async def test_after_lost_acks_only_a_repeated_key_is_reported_as_a_duplicate() 
             client.post("room", b"pay", key="order-7"),
             client.post("room", b"1"),
         ]
-        await until(lambda: len(actor.said(MessageType.SUBMIT)) == 2, "the submission")
+        await until(lambda: len(actor.received(MessageType.SUBMIT)) == 2, "the submission")
         actor.holding = False
         actor.hang_up()
         assert [(ack.seq, ack.duplicate) for ack in await asyncio.gather(*futures)] == [(2, False), (2, True), (3, False)]
@@ -103,7 +103,7 @@ async def test_runs_without_keys_have_no_key_field_and_keyed_runs_are_bounded() 
         futures = [client.post("room", b"%d" % k, key=f"k{k}" if k % 2 else None) for k in range(400)]
         await asyncio.gather(*futures)
         await client.send("room", b"plain again")
-    runs: list[Any] = [run for message in actor.said(MessageType.SUBMIT) for run in message[1]]
+    runs: list[Any] = [run for message in actor.received(MessageType.SUBMIT) for run in message[1]]
     assert [len(runs[0]), len(runs[-1])] == [5, 5]
     assert all(len(run[4]) <= DEFAULT_LIMITS.keyed_run_messages_max for run in runs)
     assert all(len(run[5]) == len(run[4]) for run in runs[1:-1])

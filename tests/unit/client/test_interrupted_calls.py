@@ -118,7 +118,7 @@ def test_a_message_that_arrives_during_an_interrupt_is_returned_by_the_next_call
             writer.send("room", b"first")
             reader.history("room")  # After this round trip, the delivery has reached the client's thread.
 
-        with Interrupter(lambda: actor.said(MessageType.SUBSCRIBE), arrives), pytest.raises(Interrupt):
+        with Interrupter(lambda: actor.received(MessageType.SUBSCRIBE), arrives), pytest.raises(Interrupt):
             next(messages)
         writer.send("room", b"second")
         assert [next(messages).body, next(messages).body] == [b"first", b"second"]
@@ -231,7 +231,7 @@ def test_a_signal_handler_can_post_during_another_post(actor: FakeSessionActor) 
                 client.post(f"room-{k % 1000}", b"x")
 
         with (
-            Interrupter(lambda: actor.said(MessageType.SUBMIT), lambda: client.post("room", b"last")),
+            Interrupter(lambda: actor.received(MessageType.SUBMIT), lambda: client.post("room", b"last")),
             pytest.raises(Interrupt),
         ):
             post_for_ever()

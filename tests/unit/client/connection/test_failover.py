@@ -31,7 +31,7 @@ async def owner_and_spare(partitions: int = 1) -> AsyncIterator[tuple[Client, Fa
 
 def looked(actor: FakeSessionActor) -> int:
     """Return the number of WHERE requests that the actor has received."""
-    return len(actor.said(MessageType.WHERE))
+    return len(actor.received(MessageType.WHERE))
 
 
 @in_loop
@@ -40,7 +40,7 @@ async def test_after_the_owner_is_killed_the_spare_acks_every_message_once_in_or
     async with owner_and_spare() as (client, owner, spare):
         owner.holding = True  # The messages are stored, but their acks are lost with the owner.
         futures = [client.post("room", b"%d" % k) for k in range(1, 6)]
-        await until(lambda: len(owner.said(MessageType.SUBMIT)) == 2, "a submission")
+        await until(lambda: len(owner.received(MessageType.SUBMIT)) == 2, "a submission")
         before = looked(spare)
         await owner.kill()
         futures += [client.post("room", b"%d" % k) for k in range(6, 11)]
@@ -64,7 +64,7 @@ async def test_the_client_follows_five_consecutive_failovers() -> None:
             assert (await client.send("room", b"%d" % k)).epoch == successor.epoch == owner.epoch + k
             last = successor
         assert owner.cluster.bodies("room") == [b"%d" % k for k in range(6)]
-        assert not witness.said(MessageType.SUBMIT)
+        assert not witness.received(MessageType.SUBMIT)
         await last.server.close()
 
 
@@ -77,11 +77,11 @@ async def test_a_spare_at_the_dead_owners_address_is_not_mistaken_for_the_owner(
         await again.start(owner.server.address, writes=False)
         future = client.post("room", b"1")
         await until(lambda: "it is a spare" in client.trouble, "the reason")
-        told = {client.trouble}
+        reported = {client.trouble}
         before = looked(spare)
-        await until(lambda: told.add(client.trouble) or looked(spare) >= before + 2, "more look-ups")
-        assert all("does not have partition 0: it is a spare" in trouble for trouble in told), told
-        assert not again.said(MessageType.SUBMIT)
+        await until(lambda: reported.add(client.trouble) or looked(spare) >= before + 2, "more look-ups")
+        assert all("does not have partition 0: it is a spare" in trouble for trouble in reported), reported
+        assert not again.received(MessageType.SUBMIT)
         spare.take_over()
         assert (await future).epoch == spare.epoch
         await again.server.close()
@@ -95,7 +95,7 @@ async def test_the_same_process_is_tried_again_when_only_the_connection_was_lost
         owner.hang_up()
         assert (await client.send("room", b"1")).epoch == owner.epoch
         assert loop.time() - lost_at >= DEFAULT_LIMITS.old_route_ms / 1000, "the client waits for a spare first"
-        assert not spare.said(MessageType.SUBMIT)
+        assert not spare.received(MessageType.SUBMIT)
 
 
 @in_loop
@@ -110,9 +110,9 @@ async def test_an_unresponsive_owner_is_dropped_after_a_takeover_and_its_late_ac
         assert not old.closed, "the connection stays open until a takeover"
         spare.holding = True
         spare.take_over()
-        await until(lambda: spare.said(MessageType.SUBMIT), "the submission to the new owner")
-        assert not owner.said(MessageType.PING), "the client moves before the ping timeout"
-        sender_id = owner.said(MessageType.SUBMIT)[0][1][0][1]
+        await until(lambda: spare.received(MessageType.SUBMIT), "the submission to the new owner")
+        assert not owner.received(MessageType.PING), "the client moves before the ping timeout"
+        sender_id = owner.received(MessageType.SUBMIT)[0][1][0][1]
         old.send([MessageType.ACKED, owner.epoch, 3, [["room", sender_id, 2, 3, 902, False]], 1])
         await until(lambda: old.closed, "the end of the old connection")
         assert not any(future.done() for future in futures)
@@ -128,8 +128,8 @@ async def test_a_response_from_an_old_epoch_on_the_new_connection_is_ignored() -
         await client.send("room", b"1")
         spare.holding = True
         future = client.post("room", b"2")
-        await until(lambda: len(spare.said(MessageType.SUBMIT)) == 2, "the submission")
-        sender_id = spare.said(MessageType.SUBMIT)[0][1][0][1]
+        await until(lambda: len(spare.received(MessageType.SUBMIT)) == 2, "the submission")
+        sender_id = spare.received(MessageType.SUBMIT)[0][1][0][1]
         assert spare.submitter is not None
         spare.submitter.send([MessageType.ACKED, owner.epoch, 3, [["room", sender_id, 3, 1, 903, False]], 1])
         spare.submitter.send([MessageType.REFUSED, owner.epoch, [["room", sender_id, 3, 1, Code.DEPOSED, "old", 0]]])
@@ -175,7 +175,7 @@ async def test_the_client_leaves_a_waiting_owner_after_a_takeover() -> None:
         assert "partition 0 does not answer yet: it waits: store-1, store-2 (unreachable)" in client.trouble
         future = client.post("room", b"1")
         before = looked(spare)
-        await until(lambda: looked(spare) >= before + 2 and len(owner.said(MessageType.PING)) >= 2, "a look with each ping")
+        await until(lambda: looked(spare) >= before + 2 and len(owner.received(MessageType.PING)) >= 2, "a look with each ping")
         assert owner.submitter is not None
         assert not owner.submitter.closed
         spare.take_over()
@@ -187,7 +187,7 @@ async def test_a_subscriber_of_an_idle_session_sends_no_look_ups() -> None:
     async with owner_and_spare() as (client, owner, spare), client.subscribe("room") as messages:
         assert (await anext(aiter(messages))).body == b"0"
         before = looked(owner) + looked(spare)
-        await until(lambda: len(owner.said(MessageType.PING)) >= 5, "pings")
+        await until(lambda: len(owner.received(MessageType.PING)) >= 5, "pings")
         assert looked(owner) + looked(spare) == before
         owner.silent = True
         spare.take_over()

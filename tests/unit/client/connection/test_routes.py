@@ -143,7 +143,7 @@ async def test_request_connections_are_reused_and_closed_when_idle() -> None:
         await routes.refresh()
         [first] = actor.server.connections
         await asyncio.gather(routes.refresh(), routes.refresh())
-        assert len(actor.said(MessageType.WHERE)) == 2, "concurrent look-ups share a request"
+        assert len(actor.received(MessageType.WHERE)) == 2, "concurrent look-ups share a request"
         assert actor.server.connections == {first}
         await until(lambda: not actor.server.connections, "the end of the connection")
         await routes.refresh()

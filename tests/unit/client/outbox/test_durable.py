@@ -286,31 +286,31 @@ def queue_of(messages: int, saved: int) -> SenderQueue:
 
 @pytest.mark.guarantee("G10")
 def test_a_given_up_number_is_never_written_before_its_message() -> None:
-    told: list[TrilogueError | None] = []
+    outcomes: list[TrilogueError | None] = []
     numbers, queue = GivenUpNumbers(), queue_of(messages=5, saved=1)
     for n in (1, 3, 5):
-        numbers.add(queue, n, told.append)
+        numbers.add(queue, n, outcomes.append)
     assert numbers.take({queue: 1}) == (("room", "ann", ID, 1),)
-    assert not told
+    assert not outcomes
     numbers.committed(None)
-    assert told == [None]
+    assert outcomes == [None]
     queue.saved = 2
     assert numbers.take({}) == ()
     assert numbers.take({queue: 3}) == (("room", "ann", ID, 3), ("room", "ann", ID, 5))
     numbers.committed(None)
-    assert told == [None] * 3
+    assert outcomes == [None] * 3
     assert not numbers.due
 
 
 def test_a_disk_failure_is_reported_to_all_waiters() -> None:
-    told: list[TrilogueError | None] = []
+    outcomes: list[TrilogueError | None] = []
     numbers, queue = GivenUpNumbers(), queue_of(messages=2, saved=1)
-    numbers.add(queue, 1, told.append)
-    numbers.add(queue, 2, told.append)
+    numbers.add(queue, 1, outcomes.append)
+    numbers.add(queue, 2, outcomes.append)
     numbers.take({})
     failure = OutboxUnusable("its disk failed")
     numbers.committed(failure)
-    assert told == [failure, failure]
+    assert outcomes == [failure, failure]
 
 
 def test_given_up_rows_are_deleted_when_their_numbers_are_settled() -> None:
@@ -322,10 +322,10 @@ def test_given_up_rows_are_deleted_when_their_numbers_are_settled() -> None:
 
 
 def test_given_up_numbers_are_adjusted_when_their_queue_is_renumbered() -> None:
-    told: list[TrilogueError | None] = []
+    outcomes: list[TrilogueError | None] = []
     numbers, queue = GivenUpNumbers(), queue_of(messages=3, saved=0)
     queue.first_n = 5
-    numbers.add(queue, 6, told.append)
+    numbers.add(queue, 6, outcomes.append)
     queue.rename(OTHER)
     queue.renumber()
     assert numbers.take({queue: 3}) == (("room", "ann", OTHER, 2),)

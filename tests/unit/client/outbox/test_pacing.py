@@ -16,7 +16,7 @@ system = partial(fake_session_actor.system, sender="ann")
 
 def sizes(actor):
     """Return the number of messages in each submission."""
-    return [sum(len(run[4]) for run in runs) for _, runs in actor.said(MessageType.SUBMIT)]
+    return [sum(len(run[4]) for run in runs) for _, runs in actor.received(MessageType.SUBMIT)]
 
 
 @in_loop

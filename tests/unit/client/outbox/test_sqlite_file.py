@@ -72,14 +72,14 @@ def test_saved_messages_survive_kill_9_at_any_moment(tmp_path: Path) -> None:
     """A child process commits batches in a loop and reports each one, until it is killed."""
     program = textwrap.dedent("""
         import sys
-        from trilogue.client.outbox.sqlite_file import Commit, OutboxFile
+        from trilogue.client.outbox.sqlite_file import OutboxCommit, OutboxFile
         file = OutboxFile(sys.argv[1], lambda: "a" * 32)
         for number in range(1, 1_000_000):
             first_n = 5 * number - 4
             bodies = [b"%d" % n + b"x" * 500 for n in range(first_n, first_n + 5)]
             delete = [number - 20] if number > 20 else []
             queues = [("red", "ann", "a" * 32, 5 * (number - 20) + 1, 0)] if delete else []
-            file.commit(Commit(number, [["red", "ann", "a" * 32, first_n, [1] * 5, bodies]], queues, delete, None, False))
+            file.commit(OutboxCommit(number, [["red", "ann", "a" * 32, first_n, [1] * 5, bodies]], queues, delete, None, False))
             print(number, flush=True)
     """)
     path = tmp_path / "a.db"
@@ -87,9 +87,9 @@ def test_saved_messages_survive_kill_9_at_any_moment(tmp_path: Path) -> None:
         path.unlink(missing_ok=True)
         with subprocess.Popen([sys.executable, "-c", program, str(path)], stdout=subprocess.PIPE, text=True) as process:
             assert process.stdout is not None
-            said = [int(line) for line in itertools.islice(process.stdout, enough)]
+            printed = [int(line) for line in itertools.islice(process.stdout, enough)]
             process.send_signal(signal.SIGKILL)
-            said += [int(line) for line in process.stdout if line.endswith("\n")]
+            printed += [int(line) for line in process.stdout if line.endswith("\n")]
         file = opened(path)
         stored = file.load()
         file.close()
@@ -99,14 +99,14 @@ def test_saved_messages_survive_kill_9_at_any_moment(tmp_path: Path) -> None:
         found = [body for _, runs in stored.batches for run in runs for body in run[5]]
         numbers = [int(body.rstrip(b"x")) for body in found]
         assert numbers == list(range(settled + 1, settled + 1 + len(numbers))), "no gap, nothing twice"
-        assert settled + len(numbers) >= 5 * said[-1], "every reported commit is in the file"
+        assert settled + len(numbers) >= 5 * printed[-1], "every reported commit is in the file"
 
 
 HOLD = """
 import sys
-from trilogue.client.outbox.sqlite_file import Commit, OutboxFile
+from trilogue.client.outbox.sqlite_file import OutboxCommit, OutboxFile
 file = OutboxFile(sys.argv[1], lambda: "a" * 32)
-file.commit(Commit(1, [["red", "ann", "a" * 32, 1, [1], [b"one"]]], [], [], None, False))
+file.commit(OutboxCommit(1, [["red", "ann", "a" * 32, 1, [1], [b"one"]]], [], [], None, False))
 print("open", flush=True)
 sys.stdin.read()
 """
@@ -160,7 +160,7 @@ def test_deleting_sidecar_files_does_not_let_a_second_process_open_the_outbox(tm
 @pytest.mark.guarantee("G10")
 def test_a_deleted_wal_is_recreated_by_the_next_commit(tmp_path: Path) -> None:
     path = tmp_path / "a.db"
-    again = "import os; os.unlink(sys.argv[1] + '-wal'); file.commit(Commit(2, [], [], [], None, False)); print("
+    again = "import os; os.unlink(sys.argv[1] + '-wal'); file.commit(OutboxCommit(2, [], [], [], None, False)); print("
     with another_process(HOLD.replace("print(", again), path):
         pass
     stored = opened(path).load()
@@ -221,9 +221,9 @@ def test_a_forked_child_neither_holds_the_lock_nor_changes_the_file(tmp_path: Pa
     path = tmp_path / "a.db"
     program = textwrap.dedent("""
         import gc, os, sys, time
-        from trilogue.client.outbox.sqlite_file import Commit, OutboxFile, OutboxInUse, OutboxUnusable
+        from trilogue.client.outbox.sqlite_file import OutboxCommit, OutboxFile, OutboxInUse, OutboxUnusable
         def commit(number):
-            return Commit(number, [["red", "ann", "a" * 32, number, [1], [b"%d" % number]]], [], [], None, False)
+            return OutboxCommit(number, [["red", "ann", "a" * 32, number, [1], [b"%d" % number]]], [], [], None, False)
         file = OutboxFile(sys.argv[1], lambda: "a" * 32)
         file.commit(commit(1))
         out, into = os.pipe()

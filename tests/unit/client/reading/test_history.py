@@ -83,7 +83,7 @@ async def test_invalid_ranges_are_refused() -> None:
                 client.subscribe(session)
         with pytest.raises(UsageError, match=r"heads\(\['room'\]\)"):
             await client.heads("room")
-        assert not actor.said(MessageType.HISTORY)
+        assert not actor.received(MessageType.HISTORY)
 
 
 @in_loop
@@ -91,7 +91,7 @@ async def test_heads_of_many_sessions_are_requested_in_chunks() -> None:
     async with system(5, limits=Limits(heads_sessions_max=2)) as (client, actor):
         await client.send("hall", b"1")
         assert await client.heads(["room", "hall", "nowhere", "room"]) == {"room": 5, "hall": 1, "nowhere": 0}
-        assert len(actor.said(MessageType.HEADS)) == 2
+        assert len(actor.received(MessageType.HEADS)) == 2
         assert await client.heads([]) == {}
 
 
@@ -197,7 +197,7 @@ async def test_a_subscription_resumes_without_a_gap_after_a_lost_connection() ->
         actor.hang_up()
         await client.send("room", b"4")
         assert (await anext(messages)).seq == 4
-        assert actor.said(MessageType.SUBSCRIBE)[-1][3] == [["room", 3]], "it resumes after the last received seq"
+        assert actor.received(MessageType.SUBSCRIBE)[-1][3] == [["room", 3]], "it resumes after the last received seq"
 
 
 @in_loop
@@ -211,7 +211,7 @@ async def test_a_subscription_drops_duplicates_and_fetches_gaps() -> None:
         for seqs in ([12, 13], [13, 12], [10], [10, 14]):
             connection.send([MessageType.DELIVER, [number], [runs[seq] for seq in seqs]])
         assert numbers([await anext(messages) for _ in range(5)]) == [10, 11, 12, 13, 14]
-        assert actor.said(MessageType.HISTORY)[0][3:] == [10, 1], "only the gap is requested"
+        assert actor.received(MessageType.HISTORY)[0][3:] == [10, 1], "only the gap is requested"
 
 
 @in_loop

@@ -25,7 +25,7 @@ def names(count: int) -> list[str]:
 
 
 def subscribed(actors: list[FakeSessionActor]) -> list[list[Any]]:
-    return [message for actor in actors for message in actor.said(MessageType.SUBSCRIBE)]
+    return [message for actor in actors for message in actor.received(MessageType.SUBSCRIBE)]
 
 
 class Got:
@@ -73,7 +73,7 @@ async def test_ten_thousand_sessions_are_followed_with_a_handful_of_requests() -
         systems({"room-7": 3}, partitions=1) as (client, [actor]),
         client.subscribe(dict.fromkeys(rooms, 0)) as messages,
     ):
-        assert len(actor.said(MessageType.SUBSCRIBE)) == 5
+        assert len(actor.received(MessageType.SUBSCRIBE)) == 5
         assert len(actor.subscriptions) == 10_000
         await client.send("room-9999", b"1")
         seen = [(await anext(messages)).unique_key for _ in range(4)]
@@ -81,7 +81,7 @@ async def test_ten_thousand_sessions_are_followed_with_a_handful_of_requests() -
         actor.hang_up()
         await client.send("room-9998", b"1")
         assert (await anext(messages)).unique_key == "room-9998_1"
-        assert len(actor.said(MessageType.SUBSCRIBE)) == 10
+        assert len(actor.received(MessageType.SUBSCRIBE)) == 10
 
 
 @in_loop
@@ -114,7 +114,7 @@ async def test_the_window_also_limits_bytes_and_a_slow_reader_gets_all() -> None
         assert at * size <= WINDOW_BYTES + 2 * size, "the window, and one message"
         seen = [first.seq, *[(await anext(messages)).seq for _ in range(199)]]
         assert seen == list(range(1, 201))
-        assert len(actor.said(MessageType.CREDIT)) < 100, "credit is granted in batches"
+        assert len(actor.received(MessageType.CREDIT)) < 100, "credit is granted in batches"
 
 
 @in_loop
@@ -248,12 +248,12 @@ async def test_a_cursor_needs_a_file_and_a_name_and_a_confirmation_needs_a_curso
 
 def test_confirmations_share_a_commit_and_never_move_a_cursor_backwards() -> None:
     outbox, commits = file_outbox()
-    told: list[TrilogueError | None] = []
+    reported: list[TrilogueError | None] = []
     for name, session, seq in (("first", "room", 1), ("ui", "room", 5), ("ui", "room", 3), ("log", "room", 1)):
-        outbox.confirm(name, session, seq, told.append)
+        outbox.confirm(name, session, seq, reported.append)
     outbox.committed(None)
     assert [commit.cursors for commit in commits] == [(("first", "room", 1),), (("ui", "room", 5), ("log", "room", 1))]
-    outbox.confirm("ui", "room", 6, told.append)
-    assert told == [None]
+    outbox.confirm("ui", "room", 6, reported.append)
+    assert reported == [None]
     outbox.committed(None)
-    assert told == [None] * 4
+    assert reported == [None] * 4

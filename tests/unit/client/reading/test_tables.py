@@ -80,7 +80,7 @@ async def test_a_read_is_retried_after_a_store_disconnects() -> None:
         actor.answer = with_troubles  # type: ignore[method-assign]
         assert numbers(await client.table("room")) == [1, 2, 3, 4, 5]
         assert troubles == []
-        assert len(actor.said(MessageType.HOLDERS)) == 3
+        assert len(actor.received(MessageType.HOLDERS)) == 3
 
 
 @in_loop
@@ -120,7 +120,7 @@ async def two_stores(**settings: Any) -> AsyncIterator[tuple[Client, FakeSession
 async def test_an_unresponsive_store_is_bypassed_and_avoided_by_later_reads() -> None:
     async with two_stores(limits=SOON) as (client, actor, other):
         await client.table("room")
-        assert len(other.said(MessageType.RECORDS)) == 1
+        assert len(other.received(MessageType.RECORDS)) == 1
         other.silent = True
         clock = asyncio.get_running_loop().time
         begun = clock()
@@ -128,7 +128,7 @@ async def test_an_unresponsive_store_is_bypassed_and_avoided_by_later_reads() ->
         assert SOON.hedge_ms / 1000 <= clock() - begun < SOON.request_timeout_ms / 2000
         for _ in range(3):
             await client.table("room")
-        assert (len(other.said(MessageType.RECORDS)), len(actor.said(MessageType.RECORDS))) == (2, 4)
+        assert (len(other.received(MessageType.RECORDS)), len(actor.received(MessageType.RECORDS))) == (2, 4)
 
 
 @in_loop
@@ -179,7 +179,7 @@ async def test_a_store_that_is_sending_a_slow_response_counts_as_responsive() ->
 
         other.answer = speak_for_a_while  # type: ignore[method-assign]
         assert numbers(await client.table("room")) == [1, 2, 3, 4, 5]
-        assert (len(other.said(MessageType.RECORDS)), actor.said(MessageType.RECORDS)) == (1, [])
+        assert (len(other.received(MessageType.RECORDS)), actor.received(MessageType.RECORDS)) == (1, [])
 
 
 @in_loop

@@ -80,7 +80,7 @@ async def test_trim_refuses_invalid_arguments_and_changes_nothing() -> None:
                 await client.trim(ROOM, before=before)  # type: ignore[arg-type]
         with pytest.raises(InvalidSession):
             await client.trim("", before=1)
-        assert not owner(actors, ROOM).said(MessageType.TRIM)
+        assert not owner(actors, ROOM).received(MessageType.TRIM)
         with pytest.raises(InvalidRange, match="1 to 6"):
             await client.trim(ROOM, before=7)
         assert cluster.trimmed == {}
@@ -352,7 +352,7 @@ async def test_sync_reports_all_trimmed_sessions_at_the_end_and_a_second_call_co
         assert trimmed.value.gone == gone
         assert (trimmed.value.session, trimmed.value.first_available) in gone.items()
         assert at == {room: 0 if room in gone else 6 for room in rooms}
-        assert sum(len(actor.said(MessageType.SUBSCRIBE)) for actor in actors) <= PARTITIONS
+        assert sum(len(actor.received(MessageType.SUBSCRIBE)) for actor in actors) <= PARTITIONS
         at |= {session: first_available - 1 for session, first_available in gone.items()}
         await sync()
         assert at == rooms
@@ -376,7 +376,7 @@ async def test_sync_falls_back_to_pages_after_a_trimmed_session() -> None:
 
         with pytest.raises(HistoryTrimmed) as trimmed:
             await sync()
-        assert sum(len(actor.said(MessageType.HISTORY)) for actor in actors) > 100
+        assert sum(len(actor.received(MessageType.HISTORY)) for actor in actors) > 100
         assert trimmed.value.gone == {ROOM: 4, "room-8": 490}
         assert {room: seq for room, seq in at.items() if room not in trimmed.value.gone} == {
             room: 500 for room in rooms if room not in trimmed.value.gone

@@ -119,7 +119,7 @@ async def test_connections_stay_alive_while_a_block_is_being_consumed() -> None:
 
         them = read(part, ["seq"], is_again=False, limits=SMALL)
         rows = (await asyncio.to_thread(next, them)).num_rows
-        await until(lambda: len(actor.said(MessageType.RECORDS)) >= 6, "two blocks more, read while this one is looked at")
+        await until(lambda: len(actor.received(MessageType.RECORDS)) >= 6, "two blocks more, read while this one is looked at")
         assert rows + await asyncio.to_thread(lambda: sum(block.num_rows for block in them)) == 2000
 
 

@@ -139,7 +139,7 @@ def chat(
     plot: Plot = None,
 ) -> None:
     _run(
-        "chat", module="chat", workloads=_chosen("--workloads", workloads, CHAT_WORKLOADS), seconds=seconds,
+        "chat", module="scenarios.chat", workloads=_chosen("--workloads", workloads, CHAT_WORKLOADS), seconds=seconds,
         processes=processes, partitions=partitions or (CHAT_PARTITIONS if address is None else None), seed=seed,
         address=address, data=data, json=json, plot=plot,
     )  # fmt: skip
@@ -398,7 +398,7 @@ def redis_recipe(
 def _run(
     scenario: str,
     *,
-    module: str = "scenarios",
+    module: str = "scenarios.all",
     seed: int,
     data: Path | None,
     json: Path | None,

@@ -182,12 +182,12 @@ async def serve(parent: Parent, endpoint: Endpoint, process: int, processes: int
                 # The collector stays on, as in an application, but need not scan the records of earlier jobs.
                 gc.collect()
                 gc.freeze()
-                parent.message_type(None)
+                parent.send(None)
                 if (job := await parent.receive()) is None:
                     break
                 connection.tune(job.shape.callers)
                 receipts = by_prefix[job.prefix] = Receipts(noise, counts_from_one=endpoint.counts_from_one)
-                parent.message_type(await Share(connection, receipts, job, process, processes, seed).run())
+                parent.send(await Share(connection, receipts, job, process, processes, seed).run())
         owners = {session: receipts for receipts in by_prefix.values() for session in set(receipts.sessions)}
         parent.enter("reading back", sum(len(receipts.sessions) for receipts in by_prefix.values()))
 

@@ -74,7 +74,7 @@ def machine_facts(data: Path) -> dict[str, Any]:
 def commit() -> str:
     """Return `git describe` of the source tree, or the installed package's version outside a checkout."""
     # Only a checkout holds pyproject.toml beside the package; inside site-packages git would describe someone else's tree.
-    here = Path(__file__).resolve().parents[1]
+    here = Path(__file__).resolve().parents[2]
     if (here / "pyproject.toml").is_file():
         command = ["git", "-C", str(here), "describe", "--always", "--dirty", "--tags"]
         try:

@@ -2,7 +2,7 @@
 
 Loads, readers and the Redis recipe's sender run this way::
 
-    with Worker(send_all, target, workload) as worker:
+    with BenchSubprocess(send_all, target, workload) as worker:
         for word in worker.words():
             ...
         report = worker.result
@@ -58,7 +58,7 @@ class Parent:
         """Start a phase of `total` steps (0 if unknown). The caller counts completed steps in `done`."""
         self.phase, self.done, self.total = phase, 0, total
 
-    def message_type(self, word: object) -> None:
+    def send(self, word: object) -> None:
         """Send an object to the parent immediately. Exits this process if the parent has died."""
         try:
             self._pipe.send(word)
@@ -94,7 +94,7 @@ class Parent:
         while True:
             await asyncio.sleep(limits.TELL_S)
             if self.phase:
-                self.message_type(ProgressUpdate(self.phase, self.done, self.total, self.acked_upto_ns))
+                self.send(ProgressUpdate(self.phase, self.done, self.total, self.acked_upto_ns))
 
 
 class BenchSubprocess:
@@ -189,4 +189,4 @@ def main(descriptor: int) -> None:
         result = SubprocessResult(None, error)
     except TrilogueError as error:
         result = SubprocessResult(None, Unavailable(f"{type(error).__name__}: {error}"))
-    parent.message_type(result)
+    parent.send(result)

@@ -87,12 +87,12 @@ async def read_live(parent: Parent, target: LoadTarget, workload: Workload, mess
         for subscription in subscriptions:
             await subscription.__aenter__()
         hold_garbage()
-        parent.message_type(ReaderProgress(0, 0))
+        parent.send(ReaderProgress(0, 0))
         began_ns = time.process_time_ns()
         all_read = asyncio.gather(*map(follow, subscriptions, readings))
         while not all_read.done() and not parent.is_enough:
             await asyncio.wait([all_read], timeout=limits.READERS_TELL_S)
-            parent.message_type(ReaderProgress(min(reading.at for reading in readings), deliveries))
+            parent.send(ReaderProgress(min(reading.at for reading in readings), deliveries))
         cpu_s = (time.process_time_ns() - began_ns) / 1e9
         all_read.cancel()
         with suppress(asyncio.CancelledError):

@@ -255,13 +255,13 @@ async def send_until_killed(parent: Parent, job: SenderJob) -> None:
 
             def reached(step: str, n: int = n) -> None:
                 if n == job.halt_at and step == job.halt_step:
-                    parent.message_type(("halted", n))
+                    parent.send(("halted", n))
                     while not parent.is_enough:
                         time.sleep(limits.TICK_S)
 
-            parent.message_type(("handed", n))
+            parent.send(("handed", n))
             (stored,) = await recipe.store([RecipeMessage(CRASHES, n, bodies([n])[0])], reached)
-            parent.message_type(("duplicate" if stored.duplicate else "stored", n))
+            parent.send(("duplicate" if stored.duplicate else "stored", n))
 
 
 @dataclass(slots=True)

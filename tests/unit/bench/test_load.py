@@ -161,8 +161,10 @@ def test_subprocess_that_exits_without_a_result_is_reported_with_its_exit_code()
 def test_subprocess_exits_silently_when_its_parent_is_killed() -> None:
     """The subprocess inherits stdout, so `subprocess.run` returns only after it has exited."""
     program = (
-        "import os; from trilogue.bench.load.driver import Target, first_ack; from trilogue.bench.load.subprocesses import Worker;"
-        "worker = Worker(first_ack, Target('127.0.0.1:1', 'secret', 3, {})); next(worker.words()); os.kill(os.getpid(), 9)"
+        "import os; from trilogue.bench.load.driver import LoadTarget, first_ack;"
+        "from trilogue.bench.load.subprocesses import BenchSubprocess;"
+        "worker = BenchSubprocess(first_ack, LoadTarget('127.0.0.1:1', 'secret', 3, {}));"
+        "next(worker.words()); os.kill(os.getpid(), 9)"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, check=False)
     assert (done.stdout, done.stderr) == (b"", b"")

@@ -20,14 +20,14 @@ REPLICAS_MAX: Final = 4
 # the system
 COPIES: Final = 3
 UP_TIMEOUT_S: Final = 180.0
-DIE_TIMEOUT_S: Final = 30.0
-WHOLE_TIMEOUT_S: Final = 60.0  # for all actors and copies to become available
+KILL_TIMEOUT_S: Final = 30.0
+HEALTHY_TIMEOUT_S: Final = 60.0  # for all actors and copies to become available
 POLL_S: Final = 0.05
 
 # benchmark subprocesses
-TELL_S: Final = 0.25
+PROGRESS_INTERVAL_S: Final = 0.25
 STUCK_S: Final = 60.0  # longest time without progress
-END_TIMEOUT_S: Final = 20.0
+EXIT_TIMEOUT_S: Final = 20.0
 
 # submitting messages
 WARM_UP_MESSAGES: Final = 20_000
@@ -42,14 +42,14 @@ PAGE_MESSAGES: Final = 2_000
 HEADS_SESSIONS: Final = DEFAULT_LIMITS.heads_sessions_max
 READ_AT_ONCE_SESSIONS: Final = 16
 ROWS_READY_MAX: Final = 50_000  # expected rows precomputed per session
-READERS_TELL_S: Final = 0.02
+READERS_PROGRESS_INTERVAL_S: Final = 0.02
 READERS_AHEAD_MESSAGES: Final = 2_048  # the writer's maximum lead over the slowest reader
-READERS_PATIENCE_S: Final = 20.0
+READERS_STALL_TIMEOUT_S: Final = 20.0
 LAGS_MAX: Final = 50_000  # lag samples per reader process
 ALONE_S: Final = 5.0  # time that the `catchup` writer runs before the reader starts
-MEANWHILE_S: Final = 120  # longest time that the writer continues while the reader catches up
-MEANWHILE_MESSAGES_MAX: Final = 5_000_000  # most messages written while the reader catches up
-STORES_REST_TIMEOUT_S: Final = 120.0
+CATCH_UP_S_MAX: Final = 120  # longest time that the writer continues while the reader catches up
+CATCH_UP_MESSAGES_MAX: Final = 5_000_000  # most messages written while the reader catches up
+INDEXING_TIMEOUT_S: Final = 120.0
 TABLES: Final = 5
 
 # failover
@@ -60,7 +60,7 @@ IN_FLIGHT_MAX: Final = 16_384  # four seconds of load: longer than an expected s
 
 # idle sessions
 ROUND_SESSIONS: Final = 10_000  # sessions per round-robin group
-ASKED_SESSIONS: Final = 1_000
+COLD_SESSIONS: Final = 1_000
 READ_BACK_SESSIONS: Final = 20_000
 QUIET_S: Final = 3.0
 QUIET_CORES: Final = 0.05  # an actor below this CPU use is idle
@@ -68,7 +68,7 @@ IDLE_TIMEOUT_S: Final = 600.0
 
 # handlers
 SLOW_MESSAGES: Final = 1_000  # each takes 0.5 s, so together they outlast the concurrent probes
-PROBES_IN_A_TURN: Final = 50
+PROBES_PER_ROUND: Final = 50
 PROBES_BEFORE_A_KILL: Final = 200
 ALONE_SHARE: Final = 0.25  # extra probes sent to an idle system, as a fraction of all probes
 ALONE_GAP_S: Final = 0.01  # idle time before each of those extra probes
@@ -82,13 +82,13 @@ UNREAD_TIMES: Final = 100
 FLOOR_PART_S: Final = 0.5
 FLOOR_ALONE_S: Final = 1.0
 FLOOR_FILE_BYTES: Final = 16 * MIB
-FLOOR_ANSWER_TIMEOUT_S: Final = 30
+FLOOR_RESPONSE_TIMEOUT_S: Final = 30
 
 # the Redis recipe
 CONNECTIONS: Final = 4
-LONELY_MESSAGES: Final = 2_000
+SINGLE_MESSAGES: Final = 2_000
 WAIT_TIMEOUT_MS: Final = 10_000
-CRASH_ANSWERS_MAX: Final = 12  # most responses before the sender is killed
+CRASH_RESPONSES_MAX: Final = 12  # most responses before the sender is killed
 CRASH_DELAY_S_MAX: Final = 0.002
 SERVER_TIMEOUT_S: Final = 20.0
 REPLICAS_TIMEOUT_S: Final = 30.0

@@ -30,7 +30,7 @@ RATE_FRAME_BYTES: Final = 64 * 1024
 PHASES: Final = (MESSAGE_BYTES, RATE_FRAME_BYTES)
 WARM_UP_FRAMES: Final = 50
 END: Final = b"\xff"  # a frame that starts with this byte ends the phase
-ANSWER: Final = b"\x01"
+RESPONSE: Final = b"\x01"
 
 
 class HardwareBaseline(NamedTuple):
@@ -39,7 +39,7 @@ class HardwareBaseline(NamedTuple):
     small_frames_ns: list[int]
     large_frames_ns: list[int]
 
-    def and_also(self, other: HardwareBaseline) -> HardwareBaseline:
+    def merged_with(self, other: HardwareBaseline) -> HardwareBaseline:
         """Merge two baselines. One is taken before a run and one after, because machine speed drifts."""
         return HardwareBaseline(self.small_frames_ns + other.small_frames_ns, self.large_frames_ns + other.large_frames_ns)
 
@@ -54,7 +54,7 @@ class HardwareBaseline(NamedTuple):
         return sum(self.large_frames_ns) / 1e9
 
 
-def measure_floor(directory: Path, part_s: float = limits.FLOOR_PART_S) -> HardwareBaseline:
+def measure_baseline(directory: Path, part_s: float = limits.FLOOR_PART_S) -> HardwareBaseline:
     """Measure each frame size for `part_s` seconds in a temporary subdirectory of `directory`, which must be on a disk.
 
     Raises `Unavailable` if the measurement fails.
@@ -68,14 +68,14 @@ def measure_floor(directory: Path, part_s: float = limits.FLOOR_PART_S) -> Hardw
                 process, connection = _start_receiver(scratch / f"copy-{copy + 1}")
                 receivers.append(process)
                 sockets.append(connection)
-            _all_answer(sockets)
+            _await_responses(sockets)
             small, large = (_lock_step(sockets, frame_bytes, part_s) for frame_bytes in PHASES)
             return HardwareBaseline(small, large)
         finally:
             for connection in sockets:
                 connection.close()
             for process in receivers:
-                _end(process)
+                _reap(process)
             shutil.rmtree(scratch, ignore_errors=True)
     except OSError as error:
         raise Unavailable(f"the floor could not be measured in {directory}: {error}") from None
@@ -84,13 +84,13 @@ def measure_floor(directory: Path, part_s: float = limits.FLOOR_PART_S) -> Hardw
 def _start_receiver(path: Path) -> tuple[subprocess.Popen[bytes], socket.socket]:
     """Start a receiver that writes to `path`, and return its process and the sender's socket."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        ours = socket.create_connection(listener.getsockname(), timeout=limits.FLOOR_ANSWER_TIMEOUT_S)
+        ours = socket.create_connection(listener.getsockname(), timeout=limits.FLOOR_RESPONSE_TIMEOUT_S)
         theirs, _ = listener.accept()
     for end in (ours, theirs):
         end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     # Python's socket timeout would poll before every read, whereas the kernel's has no overhead.
     ours.settimeout(None)
-    ours.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("@ll", limits.FLOOR_ANSWER_TIMEOUT_S, 0))
+    ours.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("@ll", limits.FLOOR_RESPONSE_TIMEOUT_S, 0))
     with theirs:
         process = subprocess.Popen(
             [sys.executable, "-m", "trilogue.bench.harness.baseline", str(theirs.fileno()), path],
@@ -101,7 +101,7 @@ def _start_receiver(path: Path) -> tuple[subprocess.Popen[bytes], socket.socket]
     return process, ours
 
 
-def _all_answer(sockets: Sequence[socket.socket]) -> None:
+def _await_responses(sockets: Sequence[socket.socket]) -> None:
     for connection in sockets:
         if not connection.recv(1):
             raise ConnectionError("a receiver exited early")
@@ -116,7 +116,7 @@ def _lock_step(sockets: Sequence[socket.socket], frame_bytes: int, seconds: floa
     for _ in range(WARM_UP_FRAMES):
         for connection in sockets:
             connection.sendall(frame)
-        _all_answer(sockets)
+        _await_responses(sockets)
     before = clock()
     stop = before + int(seconds * 1e9)
     while before < stop or not spans:
@@ -130,14 +130,14 @@ def _lock_step(sockets: Sequence[socket.socket], frame_bytes: int, seconds: floa
         before = after
     for connection in sockets:
         connection.sendall(END.ljust(frame_bytes, b"\x00"))
-    _all_answer(sockets)
+    _await_responses(sockets)
     return spans
 
 
-def _end(process: subprocess.Popen[bytes]) -> None:
+def _reap(process: subprocess.Popen[bytes]) -> None:
     """Wait for a receiver to exit after its connection has closed, and kill it if it hangs."""
     try:
-        process.wait(timeout=limits.END_TIMEOUT_S)
+        process.wait(timeout=limits.EXIT_TIMEOUT_S)
     except subprocess.TimeoutExpired:
         process.kill()
         process.wait()
@@ -160,7 +160,7 @@ def receive(connection: socket.socket, fd: int, file_bytes: int, frame_bytes: in
     """Write and sync frames one at a time, wrapping around at the end of the file, until a frame starts with `END`."""
     frame = memoryview(bytearray(frame_bytes))
     offset = 0
-    read, store, sync, answer = connection.recv_into, os.pwrite, os.fdatasync, connection.send
+    read, store, sync, respond = connection.recv_into, os.pwrite, os.fdatasync, connection.send
     while True:
         got = 0
         while got < frame_bytes:
@@ -169,19 +169,19 @@ def receive(connection: socket.socket, fd: int, file_bytes: int, frame_bytes: in
                 return
             got += n
         if frame[0] == END[0]:
-            answer(ANSWER)
+            respond(RESPONSE)
             return
         if offset + frame_bytes > file_bytes:
             offset = 0
         store(fd, frame, offset)
         sync(fd)
-        answer(ANSWER)
+        respond(RESPONSE)
         offset += frame_bytes
 
 
 if __name__ == "__main__":
     fd = preallocate(sys.argv[2], limits.FLOOR_FILE_BYTES)
     connection = socket.socket(fileno=int(sys.argv[1]))
-    connection.send(ANSWER)
+    connection.send(RESPONSE)
     for frame_bytes in PHASES:
         receive(connection, fd, limits.FLOOR_FILE_BYTES, frame_bytes)

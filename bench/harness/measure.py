@@ -11,7 +11,7 @@ import numpy as np
 
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.bench import limits
-from trilogue.bench.harness.baseline import HardwareBaseline, measure_floor
+from trilogue.bench.harness.baseline import HardwareBaseline, measure_baseline
 from trilogue.bench.harness.system import MeasuredSystem
 from trilogue.bench.load.driver import Report
 from trilogue.bench.load.machine import commit, machine_facts
@@ -76,13 +76,13 @@ def measure(
     Raises `Unavailable` if the work fails.
     """
     progress.phase("measuring the floor")
-    floor = measure_floor(system.scratch)
+    floor = measure_baseline(system.scratch)
     failovers = system.status().get("failovers")
     report = run_in_subprocess(progress, work, system.target, *arguments, attend=attend, **options)
-    system.check_members()
+    system.check_replicas()
     after = system.status().get("failovers")
     progress.phase("measuring the floor")
-    floor = floor.and_also(measure_floor(system.scratch))
+    floor = floor.merged_with(measure_baseline(system.scratch))
     about = {"partitions": system.partitions, "copies": system.target.copies, "nodes": system.nodes}
     if system.on_redis:
         about["stores_on_redis"] = len(system.on_redis)
@@ -112,13 +112,13 @@ def run_in_subprocess(
 def show_progress(worker: BenchSubprocess, progress: Progress) -> None:
     """Show the worker's progress until it finishes. Raises `Unavailable` after `STUCK_S` without progress."""
     seen, since = None, time.monotonic()
-    for word in worker.words():
-        assert isinstance(word, ProgressUpdate)
-        progress.phase(word.phase, word.done, word.total)
-        if word != seen:
-            seen, since = word, time.monotonic()
+    for report in worker.reports():
+        assert isinstance(report, ProgressUpdate)
+        progress.phase(report.phase, report.done, report.total)
+        if report != seen:
+            seen, since = report, time.monotonic()
         elif time.monotonic() - since > limits.STUCK_S:
             raise Unavailable(
-                f"{word.phase}: no progress for {limits.STUCK_S:.0f} s after {word.done}: "
+                f"{report.phase}: no progress for {limits.STUCK_S:.0f} s after {report.done}: "
                 "run `trilogue status` to see what the system is waiting for"
             )

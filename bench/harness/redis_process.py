@@ -25,7 +25,7 @@ from trilogue.cluster.config.ports import PORTS, free_port
 
 HOST = "127.0.0.1"
 PORTS_TRIED = 50
-ANSWER_BYTES_MAX = 4096
+RESPONSE_BYTES_MAX = 4096
 LOG_TAIL_BYTES = 300
 PR_SET_PDEATHSIG = 1
 SETTINGS = {
@@ -38,9 +38,9 @@ _libc = ctypes.CDLL(None)
 
 def find_server(name: str = "redis-server") -> Path | None:
     """Find the binary `name` through its environment variable (such as REDIS_SERVER), in this Python's prefix or on PATH."""
-    asked = os.environ.get(name.upper().replace("-", "_"))
-    if asked:
-        return Path(asked)
+    configured = os.environ.get(name.upper().replace("-", "_"))
+    if configured:
+        return Path(configured)
     beside = Path(sys.prefix) / "bin" / name
     if beside.exists():
         return beside
@@ -111,7 +111,7 @@ class RedisServer:
         while not (self.answers() and self.runs):  # another process may have taken the port and responded
             if not self.runs or time.monotonic() > deadline:
                 self.kill()
-                raise Unavailable(f"{self.binary} on {self.address} did not come up: {self._last_words()}")
+                raise Unavailable(f"{self.binary} on {self.address} did not come up: {self._log_tail()}")
             time.sleep(limits.TICK_S)
 
     def answers(self) -> bool:
@@ -122,10 +122,10 @@ class RedisServer:
         try:
             with socket.create_connection((HOST, self.port), timeout=1.0) as connection:
                 connection.sendall(login + b"PING\r\nQUIT\r\n")
-                answer = connection.makefile("rb").read(ANSWER_BYTES_MAX)
+                response = connection.makefile("rb").read(RESPONSE_BYTES_MAX)
         except OSError:
             return False
-        return b"+PONG" in answer
+        return b"+PONG" in response
 
     def kill(self) -> None:
         """Send SIGKILL and wait for the process to exit. Does nothing if it is not running."""
@@ -153,7 +153,7 @@ class RedisServer:
             process.kill()
             process.wait()
 
-    def _last_words(self) -> str:
+    def _log_tail(self) -> str:
         log = self.directory / "server.log"
         if not log.exists():
             return "it wrote no log (is a setting unknown to it?)"

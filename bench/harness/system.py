@@ -81,7 +81,7 @@ class MeasuredSystem:
     prefix: str = ""
     on_redis: tuple[str, ...] = ()  # the stores on Redis, which must remain replicas of every partition
 
-    def check_members(self) -> None:
+    def check_replicas(self) -> None:
         """Raise `Unavailable` if a store on Redis is no longer a replica, which invalidates the measurement."""
         for partition in self.status()["partitions"] if self.on_redis else ():
             if gone := set(self.on_redis) - set(partition["stores"]):
@@ -89,7 +89,7 @@ class MeasuredSystem:
                 raise Unavailable(f"{names} was replaced by a spare store during the run, so the result is invalid")
 
 
-def is_here(actor: Mapping[str, Any]) -> bool:
+def is_local(actor: Mapping[str, Any]) -> bool:
     """Return whether the actor appears to run on this machine."""
     pid, address = actor.get("pid"), str(actor.get("address", ""))
     return isinstance(pid, int) and address.startswith(LOOPBACK) and psutil.pid_exists(pid)
@@ -98,7 +98,7 @@ def is_here(actor: Mapping[str, Any]) -> bool:
 def pids_by_role(status: Status) -> dict[str, list[int]]:
     """Return the PIDs of the local SessionActors and stores, by role."""
     actors = status["actors"].values()
-    return {role: [one["pid"] for one in actors if one.get("role") == role and is_here(one)] for role in ROLES}
+    return {role: [one["pid"] for one in actors if one.get("role") == role and is_local(one)] for role in ROLES}
 
 
 @contextlib.contextmanager
@@ -106,7 +106,7 @@ def running_system(where: SystemOptions, progress: Progress) -> Iterator[Measure
     """Yield the system to measure. If it was started here, it is stopped and its files are removed on exit."""
     with scratch_directory(where) as directory:
         if where.address is not None:
-            yield _found(where.address, directory)
+            yield _existing_system(where.address, directory)
             return
         from trilogue.cluster import launch
 
@@ -153,7 +153,7 @@ def _removed_from_redis(stores: Sequence[str], data: Path) -> Iterator[None]:
                     remove_store(parse_redis_url(url), redis_credentials(), record.cluster, name)
 
 
-def _found(address: str, scratch: Path) -> MeasuredSystem:
+def _existing_system(address: str, scratch: Path) -> MeasuredSystem:
     """Connect to the running system at `address`. Raises `Unavailable` or `NotAuthorized`."""
     known = locate(address, None)
     status = run(gather(known))
@@ -194,7 +194,7 @@ def scratch_directory(where: SystemOptions) -> Iterator[Path]:
         (directory / SCRATCH_MARK).touch()
         if (kind := filesystem_of(directory)) in MEMORY_FILE_SYSTEMS:
             raise DirectoryUnusable(f"{base} is on {kind}, where fdatasync means nothing: give --data a directory on a disk")
-        _remove_remains(base)
+        _remove_leftovers(base)
         yield directory
     finally:
         shutil.rmtree(directory, ignore_errors=True)
@@ -204,7 +204,7 @@ def scratch_directory(where: SystemOptions) -> Iterator[Path]:
                 path.rmdir()
 
 
-def _remove_remains(base: Path) -> None:
+def _remove_leftovers(base: Path) -> None:
     """Remove the directories and leftover processes of killed benchmarks. A running benchmark's directory is locked."""
     for directory in base.glob("bench-*"):
         if not (directory / SCRATCH_MARK).exists():
@@ -287,10 +287,10 @@ class RestartableSystem:
         """Start `trilogue up` without waiting, and return the process to pass to `up`."""
         return self._trilogue("up", "--partitions", str(self._partitions), "--copies", str(limits.COPIES))
 
-    def up(self, beginning: subprocess.Popen[str] | None = None) -> MeasuredSystem:
+    def up(self, starting: subprocess.Popen[str] | None = None) -> MeasuredSystem:
         """Start the system and return it once it is healthy. Raises `Unavailable` if it cannot be started."""
-        _until_done("up", beginning or self.begin())
-        deadline = time.monotonic() + limits.WHOLE_TIMEOUT_S
+        _until_done("up", starting or self.begin())
+        deadline = time.monotonic() + limits.HEALTHY_TIMEOUT_S
         while time.monotonic() < deadline:
             with contextlib.suppress(Unavailable):
                 status = self._status()
@@ -299,12 +299,12 @@ class RestartableSystem:
                     target = LoadTarget(known.addresses[0], known.token, limits.COPIES, pids_by_role(status))
                     return MeasuredSystem(target, self._partitions, 1, self._directory, self._status)
             time.sleep(limits.POLL_S)
-        raise Unavailable(f"the system in {self._data} did not become healthy within {limits.WHOLE_TIMEOUT_S:.0f} s")
+        raise Unavailable(f"the system in {self._data} did not become healthy within {limits.HEALTHY_TIMEOUT_S:.0f} s")
 
     def kill(self) -> None:
         """Send SIGKILL to all actors, the raylet, the GCS and all other processes of the system's Ray."""
         known = read_run_file(data_run_file(self._data))
-        deadline = time.monotonic() + limits.DIE_TIMEOUT_S
+        deadline = time.monotonic() + limits.KILL_TIMEOUT_S
         while known is not None and (found := members(known.ray)) and time.monotonic() < deadline:
             for process in found:
                 with contextlib.suppress(psutil.Error):
@@ -345,10 +345,10 @@ def restartable_system(where: SystemOptions, progress: Progress) -> Iterator[Res
 
 def _until_done(command: str, process: subprocess.Popen[str]) -> None:
     try:
-        said, _ = process.communicate(timeout=limits.UP_TIMEOUT_S)
+        output, _ = process.communicate(timeout=limits.UP_TIMEOUT_S)
     except subprocess.TimeoutExpired:
         process.kill()
         process.communicate()
         raise Unavailable(f"`trilogue {command}` did not finish within {limits.UP_TIMEOUT_S:.0f} s") from None
     if process.returncode != 0:
-        raise Unavailable(f"`trilogue {command}` failed: {said.strip()}")
+        raise Unavailable(f"`trilogue {command}` failed: {output.strip()}")

@@ -121,7 +121,7 @@ class Trial:
 
     def _responses(self, timeout_s: float) -> list[Any]:
         try:
-            return [next(worker.words(timeout_s)) for worker in self._workers]
+            return [next(worker.reports(timeout_s)) for worker in self._workers]
         except StopIteration:
             raise Unavailable(f"{self._progress.now}: a client did not finish within {timeout_s:.0f} s") from None
 
@@ -137,6 +137,6 @@ def combined(
         cpu_s[role] = sum(known) if len(known) == len(measurements) else None
     report = Report(
         messages=sum(one.operations for one in measurements), seconds=sum(one.seconds for one in measurements),
-        cpu_s=cpu_s, verdict=verdict, handed_ns=np.zeros_like(latencies_ns), acked_ns=latencies_ns,
+        cpu_s=cpu_s, verdict=verdict, submitted_ns=np.zeros_like(latencies_ns), acked_ns=latencies_ns,
     )  # fmt: skip
     return MeasuredRun(report, floor, machine_facts(scratch), settings)

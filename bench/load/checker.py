@@ -65,7 +65,7 @@ class Acks:
     def add(self, acks: Sequence[Ack]) -> None:
         """Record the acks of the next messages, in submission order."""
         first = len(self)
-        for ack, session, sender in zip(acks, *self._workload.who(first, first + len(acks)), strict=True):
+        for ack, session, sender in zip(acks, *self._workload.addressing(first, first + len(acks)), strict=True):
             if ack.session != session or ack.sender != sender:
                 self.verdict.found("lost", f"{session}: the ack names session {ack.session} and sender {ack.sender}")
             if ack.copies < self._copies:
@@ -74,25 +74,25 @@ class Acks:
         self.ns.extend([ack.n for ack in acks])
         self.epochs.extend([ack.epoch for ack in acks])
 
-    def judge(self) -> Verdict:
+    def check_order(self) -> Verdict:
         """Check the order of all acked seqs and sender numbers, and return the verdict."""
         workload, verdict = self._workload, self.verdict
         seqs, ns = np.array(self.seqs, np.int64), np.array(self.ns, np.int64)
         sessions = np.resize(workload.order, len(seqs))
-        senders = sessions * len(workload.speakers) + np.resize(workload.turns, len(seqs))
+        senders = sessions * len(workload.sender_names) + np.resize(workload.sender_order, len(seqs))
 
         def found(kind: Kind, numbers: Ints, what: str) -> None:
             if len(numbers):
                 first = int(numbers[0])
-                (session,), (sender,) = workload.who(first, first + 1)
+                (session,), (sender,) = workload.addressing(first, first + 1)
                 verdict.found(kind, f"{session} {sender}: seq {seqs[first]}, n {ns[first]} {what}", len(numbers))
 
-        handed = np.argsort(senders, kind="stable")
-        before = _before(seqs[handed], senders[handed])
-        found("reordered", handed[seqs[handed] < before], "was acked below an earlier message")
-        before = _before(ns[handed], senders[handed])
+        by_sender = np.argsort(senders, kind="stable")
+        before = _before(seqs[by_sender], senders[by_sender])
+        found("reordered", by_sender[seqs[by_sender] < before], "was acked below an earlier message")
+        before = _before(ns[by_sender], senders[by_sender])
         # A client that has forgotten an idle sender restarts its numbering at 1, under a new id.
-        found("reordered", handed[(ns[handed] != before + 1) & (ns[handed] != 1)], "does not follow the number before")
+        found("reordered", by_sender[(ns[by_sender] != before + 1) & (ns[by_sender] != 1)], "does not follow the number before")
         stored = np.lexsort((seqs, sessions))
         steps = seqs[stored] - _before(seqs[stored], sessions[stored])
         found("duplicated", stored[steps == 0], "was acked for two messages")

@@ -48,7 +48,7 @@ class LoadTarget:
 class Report:
     """The measurements and the verdict of a load.
 
-    One message in `timed_every` is timed: `handed_ns` and `acked_ns` hold its submission and ack times, in ack order, on the
+    One message in `timed_every` is timed: `submitted_ns` and `acked_ns` hold its submission and ack times, in ack order, on the
     monotonic clock that all processes share. `cpu_s` is None for a role whose CPU time is unknown.
     """
 
@@ -58,13 +58,13 @@ class Report:
     verdict: Verdict
     began_ns: int = 0
     timed_every: int = 1
-    handed_ns: Ints = field(default_factory=lambda: np.zeros(0, np.int64))
+    submitted_ns: Ints = field(default_factory=lambda: np.zeros(0, np.int64))
     acked_ns: Ints = field(default_factory=lambda: np.zeros(0, np.int64))
 
     @property
     def waits_ns(self) -> Ints:
         """The latency of each timed message, from submission to ack."""
-        return self.acked_ns - self.handed_ns
+        return self.acked_ns - self.submitted_ns
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,7 +78,7 @@ class SteadyReport(Report):
 ReportType = TypeVar("ReportType", bound=Report)
 
 
-def hold_garbage() -> None:
+def disable_gc() -> None:
     """Collect garbage once, then disable the collector so that it cannot interrupt a measurement."""
     if gc.isenabled():
         gc.collect()
@@ -100,11 +100,11 @@ class ClientLoad:
         timed_every: int | None = None,
     ) -> None:
         self.client = target.client(outbox)
-        self.handed = 0  # number of messages submitted so far
+        self.submitted = 0  # number of messages submitted so far
         self.acks = Acks(workload, target.copies)
         self.cpu_s: dict[str, float | None] = {}
         self.timed_every = timed_every or max(1, workload.messages // limits.TIMED_MESSAGES)
-        self.numbers, self.handed_ns, self.acked_ns = array("q"), array("q"), array("q")
+        self.numbers, self.submitted_ns, self.acked_ns = array("q"), array("q"), array("q")
         self.verdict = Verdict()
         self._parent, self._target, self._workload = parent, target, workload
         self._burst_messages = burst_messages
@@ -124,16 +124,16 @@ class ClientLoad:
 
     # ------------------------------------------------------------------ submitting
 
-    async def pour(self, upto: int, turn: Callable[[], Awaitable[object]] = lambda: asyncio.sleep(0)) -> None:
+    async def submit_all(self, upto: int, after_burst: Callable[[], Awaitable[object]] = lambda: asyncio.sleep(0)) -> None:
         """Submit all messages below number `upto` as fast as the client accepts them, and wait for their acks.
 
-        `turn` is awaited after each burst, so that the event loop reads acks while messages are being generated.
+        `after_burst` is awaited after each burst, so that the event loop reads acks while messages are being generated.
         """
         post, keep, clock, every = self.client.post, self._futures.append, time.monotonic_ns, self.timed_every
         step, since = min(self._burst_messages, limits.BURST_MESSAGES), 0
-        for first in range(self.handed, upto, step):
-            self.handed = min(first + step, upto)
-            for number, (session, body, sender) in enumerate(self._workload.items(first, self.handed), first):
+        for first in range(self.submitted, upto, step):
+            self.submitted = min(first + step, upto)
+            for number, (session, body, sender) in enumerate(self._workload.items(first, self.submitted), first):
                 while True:
                     try:
                         future = post(session, body, sender=sender)
@@ -142,32 +142,32 @@ class ClientLoad:
                         await self.client.drain()
                 keep(future)
                 if number % every == 0:
-                    future.add_done_callback(partial(self._came, number, clock()))
+                    future.add_done_callback(partial(self._record_latency, number, clock()))
             since += step
             if since >= self._burst_messages:
                 since = 0
-                await turn()
+                await after_burst()
                 if len(self._futures) > limits.FUTURES_MAX:
-                    self.take_acks()
+                    self.collect_acks()
         await self.client.flush()
         self._ended_ns = clock()
 
-    async def drip(self, upto: int) -> None:
+    async def send_one_by_one(self, upto: int) -> None:
         """Send the messages below number `upto` one at a time, waiting for each ack."""
         send, clock, acks = self.client.send, time.monotonic_ns, list[Ack]()
-        for number, (session, body, sender) in enumerate(self._workload.items(self.handed, upto), self.handed):
-            handed_ns = clock()
+        for number, (session, body, sender) in enumerate(self._workload.items(self.submitted, upto), self.submitted):
+            submitted_ns = clock()
             ack = await send(session, body, sender=sender)
-            self._came(number, handed_ns)
+            self._record_latency(number, submitted_ns)
             acks.append(ack)
         self._ended_ns = clock()
-        self.handed = upto
+        self.submitted = upto
         self.acks.add(acks)
 
-    async def pace(
-        self, per_s: int, upto: int, over: Callable[[], bool] = lambda: False, in_flight_max: int = limits.IN_FLIGHT_MAX
+    async def submit_paced(
+        self, per_s: int, upto: int, should_stop: Callable[[], bool] = lambda: False, in_flight_max: int = limits.IN_FLIGHT_MAX
     ) -> None:
-        """Submit `per_s` messages per second, up to number `upto` or until `over` returns true.
+        """Submit `per_s` messages per second, up to number `upto` or until `should_stop` returns true.
 
         Messages are submitted on schedule regardless of earlier acks, so stalls are not hidden. Send slots that fall due while
         `in_flight_max` messages are in flight or the outbox is full are skipped and not made up later.
@@ -175,48 +175,48 @@ class ClientLoad:
         clock, client = time.monotonic_ns, self.client
         in_flight: deque[tuple[asyncio.Future[Ack], int]] = deque()
         owed, last_ns = 1.0, clock()
-        while self.handed < upto and not over():
+        while self.submitted < upto and not should_stop():
             now_ns = clock()
             owed += (now_ns - last_ns) * per_s / 1e9
             last_ns = now_ns
-            due = min(int(owed), upto - self.handed)
+            due = min(int(owed), upto - self.submitted)
             owed -= int(owed)
             room = max(0, in_flight_max - client.waiting)
-            for session, body, sender in self._workload.items(self.handed, self.handed + min(due, room)):
-                handed_ns = clock()
+            for session, body, sender in self._workload.items(self.submitted, self.submitted + min(due, room)):
+                submitted_ns = clock()
                 try:
                     future = client.post(session, body, sender=sender)
                 except Overloaded:
                     break
-                future.add_done_callback(partial(self._came, self.handed, handed_ns))
+                future.add_done_callback(partial(self._record_latency, self.submitted, submitted_ns))
                 self._futures.append(future)
-                in_flight.append((future, handed_ns))
-                self.handed += 1
+                in_flight.append((future, submitted_ns))
+                self.submitted += 1
             while in_flight and in_flight[0][0].done():
                 _, self._parent.acked_upto_ns = in_flight.popleft()
             await asyncio.sleep(limits.TICK_S)
         await client.flush()
         self._ended_ns = clock()
 
-    def timed(self, handed_ns: int) -> None:
-        """Record a latency sample for an operation that started at `handed_ns` and has just finished."""
-        self._came(0, handed_ns)
+    def timed(self, submitted_ns: int) -> None:
+        """Record a latency sample for an operation that started at `submitted_ns` and has just finished."""
+        self._record_latency(0, submitted_ns)
 
-    def _came(self, number: int, handed_ns: int, _: object = None) -> None:
+    def _record_latency(self, number: int, submitted_ns: int, _: object = None) -> None:
         self.acked_ns.append(time.monotonic_ns())
         self.numbers.append(number)
-        self.handed_ns.append(handed_ns)
+        self.submitted_ns.append(submitted_ns)
         self._parent.done += self.timed_every
 
-    def take_acks(self) -> None:
+    def collect_acks(self) -> None:
         """Move the acks received so far into `acks` and release their futures. Raises `Unavailable` if a message failed."""
         futures = self._futures
-        there = next((k for k, future in enumerate(futures) if not future.done()), len(futures))
-        for future in futures[:there]:
+        done_count = next((k for k, future in enumerate(futures) if not future.done()), len(futures))
+        for future in futures[:done_count]:
             if (error := future.exception()) is not None:
                 raise Unavailable(f"a message was not acked: {type(error).__name__}: {error}")
-        self.acks.add([future.result() for future in futures[:there]])
-        del futures[:there]
+        self.acks.add([future.result() for future in futures[:done_count]])
+        del futures[:done_count]
 
     # ------------------------------------------------------------------ timing
 
@@ -224,13 +224,13 @@ class ClientLoad:
     async def clock(self, phase: str, total: int = 0) -> AsyncIterator[None]:
         """Time the block, up to its last ack if it sends messages. Several timed spans are summed."""
         await asyncio.sleep(0)  # let the callbacks of the last acks run
-        self.take_acks()
+        self.collect_acks()
         if not self._span_ns:
-            self.forget_times()
-            self.first = self.handed
+            self.clear_latencies()
+            self.first = self.submitted
         self._ended_ns = 0
         self._parent.enter(phase, total)
-        hold_garbage()
+        disable_gc()
         meter = CpuMeter(self._target.pids)
         began_ns = time.monotonic_ns()
         self.began_ns = self.began_ns or began_ns
@@ -248,42 +248,42 @@ class ClientLoad:
     @property
     def waits_ns(self) -> Ints:
         """The latency of each timed message, from submission to ack."""
-        waits_ns: Ints = np.array(self.acked_ns) - np.array(self.handed_ns)
+        waits_ns: Ints = np.array(self.acked_ns) - np.array(self.submitted_ns)
         return waits_ns
 
-    def forget_times(self) -> None:
+    def clear_latencies(self) -> None:
         """Discard the latency samples recorded so far."""
-        for times in (self.numbers, self.handed_ns, self.acked_ns):
+        for times in (self.numbers, self.submitted_ns, self.acked_ns):
             del times[:]
 
     # ------------------------------------------------------------------ verifying and reporting
 
-    async def judged_acks(self) -> Acks:
+    async def checked_acks(self) -> Acks:
         """Check and return the acks of all messages. Raises `Unavailable` if an ack is missing."""
         await asyncio.sleep(0)
-        self.take_acks()
+        self.collect_acks()
         if self._futures:
-            raise Unavailable(f"{len(self._futures)} of {self.handed} messages were not acked")
-        self.verdict.add(self.acks.judge())
+            raise Unavailable(f"{len(self._futures)} of {self.submitted} messages were not acked")
+        self.verdict.add(self.acks.check_order())
         return self.acks
 
     async def verify(self) -> None:
         """Read back all submitted messages, including the warm-up, with a second client and compare them with the acks."""
-        ledger = Ledger(self._workload, self.handed, await self.judged_acks())
-        self._parent.enter("reading back", self.handed)
+        ledger = Ledger(self._workload, self.submitted, await self.checked_acks())
+        self._parent.enter("reading back", self.submitted)
         async with self._target.client() as reader:
             await read_back(self._parent, reader, ledger, range(len(self._workload.names)), self.verdict)
 
     def report(self, kind: type[ReportType], **more: Any) -> ReportType:
         """Build a report of type `kind`. `more` adds or overrides fields."""
         common: dict[str, Any] = {
-            "messages": self.handed - self.first,
+            "messages": self.submitted - self.first,
             "seconds": self.seconds,
             "cpu_s": self.cpu_s,
             "verdict": self.verdict,
             "began_ns": self.began_ns,
             "timed_every": self.timed_every,
-            "handed_ns": np.array(self.handed_ns),
+            "submitted_ns": np.array(self.submitted_ns),
             "acked_ns": np.array(self.acked_ns),
         }
         return kind(**common | more)
@@ -333,10 +333,10 @@ async def send_all(
     every = 1 if one_by_one else None
     async with ClientLoad(parent, target, workload, outbox=outbox, burst_messages=burst_messages, timed_every=every) as load:
         parent.enter("warming up", warm_up)
-        await load.pour(warm_up)
+        await load.submit_all(warm_up)
         async with load.clock("sending", workload.messages - warm_up):
-            await (load.drip if one_by_one else load.pour)(workload.messages)
-        await (load.verify if is_read_back else load.judged_acks)()
+            await (load.send_one_by_one if one_by_one else load.submit_all)(workload.messages)
+        await (load.verify if is_read_back else load.checked_acks)()
         return load.report(Report)
 
 
@@ -344,7 +344,7 @@ async def send_steadily(parent: Parent, target: LoadTarget, workload: Workload, 
     """Send `per_s` messages per second until the parent requests a stop."""
     async with ClientLoad(parent, target, workload, timed_every=1) as load:
         async with load.clock("sending"):
-            await load.pace(per_s, limits.MESSAGES_MAX, lambda: parent.is_enough, in_flight_max)
+            await load.submit_paced(per_s, limits.MESSAGES_MAX, lambda: parent.stop_requested, in_flight_max)
         await load.verify()
         return load.report(SteadyReport, numbers=np.array(load.numbers), epochs=np.array(load.acks.epochs))
 
@@ -373,17 +373,17 @@ class ColdAccessReport(NamedTuple):
 
 
 async def wake(
-    parent: Parent, target: LoadTarget, workload: Workload, filled: int, asked: Sequence[int], also: Sequence[int]
+    parent: Parent, target: LoadTarget, workload: Workload, filled: int, to_read: Sequence[int], also: Sequence[int]
 ) -> ColdAccessReport:
     """Time the first access to sessions that have not been used since the system started.
 
-    The workload's first `filled` messages are already stored. Reads the first page of each session in `asked`, and sends each
+    The workload's first `filled` messages are already stored. Reads the first page of each session in `to_read`, and sends each
     remaining message to a different session. Then checks the heads of all sessions, and all messages of the accessed sessions
     and of `also`.
     """
     verdict, pages_ns, sends_ns = Verdict(), list[int](), list[int]()
     held = np.bincount(workload.order, minlength=len(workload.names)).tolist()
-    woken = workload.order[filled:].tolist()
+    to_send = workload.order[filled:].tolist()
 
     def rows(page: Sequence[Message]) -> MessageColumns:
         by_columns = rows_of(page)
@@ -392,8 +392,8 @@ async def wake(
     async with target.client() as client:
         await client.send("first", b"warm")
         ledger = Ledger(workload, filled)
-        parent.enter("reading cold sessions", len(asked))
-        for session in asked:
+        parent.enter("reading cold sessions", len(to_read))
+        for session in to_read:
             expected = ledger.session(session)
             began_ns = time.monotonic_ns()
             page = await client.history(expected.name)
@@ -402,8 +402,8 @@ async def wake(
             reading.take(rows(page))
             reading.end()
             parent.done += 1
-        parent.enter("sending to cold sessions", len(woken))
-        for session, (name, body, sender) in zip(woken, workload.items(filled, workload.messages), strict=True):
+        parent.enter("sending to cold sessions", len(to_send))
+        for session, (name, body, sender) in zip(to_send, workload.items(filled, workload.messages), strict=True):
             began_ns = time.monotonic_ns()
             ack = await client.send(name, body, sender=sender)
             sends_ns.append(time.monotonic_ns() - began_ns)
@@ -421,6 +421,6 @@ async def wake(
                     )
             parent.done += len(names)
         parent.enter("reading back")
-        sessions = [*asked, *woken, *also]
+        sessions = [*to_read, *to_send, *also]
         await read_back(parent, client, Ledger(workload, workload.messages), sessions, verdict, rows)
     return ColdAccessReport(np.array(pages_ns), np.array(sends_ns), len(sessions), parent.done, verdict)

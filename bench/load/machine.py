@@ -26,7 +26,7 @@ class CpuMeter:
 
     def __init__(self, pids: Mapping[str, Sequence[int]]) -> None:
         self._pids = pids
-        self._before = {role: cpu_s_of(of_it) for role, of_it in pids.items()}
+        self._before = {role: cpu_s_of(group) for role, group in pids.items()}
         self._own_ns, self._began = time.process_time_ns(), time.monotonic()
 
     def stop(self) -> dict[str, float | None]:

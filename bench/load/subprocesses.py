@@ -3,7 +3,7 @@
 Loads, readers and the Redis recipe's sender run this way::
 
     with BenchSubprocess(send_all, target, workload) as worker:
-        for word in worker.words():
+        for update in worker.reports():
             ...
         report = worker.result
 
@@ -52,16 +52,16 @@ class Parent:
 
     def __init__(self, pipe: Connection) -> None:
         self.phase, self.done, self.total, self.acked_upto_ns = "", 0, 0, 0
-        self._pipe, self._is_enough = pipe, False
+        self._pipe, self._stop_requested = pipe, False
 
     def enter(self, phase: str, total: int = 0) -> None:
         """Start a phase of `total` steps (0 if unknown). The caller counts completed steps in `done`."""
         self.phase, self.done, self.total = phase, 0, total
 
-    def send(self, word: object) -> None:
+    def send(self, report: object) -> None:
         """Send an object to the parent immediately. Exits this process if the parent has died."""
         try:
-            self._pipe.send(word)
+            self._pipe.send(report)
         except (BrokenPipeError, ConnectionResetError):
             os._exit(1)
 
@@ -80,19 +80,19 @@ class Parent:
             os._exit(1)
 
     @property
-    def is_enough(self) -> bool:
+    def stop_requested(self) -> bool:
         """Whether the parent has requested a stop."""
-        if not self._is_enough and self._pipe.poll():
+        if not self._stop_requested and self._pipe.poll():
             try:
-                self._is_enough = bool(self._pipe.recv())
+                self._stop_requested = bool(self._pipe.recv())
             except (EOFError, ConnectionResetError):
                 os._exit(1)
-        return self._is_enough
+        return self._stop_requested
 
-    async def tell(self) -> None:
-        """Report progress every `TELL_S`. Never returns."""
+    async def report_progress(self) -> None:
+        """Report progress every `PROGRESS_INTERVAL_S`. Never returns."""
         while True:
-            await asyncio.sleep(limits.TELL_S)
+            await asyncio.sleep(limits.PROGRESS_INTERVAL_S)
             if self.phase:
                 self.send(ProgressUpdate(self.phase, self.done, self.total, self.acked_upto_ns))
 
@@ -111,33 +111,33 @@ class BenchSubprocess:
                 stdin=subprocess.DEVNULL,
                 process_group=0,  # Ctrl-C reaches only the parent, which then stops the subprocess
             )
-        with suppress(BrokenPipeError, ConnectionResetError):  # `words` reports an early exit
+        with suppress(BrokenPipeError, ConnectionResetError):  # `reports` reports an early exit
             self._pipe.send((work, arguments, options))
 
-    def words(self, wait_s: float | None = None) -> Iterator[Any]:
+    def reports(self, wait_s: float | None = None) -> Iterator[Any]:
         """Yield the subprocess's reports until it finishes and sets `result`, or until none arrives within `wait_s`.
 
         Raises the function's `TrilogueError`, or `Unavailable` if the subprocess exits otherwise, with any traceback on stderr.
         """
         while not self.ended and self._pipe.poll(wait_s):
             try:
-                word = self._pipe.recv()
+                report = self._pipe.recv()
             except (EOFError, OSError):
                 self.ended = True
-                raise Unavailable(f"a benchmark subprocess exited early ({self._how_it_ended()}): see above") from None
-            if isinstance(word, SubprocessResult):
-                self.ended, self.result = True, word.value
-                if word.error is not None:
-                    raise word.error
+                raise Unavailable(f"a benchmark subprocess exited early ({self._exit_reason()}): see above") from None
+            if isinstance(report, SubprocessResult):
+                self.ended, self.result = True, report.value
+                if report.error is not None:
+                    raise report.error
             else:
-                yield word
+                yield report
 
-    def enough(self) -> None:
+    def request_stop(self) -> None:
         """Ask the subprocess to stop its work and return its result."""
         self.send(True)
 
     def send(self, request: object) -> None:
-        """Send an object to the subprocess. If it has exited, `words` reports that."""
+        """Send an object to the subprocess. If it has exited, `reports` reports that."""
         with suppress(BrokenPipeError, ConnectionResetError):
             self._pipe.send(request)
 
@@ -145,12 +145,12 @@ class BenchSubprocess:
         """Send SIGKILL, wait for the subprocess to exit, and return its unread reports."""
         self._process.kill()
         self._process.wait()
-        words = []
+        reports = []
         with suppress(EOFError, OSError):
             while not self.ended:
-                words.append(self._pipe.recv())
+                reports.append(self._pipe.recv())
         self.ended = True
-        return words
+        return reports
 
     def __enter__(self) -> BenchSubprocess:
         return self
@@ -158,13 +158,13 @@ class BenchSubprocess:
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         if self.ended:
             with suppress(subprocess.TimeoutExpired):
-                self._process.wait(limits.END_TIMEOUT_S)
+                self._process.wait(limits.EXIT_TIMEOUT_S)
         self.kill()
         self._pipe.close()
 
-    def _how_it_ended(self) -> str:
+    def _exit_reason(self) -> str:
         try:
-            code = self._process.wait(limits.END_TIMEOUT_S)
+            code = self._process.wait(limits.EXIT_TIMEOUT_S)
         except subprocess.TimeoutExpired:
             return "it closed its pipe but is still running"
         return f"exit code {code}" if code >= 0 else f"killed by {signal.Signals(-code).name}"
@@ -176,15 +176,15 @@ def main(descriptor: int) -> None:
     parent = Parent(pipe)
     work, arguments, options = pipe.recv()
 
-    async def carry_out() -> Any:
-        telling = asyncio.create_task(parent.tell())
+    async def run() -> Any:
+        reporting = asyncio.create_task(parent.report_progress())
         try:
             return await work(parent, *arguments, **options)
         finally:
-            telling.cancel()
+            reporting.cancel()
 
     try:
-        result = SubprocessResult(uvloop.run(carry_out()), None)
+        result = SubprocessResult(uvloop.run(run()), None)
     except (UsageError, Unavailable) as error:
         result = SubprocessResult(None, error)
     except TrilogueError as error:

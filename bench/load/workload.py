@@ -60,20 +60,20 @@ class Texts:
 
 @dataclass(frozen=True, slots=True)
 class Workload:
-    """Message k goes to session ``names[order[k]]`` from sender ``speakers[turns[k]]``. `order` and `turns` wrap around."""
+    """Message k goes to session ``names[order[k]]`` from ``sender_names[sender_order[k]]``. Both orders wrap around."""
 
     names: Names
     order: Ints
     bodies: Callable[[Sequence[int]], list[bytes]]
-    speakers: Names = field(default_factory=lambda: np.array([SENDER], object))
-    turns: Ints = field(default_factory=lambda: np.zeros(1, np.int64))
+    sender_names: Names = field(default_factory=lambda: np.array([SENDER], object))
+    sender_order: Ints = field(default_factory=lambda: np.zeros(1, np.int64))
 
     @property
     def messages(self) -> int:
         """The number of messages before `order` wraps around."""
         return len(self.order)
 
-    def who(self, first: int, last: int) -> tuple[list[str], list[str]]:
+    def addressing(self, first: int, last: int) -> tuple[list[str], list[str]]:
         """Return the sessions and senders of the messages from `first` up to but excluding `last`."""
         numbers = np.arange(first, last)
         return self.names[self.order[numbers % len(self.order)]].tolist(), self.senders(numbers)
@@ -81,12 +81,12 @@ class Workload:
     def senders(self, numbers: Ints) -> list[str]:
         """Return the senders of the messages with these numbers."""
         # `take(mode="wrap")` is too slow: it wraps by repeated subtraction, up to 500,000 times with a single sender.
-        return self.speakers[self.turns[numbers % len(self.turns)]].tolist()  # type: ignore[no-any-return]
+        return self.sender_names[self.sender_order[numbers % len(self.sender_order)]].tolist()  # type: ignore[no-any-return]
 
     def items(self, first: int, last: int) -> Iterator[Item]:
         """Return (session, body, sender) for the messages from `first` up to but excluding `last`."""
-        sessions, speakers = self.who(first, last)
-        return zip(sessions, self.bodies(range(first, last)), speakers, strict=True)
+        sessions, sender_names = self.addressing(first, last)
+        return zip(sessions, self.bodies(range(first, last)), sender_names, strict=True)
 
 
 def names_of(sessions: int, prefix: str = "") -> Names:
@@ -118,16 +118,16 @@ def over_partitions(partitions: int, sessions: int, body_bytes: int, seed: int, 
     each = -(-sessions // partitions)
     found: list[list[str]] = [[] for _ in range(partitions)]
     number = 0
-    while any(len(of_it) < each for of_it in found):
+    while any(len(group) < each for group in found):
         name = f"{prefix}session-{number}"
         number += 1
-        if len(of_it := found[partition_of(name, partitions)]) < each:
-            of_it.append(name)
-    names = np.array([of_it[k] for k in range(each) for of_it in found], object)
+        if len(group := found[partition_of(name, partitions)]) < each:
+            group.append(name)
+    names = np.array([group[k] for k in range(each) for group in found], object)
     return Workload(names, np.arange(len(names)), Noise(body_bytes, seed))
 
 
-def _fitting(text: str) -> str:
+def _check_body_size(text: str) -> str:
     if (size := len(text.encode())) > limits.BODY_BYTES_MAX:
         raise ValueError(f"it has {size} bytes: {limits.BODY_BYTES_MAX} at most")
     return text
@@ -141,7 +141,7 @@ class Line(BaseModel):
     session: Annotated[str, AfterValidator(check_session)]
     sender: Annotated[str, AfterValidator(check_sender)]
     sent_at: int
-    text: Annotated[str, AfterValidator(_fitting)]
+    text: Annotated[str, AfterValidator(_check_body_size)]
 
 
 def read_conversation(path: Path) -> list[Line]:
@@ -182,11 +182,11 @@ def _parsed(line: str, where: str) -> Line:
 def conversation_workload(lines: Sequence[Line], prefix: str = "") -> Workload:
     """Return the workload in which one client sends the conversation on behalf of all its senders."""
     sessions = {name: k for k, name in enumerate(dict.fromkeys(line.session for line in lines))}
-    speakers = {name: k for k, name in enumerate(dict.fromkeys(line.sender for line in lines))}
+    sender_names = {name: k for k, name in enumerate(dict.fromkeys(line.sender for line in lines))}
     return Workload(
         names=np.array([prefix + name for name in sessions], object),
         order=np.array([sessions[line.session] for line in lines]),
         bodies=Texts([line.text for line in lines]),
-        speakers=np.array(list(speakers), object),
-        turns=np.array([speakers[line.sender] for line in lines]),
+        sender_names=np.array(list(sender_names), object),
+        sender_order=np.array([sender_names[line.sender] for line in lines]),
     )

@@ -55,20 +55,20 @@ def save(outcome: BenchOutcome, path: Path) -> None:
         top, bottom = 0.86 / height, 0.36 / height
         layout = ConstrainedLayoutEngine(rect=(0.01, bottom, 0.98, 1 - top - bottom), wspace=0.06, hspace=0.1)
         figure = Figure(figsize=(11, height), layout=layout)
-        answer, _, verdict = outcome.headline.partition(" · ")
+        summary, _, verdict = outcome.headline.partition(" · ")
         colour = RED if outcome.failed else INK
-        figure.text(0.018, 1 - 0.14 / height, answer, va="top", fontsize=14, weight="bold", color=colour)
+        figure.text(0.018, 1 - 0.14 / height, summary, va="top", fontsize=14, weight="bold", color=colour)
         figure.text(0.018, 1 - 0.48 / height, verdict, va="top", fontsize=9.5, color=QUIET)
         columns = [panel if isinstance(panel, list) else [panel] for panel in outcome.panels]
         grid = figure.add_gridspec(1, len(columns), width_ratios=outcome.widths[: len(columns)])
         for number, column in enumerate(columns):
-            places = grid[number].subgridspec(len(column), 1)
-            for axes, panel in zip(places.subplots(squeeze=False)[:, 0], column, strict=True):
+            cells = grid[number].subgridspec(len(column), 1)
+            for axes, panel in zip(cells.subplots(squeeze=False)[:, 0], column, strict=True):
                 panel(axes)
         machine = outcome.result.machine
-        small = f"trilogue bench {outcome.result.command} · commit {outcome.result.commit} · {machine['cpu']}, "
-        small += f"{machine['cores']} cores · {machine['kernel']} · {machine['filesystem']}"
-        figure.text(0.018, 0.1 / height, small, va="bottom", fontsize=7.5, color=QUIET)
+        footer = f"trilogue bench {outcome.result.command} · commit {outcome.result.commit} · {machine['cpu']}, "
+        footer += f"{machine['cores']} cores · {machine['kernel']} · {machine['filesystem']}"
+        figure.text(0.018, 0.1 / height, footer, va="bottom", fontsize=7.5, color=QUIET)
         with warnings.catch_warnings():
             # Session names may use scripts that the font lacks. A placeholder box does not merit a warning.
             warnings.filterwarnings("ignore", message="Glyph .* missing", category=UserWarning)
@@ -149,7 +149,7 @@ def over_time(result: BenchResult, acked_at_s: Floats, messages_each: int) -> Pa
     def draw(axes: Axes) -> None:
         steps = min(40, max(1, len(acked_at_s) // 20))
         counts, edges = np.histogram(acked_at_s, bins=steps, range=(0, result.seconds))
-        unit, word = (1000, "thousand messages/s") if result.messages_per_s >= 10_000 else (1, "messages/s")
+        unit, label = (1000, "thousand messages/s") if result.messages_per_s >= 10_000 else (1, "messages/s")
         rates = counts * messages_each / (edges[1] - edges[0]) / unit
         seconds, mean = (edges[1:] + edges[:-1]) / 2, result.messages_per_s / unit
         axes.fill_between(seconds, rates, color=BLUE, alpha=0.15, linewidth=0)
@@ -161,7 +161,7 @@ def over_time(result: BenchResult, acked_at_s: Floats, messages_each: int) -> Pa
             linestyle=(0, (4, 3)),
             label=f"mean {mean:,.0f}" if mean >= 100 else f"mean {mean:.3g}",
         )
-        axes.set(title="Acks over time", xlabel="seconds since the first send", ylabel=word)
+        axes.set(title="Acks over time", xlabel="seconds since the first send", ylabel=label)
         axes.set_ylim(0, max(*rates, mean) * 1.1)
         axes.set_xlim(0, result.seconds)
         axes.xaxis.set_major_locator(MaxNLocator(5))
@@ -261,7 +261,7 @@ def _totals(axes: Axes, heights: Sequence[float], form: str) -> None:
 
 
 def strips(
-    word: str, acks: Sequence[Sequence[float]], step_ms: float, before_ms: float, offered_per_s: int, stalls_ms: Sequence[float]
+    noun: str, acks: Sequence[Sequence[float]], step_ms: float, before_ms: float, offered_per_s: int, stalls_ms: Sequence[float]
 ) -> Panel:
     """Draw a heat map of the acks around each fault, one row per fault, starting `before_ms` before it.
 
@@ -280,8 +280,8 @@ def strips(
         axes.axvline(0, color=RED, linewidth=1.6)
         axes.axvline(STALL_GOAL_MS, color=QUIET, linewidth=1.2, linestyle=(0, (1, 2)))
         axes.plot(stalls_ms, faults, "|", color=AMBER, markersize=0.9 * _row_points(axes, len(faults)), markeredgewidth=2)
-        axes.set(title=f"Acks around each {word}, by {step_ms:g} ms", ylabel=word)
-        axes.set_xlabel(f"ms since the {word}; amber: first ack of a later message; dotted: {STALL_GOAL_MS:g} ms")
+        axes.set(title=f"Acks around each {noun}, by {step_ms:g} ms", ylabel=noun)
+        axes.set_xlabel(f"ms since the {noun}; amber: first ack of a later message; dotted: {STALL_GOAL_MS:g} ms")
         axes.yaxis.set_major_locator(FixedLocator(list(faults[:: -(-len(faults) // FAULTS_NAMED_MAX)])))
         axes.grid(visible=False)
         axes.spines["left"].set_visible(False)
@@ -290,7 +290,7 @@ def strips(
     return draw
 
 
-def stalls(word: str, stalls_ms: Sequence[float]) -> Panel:
+def stalls(noun: str, stalls_ms: Sequence[float]) -> Panel:
     """Plot the stall caused by each fault."""
     faults = range(1, len(stalls_ms) + 1)
 
@@ -305,7 +305,7 @@ def stalls(word: str, stalls_ms: Sequence[float]) -> Panel:
             axes.axvline(at, color=colour, linewidth=1.6, linestyle=dashes, label=name)
         axes.hlines(faults, 0, stalls_ms, color=GRID, linewidth=min(6.0, points / 3))
         axes.plot(stalls_ms, faults, "o", color=BLUE, markersize=min(7.0, points * 0.7), zorder=3)
-        axes.set(title="Stalls", xlabel=f"ms from the {word} to the first ack of a later message")
+        axes.set(title="Stalls", xlabel=f"ms from the {noun} to the first ack of a later message")
         axes.set_xlim(0, max(longest, STALL_GOAL_MS) * 1.08)
         axes.set_ylim(len(faults) + 0.5, 0.5)
         axes.tick_params(axis="y", labelleft=False, length=0)

@@ -102,7 +102,7 @@ class BenchResult:
         return values
 
     @property
-    def of_the_floor(self) -> float:
+    def baseline_ratio(self) -> float:
         """The rate as a fraction of the baseline rate."""
         return self.messages_per_s / self.floor.messages_per_s
 
@@ -122,13 +122,13 @@ def _plain(value: Any) -> Any:
 class BenchOutcome:
     """A result and its human-readable presentation.
 
-    `answer` is the headline, and `read` describes what was verified. `rows` are (name, value, explanation) and precede the
+    `summary` is the headline, and `read` describes what was verified. `rows` are (name, value, explanation) and precede the
     standard rows, unless `tables` replaces them all. `span` describes the interval over which the rate was measured. `also`
     counts additional anomalies. `panels` are plotted from left to right, and a nested list is stacked vertically.
     """
 
     result: BenchResult
-    answer: str
+    summary: str
     read: str = ""
     rows: Sequence[tuple[str, str | Text, str]] = ()
     span: str = "first send to last ack"
@@ -153,7 +153,7 @@ class BenchOutcome:
         verdict = ", ".join(f"{name} {count}" for name, count in found.items())
         if self.failed:
             return f"FAILED: {verdict} · of {counted(result.messages, 'message')}. No figure of this run counts."
-        return f"{self.answer} · {self.read}: {verdict}" if self.read else self.answer
+        return f"{self.summary} · {self.read}: {verdict}" if self.read else self.summary
 
 
 def write_json(result: BenchResult, path: Path) -> None:
@@ -175,7 +175,7 @@ def show(outcome: BenchOutcome, console: Console) -> None:
         console.print(table)
         console.print()
     if not outcome.tables:
-        console.print(_several(result.rows) if result.rows else _one(outcome))
+        console.print(_scale_table(result.rows) if result.rows else _single_run_table(outcome))
     settings = " · ".join(
         f"{name.replace('_per_s', '/s').replace('_', ' ')} {value}" for name, value in result.settings.items()
     )
@@ -191,7 +191,7 @@ def machine_line(machine: Mapping[str, Any]) -> str:
     )
 
 
-def _one(outcome: BenchOutcome) -> Table:
+def _single_run_table(outcome: BenchOutcome) -> Table:
     table = Table(show_header=False, box=None, pad_edge=False, padding=(0, 3, 0, 0))
     for row in outcome.rows:
         table.add_row(*row)
@@ -210,7 +210,7 @@ def _one(outcome: BenchOutcome) -> Table:
     return table
 
 
-def _several(rows: Sequence[BenchResult]) -> Table:
+def _scale_table(rows: Sequence[BenchResult]) -> Table:
     table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0))
     for heading in ("partitions", "messages/s", "× floor", "client", "session", "store", "sum µs", "lost/dup/reord"):
         table.add_column(heading, justify="right", no_wrap=True)
@@ -220,7 +220,7 @@ def _several(rows: Sequence[BenchResult]) -> Table:
         table.add_row(
             str(row.own["partitions"]),
             f"{row.messages_per_s:,.0f}",
-            f"{row.of_the_floor:.2f}",
+            f"{row.baseline_ratio:.2f}",
             *("–" if used is None else f"{used:.2f}" for used in (cpu.client, cpu.session, cpu.store, cpu.total)),
             Text(found, "green" if found == "0/0/0" else "bold red"),
         )

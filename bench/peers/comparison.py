@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Final
 
 from trilogue.actors.protocol.errors import LaunchError, Unavailable
-from trilogue.bench.harness.baseline import measure_floor
+from trilogue.bench.harness.baseline import measure_baseline
 from trilogue.bench.harness.system import scratch_directory
 from trilogue.bench.harness.trial import CLOSED_LOOPS, WARM_UP, Trial, combined
 from trilogue.bench.load.callers import BODY_BYTES, Shape
@@ -43,7 +43,7 @@ def compare(
     results, failures = list[SystemResult](), dict[str, str]()
     with scratch_directory(bench.where) as scratch:
         bench.progress.phase("measuring the floor")
-        floor = measure_floor(scratch)
+        floor = measure_baseline(scratch)
         for peer in chosen:
             # A system with a single configuration runs it whichever is chosen.
             for configuration in [] if peer.name in missing else [c for c in peer.acks if c in configurations] or peer.acks:
@@ -61,7 +61,7 @@ def compare(
         for result in results:
             verdict.add(result.verdict)
         settings = {"seconds_each": seconds, "body_bytes": BODY_BYTES, "partitions": PARTITIONS, "seed": bench.seed}
-        run = combined(measurements, verdict, floor.and_also(measure_floor(scratch)), scratch, settings)
+        run = combined(measurements, verdict, floor.merged_with(measure_baseline(scratch)), scratch, settings)
     return output.outcome(run, shapes, results, missing, failures)
 
 

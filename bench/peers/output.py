@@ -64,7 +64,7 @@ def outcome(
     columns: list[Any] = [panels[0::2], panels[1::2]] if len(panels) > 1 else panels
     return BenchOutcome(
         result=result,
-        answer=f"The same work on {', '.join(names)}",
+        summary=f"The same work on {', '.join(names)}",
         read=f"{counted(result.messages, 'message')} read back",
         also={"failed systems": len(failures)} if failures else {},
         examples=[*run.report.verdict.examples, *(f"{name}: {error}" for name, error in failures.items())],

@@ -25,7 +25,7 @@ from rich.text import Text
 from trilogue.actors.protocol.errors import Unavailable, UsageError, counted
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.bench import limits
-from trilogue.bench.harness.baseline import MESSAGE_BYTES, RATE_FRAME_BYTES, measure_floor
+from trilogue.bench.harness.baseline import MESSAGE_BYTES, RATE_FRAME_BYTES, measure_baseline
 from trilogue.bench.harness.measure import MeasuredRun, measure, run_in_subprocess
 from trilogue.bench.harness.redis_process import HOST, RedisServer, find_server
 from trilogue.bench.harness.system import (
@@ -79,7 +79,7 @@ def _rate_outcome(run: MeasuredRun[Report], result: BenchResult, read: str = "")
     acked_at_s = (report.acked_ns - report.began_ns) / 1e9
     return BenchOutcome(
         result=result,
-        answer=f"{result.messages_per_s:,.0f} messages/s, {result.of_the_floor:.2f} × the floor",
+        summary=f"{result.messages_per_s:,.0f} messages/s, {result.baseline_ratio:.2f} × the floor",
         read=f"{read or counted(result.messages, 'message')} read back",
         examples=report.verdict.examples,
         panels=[
@@ -118,7 +118,7 @@ def latency(bench: Bench, *, messages: int) -> BenchOutcome:
     curves = {"trilogue, one message in flight": run.report.waits_ns, "floor, one frame in flight": run.floor_ns}
     return BenchOutcome(
         result=result,
-        answer=f"{result.latency_ms.p50:.3f} ms (p50) from send to ack on three disks, {ratio:.2f} × the floor",
+        summary=f"{result.latency_ms.p50:.3f} ms (p50) from send to ack on three disks, {ratio:.2f} × the floor",
         read=f"{counted(messages, 'message')} read back",
         examples=run.report.verdict.examples,
         panels=[plots.percentiles(curves)],
@@ -138,14 +138,14 @@ def replay(bench: Bench, *, file: Path) -> BenchOutcome:
     counts: dict[str, float] = {}
     for line in lines:
         counts[line.session] = counts.get(line.session, 0) + 1
-    fullest = dict(sorted(counts.items(), key=lambda item: -item[1])[: plots.BARS_MAX])
+    largest = dict(sorted(counts.items(), key=lambda item: -item[1])[: plots.BARS_MAX])
     title = (
-        f"{len(counts)} sessions" if len(fullest) == len(counts) else f"The {len(fullest)} largest of {len(counts)} sessions"
+        f"{len(counts)} sessions" if len(largest) == len(counts) else f"The {len(largest)} largest of {len(counts)} sessions"
     )
     failovers = "unknown" if run.failovers is None else run.failovers
     rows = [("failovers", str(failovers), "SessionActors replaced during the run")]
     rates, latencies = outcome.panels[0], plots.percentiles({"replay": run.report.waits_ns})
-    panels = [plots.bars(title, "messages", fullest), [rates, latencies]]
+    panels = [plots.bars(title, "messages", largest), [rates, latencies]]
     return replace(outcome, rows=rows, panels=panels, widths=(3, 2), height=6.4)
 
 
@@ -170,12 +170,12 @@ def scale(bench: Bench, *, counts: Sequence[int], messages: int, sessions: int) 
     result = replace(_together(runs, {"partitions": ",".join(map(str, counts)), "messages_each": messages}), rows=rows)
     first, last = rows[0].cpu_us_per_message.total, rows[-1].cpu_us_per_message.total
     partitions = counted(counts[0], "partition") if len(counts) == 1 else f"{counts[0]} to {counts[-1]} partitions"
-    answer = f"{result.messages_per_s:,.0f} messages/s over {partitions}"
+    summary = f"{result.messages_per_s:,.0f} messages/s over {partitions}"
     if len(rows) > 1 and first is not None and last is not None:
-        answer = f"{last / first - 1:+.1%} CPU time per message from {partitions}"
+        summary = f"{last / first - 1:+.1%} CPU time per message from {partitions}"
     return BenchOutcome(
         result=result,
-        answer=answer,
+        summary=summary,
         read=f"{counted(result.messages, 'message')} read back",
         examples=[
             f"{count} partitions: {one}" for run, count in zip(runs, counts, strict=True) for one in run.report.verdict.examples
@@ -189,14 +189,14 @@ def _together(runs: Sequence[MeasuredRun[Report]], settings: Mapping[str, Any]) 
     verdict, floor, cpu_s = Verdict(), runs[0].floor, dict[str, float | None]()
     for run in runs:
         verdict.add(run.report.verdict)
-        floor = floor.and_also(run.floor) if run is not runs[0] else floor
+        floor = floor.merged_with(run.floor) if run is not runs[0] else floor
         for role, used_s in run.report.cpu_s.items():
             before_s = cpu_s.get(role, 0.0)
             cpu_s[role] = None if used_s is None or before_s is None else before_s + used_s
     waits_ns = np.concatenate([run.report.waits_ns for run in runs])
     report = Report(
         messages=sum(run.report.messages for run in runs), seconds=sum(run.report.seconds for run in runs),
-        cpu_s=cpu_s, verdict=verdict, handed_ns=np.zeros_like(waits_ns), acked_ns=waits_ns,
+        cpu_s=cpu_s, verdict=verdict, submitted_ns=np.zeros_like(waits_ns), acked_ns=waits_ns,
     )  # fmt: skip
     return MeasuredRun(report, floor, runs[0].machine, {**runs[0].settings, **settings}).result("scale")
 
@@ -296,7 +296,7 @@ def _reading(run: MeasuredRun[DeliveryReport], command: str, readers: int, proce
 def _reading_outcome(
     run: MeasuredRun[DeliveryReport],
     result: BenchResult,
-    answer: str,
+    summary: str,
     rows: Sequence[tuple[str, str, str]],
     panels: Sequence[plots.Panel],
 ) -> BenchOutcome:
@@ -304,7 +304,7 @@ def _reading_outcome(
     deliveries = ("deliveries", f"{own['deliveries_per_s']:,.0f} /s", f"{own['deliveries']:,}; each reader's messages compared")
     shares = ", ".join(f"{role} {microseconds(used)}" for role, used in own["cpu_us_per_delivery"].items())
     return BenchOutcome(
-        result=result, answer=answer, read=f"{own['deliveries']:,} deliveries checked",
+        result=result, summary=summary, read=f"{own['deliveries']:,} deliveries checked",
         rows=[deliveries, *rows, ("per delivery", "", shares)], examples=run.report.verdict.examples, panels=panels,
     )  # fmt: skip
 
@@ -322,7 +322,7 @@ def table(bench: Bench, *, messages: int, body_bytes: int) -> BenchOutcome:
     slowest = f"{messages / max(seconds):,.0f} in the slowest of {len(seconds)}"
     return BenchOutcome(
         result=result,
-        answer=f"{result.messages_per_s:,.0f} messages/s into Arrow tables ({slowest})",
+        summary=f"{result.messages_per_s:,.0f} messages/s into Arrow tables ({slowest})",
         read=f"{counted(result.messages, 'message')} read back",
         span="from the call to the table",
         examples=run.report.verdict.examples,
@@ -349,7 +349,7 @@ def export(bench: Bench, *, messages: int, sessions: int, body_bytes: int) -> Be
     files = counted(report.files, "Parquet file")
     return BenchOutcome(
         result=result,
-        answer=f"{result.messages_per_s:,.0f} messages/s into {files}, {grew_mib:,.0f} MiB above start",
+        summary=f"{result.messages_per_s:,.0f} messages/s into {files}, {grew_mib:,.0f} MiB above start",
         read=f"{counted(result.messages, 'message')} read back",
         rows=[
             ("memory", f"{grew_mib:+,.0f} MiB", "peak resident growth of the exporting process"),
@@ -372,27 +372,27 @@ def failover(bench: Bench, *, kills: int, kill: str, pause: bool) -> BenchOutcom
     with bench.system() as system:
         faults = Faults(system, kill, kills, pause=pause, seed=bench.seed)
         workload = over_partitions(system.partitions, 64, BODY_BYTES, bench.seed, system.prefix)
-        pace = (limits.OFFERED_PER_S, limits.IN_FLIGHT_MAX)
-        run = measure(system, bench.progress, settings, send_steadily, workload, *pace, attend=faults)
-    how = measure_impact(faults.made, run.report, np.arange(system.partitions), paused=pause)
+        pacing = (limits.OFFERED_PER_S, limits.IN_FLIGHT_MAX)
+        run = measure(system, bench.progress, settings, send_steadily, workload, *pacing, attend=faults)
+    impact = measure_impact(faults.made, run.report, np.arange(system.partitions), paused=pause)
     stalls = [
         {
             "victim": fault.victim.name, "victim_epoch": fault.victim.epoch or None, "partitions": fault.victim.partitions,
-            "stall_ms": stall_ms, "epoch": epoch, "whole_again_s": round(fault.whole_s, 2),
+            "stall_ms": stall_ms, "epoch": epoch, "whole_again_s": round(fault.recovery_s, 2),
         }
-        for fault, stall_ms, epoch in zip(faults.made, how.stalls_ms, how.ended_by, strict=True)
+        for fault, stall_ms, epoch in zip(faults.made, impact.stalls_ms, impact.ended_by, strict=True)
     ]  # fmt: skip
-    stall, whole = spread(how.stalls_ms), spread([round(fault.whole_s, 2) for fault in faults.made])
+    stall, recovery = spread(impact.stalls_ms), spread([round(fault.recovery_s, 2) for fault in faults.made])
     result = run.result(
-        "failover", kills=len(stalls), stall_ms=stall, stalls=stalls, whole_again_s=whole, longest_gap_ms=how.longest_gap_ms,
-        epochs=how.epochs, stale_acks=len(how.stale),
+        "failover", kills=len(stalls), stall_ms=stall, stalls=stalls, whole_again_s=recovery,
+        longest_gap_ms=impact.longest_gap_ms, epochs=impact.epochs, stale_acks=len(impact.stale),
     )  # fmt: skip
     victim = {"session": "the partition's SessionActor", "store": "a store of the partition", "supervisor": "the Supervisor"}[
         kill
     ]
     what = f"{'a pause' if pause else 'kill -9'} of {victim}, {counted(kills, 'time')}"
-    each = " ".join(f"{stall_ms:,.0f}" for stall_ms in how.stalls_ms[:40]) + (" …" if kills > 40 else "")
-    epochs = ", ".join(f"{of_it[0]} to {of_it[-1]}" for of_it in how.epochs[:8]) + (" …" if len(how.epochs) > 8 else "")
+    each = " ".join(f"{stall_ms:,.0f}" for stall_ms in impact.stalls_ms[:40]) + (" …" if kills > 40 else "")
+    epochs = ", ".join(f"{group[0]} to {group[-1]}" for group in impact.epochs[:8]) + (" …" if len(impact.epochs) > 8 else "")
     rows = [
         (
             "stall",
@@ -400,24 +400,24 @@ def failover(bench: Bench, *, kills: int, kill: str, pause: bool) -> BenchOutcom
             f"longest {stall['max']:,.0f}; from the fault to the first ack of a later message",
         ),
         ("", counted(kills, "time"), each),
-        ("longest gap", f"{how.longest_gap_ms:,.0f} ms", "between two acks of one partition, in the whole run"),
-        ("full recovery", f"{whole['p50']:.1f} s p50", f"longest {whole['max']:.1f}; every actor and every copy is back"),
-        ("epochs", f"{sum(map(len, how.epochs))} acked", epochs),
+        ("longest gap", f"{impact.longest_gap_ms:,.0f} ms", "between two acks of one partition, in the whole run"),
+        ("full recovery", f"{recovery['p50']:.1f} s p50", f"longest {recovery['max']:.1f}; every actor and every copy is back"),
+        ("epochs", f"{sum(map(len, impact.epochs))} acked", epochs),
     ]
     if pause and kill == "session":
-        taken = sum(epoch > fault.victim.epoch for fault, epoch in zip(faults.made, how.ended_by, strict=True))
+        taken = sum(epoch > fault.victim.epoch for fault, epoch in zip(faults.made, impact.ended_by, strict=True))
         rows.append(("taken over", f"{taken} of {kills}", "pauses in which another writer took over"))
-    word = "pause" if pause else "kill"
+    noun = "pause" if pause else "kill"
     return BenchOutcome(
         result=result,
-        answer=f"{stall['p50']:,.0f} ms stall (p50), {stall['max']:,.0f} ms at most, after {what}",
+        summary=f"{stall['p50']:,.0f} ms stall (p50), {stall['max']:,.0f} ms at most, after {what}",
         read=f"{counted(result.messages, 'message')} read back",
         rows=rows,
-        also={"stale acks": len(how.stale)},
-        examples=[*run.report.verdict.examples, *how.stale[:10]],
+        also={"stale acks": len(impact.stale)},
+        examples=[*run.report.verdict.examples, *impact.stale[:10]],
         panels=[
-            plots.strips(word, how.strips, STEP_MS, BEFORE_MS, limits.OFFERED_PER_S, how.stalls_ms),
-            plots.stalls(word, how.stalls_ms),
+            plots.strips(noun, impact.strips, STEP_MS, BEFORE_MS, limits.OFFERED_PER_S, impact.stalls_ms),
+            plots.stalls(noun, impact.stalls_ms),
         ],
         height=2.6 + max(1.2, min(4.4, 0.22 * kills)),
     )
@@ -447,7 +447,7 @@ def idle(bench: Bench, *, seconds: int, after: int) -> BenchOutcome:
     more = f"{actors_percent - empty_percent:.1f} % of a core more than as many empty Ray actors"
     rest = f"of a core, all {len(pids)} actors; as many empty ones: {empty_percent:.2f} %; for {seconds} s"
     return BenchOutcome(
-        result=result, answer=f"{len(pids)} idle actors use {more}", read=f"{counted(result.messages, 'message')} read back",
+        result=result, summary=f"{len(pids)} idle actors use {more}", read=f"{counted(result.messages, 'message')} read back",
         rows=[("at rest", f"{actors_percent:.2f} %", rest)], examples=run.report.verdict.examples,
     )  # fmt: skip
 
@@ -463,7 +463,7 @@ def handlers(bench: Bench, *, messages: int, sessions: int, probes: int, kills: 
             waits_ns = run_in_subprocess(progress, handled.waits, target, probes)
             stalls_ns = run_in_subprocess(progress, handled.stalls, target, kills)
             idle_percent = _idle_group(system, progress, seconds)
-            run = measure(system, progress, settings, handled.pour, load, warm_up)
+            run = measure(system, progress, settings, handled.submit_all, load, warm_up)
         began_s = time.monotonic()
         with handled.app.start(workers=2):
             run_in_subprocess(progress, handled.first_handled, target)
@@ -521,7 +521,7 @@ def _handlers_outcome(result: BenchResult, verdict: Verdict, curves: Mapping[str
     share = result.messages_per_s / own["plain_per_s"]
     return BenchOutcome(
         result=result, rows=rows, examples=verdict.examples, span=f"in {counted(own['commits'], 'commit')}",
-        answer=f"{result.messages_per_s:,.0f} messages/s handled, {share:.2f} × plain sends",
+        summary=f"{result.messages_per_s:,.0f} messages/s handled, {share:.2f} × plain sends",
         read="all states read back", panels=[[percentiles, plots.memory(memory)]], height=7.5,
     )  # fmt: skip
 
@@ -558,42 +558,42 @@ def sessions(bench: Bench, *, sessions: int, body_bytes: int) -> BenchOutcome:
     Memory is each process's unique set size while idle. A restart is timed from `trilogue up`, after all processes were killed,
     to the first ack of a client that retries from the start.
     """
-    each, asked = 3, min(limits.ASKED_SESSIONS, sessions // 4)
-    drawn = random.Random(bench.seed).sample(range(sessions), min(sessions, 2 * asked + limits.READ_BACK_SESSIONS))
+    each, cold_count = 3, min(limits.COLD_SESSIONS, sessions // 4)
+    drawn = random.Random(bench.seed).sample(range(sessions), min(sessions, 2 * cold_count + limits.READ_BACK_SESSIONS))
     workload = in_rounds(each, sessions, body_bytes, bench.seed)
     filled = workload.messages
-    # Append one message for each of `asked` sessions that stay cold until after the restart.
-    more = replace(workload, order=np.concatenate([workload.order, drawn[asked : 2 * asked]]))
+    # Append one message for each of `cold_count` sessions that stay cold until after the restart.
+    more = replace(workload, order=np.concatenate([workload.order, drawn[cold_count : 2 * cold_count]]))
     settings = {"sessions": sessions, "messages_each": each, "body_bytes": body_bytes, "outbox": "memory", "seed": bench.seed}
     progress = bench.progress
-    with restartable_system(bench.where, progress) as place:
+    with restartable_system(bench.where, progress) as restartable:
         progress.phase("starting the system")
-        system = place.up()
+        system = restartable.up()
         run_in_subprocess(progress, first_ack, system.target)
-        system, empty_s = _restart(place, system, progress, "an empty log")
+        system, empty_s = _restart(restartable, system, progress, "an empty log")
         _until_idle(system, progress)
-        moments = [_own_mib(system)]
+        snapshots = [_own_mib(system)]
         run = measure(system, progress, settings, send_all, workload, is_read_back=False)
         idle_after_s = _until_idle(system, progress)
-        moments.append(_own_mib(system))
-        system, full_s = _restart(place, system, progress, f"{sessions:,} sessions")
+        snapshots.append(_own_mib(system))
+        system, full_s = _restart(restartable, system, progress, f"{sessions:,} sessions")
         _until_idle(system, progress)
-        moments.append(_own_mib(system))
-        woken = run_in_subprocess(progress, wake, system.target, more, filled, drawn[:asked], drawn[2 * asked :])
-        moments.append(_own_mib(system))
+        snapshots.append(_own_mib(system))
+        access = run_in_subprocess(progress, wake, system.target, more, filled, drawn[:cold_count], drawn[2 * cold_count :])
+        snapshots.append(_own_mib(system))
         roles = {name: one["role"] for name, one in system.status()["actors"].items()}
-    run.report.verdict.add(woken.verdict)
+    run.report.verdict.add(access.verdict)
     memory = []
-    for name in sorted(set.intersection(*map(set, moments))):
-        empty, full, restarted, read = (round(moment[name], 1) for moment in moments)
+    for name in sorted(set.intersection(*map(set, snapshots))):
+        empty, full, restarted, read = (round(snapshot[name], 1) for snapshot in snapshots)
         sizes = {"empty_mib": empty, "full_mib": full, "restarted_mib": restarted, "read_mib": read}
         memory.append({"name": name, "role": roles[name], **sizes})
-    return _sessions_outcome(run, woken, memory, idle_after_s, (empty_s, full_s), sessions)
+    return _sessions_outcome(run, access, memory, idle_after_s, (empty_s, full_s), sessions)
 
 
 def _sessions_outcome(
     run: MeasuredRun[Report],
-    woken: Any,
+    access: Any,
     memory: list[dict[str, Any]],
     idle_after_s: float,
     restart_s: tuple[float, float],
@@ -604,12 +604,12 @@ def _sessions_outcome(
     }
     most = {role: max(grew[one["name"]] for one in memory if one["role"] == role) for role in ROLES}
     empty_s, full_s = restart_s
-    cold = {"history": Latency.of(woken.pages_ns), "send": Latency.of(woken.sends_ns)}
+    cold = {"history": Latency.of(access.pages_ns), "send": Latency.of(access.sends_ns)}
     result = run.result(
         "sessions", sessions=sessions, memory=memory, session_grew_mib=most["session"], store_grew_mib=most["store"],
         idle_after_s=round(idle_after_s, 1), restart_s={"empty": round(empty_s, 2), "full": round(full_s, 2)},
-        cold_history_ms=cold["history"], cold_send_ms=cold["send"], asked_sessions=len(woken.pages_ns),
-        read_back_sessions=woken.sessions, read_back_messages=woken.messages,
+        cold_history_ms=cold["history"], cold_send_ms=cold["send"], asked_sessions=len(access.pages_ns),
+        read_back_sessions=access.sessions, read_back_messages=access.messages,
     )  # fmt: skip
     rows = []
     for one in memory:
@@ -620,39 +620,39 @@ def _sessions_outcome(
         ("idle", f"after {idle_after_s:.0f} s", "from the last ack until the actors were idle"),
     ]
     for name, ms in cold.items():
-        what = f"p99 {ms.p99:.2f}, longest {ms.max:.2f}; the first of {len(woken.pages_ns):,} cold sessions"
+        what = f"p99 {ms.p99:.2f}, longest {ms.max:.2f}; the first of {len(access.pages_ns):,} cold sessions"
         rows.append((f"cold {name}", f"{ms.p50:.2f} ms p50", what))
     grown = f"{most['session']:+,.0f} MiB a SessionActor, {most['store']:+,.0f} MiB a store"
     colours = [plots.ROLE_COLOURS[one["role"]] for one in memory]
     return BenchOutcome(
         result=result,
-        answer=f"{sessions:,} idle sessions: {grown}, {full_s - empty_s:+.1f} s at a restart",
-        read=f"{woken.messages:,} messages of {woken.sessions:,} sessions, and all heads, read back",
+        summary=f"{sessions:,} idle sessions: {grown}, {full_s - empty_s:+.1f} s at a restart",
+        read=f"{access.messages:,} messages of {access.sessions:,} sessions, and all heads, read back",
         rows=rows,
         examples=run.report.verdict.examples,
         panels=[
-            plots.percentiles({"first history": woken.pages_ns, "first send": woken.sends_ns}),
+            plots.percentiles({"first history": access.pages_ns, "first send": access.sends_ns}),
             plots.bars("Memory over the empty system", "private MiB (USS)", grew, colours, "{:+.0f}"),
         ],
     )
 
 
-def _restart(place: RestartableSystem, system: MeasuredSystem, progress: Progress, what: str) -> tuple[MeasuredSystem, float]:
+def _restart(owner: RestartableSystem, system: MeasuredSystem, progress: Progress, what: str) -> tuple[MeasuredSystem, float]:
     """Kill all processes and restart the system. Return the system and the seconds until the first ack."""
     progress.phase(f"killing everything: {what}")
-    place.kill()
+    owner.kill()
     with BenchSubprocess(first_ack, system.target) as client:
-        next(client.words())  # wait until the client has started retrying
+        next(client.reports())  # wait until the client has started retrying
         progress.phase(f"restarting with {what}")
         began_ns = time.monotonic_ns()
-        beginning = place.begin()
+        starting = owner.begin()
         try:
-            for _ in client.words():
+            for _ in client.reports():
                 progress.phase(f"restarting with {what}")
-            return place.up(beginning), (client.result - began_ns) / 1e9
+            return owner.up(starting), (client.result - began_ns) / 1e9
         finally:
-            beginning.kill()
-            beginning.communicate()
+            starting.kill()
+            starting.communicate()
 
 
 def _pids(system: MeasuredSystem) -> dict[str, int]:
@@ -691,7 +691,7 @@ def gateway(bench: Bench, *, messages: int, idle: int, readers: int, sessions: i
     with bench.system() as system, http.running(system.target, system.scratch) as served:
         target, progress = system.target, bench.progress
         _until_idle(system, progress)
-        run = measure(system, progress, settings, http.post_in_turn, served, at_random(messages, 1, BODY_BYTES, bench.seed))
+        run = measure(system, progress, settings, http.post_and_send, served, at_random(messages, 1, BODY_BYTES, bench.seed))
         kib, percent, of_idle = run_in_subprocess(progress, http.idle_readers, target, served, idle, seconds)
         crowd_ns, of_crowd = run_in_subprocess(progress, http.fan_out, served, readers, limits.CROWD_MESSAGES)
         unread_ns, of_unread = run_in_subprocess(progress, http.unread, target, served, sessions, limits.UNREAD_TIMES)
@@ -715,7 +715,7 @@ def gateway(bench: Bench, *, messages: int, idle: int, readers: int, sessions: i
     return BenchOutcome(
         result=result, rows=rows, examples=run.report.verdict.examples, widths=(1, 1),
         panels=[plots.percentiles(dict([*curves.items()][at : at + 2])) for at in (0, 2)],
-        answer=f"{post.p50:.2f} ms (p50) for a POST, {post.p50 - send.p50:+.2f} ms versus a plain send",
+        summary=f"{post.p50:.2f} ms (p50) for a POST, {post.p50 - send.p50:+.2f} ms versus a plain send",
         read=f"all messages, {len(crowd_ns):,} deliveries and all counts compared", span="one POST at a time",
     )  # fmt: skip
 
@@ -727,18 +727,18 @@ def floor(bench: Bench) -> BenchOutcome:
     """Measure only the hardware baseline."""
     with scratch_directory(bench.where) as directory:
         bench.progress.phase("measuring the floor")
-        measured, machine = measure_floor(directory, limits.FLOOR_ALONE_S), machine_facts(directory)
+        measured, machine = measure_baseline(directory, limits.FLOOR_ALONE_S), machine_facts(directory)
     small_ns = np.array(measured.small_frames_ns)
     report = Report(
-        messages=measured.messages, seconds=measured.seconds, cpu_s={}, verdict=Verdict(), handed_ns=np.zeros_like(small_ns),
+        messages=measured.messages, seconds=measured.seconds, cpu_s={}, verdict=Verdict(), submitted_ns=np.zeros_like(small_ns),
         acked_ns=small_ns,
     )  # fmt: skip
     settings = {
         "copies": limits.COPIES, "latency_frame_bytes": MESSAGE_BYTES, "rate_frame_bytes": RATE_FRAME_BYTES, "seed": bench.seed,
     }  # fmt: skip
     result = MeasuredRun(report, measured, machine, settings).result("floor")
-    answer = f"The floor: {result.floor.latency_ms_p50:.3f} ms (p50), {result.messages_per_s:,.0f} messages/s"
-    return BenchOutcome(result=result, answer=answer, panels=[plots.percentiles({"one frame": small_ns})])
+    summary = f"The floor: {result.floor.latency_ms_p50:.3f} ms (p50), {result.messages_per_s:,.0f} messages/s"
+    return BenchOutcome(result=result, summary=summary, panels=[plots.percentiles({"one frame": small_ns})])
 
 
 def redis_recipe(
@@ -751,37 +751,37 @@ def redis_recipe(
             "no redis-server here: `make servers` fetches one into .venv, `apt-get install redis-server` installs one, "
             "or name one in REDIS_SERVER"
         )
-    progress, warm_up, lonely = bench.progress, _warm_up_of(messages), min(limits.LONELY_MESSAGES, messages)
-    workload = at_random(warm_up + messages + lonely, sessions, body_bytes, bench.seed)
+    progress, warm_up, singles = bench.progress, _warm_up_of(messages), min(limits.SINGLE_MESSAGES, messages)
+    workload = at_random(warm_up + messages + singles, sessions, body_bytes, bench.seed)
     with scratch_directory(bench.where) as directory:
         progress.phase("measuring the floor")
-        before = measure_floor(directory)
+        before = measure_baseline(directory)
         with _redis_servers(binary, directory, wait) as servers:
             url, version = servers[0].url, _version(servers[0])
             report = run_in_subprocess(
-                progress, send_by_recipe, url, wait, [one.pid for one in servers], workload, warm_up, lonely
+                progress, send_by_recipe, url, wait, [one.pid for one in servers], workload, warm_up, singles
             )
             lost, wrong = None, list[str]()
             if crashes:
-                told = crash(
+                reports = crash(
                     url, wait, crashes, body_bytes, bench.seed, lambda k: progress.phase("killing senders", k, crashes)
                 )
-                lost, wrong = uvloop.run(count_losses(url, told, body_bytes, bench.seed))
+                lost, wrong = uvloop.run(count_losses(url, reports, body_bytes, bench.seed))
         progress.phase("measuring the floor")
-        floor, machine = before.and_also(measure_floor(directory)), machine_facts(directory)
+        floor, machine = before.merged_with(measure_baseline(directory)), machine_facts(directory)
     beside = _trilogue_beside(bench, messages, sessions, body_bytes) if compare else None
     settings = {
         "sessions": sessions, "body_bytes": body_bytes, "connections": limits.CONNECTIONS,
         "batch_messages": limits.BURST_MESSAGES, "wait": wait, "servers": 1 + wait, "appendfsync": "always",
         "dedupe_s": DEDUPE_S, "copies": 1 + wait, "seed": bench.seed,
     }  # fmt: skip
-    single = Latency.of(report.lonely_ns)
+    single = Latency.of(report.single_ns)
     result = MeasuredRun(report, floor, machine, settings).result(
         "redis-recipe", server=version, lonely_ms=single, crash=lost, unexplained=len(wrong), trilogue=beside
     )
     what = "one server" if not wait else f"a primary and {counted(wait, 'replica')}, WAIT {wait}"
     rows: list[tuple[str, str | Text, str]] = [("server", version, f"{what}; appendonly yes, appendfsync always")]
-    panels = [plots.percentiles({"full load": report.waits_ns, "one in flight": report.lonely_ns})]
+    panels = [plots.percentiles({"full load": report.waits_ns, "one in flight": report.single_ns})]
     if lost is not None:
         between, at_random_ = lost["kills_between"], lost["kills"] - lost["kills_between"]
         where = f"{lost['lost_between']} by {between} kills between SET NX and XADD, "
@@ -799,7 +799,7 @@ def redis_recipe(
         rows.append(("trilogue", f"{beside['messages_per_s']:,.0f} messages/s", same))
     return BenchOutcome(
         result=result,
-        answer=f"{result.messages_per_s:,.0f} messages/s, {result.of_the_floor:.2f} × the floor",
+        summary=f"{result.messages_per_s:,.0f} messages/s, {result.baseline_ratio:.2f} × the floor",
         read=f"{counted(messages, 'message')} read back",
         rows=rows,
         roles={"client": "client", "store": "Redis"},
@@ -837,7 +837,7 @@ def _trilogue_beside(bench: Bench, messages: int, sessions: int, body_bytes: int
     """Measure trilogue with the same load. Raises `Unavailable` if verification fails."""
     bench.progress.about = "trilogue: "
     full = throughput(bench, messages=messages, sessions=sessions, body_bytes=body_bytes)
-    alone = latency(bench, messages=limits.LONELY_MESSAGES)
+    alone = latency(bench, messages=limits.SINGLE_MESSAGES)
     bench.progress.about = ""
     if full.failed or alone.failed:
         raise Unavailable("trilogue's comparison run failed verification: run `trilogue bench throughput` for details")

@@ -42,8 +42,8 @@ async def read_tables(parent: Parent, target: LoadTarget, workload: Workload) ->
     """Populate the workload's single session, then read it as a table `TABLES` times and check each table."""
     async with ClientLoad(parent, target, workload) as load:
         parent.enter("filling the session", workload.messages)
-        await load.pour(workload.messages)
-        expected = Ledger(workload, workload.messages, await load.judged_acks()).session(0)
+        await load.submit_all(workload.messages)
+        expected = Ledger(workload, workload.messages, await load.checked_acks()).session(0)
         parent.enter("warming the store up")
         await load.client.table(expected.name)
         for _ in range(limits.TABLES):
@@ -69,13 +69,13 @@ async def export_all(parent: Parent, target: LoadTarget, workload: Workload, dir
         await _until_indexed(known)
         async with load.clock("exporting"):
             before = _reset_peak()
-            told = await export(known, directory, chosen, moved)
+            summary = await export(known, directory, chosen, moved)
         grew_bytes = _memory_bytes("VmHWM") - before
         files = sorted(Path(directory).glob("partition=*/*.parquet"))
         verify_parquet_files(parent, workload, files, load.verdict)
-        if told["messages"] != workload.messages:
+        if summary["messages"] != workload.messages:
             load.verdict.found(
-                "lost", f"{told['messages']} of {workload.messages} messages were exported, according to the export"
+                "lost", f"{summary['messages']} of {workload.messages} messages were exported, according to the export"
             )
         file_bytes = sum(file.stat().st_size for file in files)
         return load.report(
@@ -107,11 +107,11 @@ def compare(expected: Expected, batches: Iterable[pa.RecordBatch], verdict: Verd
 
 
 async def _until_indexed(known: LocatedSystem) -> None:
-    """Wait until every store has indexed its committed frames, for at most `STORES_REST_TIMEOUT_S`."""
+    """Wait until every store has indexed its committed frames, for at most `INDEXING_TIMEOUT_S`."""
     with suppress(TimeoutError):
-        async with asyncio.timeout(limits.STORES_REST_TIMEOUT_S):
+        async with asyncio.timeout(limits.INDEXING_TIMEOUT_S):
             while any(one["index"]["percent"] < 100 for one in (await gather(known))["stores"]):  # noqa: ASYNC110
-                await asyncio.sleep(limits.TELL_S)
+                await asyncio.sleep(limits.PROGRESS_INTERVAL_S)
 
 
 def _reset_peak() -> int:

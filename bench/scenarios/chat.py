@@ -9,7 +9,7 @@ from typing import Any, Final
 from rich.table import Table
 
 from trilogue.actors.protocol.errors import counted
-from trilogue.bench.harness.baseline import measure_floor
+from trilogue.bench.harness.baseline import measure_baseline
 from trilogue.bench.harness.trial import CALLERS, CLOSED_LOOPS, LONE, WARM_UP, Measurement, Trial, combined
 from trilogue.bench.load.callers import BODY_BYTES, Shape
 from trilogue.bench.load.endpoint import TrilogueEndpoint
@@ -27,7 +27,7 @@ def chat(bench: Bench, *, workloads: Collection[str], seconds: int, processes: i
     shapes = [shape for shape in CLOSED_LOOPS if shape.name in workloads or (is_open and shape in (LONE, CALLERS))]
     with bench.system() as system, ExitStack() as stack:
         bench.progress.phase("measuring the floor")
-        floor = measure_floor(system.scratch)
+        floor = measure_baseline(system.scratch)
         endpoint, pids = TrilogueEndpoint(system.target), system.target.pids
         trial = Trial(stack, endpoint, pids, bench.progress, seed=bench.seed, processes=processes, prefix=system.prefix)
         trial.run(WARM_UP, seconds / 3)
@@ -39,7 +39,7 @@ def chat(bench: Bench, *, workloads: Collection[str], seconds: int, processes: i
             "partitions": system.partitions, "copies": system.target.copies, "nodes": system.nodes,
         }  # fmt: skip
         measurements = [*closed.values(), *opened.values()]
-        run = combined(measurements, verdict, floor.and_also(measure_floor(system.scratch)), system.scratch, settings)
+        run = combined(measurements, verdict, floor.merged_with(measure_baseline(system.scratch)), system.scratch, settings)
     ratio = round(opened[50].latency_ms.p99 / closed[LONE].latency_ms.p50, 2) if is_open else None
     result = run.result(
         "chat",
@@ -48,12 +48,12 @@ def chat(bench: Bench, *, workloads: Collection[str], seconds: int, processes: i
         p99_at_half_load_over_lone_p50=ratio,
     )
     first = closed.get(CALLERS, measurements[0])
-    answer = f"{first.per_s:,.0f}/s ({first.shape.title})"
+    summary = f"{first.per_s:,.0f}/s ({first.shape.title})"
     if ratio is not None:
-        answer += f"; at half that rate, p99 is {ratio:.1f} × a lone send's p50"
+        summary += f"; at half that rate, p99 is {ratio:.1f} × a lone send's p50"
     return BenchOutcome(
         result=result,
-        answer=answer,
+        summary=summary,
         read=f"{counted(result.messages, 'message')} read back",
         examples=verdict.examples,
         tables=[_table(measurements), *([_schedule_table(opened)] if opened else [])],

@@ -29,7 +29,7 @@ import psutil
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable, UsageError
 from trilogue.bench import limits
 from trilogue.bench.harness.measure import show_progress
-from trilogue.bench.harness.system import LOOPBACK, MeasuredSystem, Status, is_here
+from trilogue.bench.harness.system import LOOPBACK, MeasuredSystem, Status, is_local
 from trilogue.bench.load.driver import SteadyReport
 from trilogue.bench.load.subprocesses import BenchSubprocess
 from trilogue.bench.load.workload import Ints
@@ -52,26 +52,26 @@ class FaultTarget(NamedTuple):
 
 
 class Fault(NamedTuple):
-    """A signal sent between `before_ns` and `after_ns`. Recovery took `whole_s` from the kill or from the end of the pause."""
+    """A signal sent between `before_ns` and `after_ns`. `recovery_s` counts from the kill or from the end of the pause."""
 
     victim: FaultTarget
     before_ns: int
     after_ns: int
-    whole_s: float = 0.0
+    recovery_s: float = 0.0
 
 
 # ------------------------------------------------------------------ injecting faults
 
 
-def choose(status: Status, kind: str, turn: int) -> FaultTarget:
-    """Return the victim of fault number `turn`, cycling through all writers or all replicas.
+def choose(status: Status, kind: str, index: int) -> FaultTarget:
+    """Return the victim of fault number `index`, cycling through all writers or all replicas.
 
     Raises `Unavailable` if no actor of this kind exists now, and `UsageError` if the victim runs on another machine.
     """
     actors, partitions = status["actors"], status["partitions"]
     serves: dict[str, list[int]] = {}
     if kind == "session":
-        one = partitions[turn % len(partitions)]
+        one = partitions[index % len(partitions)]
         serves = {one["actor"]: [one["partition"]]} if one["state"] == "open" else {}
     elif kind == "store":
         for one in partitions:
@@ -81,11 +81,11 @@ def choose(status: Status, kind: str, turn: int) -> FaultTarget:
         serves = {name: list(range(len(partitions))) for name, one in actors.items() if one.get("role") == kind}
     if not serves:
         raise Unavailable(f"there is no {kind} to kill: see `trilogue status`")
-    name = sorted(serves)[turn % len(serves)]
+    name = sorted(serves)[index % len(serves)]
     actor = actors[name]
     if not str(actor.get("address", "")).startswith(LOOPBACK):
         raise UsageError(f"{name} does not run on this machine: failover sends signals, and can only send them here")
-    if not is_here(actor):
+    if not is_local(actor):
         raise Unavailable(f"{name}, process {actor.get('pid')}, has exited, or runs in another container")
     return FaultTarget(name, actor["pid"], serves[name], int(actor.get("epoch") or 0) if kind == "session" else 0)
 
@@ -97,10 +97,10 @@ def recovery_problem(status: Status, before: Status, copies: int, killed_pid: in
         return f"{', '.join(missing)} does not answer"
     if any(one.get("pid") == killed_pid for one in actors):
         return f"process {killed_pid} still seems to answer"
-    there, needed = (Counter(one.get("role") for one in of_it["actors"].values()) for of_it in (status, before))
+    present, needed = (Counter(one.get("role") for one in group["actors"].values()) for group in (status, before))
     for role, count in needed.items():
-        if there[role] < count:
-            return f"{there[role]} of {count} actors with the role {role} answer"
+        if present[role] < count:
+            return f"{present[role]} of {count} actors with the role {role} answer"
     for one in status["partitions"]:
         if one["state"] != "open" or one["copies"] < copies:
             return f"partition {one['partition']} is {one['state']}, with {one['copies']} of {copies} copies"
@@ -138,11 +138,11 @@ class Faults:
         """Inject all faults. Raises `Unavailable` if the system does not recover."""
         status = self._system.status()
         progress.phase("waiting for the first acks")
-        self._until_whole(worker, status, "the start", time.monotonic_ns())
-        for turn in range(self._count):
-            progress.phase(f"{'pausing' if self._pause else 'killing'} a {self._kind}", turn, self._count)
+        self._until_recovered(worker, status, "the start", time.monotonic_ns())
+        for index in range(self._count):
+            progress.phase(f"{'pausing' if self._pause else 'killing'} a {self._kind}", index, self._count)
             self._wait(worker, self._random.uniform(*limits.STEADY_S))
-            fault = self._strike_next(worker, turn)
+            fault = self._signal_next(worker, index)
             if self._pause:
                 try:
                     self._wait(worker, limits.PAUSE_S)
@@ -151,9 +151,9 @@ class Faults:
                         os.kill(fault.victim.pid, signal.SIGCONT)
             since_ns = time.monotonic_ns()
             what = f"{'the pause' if self._pause else 'kill -9'} of {fault.victim.name}"
-            self._until_whole(worker, status, what, fault.after_ns, 0 if self._pause else fault.victim.pid)
-            self.made.append(fault._replace(whole_s=(time.monotonic_ns() - since_ns) / 1e9))
-        worker.enough()
+            self._until_recovered(worker, status, what, fault.after_ns, 0 if self._pause else fault.victim.pid)
+            self.made.append(fault._replace(recovery_s=(time.monotonic_ns() - since_ns) / 1e9))
+        worker.request_stop()
         show_progress(worker, progress)
 
     def _wait(self, worker: BenchSubprocess, seconds: float) -> None:
@@ -162,31 +162,31 @@ class Faults:
         while (left := until - time.monotonic()) > 0:
             if worker.ended:
                 raise Unavailable("the load finished before all faults were injected: reduce --kills")
-            for word in worker.words(left):
-                self._acked_upto_ns = word.acked_upto_ns
+            for report in worker.reports(left):
+                self._acked_upto_ns = report.acked_upto_ns
                 break
 
-    def _looks(self, worker: BenchSubprocess) -> Iterator[bool]:
+    def _polls(self, worker: BenchSubprocess) -> Iterator[bool]:
         """Yield once per poll until the recovery timeout. Only the last value is True."""
-        deadline = time.monotonic() + limits.WHOLE_TIMEOUT_S
+        deadline = time.monotonic() + limits.HEALTHY_TIMEOUT_S
         while time.monotonic() < deadline:
             yield False
             self._wait(worker, limits.POLL_S)
         yield True
 
-    def _strike_next(self, worker: BenchSubprocess, turn: int) -> Fault:
+    def _signal_next(self, worker: BenchSubprocess, index: int) -> Fault:
         """Signal the next victim. Retry if the status, still stale from the last fault, names no victim or a dead one."""
-        for is_last in self._looks(worker):
+        for is_last in self._polls(worker):
             try:
-                victim = choose(self._system.status(), self._kind, turn)
+                victim = choose(self._system.status(), self._kind, index)
                 return signal_victim(victim, signal.SIGSTOP if self._pause else signal.SIGKILL)
             except Unavailable:
                 if is_last:
                     raise
         raise AssertionError("the last poll returns or raises")
 
-    def _until_whole(self, worker: BenchSubprocess, before: Status, what: str, since_ns: int, killed_pid: int = 0) -> None:
-        for is_last in self._looks(worker):
+    def _until_recovered(self, worker: BenchSubprocess, before: Status, what: str, since_ns: int, killed_pid: int = 0) -> None:
+        for is_last in self._polls(worker):
             try:
                 why = recovery_problem(self._system.status(), before, self._system.target.copies, killed_pid)
             except TrilogueError as error:
@@ -195,7 +195,7 @@ class Faults:
                 return
             if is_last:
                 why = why or "some messages submitted since then are not acked"
-                raise Unavailable(f"the system had not recovered {limits.WHOLE_TIMEOUT_S:.0f} s after {what}: {why}")
+                raise Unavailable(f"the system had not recovered {limits.HEALTHY_TIMEOUT_S:.0f} s after {what}: {why}")
 
 
 # ------------------------------------------------------------------ measuring the impact
@@ -222,12 +222,12 @@ def measure_impact(faults: Sequence[Fault], report: SteadyReport, partition_of: 
 
     Raises `Unavailable` if a partition acked no message submitted after one of the faults.
     """
-    handed_ns, acked_ns, epochs = report.handed_ns, report.acked_ns, report.epochs[report.numbers]  # in the order of the acks
+    submitted_ns, acked_ns, epochs = report.submitted_ns, report.acked_ns, report.epochs[report.numbers]  # in ack order
     partitions = partition_of[report.numbers % len(partition_of)]
     by_partition = [np.flatnonzero(partitions == partition) for partition in range(int(partition_of.max()) + 1)]
     ends, stale = [], []
     for number, fault in enumerate(faults, 1):
-        later = [acks[handed_ns[acks] > fault.after_ns] for acks in (by_partition[one] for one in fault.victim.partitions)]
+        later = [acks[submitted_ns[acks] > fault.after_ns] for acks in (by_partition[one] for one in fault.victim.partitions)]
         for partition, acks in zip(fault.victim.partitions, later, strict=True):
             if not len(acks):
                 raise Unavailable(f"fault {number}: partition {partition} acked nothing that was submitted afterwards")

@@ -22,7 +22,7 @@ import numpy as np
 
 from trilogue.bench import limits
 from trilogue.bench.load.checker import Ledger, ReadChecker, Verdict, rows_of
-from trilogue.bench.load.driver import ClientLoad, LoadTarget, Report, hold_garbage
+from trilogue.bench.load.driver import ClientLoad, LoadTarget, Report, disable_gc
 from trilogue.bench.load.subprocesses import BenchSubprocess, Parent
 from trilogue.bench.load.workload import Ints, Workload
 from trilogue.client import Subscription
@@ -86,12 +86,12 @@ async def read_live(parent: Parent, target: LoadTarget, workload: Workload, mess
         subscriptions = [client.subscribe(expected.name, after=0) for _ in readings]
         for subscription in subscriptions:
             await subscription.__aenter__()
-        hold_garbage()
+        disable_gc()
         parent.send(ReaderProgress(0, 0))
         began_ns = time.process_time_ns()
         all_read = asyncio.gather(*map(follow, subscriptions, readings))
-        while not all_read.done() and not parent.is_enough:
-            await asyncio.wait([all_read], timeout=limits.READERS_TELL_S)
+        while not all_read.done() and not parent.stop_requested:
+            await asyncio.wait([all_read], timeout=limits.READERS_PROGRESS_INTERVAL_S)
             parent.send(ReaderProgress(min(reading.at for reading in readings), deliveries))
         cpu_s = (time.process_time_ns() - began_ns) / 1e9
         all_read.cancel()
@@ -110,29 +110,29 @@ class ReaderPool:
         self._parent, self._ends = parent, ExitStack()
         shares = [readers // processes + (number < readers % processes) for number in range(processes)]
         self._workers = [BenchSubprocess(read_live, target, workload, messages, share) for share in shares]
-        self._ats: list[ReaderProgress | None] = [None] * processes
+        self._latest: list[ReaderProgress | None] = [None] * processes
 
     @property
     def is_ready(self) -> bool:
         """Whether all readers have subscribed."""
-        return None not in self._ats
+        return None not in self._latest
 
     @property
     def at(self) -> int:
         """The number of messages that the slowest reader has received."""
-        return min(one.at if one is not None else 0 for one in self._ats)
+        return min(one.at if one is not None else 0 for one in self._latest)
 
     async def until(self, condition: Callable[[], bool]) -> None:
         """Collect progress reports until `condition` is true. Raises `Unavailable` if a process exits early."""
         while not condition():
             await asyncio.sleep(limits.TICK_S)
             for number, worker in enumerate(self._workers):
-                for word in worker.words(0):
-                    self._ats[number] = word
+                for report in worker.reports(0):
+                    self._latest[number] = report
                     self.progress.append((time.monotonic_ns(), self.at))
-            self._parent.done = sum(one.deliveries for one in self._ats if one is not None)
+            self._parent.done = sum(one.deliveries for one in self._latest if one is not None)
 
-    async def found(self) -> list[ReaderResult]:
+    async def results(self) -> list[ReaderResult]:
         """Return the results of all processes, once they have received everything or have stopped making progress."""
         seen, since = -1, time.monotonic()
 
@@ -140,18 +140,18 @@ class ReaderPool:
             nonlocal seen, since
             if self._parent.done != seen:
                 seen, since = self._parent.done, time.monotonic()
-            elif time.monotonic() - since > limits.READERS_PATIENCE_S:
-                self.enough()
+            elif time.monotonic() - since > limits.READERS_STALL_TIMEOUT_S:
+                self.request_stop()
                 since = time.monotonic()
             return all(worker.ended for worker in self._workers)
 
         await self.until(ended)
         return [worker.result for worker in self._workers]
 
-    def enough(self) -> None:
+    def request_stop(self) -> None:
         """Ask all reader processes to stop."""
         for worker in self._workers:
-            worker.enough()
+            worker.request_stop()
 
     def __enter__(self) -> ReaderPool:
         for worker in self._workers:
@@ -167,80 +167,80 @@ async def fan_out(
 ) -> DeliveryReport:
     """Send to a session with many live readers, at `per_s` messages per second, or at the slowest reader's pace if 0."""
     messages = workload.messages
-    with ReaderPool(parent, target, workload, messages, readers, processes) as crowd:
+    with ReaderPool(parent, target, workload, messages, readers, processes) as pool:
         async with ClientLoad(parent, target, workload, burst_messages=32) as load:
             parent.enter("starting readers")
-            await crowd.until(lambda: crowd.is_ready)
+            await pool.until(lambda: pool.is_ready)
 
-            def turn() -> Awaitable[None]:
-                return crowd.until(lambda: load.handed - crowd.at < limits.READERS_AHEAD_MESSAGES)
+            def after_burst() -> Awaitable[None]:
+                return pool.until(lambda: load.submitted - pool.at < limits.READERS_AHEAD_MESSAGES)
 
             parent.enter("warming up", warm_up * readers)
-            await load.pour(warm_up, turn)
-            await crowd.until(lambda: crowd.at >= warm_up)
+            await load.submit_all(warm_up, after_burst)
+            await pool.until(lambda: pool.at >= warm_up)
             async with load.clock("delivering", messages * readers):
-                await (load.pace(per_s, messages) if per_s else load.pour(messages, turn))
-                found = await crowd.found()
-            await load.judged_acks()
-            delivery_s = (max(one.last_ns for one in found) - load.began_ns) / 1e9
-            return _delivered(load, crowd, found, (messages - warm_up) * readers, delivery_s)
+                await (load.submit_paced(per_s, messages) if per_s else load.submit_all(messages, after_burst))
+                results = await pool.results()
+            await load.checked_acks()
+            delivery_s = (max(one.last_ns for one in results) - load.began_ns) / 1e9
+            return _delivered(load, pool, results, (messages - warm_up) * readers, delivery_s)
 
 
 async def catch_up(parent: Parent, target: LoadTarget, workload: Workload, *, per_s: int) -> DeliveryReport:
     """Populate a session, then time a writer at `per_s`, first alone and then while one reader catches up."""
     async with ClientLoad(parent, target, workload) as load:
         parent.enter("filling the session", workload.messages)
-        await load.pour(workload.messages)
-        load.take_acks()
-        hold_garbage()
+        await load.submit_all(workload.messages)
+        load.collect_acks()
+        disable_gc()
         load.timed_every = 1
-        load.forget_times()
+        load.clear_latencies()
         parent.enter("the writer alone")
         until = time.monotonic() + limits.ALONE_S
-        await load.pace(per_s, limits.MESSAGES_MAX, lambda: time.monotonic() > until)
+        await load.submit_paced(per_s, limits.MESSAGES_MAX, lambda: time.monotonic() > until)
         alone_ns = load.waits_ns
-        behind = load.handed
-        most = behind + min(per_s * limits.MEANWHILE_S, limits.MEANWHILE_MESSAGES_MAX)
-        with ReaderPool(parent, target, workload, most, 1, 1) as crowd:
+        behind = load.submitted
+        most = behind + min(per_s * limits.CATCH_UP_S_MAX, limits.CATCH_UP_MESSAGES_MAX)
+        with ReaderPool(parent, target, workload, most, 1, 1) as pool:
             # Start the reader's process before the timed span, so that interpreter startup is not measured.
-            pace = asyncio.create_task(load.pace(per_s, most, lambda: crowd.at >= behind))
-            await crowd.until(lambda: crowd.is_ready)
+            writer = asyncio.create_task(load.submit_paced(per_s, most, lambda: pool.at >= behind))
+            await pool.until(lambda: pool.is_ready)
             async with load.clock("catching up", behind):
-                await crowd.until(lambda: crowd.at >= behind)
-            await pace
-            await crowd.until(lambda: crowd.at >= load.handed)
-            crowd.enough()
-            found = await crowd.found()
-        await load.judged_acks()
-        report = _delivered(load, crowd, found, behind, load.seconds)
+                await pool.until(lambda: pool.at >= behind)
+            await writer
+            await pool.until(lambda: pool.at >= load.submitted)
+            pool.request_stop()
+            results = await pool.results()
+        await load.checked_acks()
+        report = _delivered(load, pool, results, behind, load.seconds)
         return replace(report, messages=workload.messages, behind_messages_max=behind, alone_ns=alone_ns)
 
 
 def _delivered(
-    load: ClientLoad, crowd: ReaderPool, found: list[ReaderResult], deliveries: int, delivery_s: float
+    load: ClientLoad, pool: ReaderPool, results: list[ReaderResult], deliveries: int, delivery_s: float
 ) -> DeliveryReport:
     """Combine the writer's and the readers' results into one report."""
-    for number, one in enumerate(found):
+    for number, one in enumerate(results):
         load.verdict.add(one.verdict)
-        if missing := sum(load.handed - got for got in one.got):
+        if missing := sum(load.submitted - got for got in one.got):
             load.verdict.found("lost", f"readers of process {number} lack messages", missing)
-    numbers, handed_ns, acked_ns = np.array(load.numbers), np.array(load.handed_ns), np.array(load.acked_ns)
+    numbers, submitted_ns, acked_ns = np.array(load.numbers), np.array(load.submitted_ns), np.array(load.acked_ns)
     # Estimate when each batch's oldest message was submitted from the nearest earlier timed message.
-    taken, taken_ns = (np.concatenate(each) for each in zip(*((one.taken, one.taken_ns) for one in found), strict=True))
+    taken, taken_ns = (np.concatenate(each) for each in zip(*((one.taken, one.taken_ns) for one in results), strict=True))
     timed = np.searchsorted(numbers, taken, side="right") - 1
     taken_ns, timed = taken_ns[timed >= 0], timed[timed >= 0]
     behind = [
         load.first + int(np.searchsorted(acked_ns, now_ns)) * load.timed_every - at
-        for now_ns, at in crowd.progress
+        for now_ns, at in pool.progress
         if now_ns > load.began_ns
     ]
-    readers_cpu_s = sum(one.cpu_s for one in found)
+    readers_cpu_s = sum(one.cpu_s for one in results)
     load.cpu_s["client"] = (load.cpu_s["client"] or 0.0) + readers_cpu_s
     return load.report(
         DeliveryReport,
         deliveries=deliveries,
         delivery_s=delivery_s,
-        lags_ns=taken_ns - handed_ns[timed],
+        lags_ns=taken_ns - submitted_ns[timed],
         behind_messages_max=max(0, *behind),
         readers_cpu_s=readers_cpu_s,
         alone_ns=np.zeros(0, np.int64),

@@ -26,7 +26,7 @@ from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.limits import KIB
 from trilogue.bench import limits
 from trilogue.bench.load.checker import Verdict
-from trilogue.bench.load.driver import ClientLoad, LoadTarget, Report, hold_garbage
+from trilogue.bench.load.driver import ClientLoad, LoadTarget, Report, disable_gc
 from trilogue.bench.load.subprocesses import Parent
 from trilogue.bench.load.workload import Workload
 from trilogue.cluster.admin.gateway_launcher import parse_gateway_options
@@ -61,9 +61,9 @@ def running(target: LoadTarget, scratch: Path) -> Iterator[RunningGateway]:
         command, env=os.environ | {"TRILOGUE_TOKEN_FILE": str(token_file)}, stdout=subprocess.PIPE
     ) as process:
         try:
-            if process.stdout is None or not (said := process.stdout.readline()):
+            if process.stdout is None or not (received := process.stdout.readline()):
                 raise Unavailable("the gateway has not started")
-            yield RunningGateway(process.pid, int(said.rpartition(b":")[2]), token)
+            yield RunningGateway(process.pid, int(received.rpartition(b":")[2]), token)
         finally:
             process.kill()
 
@@ -71,25 +71,25 @@ def running(target: LoadTarget, scratch: Path) -> Iterator[RunningGateway]:
 class Http:
     """A minimal HTTP/1.1 client connection."""
 
-    async def open(self, served: RunningGateway) -> Http:
+    async def open(self, gateway: RunningGateway) -> Http:
         """Connect to the gateway."""
-        self._reader, self._writer = await asyncio.open_connection("127.0.0.1", served.port)
-        self._headers = f"host: bench\r\nauthorization: Bearer {served.token}\r\ncontent-type: application/json\r\n"
+        self._reader, self._writer = await asyncio.open_connection("127.0.0.1", gateway.port)
+        self._headers = f"host: bench\r\nauthorization: Bearer {gateway.token}\r\ncontent-type: application/json\r\n"
         return self
 
     def close(self) -> None:
         """Close the connection."""
         self._writer.close()
 
-    async def ask(self, method: str, path: str, body: bytes = b"", headers: str = "") -> bytes:
+    async def request(self, method: str, path: str, body: bytes = b"", headers: str = "") -> bytes:
         """Send a request and return the response body, which is empty for a stream. Raises `Unavailable` unless 2xx."""
         head = f"{method} /v1/{path} HTTP/1.1\r\n{self._headers}{headers}content-length: {len(body)}\r\n\r\n"
         self._writer.write(head.encode() + body)
-        said = await self._reader.readuntil(b"\r\n\r\n")
-        answer = await self._reader.readexactly(int(size[1])) if (size := _LENGTH.search(said)) else b""
-        if not said.startswith(b"HTTP/1.1 2"):
-            raise Unavailable(f"{method} {path} was refused: {answer.decode()}")
-        return answer
+        received = await self._reader.readuntil(b"\r\n\r\n")
+        response = await self._reader.readexactly(int(size[1])) if (size := _LENGTH.search(received)) else b""
+        if not received.startswith(b"HTTP/1.1 2"):
+            raise Unavailable(f"{method} {path} was refused: {response.decode()}")
+        return response
 
     async def values(self) -> list[Any]:
         """Return the values in the next chunk of an SSE stream."""
@@ -116,13 +116,13 @@ class PostedReport(Report):
     sends_ns: list[int]
 
 
-async def post_in_turn(parent: Parent, target: LoadTarget, served: RunningGateway, workload: Workload) -> PostedReport:
+async def post_and_send(parent: Parent, target: LoadTarget, gateway: RunningGateway, workload: Workload) -> PostedReport:
     """Alternate between batches of `send` calls and of producer POSTs, with one message in flight."""
-    http, count, clock, sends_ns = await Http().open(served), workload.messages, time.monotonic_ns, list[int]()
-    await http.ask("PUT", "stream/posted")
+    http, count, clock, sends_ns = await Http().open(gateway), workload.messages, time.monotonic_ns, list[int]()
+    await http.request("PUT", "stream/posted")
     async with ClientLoad(parent, target, workload, timed_every=1) as load:
-        for first in range(0, count, limits.PROBES_IN_A_TURN):
-            numbers = range(first, min(count, first + limits.PROBES_IN_A_TURN))
+        for first in range(0, count, limits.PROBES_PER_ROUND):
+            numbers = range(first, min(count, first + limits.PROBES_PER_ROUND))
             bodies = [b'{"number":%9d,"text":"%b"}' % (number, b"x" * 226) for number in numbers]
             for body in bodies:
                 began_ns = clock()
@@ -132,7 +132,7 @@ async def post_in_turn(parent: Parent, target: LoadTarget, served: RunningGatewa
                 parent.done = first
                 for number, body in zip(numbers, bodies, strict=True):
                     producer, began_ns = f"producer-id: p\r\nproducer-epoch: 0\r\nproducer-seq: {number}\r\n", clock()
-                    await http.ask("POST", "stream/posted", body, producer)
+                    await http.request("POST", "stream/posted", body, producer)
                     load.timed(began_ns)
         for session in ("posted", "sent"):
             stored = await load.client.history(session, limit=2 * count)
@@ -141,26 +141,26 @@ async def post_in_turn(parent: Parent, target: LoadTarget, served: RunningGatewa
 
 
 @contextlib.asynccontextmanager
-async def _readers(parent: Parent, served: RunningGateway, sessions: list[str]) -> AsyncIterator[list[Http]]:
+async def _readers(parent: Parent, gateway: RunningGateway, sessions: list[str]) -> AsyncIterator[list[Http]]:
     parent.enter("connecting readers", len(sessions))
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     with contextlib.ExitStack() as stack:
         readers = []
         for session in sessions:
-            readers.append(http := stack.enter_context(contextlib.closing(await Http().open(served))))
-            await http.ask("PUT", f"stream/{session}")
-            await http.ask("GET", f"stream/{session}?offset=-1&live=sse")
+            readers.append(http := stack.enter_context(contextlib.closing(await Http().open(gateway))))
+            await http.request("PUT", f"stream/{session}")
+            await http.request("GET", f"stream/{session}?offset=-1&live=sse")
             parent.done += 1
         yield readers
 
 
 async def idle_readers(
-    parent: Parent, target: LoadTarget, served: RunningGateway, count: int, seconds: int
+    parent: Parent, target: LoadTarget, gateway: RunningGateway, count: int, seconds: int
 ) -> tuple[float, float, Verdict]:
     """Hold one idle reader per session. Return the gateway's KiB per reader, its CPU use in percent, and the verdict."""
-    process, verdict = psutil.Process(served.pid), Verdict()
+    process, verdict = psutil.Process(gateway.pid), Verdict()
     before = process.memory_info().rss
-    async with _readers(parent, served, [f"idle-{k}" for k in range(count)]) as readers, target.client() as client:
+    async with _readers(parent, gateway, [f"idle-{k}" for k in range(count)]) as readers, target.client() as client:
         parent.enter("idle readers", seconds)
         await asyncio.sleep(1)
         process.cpu_percent()
@@ -175,10 +175,10 @@ async def idle_readers(
     return round(kib, 1), percent, verdict
 
 
-async def fan_out(parent: Parent, served: RunningGateway, count: int, messages: int) -> tuple[list[int], Verdict]:
+async def fan_out(parent: Parent, gateway: RunningGateway, count: int, messages: int) -> tuple[list[int], Verdict]:
     """POST to a session with `count` readers. Return each delivery's latency in ns from the start of its POST."""
     waits_ns, verdict = list[int](), Verdict()
-    hold_garbage()
+    disable_gc()
 
     async def read(k: int, reader: Http) -> None:
         got: list[int] = []
@@ -191,32 +191,32 @@ async def fan_out(parent: Parent, served: RunningGateway, count: int, messages: 
     async def write(http: Http) -> None:
         parent.enter("one session, many readers", messages)
         for parent.done in range(messages):
-            await http.ask("POST", "stream/crowd", b'{"number":%d,"ns":%d}' % (parent.done, time.monotonic_ns()))
+            await http.request("POST", "stream/crowd", b'{"number":%d,"ns":%d}' % (parent.done, time.monotonic_ns()))
             await asyncio.sleep(limits.CROWD_GAP_S)
 
-    async with _readers(parent, served, ["crowd"] * count) as readers:
-        await asyncio.gather(write(await Http().open(served)), *map(read, range(count), readers))
+    async with _readers(parent, gateway, ["crowd"] * count) as readers:
+        await asyncio.gather(write(await Http().open(gateway)), *map(read, range(count), readers))
     return waits_ns, verdict
 
 
 async def unread(
-    parent: Parent, target: LoadTarget, served: RunningGateway, count: int, times: int
+    parent: Parent, target: LoadTarget, gateway: RunningGateway, count: int, times: int
 ) -> tuple[list[int], Verdict]:
     """Time `GET /v1/unread` in ns. Before each request, one message is sent and one read position advances."""
     parent.enter("unread", times)
     heads, positions = {f"room-{k}": 1 + k % 3 for k in range(count)}, {f"room-{k}": k % 2 for k in range(count)}
-    http, waits_ns, verdict = await Http().open(served), list[int](), Verdict()
+    http, waits_ns, verdict = await Http().open(gateway), list[int](), Verdict()
     async with target.client() as client:
         await asyncio.gather(*(client.post(session, b"1") for session, head in heads.items() for _ in range(head)))
-        await http.ask("POST", "read", json.dumps(positions).encode())
+        await http.request("POST", "read", json.dumps(positions).encode())
         for parent.done in range(times):
             sent, seen = f"room-{parent.done % count}", f"room-{parent.done * 7 % count}"
             heads[sent] = (await client.send(sent, b"1")).seq
             positions[seen] = heads[seen]
             await client.read(seen, heads[seen], member="bench")
             began_ns = time.monotonic_ns()
-            answer = await http.ask("GET", "unread")
+            response = await http.request("GET", "unread")
             waits_ns.append(time.monotonic_ns() - began_ns)
-            if wrong := json.loads(answer).items() ^ {(name, head - positions[name]) for name, head in heads.items()}:
+            if wrong := json.loads(response).items() ^ {(name, head - positions[name]) for name, head in heads.items()}:
                 verdict.found("lost", f"the count of {min(wrong)[0]} is wrong", len(dict(wrong)))
     return waits_ns, verdict

@@ -22,7 +22,7 @@ from trilogue.actors.protocol.errors import ProofOfLoss, SessionParked
 from trilogue.actors.protocol.limits import MIB
 from trilogue.bench import limits
 from trilogue.bench.load.checker import Verdict
-from trilogue.bench.load.driver import ClientLoad, LoadTarget, Report, hold_garbage
+from trilogue.bench.load.driver import ClientLoad, LoadTarget, Report, disable_gc
 from trilogue.bench.load.subprocesses import Parent
 from trilogue.bench.load.workload import Workload
 from trilogue.client import Client
@@ -72,7 +72,7 @@ async def worker_pids(client: Client) -> list[int]:
         await asyncio.sleep(limits.POLL_S)
 
 
-async def pour(parent: Parent, target: LoadTarget, workload: Workload, warm_up: int) -> HandledReport:
+async def submit_all(parent: Parent, target: LoadTarget, workload: Workload, warm_up: int) -> HandledReport:
     """Send like `load.send_all`, wait until all messages are handled, and check each state against what was sent."""
     async with ClientLoad(parent, target, workload) as load:
         worker = psutil.Process((await worker_pids(load.client))[0])
@@ -87,7 +87,7 @@ async def pour(parent: Parent, target: LoadTarget, workload: Workload, warm_up: 
                 await asyncio.sleep(1.0)
 
         async def until_handled(upto: int) -> None:
-            await load.pour(upto)
+            await load.submit_all(upto)
             await app.state(load.client, PROBE, after=await load.client.send(PROBE, BODY), timeout_s=None)
 
         watching = asyncio.create_task(watch())
@@ -98,7 +98,7 @@ async def pour(parent: Parent, target: LoadTarget, workload: Workload, warm_up: 
             await until_handled(workload.messages)
             seconds = time.time() - began_s
         watching.cancel()
-        await load.judged_acks()
+        await load.checked_acks()
         commits, last_us = await _verify_states(parent, load.client, workload, load.verdict)
         seconds = max(seconds, last_us / 1e6 - began_s)  # the probe may have overtaken sessions that were behind
         return load.report(HandledReport, seconds=seconds, commits=commits, memory_mib=memory_mib)
@@ -176,17 +176,17 @@ async def waits(parent: Parent, target: LoadTarget, probes: int) -> dict[str, li
     """Return latencies in ns: to the ack (`plain`), to the commit (`handled`), and to the commit `beside` a parked and a slow
     session. Messages are sent back to back, except in the `_alone` series, where each one reaches an idle system."""
     parent.enter("handling one by one")
-    hold_garbage()
+    disable_gc()
     found: dict[str, list[int]] = {"plain": [], "handled": [], "plain_alone": [], "handled_alone": []}
 
     async def both_ways(name: str, once: Callable[[], Awaitable[object]], times: int) -> None:
         found[f"{name}_alone"] += await _timed(parent, once, math.ceil(times * limits.ALONE_SHARE), limits.ALONE_GAP_S)
         found[name] += await _timed(parent, once, times)
 
-    async def in_turn(count: int) -> None:
+    async def interleaved(count: int) -> None:
         """Interleave both kinds, as machine speed drifts. The worker is suspended so that it cannot slow plain sends."""
-        for done in range(0, count, limits.PROBES_IN_A_TURN):
-            times, worker = min(limits.PROBES_IN_A_TURN, count - done), (await worker_pids(client))[0]
+        for done in range(0, count, limits.PROBES_PER_ROUND):
+            times, worker = min(limits.PROBES_PER_ROUND, count - done), (await worker_pids(client))[0]
             os.kill(worker, signal.SIGSTOP)
             try:
                 await both_ways("plain", lambda: client.send("plain/probe", BODY), times)
@@ -196,7 +196,7 @@ async def waits(parent: Parent, target: LoadTarget, probes: int) -> dict[str, li
             await both_ways("handled", probe, times)
 
     async with target.client() as client, _prober(client) as probe:
-        await in_turn(probes // 2)
+        await interleaved(probes // 2)
         with contextlib.suppress(SessionParked):
             await app.state(client, "trouble/parked", after=await client.send("trouble/parked", b"no number"))
         await asyncio.gather(*(client.post("trouble/slow", b"0.5") for _ in range(limits.SLOW_MESSAGES)))
@@ -204,7 +204,7 @@ async def waits(parent: Parent, target: LoadTarget, probes: int) -> dict[str, li
         await app.state(client, "trouble/slow", after=1)
         await operating.order(client, NAMES.group, "trouble/parked", "skip")
         await operating.order(client, NAMES.group, "trouble/slow", "pause")
-        await in_turn(probes // 2)
+        await interleaved(probes // 2)
     return found
 
 

@@ -28,7 +28,7 @@ from redis.exceptions import RedisError
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.bench import limits
 from trilogue.bench.load.checker import Acks, Ledger, MessageColumns, ReadChecker
-from trilogue.bench.load.driver import Report, hold_garbage
+from trilogue.bench.load.driver import Report, disable_gc
 from trilogue.bench.load.machine import CpuMeter
 from trilogue.bench.load.subprocesses import BenchSubprocess, Parent
 from trilogue.bench.load.workload import SENDER, Ints, Noise, Workload
@@ -72,24 +72,24 @@ class Recipe:
         self._client: Any = client
         self._replicas = replicas
 
-    async def store(self, parcels: Sequence[RecipeMessage], reached: Callable[[str], None] = lambda _: None) -> list[RecipeAck]:
+    async def store(self, batch: Sequence[RecipeMessage], reached: Callable[[str], None] = lambda _: None) -> list[RecipeAck]:
         """Store a batch, calling `reached` after SET NX and after INCR. Raises `Unavailable` if WAIT times out."""
-        claims = await self._ask([("SET", _dedupe(one.session, one.n), 1, "NX", "EX", DEDUPE_S) for one in parcels])
-        new = [parcel for parcel, claimed in zip(parcels, claims, strict=True) if claimed]
+        claims = await self._execute([("SET", _dedupe(one.session, one.n), 1, "NX", "EX", DEDUPE_S) for one in batch])
+        new = [message for message, claimed in zip(batch, claims, strict=True) if claimed]
         if not new:
-            return [RecipeAck(0, 0, duplicate=True)] * len(parcels)
+            return [RecipeAck(0, 0, duplicate=True)] * len(batch)
         reached(CLAIMED)
-        seqs = await self._ask([("INCR", f"seq:{one.session}") for one in new])
+        seqs = await self._execute([("INCR", f"seq:{one.session}") for one in new])
         reached(NUMBERED)
         added = [
             ("XADD", f"stream:{one.session}", "*", "seq", seq, "n", one.n, "body", one.body)
             for one, seq in zip(new, seqs, strict=True)
         ]
         wait = [("WAIT", self._replicas, limits.WAIT_TIMEOUT_MS)] if self._replicas else []
-        answers = await self._ask([*added, *wait])
-        if wait and answers[-1] < self._replicas:
+        responses = await self._execute([*added, *wait])
+        if wait and responses[-1] < self._replicas:
             after = f"after {limits.WAIT_TIMEOUT_MS / 1000:g} s"
-            raise Unavailable(f"WAIT: {answers[-1]} of {self._replicas} replicas acknowledged the write {after}")
+            raise Unavailable(f"WAIT: {responses[-1]} of {self._replicas} replicas acknowledged the write {after}")
         numbered = iter(seqs)
         return [
             RecipeAck(next(numbered), 1 + self._replicas, duplicate=False) if claimed else RecipeAck(0, 0, duplicate=True)
@@ -111,18 +111,18 @@ class Recipe:
 
     async def claimed(self, session: str, numbers: Sequence[int]) -> set[int]:
         """Return the message numbers that have a dedupe key, whose retries would be treated as duplicates."""
-        answers = await self._ask([("EXISTS", _dedupe(session, n)) for n in numbers])
-        return {n for n, there in zip(numbers, answers, strict=True) if there}
+        responses = await self._execute([("EXISTS", _dedupe(session, n)) for n in numbers])
+        return {n for n, exists in zip(numbers, responses, strict=True) if exists}
 
-    async def _ask(self, commands: Sequence[tuple[Any, ...]]) -> list[Any]:
+    async def _execute(self, commands: Sequence[tuple[Any, ...]]) -> list[Any]:
         """Execute the commands, in one pipeline if there are several, and return their responses."""
         if len(commands) == 1:
             return [await self._client.execute_command(*commands[0])]
         pipeline = self._client.pipeline(transaction=False)
         for command in commands:
             pipeline.execute_command(*command)
-        answers: list[Any] = await pipeline.execute()
-        return answers
+        responses: list[Any] = await pipeline.execute()
+        return responses
 
 
 def _dedupe(session: str, n: int) -> str:
@@ -146,18 +146,18 @@ async def connected(url: str, replicas: int = 0) -> AsyncIterator[Recipe]:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RecipeReport(Report):
-    """Each message's latency is that of its whole batch. `lonely_ns` are the latencies of messages sent one at a time."""
+    """Each message's latency is that of its whole batch. `single_ns` are the latencies of messages sent one at a time."""
 
-    lonely_ns: Ints
+    single_ns: Ints
 
 
 async def send_by_recipe(
-    parent: Parent, url: str, replicas: int, pids: Sequence[int], workload: Workload, warm_up: int, lonely: int
+    parent: Parent, url: str, replicas: int, pids: Sequence[int], workload: Workload, warm_up: int, singles: int
 ) -> RecipeReport:
-    """Send the workload in batches, except its last `lonely` messages, which go one at a time. Then verify all of them."""
-    parcels = recipe_messages_of(workload)
-    answers: dict[int, RecipeAck] = {}
-    last = workload.messages - lonely
+    """Send the workload in batches, except its last `singles` messages, which go one at a time. Then verify all of them."""
+    messages = recipe_messages_of(workload)
+    responses: dict[int, RecipeAck] = {}
+    last = workload.messages - singles
 
     async def share(recipe: Recipe, numbers: Sequence[int]) -> list[Ints]:
         """Store these messages in batches, and return each batch's latency, repeated once per message."""
@@ -165,13 +165,13 @@ async def send_by_recipe(
         for first in range(0, len(numbers), limits.BURST_MESSAGES):
             batch = numbers[first : first + limits.BURST_MESSAGES]
             began_ns = time.monotonic_ns()
-            stored = await recipe.store([parcels[number] for number in batch])
+            stored = await recipe.store([messages[number] for number in batch])
             waits.append(np.full(len(batch), time.monotonic_ns() - began_ns))
-            answers.update(zip(batch, stored, strict=True))
+            responses.update(zip(batch, stored, strict=True))
             parent.done += len(batch)
         return waits
 
-    async def pour(recipes: Sequence[Recipe], first: int, upto: int) -> list[Ints]:
+    async def submit_all(recipes: Sequence[Recipe], first: int, upto: int) -> list[Ints]:
         shares: list[list[int]] = [[] for _ in recipes]
         for number in range(first, upto):
             shares[int(workload.order[number]) % len(recipes)].append(number)
@@ -180,17 +180,17 @@ async def send_by_recipe(
     async with AsyncExitStack() as stack:
         recipes = [await stack.enter_async_context(connected(url, replicas)) for _ in range(limits.CONNECTIONS)]
         parent.enter("warming up", warm_up)
-        await pour(recipes, 0, warm_up)
+        await submit_all(recipes, 0, warm_up)
         parent.enter("sending", last - warm_up)
-        hold_garbage()
+        disable_gc()
         meter, began_ns = CpuMeter({"store": pids}), time.monotonic_ns()
-        batches_ns = np.concatenate(await pour(recipes, warm_up, last))
+        batches_ns = np.concatenate(await submit_all(recipes, warm_up, last))
         seconds = (time.monotonic_ns() - began_ns) / 1e9
         cpu_s = meter.stop()
-        parent.enter("sending one at a time", lonely)
+        parent.enter("sending one at a time", singles)
         alone = [ns for number in range(last, workload.messages) for ns in await share(recipes[0], [number])]
-        acks = acks_of(workload, parcels, answers, 1 + replicas)
-        ledger, verdict = Ledger(workload, workload.messages, acks), acks.judge()
+        acks = acks_of(workload, messages, responses, 1 + replicas)
+        ledger, verdict = Ledger(workload, workload.messages, acks), acks.check_order()
         parent.enter("reading back", len(workload.names))
         for index, name in enumerate(workload.names):
             reading = ReadChecker(ledger.session(index), verdict)
@@ -199,27 +199,27 @@ async def send_by_recipe(
             parent.done += 1
     return RecipeReport(
         messages=last - warm_up, seconds=seconds, cpu_s=cpu_s | {"session": 0.0}, verdict=verdict,
-        handed_ns=np.zeros_like(batches_ns), acked_ns=batches_ns,
-        lonely_ns=np.concatenate(alone[lonely // 10 :]),  # the first 10 % are warm-up
+        submitted_ns=np.zeros_like(batches_ns), acked_ns=batches_ns,
+        single_ns=np.concatenate(alone[singles // 10 :]),  # the first 10 % are warm-up
     )  # fmt: skip
 
 
 def recipe_messages_of(workload: Workload) -> list[RecipeMessage]:
     """Return the workload's messages in order, numbered within each session."""
     last: Counter[str] = Counter()
-    parcels = []
+    messages = []
     for session, body, _ in workload.items(0, workload.messages):
         last[session] += 1
-        parcels.append(RecipeMessage(session, last[session], body))
-    return parcels
+        messages.append(RecipeMessage(session, last[session], body))
+    return messages
 
 
-def acks_of(workload: Workload, parcels: Sequence[RecipeMessage], answers: dict[int, RecipeAck], copies: int) -> Acks:
+def acks_of(workload: Workload, messages: Sequence[RecipeMessage], responses: dict[int, RecipeAck], copies: int) -> Acks:
     """Convert the recipe's responses to acks for the checker."""
     acks = Acks(workload, copies)
     acks.add([
-        Ack(one.session, answers[number].seq, SENDER, SENDER, one.n, answers[number].copies, 0, answers[number].duplicate)
-        for number, one in enumerate(parcels)
+        Ack(one.session, responses[number].seq, SENDER, SENDER, one.n, responses[number].copies, 0, responses[number].duplicate)
+        for number, one in enumerate(messages)
     ])  # fmt: skip
     return acks
 
@@ -256,10 +256,10 @@ async def send_until_killed(parent: Parent, job: SenderJob) -> None:
             def reached(step: str, n: int = n) -> None:
                 if n == job.halt_at and step == job.halt_step:
                     parent.send(("halted", n))
-                    while not parent.is_enough:
+                    while not parent.stop_requested:
                         time.sleep(limits.TICK_S)
 
-            parent.send(("handed", n))
+            parent.send(("submitted", n))
             (stored,) = await recipe.store([RecipeMessage(CRASHES, n, bodies([n])[0])], reached)
             parent.send(("duplicate" if stored.duplicate else "stored", n))
 
@@ -271,91 +271,91 @@ class SenderReports:
     `killed_at` has one entry per kill: the message left without a response (0 if none), and the step if the kill was targeted.
     """
 
-    handed_upto: int = 0
-    answers: dict[str, set[int]] = field(default_factory=lambda: defaultdict(set))
+    submitted_upto: int = 0
+    responses: dict[str, set[int]] = field(default_factory=lambda: defaultdict(set))
     killed_at: list[tuple[int, str]] = field(default_factory=list)
 
     @property
-    def answered_upto(self) -> int:
+    def responded_upto(self) -> int:
         """The last message with a response. All earlier ones have one too, since only one is in flight at a time."""
-        return max((0, *self.answers["stored"], *self.answers["duplicate"]))
+        return max((0, *self.responses["stored"], *self.responses["duplicate"]))
 
-    def hear(self, word: tuple[str, int]) -> str:
+    def record(self, report: tuple[str, int]) -> str:
         """Record a sender's report and return its kind."""
-        kind, n = word
-        if kind == "handed":
-            self.handed_upto = max(self.handed_upto, n)
-        self.answers[kind].add(n)
+        kind, n = report
+        if kind == "submitted":
+            self.submitted_upto = max(self.submitted_upto, n)
+        self.responses[kind].add(n)
         return kind
 
 
 def crash(url: str, replicas: int, kills: int, body_bytes: int, seed: int, killed: Callable[[int], object]) -> SenderReports:
     """Start and kill `kills` senders in turn, then let a final one finish. `killed` is called with the count so far."""
-    told, choose = SenderReports(), random.Random(seed)
+    reports, choose = SenderReports(), random.Random(seed)
     for number in range(kills):
         killed(number)
         step = (CLAIMED, AT_RANDOM, NUMBERED, AT_RANDOM)[number % 4]
-        answers, delay_s = choose.randint(1, limits.CRASH_ANSWERS_MAX), choose.uniform(0, limits.CRASH_DELAY_S_MAX)
-        first = told.answered_upto + 1
-        job = SenderJob(url, replicas, body_bytes, seed, first, limits.MESSAGES_MAX, first + answers if step else 0, step)
+        responses, delay_s = choose.randint(1, limits.CRASH_RESPONSES_MAX), choose.uniform(0, limits.CRASH_DELAY_S_MAX)
+        first = reports.responded_upto + 1
+        job = SenderJob(url, replicas, body_bytes, seed, first, limits.MESSAGES_MAX, first + responses if step else 0, step)
         with BenchSubprocess(send_until_killed, job) as sender:
-            for word in sender.words():
-                answers -= told.hear(word) in ("stored", "duplicate")
-                if word[0] == "halted" or (not step and answers <= 0):
+            for report in sender.reports():
+                responses -= reports.record(report) in ("stored", "duplicate")
+                if report[0] == "halted" or (not step and responses <= 0):
                     break
             if not step:
                 time.sleep(delay_s)
-            for word in sender.kill():
-                told.hear(word)
-        told.killed_at.append((told.handed_upto if told.handed_upto > told.answered_upto else 0, step))
+            for report in sender.kill():
+                reports.record(report)
+        reports.killed_at.append((reports.submitted_upto if reports.submitted_upto > reports.responded_upto else 0, step))
     with BenchSubprocess(
-        send_until_killed, SenderJob(url, replicas, body_bytes, seed, told.answered_upto + 1, told.handed_upto)
+        send_until_killed, SenderJob(url, replicas, body_bytes, seed, reports.responded_upto + 1, reports.submitted_upto)
     ) as sender:
-        for word in sender.words():
-            told.hear(word)
-    return told
+        for report in sender.reports():
+            reports.record(report)
+    return reports
 
 
-async def count_losses(url: str, told: SenderReports, body_bytes: int, seed: int) -> tuple[dict[str, int], list[str]]:
+async def count_losses(url: str, reports: SenderReports, body_bytes: int, seed: int) -> tuple[dict[str, int], list[str]]:
     """Return the losses caused by the kills, and any anomalies that a crash cannot explain."""
     async with connected(url) as reader:
         entries, numbered_upto = await reader.read_all(CRASHES), await reader.numbered_upto(CRASHES)
-        claimed = await reader.claimed(CRASHES, range(1, told.handed_upto + 1))
-    return losses(told, entries, numbered_upto, claimed), unexplained(told, entries, claimed, Noise(body_bytes, seed))
+        claimed = await reader.claimed(CRASHES, range(1, reports.submitted_upto + 1))
+    return losses(reports, entries, numbered_upto, claimed), unexplained(reports, entries, claimed, Noise(body_bytes, seed))
 
 
-def losses(told: SenderReports, entries: Sequence[StreamEntry], numbered_upto: int, claimed: Collection[int]) -> dict[str, int]:
+def losses(reports: SenderReports, entries: Sequence[StreamEntry], last_seq: int, claimed: Collection[int]) -> dict[str, int]:
     """Count the losses caused by the kills, for the `crash` key of `--json`.
 
     A submitted message is permanently lost if it has a dedupe key but is not in the stream, because every retry is then treated
     as a duplicate (counted in `told_duplicate`). `lost_between` counts the losses from the targeted kills (`kills_between`). A
     hole is an assigned seq without a message.
     """
-    lost = {n for n in range(1, told.handed_upto + 1) if n in claimed} - {entry.n for entry in entries}
-    exact = {n for n, step in told.killed_at if step}
+    lost = {n for n in range(1, reports.submitted_upto + 1) if n in claimed} - {entry.n for entry in entries}
+    exact = {n for n, step in reports.killed_at if step}
     return {
-        "kills": len(told.killed_at),
-        "kills_between": sum(bool(step) for _, step in told.killed_at),
-        "messages": told.handed_upto,
-        "told_duplicate": len(told.answers["duplicate"]),
+        "kills": len(reports.killed_at),
+        "kills_between": sum(bool(step) for _, step in reports.killed_at),
+        "messages": reports.submitted_upto,
+        "told_duplicate": len(reports.responses["duplicate"]),
         "lost_for_good": len(lost),
         "lost_between": len(lost & exact),
-        "holes": numbered_upto - len({entry.seq for entry in entries}),
+        "holes": last_seq - len({entry.seq for entry in entries}),
     }
 
 
 def unexplained(
-    told: SenderReports,
+    reports: SenderReports,
     entries: Sequence[StreamEntry],
     claimed: Collection[int],
     bodies: Callable[[Sequence[int]], list[bytes]],
 ) -> list[str]:
     """Describe the anomalies that a crash cannot explain. Any such anomaly invalidates the loss counts."""
     times = Counter(entry.n for entry in entries)
-    handed, stored = set(range(1, told.handed_upto + 1)), told.answers["stored"]
+    submitted, stored = set(range(1, reports.submitted_upto + 1)), reports.responses["stored"]
     return [
-        *(f"message {n} is not in the stream, and has no dedupe key" for n in handed - set(times) - set(claimed)),
-        *(f"message {n} was never answered" for n in handed - stored - told.answers["duplicate"]),
+        *(f"message {n} is not in the stream, and has no dedupe key" for n in submitted - set(times) - set(claimed)),
+        *(f"message {n} was never answered" for n in submitted - stored - reports.responses["duplicate"]),
         *(f"message {n} is in the stream {count} times" for n, count in times.items() if count > 1),
         *(f"message {one.n} has another body" for one in entries if one.body != bodies([one.n])[0]),
         *(f"message {n} was reported as stored, but is missing" for n in stored - set(times)),

@@ -42,8 +42,8 @@ def test_recipe_loses_messages_only_when_its_sender_is_killed_between_set_nx_and
         ["bench", "redis-recipe", "--messages", "500", "--wait", "1", "--crashes", str(KILLS), "--data", str(place / "data"),
          "--json", str(place / "recipe.json"), "--plot", str(place / "recipe.png")],
     )  # fmt: skip
-    said = capsys.readouterr()
-    assert code == 0, said
+    output = capsys.readouterr()
+    assert code == 0, output
     result = json.loads((place / "recipe.json").read_text())
     assert (result["lost"], result["duplicated"], result["reordered"], result["unexplained"]) == (0, 0, 0, 0)
     assert result["settings"]["copies"] == 2
@@ -53,7 +53,7 @@ def test_recipe_loses_messages_only_when_its_sender_is_killed_between_set_nx_and
     assert crash["lost_between"] == EXACT, "each message that was claimed and not added is permanently lost"
     assert EXACT <= crash["lost_for_good"] <= KILLS
     assert AFTER_INCR <= crash["holes"] <= KILLS - EXACT + AFTER_INCR
-    assert f"{crash['lost_for_good']} permanently lost" in said.out
+    assert f"{crash['lost_for_good']} permanently lost" in output.out
     assert (place / "recipe.png").stat().st_size > 10_000
     assert not (place / "data").exists(), "the servers' files are gone"
     assert set(psutil.Process().children()) <= children_before, "the servers have exited"
@@ -62,29 +62,29 @@ def test_recipe_loses_messages_only_when_its_sender_is_killed_between_set_nx_and
 def test_checker_detects_stream_entries_that_were_deleted_or_added_externally(new_server: NewServer) -> None:
     server = new_server(appendonly="yes", appendfsync="always")
     workload = at_random(2000, 1, 32, seed=1)
-    parcels = recipe_messages_of(workload)
+    messages = recipe_messages_of(workload)
 
     async def store() -> list[RecipeAck]:
         async with connected(server.url) as recipe:
-            return await recipe.store(parcels)
+            return await recipe.store(messages)
 
     async def read() -> list[StreamEntry]:
         async with connected(server.url) as recipe:
             return await recipe.read_all("session-0")
 
-    acks = acks_of(workload, parcels, dict(enumerate(asyncio.run(store()))), 1)
+    acks = acks_of(workload, messages, dict(enumerate(asyncio.run(store()))), 1)
 
-    def judged() -> tuple[int, int]:
+    def anomalies() -> tuple[int, int]:
         verdict = Verdict()
         reading = ReadChecker(Ledger(workload, 2000, acks).session(0), verdict)
         reading.take(rows_in(asyncio.run(read())))
         reading.end()
         return verdict.lost, verdict.duplicated
 
-    assert judged() == (0, 0), "the stream spans more than one page"
+    assert anomalies() == (0, 0), "the stream spans more than one page"
     with Redis.from_url(server.url) as client:
         ((third, _),) = client.xrange("stream:session-0", count=3)[2:]
         client.xdel("stream:session-0", third)
-        assert judged() == (1, 0)
+        assert anomalies() == (1, 0)
         client.xadd("stream:session-0", {"seq": 2001, "n": 2000, "body": b"body 2000"})
-        assert judged() == (1, 1)
+        assert anomalies() == (1, 1)

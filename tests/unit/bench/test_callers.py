@@ -146,9 +146,9 @@ class SteppedClock:
         return self.now
 
     async def sleep_until(self, moment_ns):
-        woken = asyncio.Event()
-        heapq.heappush(self.sleepers, (moment_ns, next(self.order), woken))
-        await woken.wait()
+        cold = asyncio.Event()
+        heapq.heappush(self.sleepers, (moment_ns, next(self.order), cold))
+        await cold.wait()
 
     async def drive(self, coroutine):
         task = asyncio.create_task(coroutine)
@@ -156,9 +156,9 @@ class SteppedClock:
             for _ in range(30):
                 await asyncio.sleep(0)
             if self.sleepers:
-                moment_ns, _, woken = heapq.heappop(self.sleepers)
+                moment_ns, _, cold = heapq.heappop(self.sleepers)
                 self.now = max(self.now, moment_ns)
-                woken.set()
+                cold.set()
         return task.result()
 
 

@@ -14,22 +14,24 @@ from trilogue.bench.scenarios.handlers import verify_state
 from trilogue.client import Ack, Message
 
 SAID = [("alice", 1), ("bob", 1), ("alice", 2), ("alice", 3), ("bob", 2)]  # (sender, the sender's message number)
-WORKLOAD = conversation_workload([Line(session="room", sender=who, sent_at=0, text=f"{who} {n}") for who, n in SAID])
+WORKLOAD = conversation_workload(
+    [Line(session="room", sender=addressing, sent_at=0, text=f"{addressing} {n}") for addressing, n in SAID]
+)
 Change = Callable[[list[Ack], list[Message]], None]
 
 
 def run() -> tuple[list[Ack], list[Message]]:
     """Return the acks, in submission order, and the history of a correct run."""
-    acks = [Ack("room", seq, who, f"{who}/id", n, 3, 1, False) for seq, (who, n) in enumerate(SAID, 1)]
+    acks = [Ack("room", seq, addressing, f"{addressing}/id", n, 3, 1, False) for seq, (addressing, n) in enumerate(SAID, 1)]
     return acks, [
         Message("room", ack.seq, ack.sender, ack.sender_id, ack.n, f"{ack.sender} {ack.n}".encode(), 0, 0) for ack in acks
     ]
 
 
-def judged(acks: list[Ack], history: list[Message]) -> Verdict:
+def anomalies(acks: list[Ack], history: list[Message]) -> Verdict:
     told = Acks(WORKLOAD, copies=3)
     told.add(acks)
-    verdict = told.judge()
+    verdict = told.check_order()
     reading = ReadChecker(Ledger(WORKLOAD, len(SAID), told).session(0), verdict)
     reading.take(rows_of(history[:3]))
     reading.take(rows_of(history[3:]))
@@ -42,14 +44,14 @@ def counts(verdict: Verdict) -> tuple[int, int, int]:
 
 
 def test_correct_run_has_no_anomalies() -> None:
-    assert judged(*run()) == Verdict()
+    assert anomalies(*run()) == Verdict()
 
 
 def test_messages_of_different_senders_may_be_stored_in_any_order() -> None:
     acks, history = run()
     acks[0], acks[1] = acks[0]._replace(seq=2), acks[1]._replace(seq=1)
     history[0], history[1] = history[1]._replace(seq=1), history[0]._replace(seq=2)
-    assert judged(acks, history) == Verdict()
+    assert anomalies(acks, history) == Verdict()
 
 
 def swap_two_of_alice(acks: list[Ack], history: list[Message]) -> None:
@@ -72,7 +74,7 @@ def swap_two_of_alice(acks: list[Ack], history: list[Message]) -> None:
 def test_lost_duplicated_and_reordered_messages_are_counted(change: Change, found: tuple[int, int, int]) -> None:
     acks, history = run()
     change(acks, history)
-    assert counts(judged(acks, history)) == found
+    assert counts(anomalies(acks, history)) == found
 
 
 @pytest.mark.parametrize("other", [{"body": b"something else"}, {"sender": "eve"}, {"n": 7}])
@@ -80,7 +82,7 @@ def test_lost_duplicated_and_reordered_messages_are_counted(change: Change, foun
 def test_different_message_at_the_acked_seq_counts_as_lost(other: dict[str, object]) -> None:
     acks, history = run()
     history[4] = history[4]._replace(**other)  # type: ignore[arg-type]
-    assert counts(judged(acks, history)) == (1, 0, 0)
+    assert counts(anomalies(acks, history)) == (1, 0, 0)
 
 
 @pytest.mark.parametrize(
@@ -97,19 +99,19 @@ def test_different_message_at_the_acked_seq_counts_as_lost(other: dict[str, obje
 def test_inconsistent_ack_is_detected(other: dict[str, object], kind: str) -> None:
     acks, history = run()
     acks[3] = acks[3]._replace(**other)  # type: ignore[arg-type]
-    assert getattr(judged(acks, history), kind) >= 1
+    assert getattr(anomalies(acks, history), kind) >= 1
 
 
 def test_sender_numbering_may_restart_at_one() -> None:
     acks, history = run()
     acks[3], history[3] = acks[3]._replace(n=1), history[3]._replace(n=1)
-    assert judged(acks, history) == Verdict()
+    assert anomalies(acks, history) == Verdict()
 
 
 def test_verdicts_sum_their_counts_and_limit_their_examples() -> None:
     total = Verdict()
     for _ in range(2 * EXAMPLES_MAX):
-        total.add(judged(run()[0], []))
+        total.add(anomalies(run()[0], []))
     assert counts(total) == (10 * EXAMPLES_MAX, 0, 0)
     assert len(total.examples) == EXAMPLES_MAX
 

@@ -68,9 +68,9 @@ def test_usage_error_prints_one_line_and_exits_with_2(
 
     monkeypatch.setattr(system, "scratch_directory", started)
     assert run(["bench", *arguments.split()]) == 2
-    said = capsys.readouterr().err
-    assert named in said
-    assert len(said.splitlines()) == 1
+    output = capsys.readouterr().err
+    assert named in output
+    assert len(output.splitlines()) == 1
 
 
 @pytest.mark.parametrize(
@@ -141,7 +141,7 @@ def test_only_processes_on_this_machine_are_counted() -> None:
 def test_replacement_of_a_redis_store_invalidates_the_run(tmp_path: Path) -> None:
     def checked(*members: str) -> None:
         status: dict[str, Any] = {"partitions": [{"stores": list(members)}]}
-        MeasuredSystem(None, 1, 1, tmp_path, lambda: status, on_redis=("store-3",)).check_members()  # type: ignore[arg-type]
+        MeasuredSystem(None, 1, 1, tmp_path, lambda: status, on_redis=("store-3",)).check_replicas()  # type: ignore[arg-type]
 
     checked("store-1", "store-2", "store-3")
     with pytest.raises(Unavailable, match="store-3 was replaced by a spare store during the run"):
@@ -150,7 +150,7 @@ def test_replacement_of_a_redis_store_invalidates_the_run(tmp_path: Path) -> Non
 
 def test_baseline_measurement_leaves_no_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scenarios, "scratch_directory", lambda _: nullcontext(tmp_path))
-    monkeypatch.setattr(scenarios, "measure_floor", lambda directory, _: floor.measure_floor(directory, 0.01))
+    monkeypatch.setattr(scenarios, "measure_baseline", lambda directory, _: floor.measure_baseline(directory, 0.01))
 
     class Progress:
         def phase(self, name: str) -> None:
@@ -199,7 +199,7 @@ def test_json_has_the_common_keys_followed_by_command_specific_keys(tmp_path: Pa
 
 def test_headline_includes_the_verdict_and_unknown_cpu_time_is_not_shown_as_zero() -> None:
     text = shown(
-        BenchOutcome(result=result(), answer="100,000 messages/s", read="1,000 messages read back", also={"stale acks": 0})
+        BenchOutcome(result=result(), summary="100,000 messages/s", read="1,000 messages read back", also={"stale acks": 0})
     )
     first = "100,000 messages/s · 1,000 messages read back: lost 0, duplicated 0, reordered 0, stale acks 0"
     assert text.splitlines()[0] == first
@@ -210,7 +210,7 @@ def test_headline_includes_the_verdict_and_unknown_cpu_time_is_not_shown_as_zero
 @pytest.mark.parametrize("found", [{"lost": 2}, {"duplicated": 2}, {"reordered": 2}, {"stale acks": 2}])
 def test_run_with_anomalies_fails_and_reports_them_first(found: dict[str, int]) -> None:
     changed = {} if "stale acks" in found else found
-    outcome = BenchOutcome(result=result(**changed), answer="fast", also={} if changed else found, examples=["room seq 7"])
+    outcome = BenchOutcome(result=result(**changed), summary="fast", also={} if changed else found, examples=["room seq 7"])
     text = shown(outcome)
     assert outcome.failed
     assert text.startswith("FAILED: ")
@@ -250,7 +250,7 @@ ROWS = [result(own={"partitions": count}) for count in (1, 2)]
 def test_each_panel_is_drawn_with_the_headline_and_the_verdict(
     panels: list[Callable[..., None]], drawn: str, tmp_path: Path
 ) -> None:
-    outcome = BenchOutcome(result=result(), answer="100 messages/s", read="all read back", panels=panels)
+    outcome = BenchOutcome(result=result(), summary="100 messages/s", read="all read back", panels=panels)
     plots.save(outcome, tmp_path / "picture.svg")
     text = (tmp_path / "picture.svg").read_text()
     assert drawn in text

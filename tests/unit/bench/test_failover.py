@@ -120,7 +120,7 @@ def report(told: Told) -> SteadyReport:
     acked = sorted(range(len(told)), key=lambda k: told[k][1])
     return SteadyReport(
         messages=len(told), seconds=1.0, cpu_s={}, verdict=Verdict(), numbers=np.array(acked),
-        handed_ns=np.array([int(told[k][0] * MS) for k in acked]), acked_ns=np.array([int(told[k][1] * MS) for k in acked]),
+        submitted_ns=np.array([int(told[k][0] * MS) for k in acked]), acked_ns=np.array([int(told[k][1] * MS) for k in acked]),
         epochs=np.array([epoch for _, _, epoch in told]),
     )  # fmt: skip
 

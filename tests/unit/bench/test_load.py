@@ -85,7 +85,7 @@ class FakeParent:
     """A `Parent` that discards progress reports."""
 
     done = acked_upto_ns = 0
-    is_enough = False
+    stop_requested = False
 
     def enter(self, phase: str, total: int = 0) -> None:
         self.done = 0
@@ -94,7 +94,7 @@ class FakeParent:
 @pytest.fixture
 def parent(monkeypatch: pytest.MonkeyPatch) -> Any:
     """Return a fake parent, and keep garbage collection enabled in the test process."""
-    monkeypatch.setattr(load, "hold_garbage", lambda: None)
+    monkeypatch.setattr(load, "disable_gc", lambda: None)
     return FakeParent()
 
 
@@ -133,7 +133,7 @@ def test_paced_load_continues_through_a_stall_and_skips_sends_above_the_in_fligh
         await asyncio.sleep(0.5)
         system.stands_still, system.epoch = False, 2
         await asyncio.sleep(0.5)
-        parent.is_enough = True
+        parent.stop_requested = True
         return await work
 
     report = asyncio.run(hurt())
@@ -147,15 +147,15 @@ def test_paced_load_continues_through_a_stall_and_skips_sends_above_the_in_fligh
 def test_subprocess_reports_its_progress_and_its_error() -> None:
     job = SenderJob("redis://127.0.0.1:1/0", 0, 32, 1, first=5, last=9)
     with BenchSubprocess(send_until_killed, job) as worker:
-        words = worker.words()
-        assert next(words) == ("handed", 5)
+        reports = worker.reports()
+        assert next(reports) == ("submitted", 5)
         with pytest.raises(Unavailable, match=r"the benchmark's Redis failed: .*127\.0\.0\.1:1"):
-            next(words)
+            next(reports)
 
 
 def test_subprocess_that_exits_without_a_result_is_reported_with_its_exit_code() -> None:
     with BenchSubprocess(os._exit) as worker, pytest.raises(Unavailable, match="exit code 1"):  # type: ignore[arg-type]
-        list(worker.words())
+        list(worker.reports())
 
 
 def test_subprocess_exits_silently_when_its_parent_is_killed() -> None:
@@ -164,7 +164,7 @@ def test_subprocess_exits_silently_when_its_parent_is_killed() -> None:
         "import os; from trilogue.bench.load.driver import LoadTarget, first_ack;"
         "from trilogue.bench.load.subprocesses import BenchSubprocess;"
         "worker = BenchSubprocess(first_ack, LoadTarget('127.0.0.1:1', 'secret', 3, {}));"
-        "next(worker.words()); os.kill(os.getpid(), 9)"
+        "next(worker.reports()); os.kill(os.getpid(), 9)"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, check=False)
     assert (done.stdout, done.stderr) == (b"", b"")

@@ -41,7 +41,7 @@ def test_in_rounds_each_session_gets_its_messages_and_never_two_in_a_row(monkeyp
 
 
 def test_over_partitions_cycles_through_the_partitions_indefinitely() -> None:
-    sessions, _ = over_partitions(4, 10, 32, seed=1).who(0, 100)
+    sessions, _ = over_partitions(4, 10, 32, seed=1).addressing(0, 100)
     assert len(set(sessions)) == 12
     assert [partition_of(session, 4) for session in sessions] == [0, 1, 2, 3] * 25
 

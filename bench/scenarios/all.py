@@ -48,8 +48,8 @@ from trilogue.bench.output.report import BenchOutcome, BenchResult, Latency, Pro
 from trilogue.bench.scenarios import gateway as http
 from trilogue.bench.scenarios import handlers as handled
 from trilogue.bench.scenarios.failover import BEFORE_MS, STEP_MS, Faults, measure_impact
-from trilogue.bench.scenarios.fanout import DeliveryReport, catch_up, fan_out
-from trilogue.bench.scenarios.redis_recipe import DEDUPE_S, count_losses, crash, send_by_recipe
+from trilogue.bench.scenarios.loads.fanout import DeliveryReport, catch_up, fan_out
+from trilogue.bench.scenarios.loads.redis_recipe import DEDUPE_S, count_losses, crash, send_by_recipe
 from trilogue.client.paths import absolute_data_path
 
 BODY_BYTES: Final = 256
@@ -311,7 +311,7 @@ def _reading_outcome(
 
 def table(bench: Bench, *, messages: int, body_bytes: int) -> BenchOutcome:
     """Measure reading one session into an Arrow table from a warm store."""
-    from trilogue.bench.scenarios.bulk_reads import read_tables  # only `table` and `export` need Arrow
+    from trilogue.bench.scenarios.loads.bulk_reads import read_tables  # only `table` and `export` need Arrow
 
     settings = {"table_messages": messages, "body_bytes": body_bytes, "seed": bench.seed}
     with bench.system() as system:
@@ -331,7 +331,7 @@ def table(bench: Bench, *, messages: int, body_bytes: int) -> BenchOutcome:
 
 def export(bench: Bench, *, messages: int, sessions: int, body_bytes: int) -> BenchOutcome:
     """Measure a full export to Parquet files on the stores' disk, run in a separate process."""
-    from trilogue.bench.scenarios.bulk_reads import export_all
+    from trilogue.bench.scenarios.loads.bulk_reads import export_all
 
     if messages < sessions:
         raise UsageError(f"--messages {messages}: at least one for each of {sessions} sessions")

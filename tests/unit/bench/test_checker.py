@@ -9,8 +9,8 @@ import pytest
 
 from trilogue.bench.load.checker import EXAMPLES_MAX, Acks, Ledger, ReadChecker, Verdict, rows_of
 from trilogue.bench.load.workload import Line, at_random, conversation_workload
-from trilogue.bench.scenarios.bulk_reads import compare
-from trilogue.bench.scenarios.handlers import verify_state
+from trilogue.bench.scenarios.loads.bulk_reads import compare
+from trilogue.bench.scenarios.loads.handlers import verify_state
 from trilogue.client import Ack, Message
 
 SAID = [("alice", 1), ("bob", 1), ("alice", 2), ("alice", 3), ("bob", 2)]  # (sender, the sender's message number)

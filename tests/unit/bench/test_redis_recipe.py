@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from trilogue.bench.scenarios.redis_recipe import AT_RANDOM, CLAIMED, SenderReports, StreamEntry, losses, unexplained
+from trilogue.bench.scenarios.loads.redis_recipe import AT_RANDOM, CLAIMED, SenderReports, StreamEntry, losses, unexplained
 
 
 def reports(reports: str, killed_at: Sequence[tuple[int, str]] = ()) -> SenderReports:

@@ -117,7 +117,7 @@ def latency(
     json: Json = None,
     plot: Plot = None,
 ) -> None:
-    _run("latency", **locals())
+    _run("latency", module="scenarios.throughput", **locals())
 
 
 @app.command(
@@ -246,7 +246,7 @@ def catchup(
     json: Json = None,
     plot: Plot = None,
 ) -> None:
-    _run("catchup", **locals())
+    _run("catchup", module="scenarios.fanout", **locals())
 
 
 @app.command(help="Measure how fast one session's history is read into an Arrow table from a warm store.")
@@ -258,7 +258,7 @@ def table(
     data: Data = None,
     json: Json = None,
 ) -> None:
-    _run("table", **locals())
+    _run("table", module="scenarios.bulk_reads", **locals())
 
 
 @app.command(help="Measure the speed and memory use of a full export to Parquet. Ten million messages need 20 GB of disk.")
@@ -272,7 +272,7 @@ def export(
     data: Data = None,
     json: Json = None,
 ) -> None:
-    _run("export", **locals())
+    _run("export", module="scenarios.bulk_reads", **locals())
 
 
 @app.command(
@@ -398,7 +398,7 @@ def redis_recipe(
 def _run(
     scenario: str,
     *,
-    module: str = "scenarios.all",
+    module: str = "",
     seed: int,
     data: Path | None,
     json: Path | None,
@@ -426,17 +426,17 @@ def _run(
         if file is not None and file.exists() and not (file.is_file() and os.access(file, os.W_OK)):
             raise UsageError(f"{option} {file}: it exists and is not a writable file")
 
+    from trilogue.bench.harness.measure import Bench
     from trilogue.bench.harness.system import SystemOptions
     from trilogue.bench.output import plots
     from trilogue.bench.output.report import Progress, show, write_json
-    from trilogue.bench.scenarios import all as scenarios
     from trilogue.cluster.console import OutputConsole
 
     state = "nothing was written" + ("" if address is not None else ", and the measured system has been stopped")
     with Progress() as progress, reporting_interruption("measuring", lambda: f"it was {progress.now}; {state}"):
         where = SystemOptions(address, data, partitions or 1, nodes, store or ())
-        function = getattr(importlib.import_module(f"trilogue.bench.{module}"), scenario)
-        outcome = function(scenarios.Bench(where, seed, progress), **options)
+        function = getattr(importlib.import_module(f"trilogue.bench.{module or 'scenarios.' + scenario}"), scenario)
+        outcome = function(Bench(where, seed, progress), **options)
     # Write the files first, because printing fails if stdout has been closed.
     if json is not None:
         write_json(outcome.result, json)

@@ -30,6 +30,7 @@ STUCK_S: Final = 60.0  # longest time without progress
 EXIT_TIMEOUT_S: Final = 20.0
 
 # submitting messages
+BODY_BYTES: Final = 256  # where no option sets the size
 WARM_UP_MESSAGES: Final = 20_000
 BURST_MESSAGES: Final = 256  # messages submitted per event loop iteration
 FUTURES_MAX: Final = 600_000  # futures retained; above the default size of `throughput`, so that it never stops to collect them

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass
@@ -12,7 +13,7 @@ import numpy as np
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.bench import limits
 from trilogue.bench.harness.baseline import HardwareBaseline, measure_baseline
-from trilogue.bench.harness.system import MeasuredSystem
+from trilogue.bench.harness.system import MeasuredSystem, SystemOptions, running_system
 from trilogue.bench.load.driver import Report
 from trilogue.bench.load.machine import commit, machine_facts
 from trilogue.bench.load.subprocesses import BenchSubprocess, ProgressUpdate
@@ -60,6 +61,24 @@ class MeasuredRun(Generic[ReportType]):
             floor=BaselineFigures(Latency.of(self.floor_ns).p50, round(floor.messages / floor.seconds, 1)),
             own=own,
         )
+
+
+@dataclass(frozen=True, slots=True)
+class Bench:
+    """The arguments common to all scenarios: where to measure, the workload seed, and the progress display."""
+
+    where: SystemOptions
+    seed: int
+    progress: Progress
+
+    def system(self) -> contextlib.AbstractContextManager[MeasuredSystem]:
+        """Return a context manager that provides the system to measure."""
+        return running_system(self.where, self.progress)
+
+
+def warm_up_count(messages: int) -> int:
+    """Return the number of warm-up messages: enough to warm connections and caches, but at most a tenth of the run."""
+    return min(limits.WARM_UP_MESSAGES, max(1, messages // 10))
 
 
 def measure(

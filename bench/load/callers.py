@@ -25,7 +25,6 @@ from trilogue.bench.load.receipts import Receipts
 from trilogue.bench.load.subprocesses import Parent
 from trilogue.bench.load.workload import Noise
 
-BODY_BYTES: Final = 256
 RECENT_MESSAGES: Final = 20
 
 
@@ -175,7 +174,7 @@ async def serve(parent: Parent, endpoint: Endpoint, process: int, processes: int
 
     Raises `Unavailable` if a request fails.
     """
-    noise, by_prefix = Noise(BODY_BYTES, seed), dict[str, Receipts]()
+    noise, by_prefix = Noise(limits.BODY_BYTES, seed), dict[str, Receipts]()
     try:
         async with endpoint.connect() as connection:
             while True:

@@ -16,7 +16,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from types import TracebackType
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
 import numpy as np
 
@@ -26,7 +26,7 @@ from trilogue.bench.load.checker import Acks, Ledger, MessageColumns, ReadChecke
 from trilogue.bench.load.machine import CpuMeter
 from trilogue.bench.load.subprocesses import Parent
 from trilogue.bench.load.workload import SENDER, Ints, Workload
-from trilogue.client import Ack, Client, Message
+from trilogue.client import Ack, Client
 
 
 @dataclass(frozen=True, slots=True)
@@ -360,67 +360,3 @@ async def first_ack(parent: Parent, target: LoadTarget) -> int:
         except Unavailable:
             parent.done += 1  # a retry counts as progress while the system starts
             await asyncio.sleep(limits.TICK_S)
-
-
-class ColdAccessReport(NamedTuple):
-    """The latencies of the first read and the first send of cold sessions, and the totals read back afterwards."""
-
-    pages_ns: Ints
-    sends_ns: Ints
-    sessions: int
-    messages: int
-    verdict: Verdict
-
-
-async def wake(
-    parent: Parent, target: LoadTarget, workload: Workload, filled: int, to_read: Sequence[int], also: Sequence[int]
-) -> ColdAccessReport:
-    """Time the first access to sessions that have not been used since the system started.
-
-    The workload's first `filled` messages are already stored. Reads the first page of each session in `to_read`, and sends each
-    remaining message to a different session. Then checks the heads of all sessions, and all messages of the accessed sessions
-    and of `also`.
-    """
-    verdict, pages_ns, sends_ns = Verdict(), list[int](), list[int]()
-    held = np.bincount(workload.order, minlength=len(workload.names)).tolist()
-    to_send = workload.order[filled:].tolist()
-
-    def rows(page: Sequence[Message]) -> MessageColumns:
-        by_columns = rows_of(page)
-        return by_columns._replace(ns=by_columns.seqs)  # two clients have sent, and each numbered its messages from 1
-
-    async with target.client() as client:
-        await client.send("first", b"warm")
-        ledger = Ledger(workload, filled)
-        parent.enter("reading cold sessions", len(to_read))
-        for session in to_read:
-            expected = ledger.session(session)
-            began_ns = time.monotonic_ns()
-            page = await client.history(expected.name)
-            pages_ns.append(time.monotonic_ns() - began_ns)
-            reading = ReadChecker(expected, verdict)
-            reading.take(rows(page))
-            reading.end()
-            parent.done += 1
-        parent.enter("sending to cold sessions", len(to_send))
-        for session, (name, body, sender) in zip(to_send, workload.items(filled, workload.messages), strict=True):
-            began_ns = time.monotonic_ns()
-            ack = await client.send(name, body, sender=sender)
-            sends_ns.append(time.monotonic_ns() - began_ns)
-            if (ack.session, ack.seq, ack.copies >= target.copies) != (name, held[session], True):
-                verdict.found("lost", f"{name} seq {held[session]} was acked as {ack}")
-            parent.done += 1
-        parent.enter("checking the heads of all sessions", len(held))
-        for first in range(0, len(held), limits.HEADS_SESSIONS):
-            names = workload.names[first : first + limits.HEADS_SESSIONS].tolist()
-            heads = await client.heads(names)
-            for name, messages in zip(names, held[first:], strict=False):
-                if heads[name] != messages:
-                    verdict.found(
-                        "lost" if heads[name] < messages else "duplicated", f"{name} is at {heads[name]}, not {messages}"
-                    )
-            parent.done += len(names)
-        parent.enter("reading back")
-        sessions = [*to_read, *to_send, *also]
-        await read_back(parent, client, Ledger(workload, workload.messages), sessions, verdict, rows)
-    return ColdAccessReport(np.array(pages_ns), np.array(sends_ns), len(sessions), parent.done, verdict)

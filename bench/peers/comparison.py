@@ -8,10 +8,12 @@ from dataclasses import replace
 from typing import Final
 
 from trilogue.actors.protocol.errors import LaunchError, Unavailable
+from trilogue.bench import limits
 from trilogue.bench.harness.baseline import measure_baseline
+from trilogue.bench.harness.measure import Bench
 from trilogue.bench.harness.system import scratch_directory
 from trilogue.bench.harness.trial import CLOSED_LOOPS, WARM_UP, Trial, combined
-from trilogue.bench.load.callers import BODY_BYTES, Shape
+from trilogue.bench.load.callers import Shape
 from trilogue.bench.load.checker import Verdict
 from trilogue.bench.output.report import BenchOutcome
 from trilogue.bench.peers import output
@@ -21,7 +23,6 @@ from trilogue.bench.peers.on_redis import REDIS
 from trilogue.bench.peers.on_trilogue import TRILOGUE
 from trilogue.bench.peers.output import SystemResult
 from trilogue.bench.peers.peer import PARTITIONS, Peer
-from trilogue.bench.scenarios.all import Bench
 
 PEERS: Final = (TRILOGUE, NATS, KAFKA, REDIS)
 PIPELINED: Final = Shape("pipelined", "pipelined, 64 sessions", "pipelined", 1, 64)
@@ -60,7 +61,7 @@ def compare(
         verdict = Verdict()
         for result in results:
             verdict.add(result.verdict)
-        settings = {"seconds_each": seconds, "body_bytes": BODY_BYTES, "partitions": PARTITIONS, "seed": bench.seed}
+        settings = {"seconds_each": seconds, "body_bytes": limits.BODY_BYTES, "partitions": PARTITIONS, "seed": bench.seed}
         run = combined(measurements, verdict, floor.merged_with(measure_baseline(scratch)), scratch, settings)
     return output.outcome(run, shapes, results, missing, failures)
 

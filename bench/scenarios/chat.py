@@ -9,13 +9,14 @@ from typing import Any, Final
 from rich.table import Table
 
 from trilogue.actors.protocol.errors import counted
+from trilogue.bench import limits
 from trilogue.bench.harness.baseline import measure_baseline
+from trilogue.bench.harness.measure import Bench
 from trilogue.bench.harness.trial import CALLERS, CLOSED_LOOPS, LONE, WARM_UP, Measurement, Trial, combined
-from trilogue.bench.load.callers import BODY_BYTES, Shape
+from trilogue.bench.load.callers import Shape
 from trilogue.bench.load.endpoint import TrilogueEndpoint
 from trilogue.bench.output import plots
 from trilogue.bench.output.report import BenchOutcome, Latency, figure, table_of, verdict_cell
-from trilogue.bench.scenarios.all import Bench
 
 LOAD_PERCENTS: Final = (10, 50, 80)
 ROLES: Final = ("client", "session", "store")
@@ -35,7 +36,7 @@ def chat(bench: Bench, *, workloads: Collection[str], seconds: int, processes: i
         opened = {percent: trial.run(_open_loop(percent, closed[CALLERS]), seconds) for percent in LOAD_PERCENTS if is_open}
         verdict = trial.verify()
         settings = {
-            "seconds_each": seconds, "processes": processes, "body_bytes": BODY_BYTES, "seed": bench.seed,
+            "seconds_each": seconds, "processes": processes, "body_bytes": limits.BODY_BYTES, "seed": bench.seed,
             "partitions": system.partitions, "copies": system.target.copies, "nodes": system.nodes,
         }  # fmt: skip
         measurements = [*closed.values(), *opened.values()]

@@ -1,4 +1,4 @@
-"""Kills one actor after another under load, waits for recovery, and measures the stalls.
+"""`trilogue bench failover`: kills one actor after another under load, waits for recovery, and measures the stalls.
 
 Victims are chosen from the current `trilogue status`, not by actor name. Rules:
 
@@ -26,14 +26,15 @@ from typing import Final, NamedTuple
 import numpy as np
 import psutil
 
-from trilogue.actors.protocol.errors import TrilogueError, Unavailable, UsageError
+from trilogue.actors.protocol.errors import TrilogueError, Unavailable, UsageError, counted
 from trilogue.bench import limits
-from trilogue.bench.harness.measure import show_progress
+from trilogue.bench.harness.measure import Bench, measure, show_progress
 from trilogue.bench.harness.system import LOOPBACK, MeasuredSystem, Status, is_local
-from trilogue.bench.load.driver import SteadyReport
+from trilogue.bench.load.driver import SteadyReport, send_steadily
 from trilogue.bench.load.subprocesses import BenchSubprocess
-from trilogue.bench.load.workload import Ints
-from trilogue.bench.output.report import Progress
+from trilogue.bench.load.workload import Ints, over_partitions
+from trilogue.bench.output import plots
+from trilogue.bench.output.report import BenchOutcome, Progress, spread
 
 MS: Final = 1_000_000
 STEP_MS: Final = 10.0
@@ -58,6 +59,66 @@ class Fault(NamedTuple):
     before_ns: int
     after_ns: int
     recovery_s: float = 0.0
+
+
+def failover(bench: Bench, *, kills: int, kill: str, pause: bool) -> BenchOutcome:
+    """Measure how long acks stall when actors are killed in turn while one client keeps sending."""
+    settings = {
+        "kill": kill, "pause_s": limits.PAUSE_S if pause else 0, "sessions": 64, "body_bytes": limits.BODY_BYTES, "outbox": "memory",
+        "offered_messages_per_s": limits.OFFERED_PER_S, "in_flight_max": limits.IN_FLIGHT_MAX, "seed": bench.seed,
+    }  # fmt: skip
+    with bench.system() as system:
+        faults = Faults(system, kill, kills, pause=pause, seed=bench.seed)
+        workload = over_partitions(system.partitions, 64, limits.BODY_BYTES, bench.seed, system.prefix)
+        pacing = (limits.OFFERED_PER_S, limits.IN_FLIGHT_MAX)
+        run = measure(system, bench.progress, settings, send_steadily, workload, *pacing, attend=faults)
+    impact = measure_impact(faults.made, run.report, np.arange(system.partitions), paused=pause)
+    stalls = [
+        {
+            "victim": fault.victim.name, "victim_epoch": fault.victim.epoch or None, "partitions": fault.victim.partitions,
+            "stall_ms": stall_ms, "epoch": epoch, "whole_again_s": round(fault.recovery_s, 2),
+        }
+        for fault, stall_ms, epoch in zip(faults.made, impact.stalls_ms, impact.ended_by, strict=True)
+    ]  # fmt: skip
+    stall, recovery = spread(impact.stalls_ms), spread([round(fault.recovery_s, 2) for fault in faults.made])
+    result = run.result(
+        "failover", kills=len(stalls), stall_ms=stall, stalls=stalls, whole_again_s=recovery,
+        longest_gap_ms=impact.longest_gap_ms, epochs=impact.epochs, stale_acks=len(impact.stale),
+    )  # fmt: skip
+    victim = {"session": "the partition's SessionActor", "store": "a store of the partition", "supervisor": "the Supervisor"}[
+        kill
+    ]
+    what = f"{'a pause' if pause else 'kill -9'} of {victim}, {counted(kills, 'time')}"
+    each = " ".join(f"{stall_ms:,.0f}" for stall_ms in impact.stalls_ms[:40]) + (" …" if kills > 40 else "")
+    epochs = ", ".join(f"{group[0]} to {group[-1]}" for group in impact.epochs[:8]) + (" …" if len(impact.epochs) > 8 else "")
+    rows = [
+        (
+            "stall",
+            f"{stall['p50']:,.0f} ms p50",
+            f"longest {stall['max']:,.0f}; from the fault to the first ack of a later message",
+        ),
+        ("", counted(kills, "time"), each),
+        ("longest gap", f"{impact.longest_gap_ms:,.0f} ms", "between two acks of one partition, in the whole run"),
+        ("full recovery", f"{recovery['p50']:.1f} s p50", f"longest {recovery['max']:.1f}; every actor and every copy is back"),
+        ("epochs", f"{sum(map(len, impact.epochs))} acked", epochs),
+    ]
+    if pause and kill == "session":
+        taken = sum(epoch > fault.victim.epoch for fault, epoch in zip(faults.made, impact.ended_by, strict=True))
+        rows.append(("taken over", f"{taken} of {kills}", "pauses in which another writer took over"))
+    noun = "pause" if pause else "kill"
+    return BenchOutcome(
+        result=result,
+        summary=f"{stall['p50']:,.0f} ms stall (p50), {stall['max']:,.0f} ms at most, after {what}",
+        read=f"{counted(result.messages, 'message')} read back",
+        rows=rows,
+        also={"stale acks": len(impact.stale)},
+        examples=[*run.report.verdict.examples, *impact.stale[:10]],
+        panels=[
+            plots.strips(noun, impact.strips, STEP_MS, BEFORE_MS, limits.OFFERED_PER_S, impact.stalls_ms),
+            plots.stalls(noun, impact.stalls_ms),
+        ],
+        height=2.6 + max(1.2, min(4.4, 0.22 * kills)),
+    )
 
 
 # ------------------------------------------------------------------ injecting faults

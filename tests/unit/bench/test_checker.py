@@ -14,15 +14,13 @@ from trilogue.bench.scenarios.loads.handlers import verify_state
 from trilogue.client import Ack, Message
 
 SAID = [("alice", 1), ("bob", 1), ("alice", 2), ("alice", 3), ("bob", 2)]  # (sender, the sender's message number)
-WORKLOAD = conversation_workload(
-    [Line(session="room", sender=addressing, sent_at=0, text=f"{addressing} {n}") for addressing, n in SAID]
-)
+WORKLOAD = conversation_workload([Line(session="room", sender=sender, sent_at=0, text=f"{sender} {n}") for sender, n in SAID])
 Change = Callable[[list[Ack], list[Message]], None]
 
 
 def run() -> tuple[list[Ack], list[Message]]:
     """Return the acks, in submission order, and the history of a correct run."""
-    acks = [Ack("room", seq, addressing, f"{addressing}/id", n, 3, 1, False) for seq, (addressing, n) in enumerate(SAID, 1)]
+    acks = [Ack("room", seq, sender, f"{sender}/id", n, 3, 1, False) for seq, (sender, n) in enumerate(SAID, 1)]
     return acks, [
         Message("room", ack.seq, ack.sender, ack.sender_id, ack.n, f"{ack.sender} {ack.n}".encode(), 0, 0) for ack in acks
     ]

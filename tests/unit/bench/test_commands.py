@@ -15,13 +15,12 @@ from rich.console import Console
 
 from trilogue.actors.protocol.errors import DirectoryUnusable, Unavailable
 from trilogue.actors.runtime.locks import lock_directory
-from trilogue.bench.harness import baseline as floor
-from trilogue.bench.harness import system
+from trilogue.bench.harness import baseline, system
+from trilogue.bench.harness.measure import Bench
 from trilogue.bench.harness.system import SCRATCH_MARK, MeasuredSystem, SystemOptions, pids_by_role, scratch_directory
 from trilogue.bench.output import plots
 from trilogue.bench.output.report import BaselineFigures, BenchOutcome, BenchResult, CpuUs, Latency, show, spread, write_json
-from trilogue.bench.scenarios import all as scenarios
-from trilogue.bench.scenarios.all import Bench
+from trilogue.bench.scenarios import floor, redis_recipe
 from trilogue.cluster.commands.cli import run
 from trilogue.cluster.files import PROGRAM, RayRun, RunFile
 
@@ -88,7 +87,7 @@ def test_missing_peer_is_named_with_an_install_command(peer, variable, command, 
 def test_missing_redis_server_prints_install_advice(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(scenarios, "find_server", lambda: None)
+    monkeypatch.setattr(redis_recipe, "find_server", lambda: None)
     assert run(["bench", "redis-recipe"]) == 1
     assert "make servers" in capsys.readouterr().err
 
@@ -149,14 +148,14 @@ def test_replacement_of_a_redis_store_invalidates_the_run(tmp_path: Path) -> Non
 
 
 def test_baseline_measurement_leaves_no_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scenarios, "scratch_directory", lambda _: nullcontext(tmp_path))
-    monkeypatch.setattr(scenarios, "measure_baseline", lambda directory, _: floor.measure_baseline(directory, 0.01))
+    monkeypatch.setattr(floor, "scratch_directory", lambda _: nullcontext(tmp_path))
+    monkeypatch.setattr(floor, "measure_baseline", lambda directory, _: baseline.measure_baseline(directory, 0.01))
 
     class Progress:
         def phase(self, name: str) -> None:
             assert name == "measuring the floor"
 
-    outcome = scenarios.floor(Bench(SystemOptions(), 1, Progress()))  # type: ignore[arg-type]
+    outcome = floor.floor(Bench(SystemOptions(), 1, Progress()))  # type: ignore[arg-type]
     assert outcome.result.floor.latency_ms_p50 > 0
     assert outcome.result.messages_per_s > 0
     assert list(tmp_path.iterdir()) == []

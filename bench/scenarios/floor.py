@@ -1,0 +1,31 @@
+"""`trilogue bench floor`: the hardware baseline alone."""
+
+import numpy as np
+
+from trilogue.bench import limits
+from trilogue.bench.harness.baseline import MESSAGE_BYTES, RATE_FRAME_BYTES, measure_baseline
+from trilogue.bench.harness.measure import Bench, MeasuredRun
+from trilogue.bench.harness.system import scratch_directory
+from trilogue.bench.load.checker import Verdict
+from trilogue.bench.load.driver import Report
+from trilogue.bench.load.machine import machine_facts
+from trilogue.bench.output import plots
+from trilogue.bench.output.report import BenchOutcome
+
+
+def floor(bench: Bench) -> BenchOutcome:
+    """Measure only the hardware baseline."""
+    with scratch_directory(bench.where) as directory:
+        bench.progress.phase("measuring the floor")
+        measured, machine = measure_baseline(directory, limits.FLOOR_ALONE_S), machine_facts(directory)
+    small_ns = np.array(measured.small_frames_ns)
+    report = Report(
+        messages=measured.messages, seconds=measured.seconds, cpu_s={}, verdict=Verdict(), submitted_ns=np.zeros_like(small_ns),
+        acked_ns=small_ns,
+    )  # fmt: skip
+    settings = {
+        "copies": limits.COPIES, "latency_frame_bytes": MESSAGE_BYTES, "rate_frame_bytes": RATE_FRAME_BYTES, "seed": bench.seed,
+    }  # fmt: skip
+    result = MeasuredRun(report, measured, machine, settings).result("floor")
+    summary = f"The floor: {result.floor.latency_ms_p50:.3f} ms (p50), {result.messages_per_s:,.0f} messages/s"
+    return BenchOutcome(result=result, summary=summary, panels=[plots.percentiles({"one frame": small_ns})])

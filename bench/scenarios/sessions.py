@@ -1,0 +1,128 @@
+"""`trilogue bench sessions`: the cost of many idle sessions."""
+
+import random
+import time
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import psutil
+
+from trilogue.bench import limits
+from trilogue.bench.harness.idle import actor_pids, until_idle
+from trilogue.bench.harness.measure import Bench, MeasuredRun, measure, run_in_subprocess
+from trilogue.bench.harness.system import ROLES, MeasuredSystem, RestartableSystem, restartable_system
+from trilogue.bench.load.driver import Report, first_ack, send_all
+from trilogue.bench.load.subprocesses import BenchSubprocess
+from trilogue.bench.load.workload import in_rounds
+from trilogue.bench.output import plots
+from trilogue.bench.output.report import BenchOutcome, Latency, Progress
+from trilogue.bench.scenarios.loads.sessions import wake
+
+
+def sessions(bench: Bench, *, sessions: int, body_bytes: int) -> BenchOutcome:
+    """Measure the cost of many idle sessions: memory, the time of a full restart, and the latency of a first access.
+
+    Memory is each process's unique set size while idle. A restart is timed from `trilogue up`, after all processes were killed,
+    to the first ack of a client that retries from the start.
+    """
+    each, cold_count = 3, min(limits.COLD_SESSIONS, sessions // 4)
+    drawn = random.Random(bench.seed).sample(range(sessions), min(sessions, 2 * cold_count + limits.READ_BACK_SESSIONS))
+    workload = in_rounds(each, sessions, body_bytes, bench.seed)
+    filled = workload.messages
+    # Append one message for each of `cold_count` sessions that stay cold until after the restart.
+    more = replace(workload, order=np.concatenate([workload.order, drawn[cold_count : 2 * cold_count]]))
+    settings = {"sessions": sessions, "messages_each": each, "body_bytes": body_bytes, "outbox": "memory", "seed": bench.seed}
+    progress = bench.progress
+    with restartable_system(bench.where, progress) as restartable:
+        progress.phase("starting the system")
+        system = restartable.up()
+        run_in_subprocess(progress, first_ack, system.target)
+        system, empty_s = _restart(restartable, system, progress, "an empty log")
+        until_idle(system, progress)
+        snapshots = [_uss_mib(system)]
+        run = measure(system, progress, settings, send_all, workload, is_read_back=False)
+        idle_after_s = until_idle(system, progress)
+        snapshots.append(_uss_mib(system))
+        system, full_s = _restart(restartable, system, progress, f"{sessions:,} sessions")
+        until_idle(system, progress)
+        snapshots.append(_uss_mib(system))
+        access = run_in_subprocess(progress, wake, system.target, more, filled, drawn[:cold_count], drawn[2 * cold_count :])
+        snapshots.append(_uss_mib(system))
+        roles = {name: one["role"] for name, one in system.status()["actors"].items()}
+    run.report.verdict.add(access.verdict)
+    memory = []
+    for name in sorted(set.intersection(*map(set, snapshots))):
+        empty, full, restarted, read = (round(snapshot[name], 1) for snapshot in snapshots)
+        sizes = {"empty_mib": empty, "full_mib": full, "restarted_mib": restarted, "read_mib": read}
+        memory.append({"name": name, "role": roles[name], **sizes})
+    return _sessions_outcome(run, access, memory, idle_after_s, (empty_s, full_s), sessions)
+
+
+def _sessions_outcome(
+    run: MeasuredRun[Report],
+    access: Any,
+    memory: list[dict[str, Any]],
+    idle_after_s: float,
+    restart_s: tuple[float, float],
+    sessions: int,
+) -> BenchOutcome:
+    grew = {
+        one["name"]: round(max(one["full_mib"], one["restarted_mib"], one["read_mib"]) - one["empty_mib"], 1) for one in memory
+    }
+    most = {role: max(grew[one["name"]] for one in memory if one["role"] == role) for role in ROLES}
+    empty_s, full_s = restart_s
+    cold = {"history": Latency.of(access.pages_ns), "send": Latency.of(access.sends_ns)}
+    result = run.result(
+        "sessions", sessions=sessions, memory=memory, session_grew_mib=most["session"], store_grew_mib=most["store"],
+        idle_after_s=round(idle_after_s, 1), restart_s={"empty": round(empty_s, 2), "full": round(full_s, 2)},
+        cold_history_ms=cold["history"], cold_send_ms=cold["send"], asked_sessions=len(access.pages_ns),
+        read_back_sessions=access.sessions, read_back_messages=access.messages,
+    )  # fmt: skip
+    rows = []
+    for one in memory:
+        parts = f"empty {one['empty_mib']:.0f}, idle with all {one['full_mib']:.0f}, restarted {one['restarted_mib']:.0f}"
+        rows.append((one["name"], f"{grew[one['name']]:+,.0f} MiB", f"{parts}, read {one['read_mib']:.0f}; private (USS)"))
+    rows += [
+        ("restart", f"{full_s:.1f} s", f"{empty_s:.1f} with an empty log; `up` after kill -9 of all, to the first ack"),
+        ("idle", f"after {idle_after_s:.0f} s", "from the last ack until the actors were idle"),
+    ]
+    for name, ms in cold.items():
+        what = f"p99 {ms.p99:.2f}, longest {ms.max:.2f}; the first of {len(access.pages_ns):,} cold sessions"
+        rows.append((f"cold {name}", f"{ms.p50:.2f} ms p50", what))
+    grown = f"{most['session']:+,.0f} MiB a SessionActor, {most['store']:+,.0f} MiB a store"
+    colours = [plots.ROLE_COLOURS[one["role"]] for one in memory]
+    return BenchOutcome(
+        result=result,
+        summary=f"{sessions:,} idle sessions: {grown}, {full_s - empty_s:+.1f} s at a restart",
+        read=f"{access.messages:,} messages of {access.sessions:,} sessions, and all heads, read back",
+        rows=rows,
+        examples=run.report.verdict.examples,
+        panels=[
+            plots.percentiles({"first history": access.pages_ns, "first send": access.sends_ns}),
+            plots.bars("Memory over the empty system", "private MiB (USS)", grew, colours, "{:+.0f}"),
+        ],
+    )
+
+
+def _restart(owner: RestartableSystem, system: MeasuredSystem, progress: Progress, what: str) -> tuple[MeasuredSystem, float]:
+    """Kill all processes and restart the system. Return the system and the seconds until the first ack."""
+    progress.phase(f"killing everything: {what}")
+    owner.kill()
+    with BenchSubprocess(first_ack, system.target) as client:
+        next(client.reports())  # wait until the client has started retrying
+        progress.phase(f"restarting with {what}")
+        began_ns = time.monotonic_ns()
+        starting = owner.begin()
+        try:
+            for _ in client.reports():
+                progress.phase(f"restarting with {what}")
+            return owner.up(starting), (client.result - began_ns) / 1e9
+        finally:
+            starting.kill()
+            starting.communicate()
+
+
+def _uss_mib(system: MeasuredSystem) -> dict[str, float]:
+    """Return each actor's unique set size in MiB, which excludes shared libraries."""
+    return {name: psutil.Process(pid).memory_full_info().uss / (1 << 20) for name, pid in actor_pids(system).items()}

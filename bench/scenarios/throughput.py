@@ -1,0 +1,82 @@
+"""`trilogue bench throughput` and `latency`: one client that sends at its maximum rate, or one message at a time."""
+
+import contextlib
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+from trilogue.actors.protocol.errors import UsageError, counted
+from trilogue.bench import limits
+from trilogue.bench.harness.measure import Bench, MeasuredRun, measure, warm_up_count
+from trilogue.bench.load.driver import Report, send_all
+from trilogue.bench.load.workload import at_random
+from trilogue.bench.output import plots
+from trilogue.bench.output.report import BenchOutcome, BenchResult
+from trilogue.client.paths import absolute_data_path
+
+
+def throughput(bench: Bench, *, messages: int, sessions: int, body_bytes: int, outbox: str = "memory") -> BenchOutcome:
+    """Measure the maximum send rate of one client, with a future per message."""
+    warm_up = warm_up_count(messages)
+    settings = {
+        "sessions": sessions, "body_bytes": body_bytes, "outbox": "memory" if outbox == "memory" else "file",
+        "burst_messages": limits.BURST_MESSAGES, "seed": bench.seed,
+    }  # fmt: skip
+    with _new_outbox(outbox) as file, bench.system() as system:
+        workload = at_random(warm_up + messages, sessions, body_bytes, bench.seed, system.prefix)
+        run = measure(system, bench.progress, settings, send_all, workload, warm_up=warm_up, outbox=file)
+    return rate_outcome(run, run.result("throughput"))
+
+
+def latency(bench: Bench, *, messages: int) -> BenchOutcome:
+    """Measure the time from send to ack with one message in flight."""
+    warm_up = 500
+    settings = {"sessions": 1, "body_bytes": limits.BODY_BYTES, "outbox": "memory", "in_flight": 1, "seed": bench.seed}
+    with bench.system() as system:
+        workload = at_random(warm_up + messages, 1, limits.BODY_BYTES, bench.seed, system.prefix)
+        run = measure(system, bench.progress, settings, send_all, workload, warm_up=warm_up, one_by_one=True)
+    result = run.result("latency")
+    ratio = result.latency_ms.p50 / result.floor.latency_ms_p50
+    curves = {"trilogue, one message in flight": run.report.waits_ns, "floor, one frame in flight": run.floor_ns}
+    return BenchOutcome(
+        result=result,
+        summary=f"{result.latency_ms.p50:.3f} ms (p50) from send to ack on three disks, {ratio:.2f} × the floor",
+        read=f"{counted(messages, 'message')} read back",
+        examples=run.report.verdict.examples,
+        panels=[plots.percentiles(curves)],
+    )
+
+
+def rate_outcome(run: MeasuredRun[Report], result: BenchResult, read: str = "") -> BenchOutcome:
+    """Build the outcome of a load that was sent at the maximum rate."""
+    report = run.report
+    acked_at_s = (report.acked_ns - report.began_ns) / 1e9
+    return BenchOutcome(
+        result=result,
+        summary=f"{result.messages_per_s:,.0f} messages/s, {result.baseline_ratio:.2f} × the floor",
+        read=f"{read or counted(result.messages, 'message')} read back",
+        examples=report.verdict.examples,
+        panels=[
+            plots.over_time(result, acked_at_s, report.timed_every),
+            plots.percentiles({"full load": report.waits_ns, "floor, one frame": run.floor_ns}),
+        ],
+        widths=(1, 1),
+    )
+
+
+@contextlib.contextmanager
+def _new_outbox(path: str) -> Iterator[str | None]:
+    """Yield the path of a new outbox file and remove it afterwards, or None for "memory". Raises `UsageError` if it exists."""
+    if path == "memory":
+        yield None
+        return
+    file = absolute_data_path(path)
+    if file.exists():
+        raise UsageError(f"--outbox {path} exists: name a new file, which is removed afterwards")
+    if not os.access(file.parent, os.W_OK):
+        raise UsageError(f"--outbox {path}: {file.parent} is not a writable directory")
+    try:
+        yield str(file)
+    finally:
+        for beside in ("", "-wal", "-journal"):
+            Path(f"{file}{beside}").unlink(missing_ok=True)

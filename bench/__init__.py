@@ -3,10 +3,10 @@
 They use only public interfaces: `trilogue.client`, `trilogue.cluster` and the output of `trilogue status`. Every rate is shown
 together with the verification result of the same run.
 
-A scenario is one function (``all``) with a command of the same name (``cli``). It starts a system (``system``), runs a
-load in a subprocess (``driver``, ``fanout``) between two baseline measurements (``measure``), checks what is read back
-(``checker``), and returns what to print and plot (``report``, ``plots``).
+A command (``cli``) calls the function of the same name in ``scenarios``. That function starts a system (``harness``), runs a
+load in a subprocess (``load``, ``scenarios.loads``) between two baseline measurements, checks what is read back, and returns
+what to print and plot (``output``).
 
-``chat`` and ``peers`` run the same workloads on any log (``endpoint``): a ``trial`` directs the client processes (``callers``,
-``open_loop``), which check what they read back against their ``receipts``.
+``scenarios.chat`` and ``peers`` run the same workloads on any log (``load.endpoint``): ``harness.trial`` directs the client
+processes (``load.callers``), which check what they read back against their ``load.receipts``.
 """

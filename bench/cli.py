@@ -6,9 +6,11 @@ if the run verified; 1 for lost, duplicated or reordered messages, stale acks or
 
 from __future__ import annotations
 
+import functools
 import importlib
+import inspect
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from enum import StrEnum
 from pathlib import Path
 from typing import Annotated, Any
@@ -22,6 +24,7 @@ from trilogue.cluster.commands.options import named_path
 from trilogue.cluster.commands.quantity_options import bytes_option, seconds_option
 from trilogue.cluster.terminal import reporting_interruption
 
+DEFAULT_SEED = 1
 PICTURES = (".png", ".svg")
 CHAT_WORKLOADS = ("lone", "callers", "new-sessions", "history", "open-loop")
 CHAT_PARTITIONS = 4
@@ -74,9 +77,18 @@ STORE = "Keep one of the three copies on this Redis server: redis://HOST:PORT/DB
 Stores = Annotated[list[str] | None, typer.Option(metavar="URL", help=STORE)]
 Seed = Annotated[int, typer.Option(help="Random seed for the messages and their order.")]
 Address = Annotated[str | None, typer.Option(metavar="HOST:PORT", help="Measure this running system instead of starting one.")]
-Data = Annotated[Path | None, _file("Directory for the temporary files of the measured system.", "DIR")]
-Json = Annotated[Path | None, _file("Write the result as one JSON object.")]
-Plot = Annotated[Path | None, _file("Plot the result to a .png or .svg file.")]
+COMMON_OPTIONS = [
+    inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, annotation=annotation, default=default)
+    for name, annotation, default in (
+        ("seed", Seed, DEFAULT_SEED),
+        ("address", Address, None),
+        ("data", Annotated[Path | None, _file("Directory for the temporary files of the measured system.", "DIR")], None),
+        ("json", Annotated[Path | None, _file("Write the result as one JSON object.")], None),
+        ("plot", Annotated[Path | None, _file("Plot the result to a .png or .svg file.")], None),
+    )
+]
+Overrides = dict[str, object]
+Declaration = Callable[..., Overrides | None]
 
 
 class VictimRole(StrEnum):
@@ -87,7 +99,29 @@ class VictimRole(StrEnum):
     supervisor = "supervisor"
 
 
-@app.command(help="Measure how many messages per second one client stores on three disks, with a future per message.")
+def _benchmark(module: str, without: Sequence[str] = ()) -> Callable[[Declaration], object]:
+    """Register a command that runs the function of the same name in `module`.
+
+    The decorated function declares the command's help and own options, and may return values that override them. The
+    `COMMON_OPTIONS` follow its own, except those named in `without`.
+    """
+
+    def register(declaration: Declaration) -> object:
+        own = inspect.signature(declaration).parameters
+
+        @functools.wraps(declaration)
+        def command(**options: Any) -> None:
+            overrides = declaration(**{name: options[name] for name in own}) or {}
+            _run(module, declaration.__name__, **options | overrides)
+
+        common = [one for one in COMMON_OPTIONS if one.name not in (*own, *without)]
+        command.__signature__ = inspect.Signature([*own.values(), *common])  # type: ignore[attr-defined]
+        return app.command()(command)
+
+    return register
+
+
+@_benchmark("scenarios.throughput")
 def throughput(
     messages: Messages = 500_000,
     sessions: Sessions = 64,
@@ -97,81 +131,54 @@ def throughput(
         str, typer.Option("--outbox", metavar="memory|FILE", help="Where the client keeps unacked messages.")
     ] = "memory",
     store: Stores = None,
-    seed: Seed = 1,
-    address: Address = None,
-    data: Data = None,
-    json: Json = None,
-    plot: Plot = None,
 ) -> None:
-    _run("throughput", **locals())
+    """Measure how many messages per second one client stores on three disks, with a future per message."""
 
 
-@app.command(help="Measure the time from send to ack (three disks) with one message in flight.")
-def latency(
-    messages: Messages = 5_000,
-    partitions: Partitions = None,
-    store: Stores = None,
-    seed: Seed = 1,
-    address: Address = None,
-    data: Data = None,
-    json: Json = None,
-    plot: Plot = None,
-) -> None:
-    _run("latency", module="scenarios.throughput", **locals())
+@_benchmark("scenarios.throughput")
+def latency(messages: Messages = 5_000, partitions: Partitions = None, store: Stores = None) -> None:
+    """Measure the time from send to ack (three disks) with one message in flight."""
 
 
-@app.command(
-    help="""Measure rate and latency for callers that wait for each response, as most applications do.
-
-    Four closed loops: 1 caller, 64 callers, 256 callers on 10,000 new sessions, and 64 callers that send and then read the last
-    20 messages. Then open loops at 10, 50 and 80 % of the rate of 64 callers, timed from the scheduled send.
-    """
-)
+@_benchmark("scenarios.chat")
 def chat(
     workloads: Annotated[str | None, _names("Run only these workloads", CHAT_WORKLOADS)] = None,
     seconds: WorkloadSeconds = 6,
     processes: Annotated[int, _count("Client processes that share the callers.", limits.CALLER_PROCESSES_MAX)] = 1,
     partitions: Annotated[int | None, _count(f"Number of partitions (default: {CHAT_PARTITIONS}).", PARTITIONS_MAX)] = None,
-    seed: Seed = 1,
+    seed: Seed = DEFAULT_SEED,
     address: Address = None,
-    data: Data = None,
-    json: Json = None,
-    plot: Plot = None,
-) -> None:
-    _run(
-        "chat", module="scenarios.chat", workloads=_chosen("--workloads", workloads, CHAT_WORKLOADS), seconds=seconds,
-        processes=processes, partitions=partitions or (CHAT_PARTITIONS if address is None else None), seed=seed,
-        address=address, data=data, json=json, plot=plot,
-    )  # fmt: skip
+) -> Overrides:
+    """Measure rate and latency for callers that wait for each response, as most applications do.
 
-
-@app.command(
-    help="""Run the same verified workloads on trilogue and on NATS, Kafka and Redis, if installed.
-
-    Each system is started on loopback with three copies, in its default and its syncing configuration. Servers are found on the
-    PATH, or through NATS_SERVER, KAFKA_HOME and REDIS_SERVER. For a missing one, an install command is printed.
+    Four closed loops: 1 caller, 64 callers, 256 callers on 10,000 new sessions, and 64 callers that send and then read the last
+    20 messages. Then open loops at 10, 50 and 80 % of the rate of 64 callers, timed from the scheduled send.
     """
-)
+    default_partitions = CHAT_PARTITIONS if address is None else None
+    return {"workloads": _chosen("--workloads", workloads, CHAT_WORKLOADS), "partitions": partitions or default_partitions}
+
+
+@_benchmark("peers.comparison", without=("address",))
 def peers(
     peers: Annotated[str | None, _names("Run only these systems", PEERS)] = None,
     configurations: Annotated[str | None, _names("Run only these configurations of the peers", PEER_CONFIGURATIONS)] = None,
     workloads: Annotated[str | None, _names("Run only these workloads", PEER_WORKLOADS)] = None,
     seconds: WorkloadSeconds = 6,
     warm_up: Annotated[int | None, _duration("Warm-up of each system (a third of --seconds; for Kafka at least 45 s).")] = None,
-    seed: Seed = 1,
-    data: Data = None,
-    json: Json = None,
-    plot: Plot = None,
-) -> None:
-    _run(
-        "compare", module="peers.comparison", peers=None if peers is None else _chosen("--peers", peers, PEERS),
-        configurations=_chosen("--configurations", configurations, PEER_CONFIGURATIONS),
-        workloads=_chosen("--workloads", workloads, PEER_WORKLOADS), seconds=seconds, warm_up=warm_up, seed=seed, data=data,
-        json=json, plot=plot,
-    )  # fmt: skip
+) -> Overrides:
+    """Run the same verified workloads on trilogue and on NATS, Kafka and Redis, if installed.
+
+    Each system is started on loopback with three copies, in its default and its syncing configuration. Servers are found on the
+    PATH, or through NATS_SERVER, KAFKA_HOME and REDIS_SERVER. For a missing one, an install command is printed.
+    """
+    return {
+        "peers": None if peers is None else _chosen("--peers", peers, PEERS),
+        "configurations": _chosen("--configurations", configurations, PEER_CONFIGURATIONS),
+        "workloads": _chosen("--workloads", workloads, PEER_WORKLOADS),
+    }
 
 
-@app.command(help="Measure CPU time per message by partition count, with the same load on a fresh system for each count.")
+@_benchmark("scenarios.scale", without=("address",))
 def scale(
     partitions: Annotated[
         str, typer.Option("--partitions", metavar="1,2,4,8", help="Partition counts to compare.")
@@ -179,236 +186,153 @@ def scale(
     nodes: Annotated[int, _count("Nodes of a simulated Ray cluster on this machine.", limits.NODES_MAX)] = 1,
     messages: Messages = 300_000,
     sessions: Sessions = 256,
-    seed: Seed = 1,
-    data: Data = None,
-    json: Json = None,
-    plot: Plot = None,
-) -> None:
+) -> Overrides:
+    """Measure CPU time per message by partition count, with the same load on a fresh system for each count."""
     counts = [int(part) if part.strip().isdecimal() else 0 for part in partitions.split(",")]
     if not all(1 <= count <= PARTITIONS_MAX for count in counts):
         raise UsageError(f"--partitions {partitions!r}: numbers from 1 to {PARTITIONS_MAX} with commas between, like 1,2,4,8")
-    _run("scale", counts=counts, nodes=nodes, messages=messages, sessions=sessions, seed=seed, data=data, json=json, plot=plot)
+    return {"counts": counts, "partitions": None}
 
 
-@app.command(
-    help="""Measure how long sends stall when an actor is killed, by repeating kill -9 while one client keeps sending.
-
-    A stall lasts from the kill to the first ack of a message submitted after it, in the killed actor's partition. With
-    --address, the actors of that running system are killed, and Ray restarts them.
-    """
-)
+@_benchmark("scenarios.failover")
 def failover(
     kills: Annotated[int, _count("Number of consecutive kills.", limits.KILLS_MAX)] = 20,
     kill: Annotated[VictimRole, typer.Option(metavar="session|store|supervisor", help="Actor to kill.")] = VictimRole.session,
     pause: Annotated[bool, typer.Option("--pause", help="Suspend the actor for 3 s (SIGSTOP) instead of a kill.")] = False,
     partitions: Partitions = None,
-    seed: Seed = 1,
-    address: Address = None,
-    data: Data = None,
-    json: Json = None,
-    plot: Plot = None,
 ) -> None:
-    _run("failover", **locals())
+    """Measure how long sends stall when an actor is killed, by repeating kill -9 while one client keeps sending.
 
-
-@app.command(
-    help="""Measure deliveries per second from one session to many readers, and the lag of the slowest reader.
-
-    Each reader checks that it gets each message once, in order, with the right body.
+    A stall lasts from the kill to the first ack of a message submitted after it, in the killed actor's partition. With
+    --address, the actors of that running system are killed, and Ray restarts them.
     """
-)
+
+
+@_benchmark("scenarios.fanout")
 def fanout(
     readers: Annotated[int, _count("Number of readers of the session.", limits.READERS_MAX)] = 1_000,
     processes: Annotated[int, _count("Number of reader processes.", limits.READER_PROCESSES_MAX)] = 10,
     messages: Messages = 20_000,
     body_bytes: BodyBytes = 256,
-    rate: Annotated[
-        int,
-        _count("Messages per second, or 0 to match the slowest reader.", limits.RATE_PER_S_MAX, 0),
-    ] = 0,
-    seed: Seed = 1,
-    address: Address = None,
-    data: Data = None,
-    json: Json = None,
-    plot: Plot = None,
+    rate: Annotated[int, _count("Messages per second, or 0 to match the slowest reader.", limits.RATE_PER_S_MAX, 0)] = 0,
 ) -> None:
-    _run("fanout", **locals())
+    """Measure deliveries per second from one session to many readers, and the lag of the slowest reader.
+
+    Each reader checks that it gets each message once, in order, with the right body.
+    """
 
 
-@app.command(help="Measure how fast a lagging reader catches up, and the effect on a writer to the same session.")
+@_benchmark("scenarios.fanout")
 def catchup(
     messages: Annotated[int, _count("The reader's backlog, in messages.", limits.MESSAGES_MAX)] = 1_000_000,
     body_bytes: BodyBytes = 256,
     rate: Annotated[int, _count("The writer's messages per second.", limits.RATE_PER_S_MAX)] = 1_000,
-    seed: Seed = 1,
-    address: Address = None,
-    data: Data = None,
-    json: Json = None,
-    plot: Plot = None,
 ) -> None:
-    _run("catchup", module="scenarios.fanout", **locals())
+    """Measure how fast a lagging reader catches up, and the effect on a writer to the same session."""
 
 
-@app.command(help="Measure how fast one session's history is read into an Arrow table from a warm store.")
+@_benchmark("scenarios.bulk_reads", without=("plot",))
 def table(
     messages: Annotated[int, _count("Number of messages in the session.", limits.MESSAGES_MAX)] = 1_000_000,
     body_bytes: BodyBytes = 256,
-    seed: Seed = 1,
-    address: Address = None,
-    data: Data = None,
-    json: Json = None,
 ) -> None:
-    _run("table", module="scenarios.bulk_reads", **locals())
+    """Measure how fast one session's history is read into an Arrow table from a warm store."""
 
 
-@app.command(help="Measure the speed and memory use of a full export to Parquet. Ten million messages need 20 GB of disk.")
+@_benchmark("scenarios.bulk_reads", without=("plot",))
 def export(
-    messages: Messages = 10_000_000,
-    sessions: Sessions = 64,
-    body_bytes: BodyBytes = 256,
-    partitions: Partitions = None,
-    seed: Seed = 1,
-    address: Address = None,
-    data: Data = None,
-    json: Json = None,
+    messages: Messages = 10_000_000, sessions: Sessions = 64, body_bytes: BodyBytes = 256, partitions: Partitions = None
 ) -> None:
-    _run("export", module="scenarios.bulk_reads", **locals())
+    """Measure the speed and memory use of a full export to Parquet. Ten million messages need 20 GB of disk."""
 
 
-@app.command(
-    help="""Compare handlers with plain sends: rate, latency, worker failover, restart time, memory and idle CPU use.
-
-    Each session's state is compared with the messages that were sent to it.
-    """
-)
+@_benchmark("scenarios.handlers", without=("address",))
 def handlers(
     messages: Messages = 500_000,
     sessions: Sessions = 64,
     probes: Annotated[int, _count("Messages to time in each of the three latency tests.", 100_000, 2)] = 2_000,
     kills: Annotated[int, _count("Number of consecutive worker kills.", limits.KILLS_MAX)] = 5,
     seconds: Annotated[int, _seconds("Duration of the idle measurement.")] = 10,
-    seed: Seed = 1,
-    data: Data = None,
-    json: Json = None,
-    plot: Plot = None,
 ) -> None:
-    _run("handlers", **locals())
+    """Compare handlers with plain sends: rate, latency, worker failover, restart time, memory and idle CPU use.
+
+    Each session's state is compared with the messages that were sent to it.
+    """
 
 
-@app.command(help="Measure the HTTP gateway: POST versus a plain send, idle readers, fan-out and unread counts.")
+@_benchmark("scenarios.gateway", without=("seed", "address"))
 def gateway(
     messages: Annotated[int, _count("Number of POSTs, and of plain sends, to time.", 100_000)] = 5_000,
     idle: Annotated[int, _count("Number of idle readers, each on its own session.", 15_000)] = 2_000,
     readers: Annotated[int, _count("Number of readers in the fan-out test.", 15_000)] = 1_000,
     sessions: Annotated[int, _count("Number of sessions in each request for unread counts.", 10_000)] = 10_000,
     seconds: Annotated[int, _seconds("Duration of the idle measurement.")] = 30,
-    data: Data = None,
-    json: Json = None,
-    plot: Plot = None,
 ) -> None:
-    _run("gateway", seed=1, **locals())
+    """Measure the HTTP gateway: POST versus a plain send, idle readers, fan-out and unread counts."""
 
 
-@app.command(help="Measure the CPU use of an idle system, compared with the same number of empty Ray actors.")
+@_benchmark("scenarios.idle", without=("address", "plot"))
 def idle(
     seconds: Annotated[int, _seconds("Duration of the measurement.")] = 60,
     after: Annotated[int, _seconds("Delay between the initial traffic and the measurement.", lowest=0)] = 10,
     partitions: Annotated[int, _count("Number of partitions.", PARTITIONS_MAX)] = 4,
-    seed: Seed = 1,
-    data: Data = None,
-    json: Json = None,
 ) -> None:
-    _run("idle", **locals())
+    """Measure the CPU use of an idle system, compared with the same number of empty Ray actors."""
 
 
-@app.command(
-    help="""Measure the cost of a million idle sessions: memory, restart time and the latency of a cold session.
+@_benchmark("scenarios.sessions", without=("address",))
+def sessions(
+    sessions: Annotated[int, _count("Number of sessions.", limits.SESSIONS_MAX, limits.IDLE_SESSIONS_MIN)] = 1_000_000,
+    body_bytes: BodyBytes = 256,
+) -> None:
+    """Measure the cost of a million idle sessions: memory, restart time and the latency of a cold session.
 
     Each session gets three messages. Then all processes are killed (kill -9) and restarted.
-    """,
-)
-def sessions(
-    sessions: Annotated[
-        int,
-        _count("Number of sessions.", limits.SESSIONS_MAX, limits.IDLE_SESSIONS_MIN),
-    ] = 1_000_000,
-    body_bytes: BodyBytes = 256,
-    seed: Seed = 1,
-    data: Data = None,
-    json: Json = None,
-    plot: Plot = None,
-) -> None:
-    _run("sessions", **locals())
-
-
-@app.command(
-    help="""Replay a recorded conversation with all its senders, read it back, and compare it with the file.
-
-    Each line of the file is {"session", "sender", "sent_at", "text"}; sent_at is milliseconds since 1970.
     """
-)
+
+
+@_benchmark("scenarios.replay")
 def replay(
     file: Annotated[Path, typer.Argument(metavar="FILE", parser=named_path, help="A conversation: .jsonl or .jsonl.gz.")],
     partitions: Partitions = None,
-    seed: Seed = 1,
-    address: Address = None,
-    data: Data = None,
-    json: Json = None,
-    plot: Plot = None,
 ) -> None:
-    _run("replay", **locals())
+    """Replay a recorded conversation with all its senders, read it back, and compare it with the file.
+
+    Each line of the file is {"session", "sender", "sent_at", "text"}; sent_at is milliseconds since 1970.
+    """
 
 
-@app.command(help="Measure the floor, this machine's baseline: blocking sockets, three receivers, one fdatasync per frame.")
-def floor(seed: Seed = 1, data: Data = None, json: Json = None, plot: Plot = None) -> None:
-    _run("floor", **locals())
+@_benchmark("scenarios.floor", without=("address",))
+def floor() -> None:
+    """Measure the floor, this machine's baseline: blocking sockets, three receivers, one fdatasync per frame."""
 
 
-@app.command(
-    name="redis-recipe",
-    help="""Measure the Redis recipe that trilogue replaces: SET NX EX 86400, INCR, XADD (and WAIT), on a private server.
-
-    The messages are sent with redis-py, then read back and verified like trilogue's. A second, small run repeatedly kills the
-    sender, resends the messages that got no response, and counts the messages that are permanently lost.
-    """,
-)
+@_benchmark("scenarios.redis_recipe", without=("address",))
 def redis_recipe(
     messages: Messages = 100_000,
     sessions: Sessions = 64,
     body_bytes: BodyBytes = 256,
     wait: Annotated[
-        int,
-        _count("Start N replicas, and WAIT for them before a message counts as stored.", limits.REPLICAS_MAX, 0),
+        int, _count("Start N replicas, and WAIT for them before a message counts as stored.", limits.REPLICAS_MAX, 0)
     ] = 0,
     crashes: Annotated[
-        int,
-        _count("Number of sender kills in the second run, or 0 to skip that run.", limits.KILLS_MAX, 0),
+        int, _count("Number of sender kills in the second run, or 0 to skip that run.", limits.KILLS_MAX, 0)
     ] = 40,
     compare: Annotated[
         bool, typer.Option("--compare", help="Measure trilogue with the same load right afterwards, and show both.")
     ] = False,
-    seed: Seed = 1,
-    data: Data = None,
-    json: Json = None,
-    plot: Plot = None,
 ) -> None:
-    _run("redis_recipe", **locals())
+    """Measure the Redis recipe that trilogue replaces: SET NX EX 86400, INCR, XADD (and WAIT), on a private server.
+
+    The messages are sent with redis-py, then read back and verified like trilogue's. A second, small run repeatedly kills the
+    sender, resends the messages that got no response, and counts the messages that are permanently lost.
+    """
 
 
 def _run(
-    scenario: str,
-    *,
-    module: str = "",
-    seed: int,
-    data: Path | None,
-    json: Path | None,
-    plot: Path | None = None,
-    address: str | None = None,
-    partitions: int | None = None,
-    nodes: int = 1,
-    store: list[str] | None = None,
-    **options: Any,
-) -> None:
+    module: str, scenario: str, *, data: Path | None, json: Path | None, plot: Path | None = None, seed: int = DEFAULT_SEED,
+    address: str | None = None, partitions: int | None = None, nodes: int = 1, store: list[str] | None = None, **options: Any,
+) -> None:  # fmt: skip
     """Validate the options, run the scenario, report the result, and exit with 1 if verification failed."""
     for option, given in (("--data", data), ("--partitions", partitions), ("--store", store)):
         if address is not None and given:
@@ -435,7 +359,7 @@ def _run(
     state = "nothing was written" + ("" if address is not None else ", and the measured system has been stopped")
     with Progress() as progress, reporting_interruption("measuring", lambda: f"it was {progress.now}; {state}"):
         where = SystemOptions(address, data, partitions or 1, nodes, store or ())
-        function = getattr(importlib.import_module(f"trilogue.bench.{module or 'scenarios.' + scenario}"), scenario)
+        function = getattr(importlib.import_module(f"trilogue.bench.{module}"), scenario)
         outcome = function(Bench(where, seed, progress), **options)
     # Write the files first, because printing fails if stdout has been closed.
     if json is not None:

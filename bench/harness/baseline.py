@@ -143,9 +143,6 @@ def _reap(process: subprocess.Popen[bytes]) -> None:
         process.wait()
 
 
-# ------------------------------------------------------------------ the receiver
-
-
 def preallocate(path: str, size: int) -> int:
     """Create a synced file of `size` zero bytes, so that later writes change no metadata, and return its descriptor."""
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)

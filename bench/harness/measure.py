@@ -6,22 +6,24 @@ import contextlib
 import time
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, Generic, TypeVar
 
 import numpy as np
 
-from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.protocol.errors import Unavailable, counted
 from trilogue.bench import limits
 from trilogue.bench.harness.baseline import HardwareBaseline, measure_baseline
 from trilogue.bench.harness.system import MeasuredSystem, SystemOptions, running_system
-from trilogue.bench.load.driver import Report
-from trilogue.bench.load.machine import commit, machine_facts
+from trilogue.bench.load.driver import ReportType
+from trilogue.bench.load.machine import commit, machine_facts, us_each
 from trilogue.bench.load.subprocesses import BenchSubprocess, ProgressUpdate
 from trilogue.bench.load.workload import Ints
-from trilogue.bench.output.report import BaselineFigures, BenchResult, CpuUs, Latency, Progress
+from trilogue.bench.output.report import CPU_ROLES, BaselineFigures, BenchOutcome, BenchResult, CpuUs, Latency, Progress
 
-ReportType = TypeVar("ReportType", bound=Report)
 Value = TypeVar("Value")
+Work = Callable[..., Coroutine[Any, Any, Value]]
+Monitor = Callable[[BenchSubprocess, Progress], object]
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,9 +44,6 @@ class MeasuredRun(Generic[ReportType]):
     def result(self, command: str, **own: Any) -> BenchResult:
         """Return the result that `--json` writes. `own` holds the keys specific to this command."""
         report, floor = self.report, self.floor
-        used = {
-            role: None if cpu_s is None else round(cpu_s / report.messages * 1e6, 3) for role, cpu_s in report.cpu_s.items()
-        }
         return BenchResult(
             command=command,
             commit=commit(),
@@ -57,10 +56,15 @@ class MeasuredRun(Generic[ReportType]):
             lost=report.verdict.lost,
             duplicated=report.verdict.duplicated,
             reordered=report.verdict.reordered,
-            cpu_us_per_message=CpuUs(used.get("client"), used.get("session"), used.get("store")),
+            cpu_us_per_message=CpuUs(*(us_each(report.cpu_s.get(role), report.messages) for role in CPU_ROLES)),
             floor=BaselineFigures(Latency.of(self.floor_ns).p50, round(floor.messages / floor.seconds, 1)),
             own=own,
         )
+
+    def outcome(self, result: BenchResult, summary: str, **presentation: Any) -> BenchOutcome:
+        """Return the outcome to print and plot. `presentation` sets further fields of `BenchOutcome`."""
+        verified = {"read": f"{counted(result.messages, 'message')} read back", "examples": self.report.verdict.examples}
+        return BenchOutcome(result=result, summary=summary, **verified | presentation)
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,57 +79,35 @@ class Bench:
         """Return a context manager that provides the system to measure."""
         return running_system(self.where, self.progress)
 
+    def baseline(self, directory: Path, part_s: float = limits.FLOOR_PART_S) -> HardwareBaseline:
+        """Measure the hardware baseline on the disk that holds `directory`."""
+        self.progress.phase("measuring the floor")
+        return measure_baseline(directory, part_s)
+
+    def run(self, work: Work[Value], *arguments: Any, monitor: Monitor | None = None, **options: Any) -> Value:
+        """Return the result of ``work(parent, *arguments, **options)``, run in a subprocess that `monitor` watches."""
+        with BenchSubprocess(work, *arguments, **options) as worker:
+            (monitor or show_progress)(worker, self.progress)
+            result: Value = worker.result
+            return result
+
+    def measure(
+        self, system: MeasuredSystem, settings: Mapping[str, Any], work: Work[ReportType], *arguments: Any, **options: Any
+    ) -> MeasuredRun[ReportType]:
+        """`run` the work on `system.target` between two baseline measurements. Raises `Unavailable` if it fails."""
+        floor = self.baseline(system.scratch)
+        before = system.status().get("failovers")
+        report: ReportType = self.run(work, system.target, *arguments, **options)
+        system.check_replicas()
+        after = system.status().get("failovers")
+        floor = floor.merged_with(self.baseline(system.scratch))
+        failovers = after - before if after is not None and before is not None else None
+        return MeasuredRun(report, floor, machine_facts(system.scratch), {**settings, **system.settings}, failovers)
+
 
 def warm_up_count(messages: int) -> int:
     """Return the number of warm-up messages: enough to warm connections and caches, but at most a tenth of the run."""
     return min(limits.WARM_UP_MESSAGES, max(1, messages // 10))
-
-
-def measure(
-    system: MeasuredSystem,
-    progress: Progress,
-    settings: Mapping[str, Any],
-    work: Callable[..., Coroutine[Any, Any, ReportType]],
-    *arguments: Any,
-    attend: Callable[[BenchSubprocess, Progress], Any] | None = None,
-    **options: Any,
-) -> MeasuredRun[ReportType]:
-    """Measure ``work(parent, system.target, *arguments, **options)`` in a subprocess, which `attend` monitors.
-
-    Raises `Unavailable` if the work fails.
-    """
-    progress.phase("measuring the floor")
-    floor = measure_baseline(system.scratch)
-    failovers = system.status().get("failovers")
-    report = run_in_subprocess(progress, work, system.target, *arguments, attend=attend, **options)
-    system.check_replicas()
-    after = system.status().get("failovers")
-    progress.phase("measuring the floor")
-    floor = floor.merged_with(measure_baseline(system.scratch))
-    about = {"partitions": system.partitions, "copies": system.target.copies, "nodes": system.nodes}
-    if system.on_redis:
-        about["stores_on_redis"] = len(system.on_redis)
-    return MeasuredRun(
-        report=report,
-        floor=floor,
-        machine=machine_facts(system.scratch),
-        settings={**settings, **about},
-        failovers=after - failovers if after is not None and failovers is not None else None,
-    )
-
-
-def run_in_subprocess(
-    progress: Progress,
-    work: Callable[..., Coroutine[Any, Any, Value]],
-    *arguments: Any,
-    attend: Callable[[BenchSubprocess, Progress], Any] | None = None,
-    **options: Any,
-) -> Value:
-    """Run ``work(parent, *arguments, **options)`` in a subprocess and return its result."""
-    with BenchSubprocess(work, *arguments, **options) as worker:
-        (attend or show_progress)(worker, progress)
-        result: Value = worker.result
-        return result
 
 
 def show_progress(worker: BenchSubprocess, progress: Progress) -> None:

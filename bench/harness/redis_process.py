@@ -15,9 +15,9 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from types import TracebackType
 
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.bench import limits
@@ -63,7 +63,7 @@ class RedisServer:
         self.start()
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    def __exit__(self, *_: object) -> None:
         self.stop()
 
     @property
@@ -158,6 +158,15 @@ class RedisServer:
         if not log.exists():
             return "it wrote no log (is a setting unknown to it?)"
         return " / ".join(log.read_text(errors="replace")[-LOG_TAIL_BYTES:].split("\n")).strip(" /")
+
+
+@contextmanager
+def replicated_servers(binary: Path, directory: Path, settings: dict[str, str], replicas: int) -> Iterator[list[RedisServer]]:
+    """Yield a primary followed by its replicas, which may not have connected to it yet."""
+    with RedisServer(binary, directory / "primary", settings) as primary, ExitStack() as stack:
+        following = settings | {"replicaof": f"{HOST} {primary.port}"}
+        others = (RedisServer(binary, directory / f"replica-{k}", following) for k in range(replicas))
+        yield [primary, *map(stack.enter_context, others)]
 
 
 def end_with_the_parent() -> None:

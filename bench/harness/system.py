@@ -81,6 +81,12 @@ class MeasuredSystem:
     prefix: str = ""
     on_redis: tuple[str, ...] = ()  # the stores on Redis, which must remain replicas of every partition
 
+    @property
+    def settings(self) -> dict[str, int]:
+        """The system's part of a result's settings."""
+        on_redis = {"stores_on_redis": len(self.on_redis)} if self.on_redis else {}
+        return {"partitions": self.partitions, "copies": self.target.copies, "nodes": self.nodes, **on_redis}
+
     def check_replicas(self) -> None:
         """Raise `Unavailable` if a store on Redis is no longer a replica, which invalidates the measurement."""
         for partition in self.status()["partitions"] if self.on_redis else ():
@@ -172,9 +178,6 @@ def _existing_system(address: str, scratch: Path) -> MeasuredSystem:
     )
 
 
-# ------------------------------------------------------------------ directories
-
-
 @contextlib.contextmanager
 def scratch_directory(where: SystemOptions) -> Iterator[Path]:
     """Yield a temporary directory under `where.data`, or next to the default data directory.
@@ -218,9 +221,6 @@ def _remove_leftovers(base: Path) -> None:
                 clean(known)
         shutil.rmtree(directory, ignore_errors=True)
         lock.release()
-
-
-# ------------------------------------------------------------------ several nodes
 
 
 @contextlib.contextmanager
@@ -270,9 +270,6 @@ def simulated_nodes(count: int, directory: Path) -> Iterator[None]:
             raise LaunchError(f"{count} Ray nodes did not start: {' '.join(str(error).split())[:300]}") from None
         ends.callback(ray.shutdown)
         yield
-
-
-# ------------------------------------------------------------------ a system that outlives the commands that start it
 
 
 class RestartableSystem:
@@ -333,7 +330,7 @@ class RestartableSystem:
 
 @contextlib.contextmanager
 def restartable_system(where: SystemOptions, progress: Progress) -> Iterator[RestartableSystem]:
-    """Yield a `RestartableSystem` system that is not started yet, and stop it on exit."""
+    """Yield a system that is not started yet, and stop it on exit."""
     with scratch_directory(where) as directory:
         system = RestartableSystem(directory, where.partitions)
         try:

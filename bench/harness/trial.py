@@ -19,10 +19,10 @@ from trilogue.bench.load.callers import CallerJob, CallerSample, Shape, serve
 from trilogue.bench.load.checker import Verdict
 from trilogue.bench.load.driver import Report
 from trilogue.bench.load.endpoint import Endpoint
-from trilogue.bench.load.machine import CpuMeter, machine_facts
+from trilogue.bench.load.machine import CpuMeter, machine_facts, us_each
 from trilogue.bench.load.subprocesses import BenchSubprocess
 from trilogue.bench.load.workload import Ints
-from trilogue.bench.output.report import Latency, Progress
+from trilogue.bench.output.report import CPU_ROLES, Latency, Progress
 
 WARM_UP: Final = Shape("warm-up", "warming up", "send", 8, 8)
 LONE: Final = Shape("lone", "send, 1 caller", "send", 1, 1)
@@ -58,7 +58,7 @@ class Measurement:
     @property
     def cpu_us(self) -> dict[str, float | None]:
         """Processor time per operation, by role."""
-        return {role: None if used is None else round(used / self.operations * 1e6, 2) for role, used in self.cpu_s.items()}
+        return {role: us_each(used, self.operations, 2) for role, used in self.cpu_s.items()}
 
     def as_json(self) -> dict[str, Any]:
         """Return the measurement as `--json` writes it."""
@@ -132,7 +132,7 @@ def combined(
     """Return the totals of all measurements, which fill the keys that every benchmark's JSON has."""
     latencies_ns = np.concatenate([one.latencies_ns for one in measurements])
     cpu_s: dict[str, float | None] = {}
-    for role in ("client", "session", "store"):
+    for role in CPU_ROLES:
         known = [used for one in measurements if (used := one.cpu_s.get(role)) is not None]
         cpu_s[role] = sum(known) if len(known) == len(measurements) else None
     report = Report(

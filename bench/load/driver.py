@@ -15,7 +15,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mappin
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from types import TracebackType
 from typing import Any, TypeVar
 
 import numpy as np
@@ -23,7 +22,7 @@ import numpy as np
 from trilogue.actors.protocol.errors import Overloaded, Unavailable
 from trilogue.bench import limits
 from trilogue.bench.load.checker import Acks, Ledger, MessageColumns, ReadChecker, Verdict, rows_of
-from trilogue.bench.load.machine import CpuMeter
+from trilogue.bench.load.machine import CpuMeter, add_cpu_s
 from trilogue.bench.load.subprocesses import Parent
 from trilogue.bench.load.workload import SENDER, Ints, Workload
 from trilogue.client import Ack, Client
@@ -76,6 +75,7 @@ class SteadyReport(Report):
 
 
 ReportType = TypeVar("ReportType", bound=Report)
+Session = TypeVar("Session")
 
 
 def disable_gc() -> None:
@@ -117,10 +117,8 @@ class ClientLoad:
         await self.client.__aenter__()
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        await self.client.__aexit__(kind, error, trace)
+    async def __aexit__(self, *exception: Any) -> None:
+        await self.client.__aexit__(*exception)
 
     # ------------------------------------------------------------------ submitting
 
@@ -236,9 +234,7 @@ class ClientLoad:
         self.began_ns = self.began_ns or began_ns
         yield
         self._span_ns += (self._ended_ns or time.monotonic_ns()) - began_ns
-        for role, used_s in meter.stop().items():
-            before_s = self.cpu_s.get(role, 0.0)
-            self.cpu_s[role] = None if used_s is None or before_s is None else before_s + used_s
+        add_cpu_s(self.cpu_s, meter.stop())
 
     @property
     def seconds(self) -> float:
@@ -298,21 +294,30 @@ async def read_back(
     rows: Callable[[Sequence[Any]], MessageColumns] = rows_of,
 ) -> None:
     """Read these sessions in full, without assuming a page size, and check them against the ledger."""
-    left = iter(sessions)
 
-    async def some() -> None:
-        for session in left:
-            expected, after = ledger.session(session), 0
-            reading = ReadChecker(expected, verdict)
-            while page := await client.history(expected.name, after, limits.PAGE_MESSAGES):
-                reading.take(rows(page))
-                parent.done += len(page)
-                if page[-1].seq <= after:
-                    break  # the seqs did not advance: the checker reports that, and continuing would loop forever
-                after = page[-1].seq
-            reading.end()
+    async def read(session: int) -> None:
+        expected, after = ledger.session(session), 0
+        reading = ReadChecker(expected, verdict)
+        while page := await client.history(expected.name, after, limits.PAGE_MESSAGES):
+            reading.take(rows(page))
+            parent.done += len(page)
+            if page[-1].seq <= after:
+                break  # the seqs did not advance: the checker reports that, and continuing would loop forever
+            after = page[-1].seq
+        reading.end()
 
-    await asyncio.gather(*(some() for _ in range(limits.READ_AT_ONCE_SESSIONS)))
+    await read_each(sessions, read)
+
+
+async def read_each(sessions: Iterable[Session], read: Callable[[Session], Awaitable[None]]) -> None:
+    """Call `read` for every session, with at most `READ_AT_ONCE_SESSIONS` calls in flight."""
+    remaining = iter(sessions)
+
+    async def read_some() -> None:
+        for session in remaining:
+            await read(session)
+
+    await asyncio.gather(*(read_some() for _ in range(limits.READ_AT_ONCE_SESSIONS)))
 
 
 # ------------------------------------------------------------------ entry points of a load subprocess

@@ -48,6 +48,18 @@ def cpu_s_of(pids: Iterable[int]) -> float | None:
     return sum(each.user + each.system for each in times) if times else None
 
 
+def add_cpu_s(total: dict[str, float | None], more: Mapping[str, float | None]) -> None:
+    """Add CPU times to `total`, by role. A sum with an unknown part is unknown."""
+    for role, used_s in more.items():
+        before_s = total.get(role, 0.0)
+        total[role] = None if used_s is None or before_s is None else before_s + used_s
+
+
+def us_each(cpu_s: float | None, count: int, digits: int = 3) -> float | None:
+    """Return the CPU time per operation in µs, or None if it is unknown."""
+    return None if cpu_s is None else round(cpu_s / count * 1e6, digits)
+
+
 def cpu_model() -> str:
     """Return the CPU model name, or the architecture if the model is unknown."""
     try:

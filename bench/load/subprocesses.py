@@ -22,7 +22,6 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import suppress
 from multiprocessing import Pipe
 from multiprocessing.connection import Connection
-from types import TracebackType
 from typing import Any, NamedTuple
 
 import uvloop
@@ -74,6 +73,9 @@ class Parent:
         finally:
             loop.remove_reader(self._pipe.fileno())
             os.set_blocking(self._pipe.fileno(), True)  # uvloop made it non-blocking
+        return self._read()
+
+    def _read(self) -> Any:
         try:
             return self._pipe.recv()
         except (EOFError, ConnectionResetError):
@@ -83,10 +85,7 @@ class Parent:
     def stop_requested(self) -> bool:
         """Whether the parent has requested a stop."""
         if not self._stop_requested and self._pipe.poll():
-            try:
-                self._stop_requested = bool(self._pipe.recv())
-            except (EOFError, ConnectionResetError):
-                os._exit(1)
+            self._stop_requested = bool(self._read())
         return self._stop_requested
 
     async def report_progress(self) -> None:
@@ -155,7 +154,7 @@ class BenchSubprocess:
     def __enter__(self) -> BenchSubprocess:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    def __exit__(self, *_: object) -> None:
         if self.ended:
             with suppress(subprocess.TimeoutExpired):
                 self._process.wait(limits.EXIT_TIMEOUT_S)

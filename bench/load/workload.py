@@ -30,6 +30,7 @@ _NUMBER = struct.Struct("<Q")
 
 Ints = npt.NDArray[np.int64]
 Floats = npt.NDArray[np.float64]
+Bodies = Callable[[Sequence[int]], list[bytes]]  # maps message numbers to their bodies
 Names = npt.NDArray[np.object_]
 Item = tuple[str, bytes, str]  # session, body, sender; a plain tuple, as one is built per message in the timed span
 
@@ -64,7 +65,7 @@ class Workload:
 
     names: Names
     order: Ints
-    bodies: Callable[[Sequence[int]], list[bytes]]
+    bodies: Bodies
     sender_names: Names = field(default_factory=lambda: np.array([SENDER], object))
     sender_order: Ints = field(default_factory=lambda: np.zeros(1, np.int64))
 

@@ -23,6 +23,7 @@ from matplotlib.patheffects import withStroke
 from matplotlib.ticker import FixedFormatter, FixedLocator, FuncFormatter, MaxNLocator, NullLocator
 
 from trilogue.actors.protocol.errors import UsageError
+from trilogue.bench.load.driver import Report
 from trilogue.bench.load.workload import Floats, Ints
 from trilogue.bench.output.report import BenchOutcome, BenchResult
 from trilogue.bench.output.report import figure as format_figure
@@ -143,24 +144,20 @@ def _mark(axes: Axes, x: float, milliseconds: float, colour: str, *, above: bool
 # ------------------------------------------------------------------ rates, bars
 
 
-def over_time(result: BenchResult, acked_at_s: Floats, messages_each: int) -> Panel:
-    """Plot the rate over time from sampled ack times, each of which represents `messages_each` messages."""
+def over_time(result: BenchResult, report: Report) -> Panel:
+    """Plot the rate over time from the sampled ack times, each of which represents `timed_every` messages."""
+    acked_at_s = (report.acked_ns - report.began_ns) / 1e9
 
     def draw(axes: Axes) -> None:
         steps = min(40, max(1, len(acked_at_s) // 20))
         counts, edges = np.histogram(acked_at_s, bins=steps, range=(0, result.seconds))
         unit, label = (1000, "thousand messages/s") if result.messages_per_s >= 10_000 else (1, "messages/s")
-        rates = counts * messages_each / (edges[1] - edges[0]) / unit
+        rates = counts * report.timed_every / (edges[1] - edges[0]) / unit
         seconds, mean = (edges[1:] + edges[:-1]) / 2, result.messages_per_s / unit
         axes.fill_between(seconds, rates, color=BLUE, alpha=0.15, linewidth=0)
         axes.plot(seconds, rates, color=BLUE, linewidth=1.6, label="acks")
-        axes.axhline(
-            mean,
-            color=AMBER,
-            linewidth=1.6,
-            linestyle=(0, (4, 3)),
-            label=f"mean {mean:,.0f}" if mean >= 100 else f"mean {mean:.3g}",
-        )
+        mean_label = f"mean {mean:,.0f}" if mean >= 100 else f"mean {mean:.3g}"
+        axes.axhline(mean, color=AMBER, linewidth=1.6, linestyle=(0, (4, 3)), label=mean_label)
         axes.set(title="Acks over time", xlabel="seconds since the first send", ylabel=label)
         axes.set_ylim(0, max(*rates, mean) * 1.1)
         axes.set_xlim(0, result.seconds)

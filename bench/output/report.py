@@ -9,7 +9,6 @@ import json
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
-from types import TracebackType
 from typing import Any
 
 import numpy as np
@@ -23,6 +22,9 @@ from trilogue.actors.protocol.errors import UsageError, counted
 from trilogue.bench.load.checker import Verdict
 from trilogue.bench.load.workload import Ints
 from trilogue.cluster.console import OutputConsole
+
+CPU_ROLES = ("client", "session", "store")
+Row = tuple[str, str | Text, str]  # name, value, explanation
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,18 +95,18 @@ class BenchResult:
     def as_json(self) -> dict[str, Any]:
         """Return the JSON object, with the `own` keys appended at the top level."""
         values = {one.name: _plain(getattr(self, one.name)) for one in fields(self) if one.name not in ("rows", "own")}
-        return {**values, "rows": [row.as_row() for row in self.rows], **_plain(self.own)}
-
-    def as_row(self) -> dict[str, Any]:
-        """Return the JSON object without `rows`, for nesting in another result."""
-        values = self.as_json()
-        del values["rows"]
-        return values
+        rows = [{key: value for key, value in row.as_json().items() if key != "rows"} for row in self.rows]
+        return {**values, "rows": rows, **_plain(self.own)}
 
     @property
     def baseline_ratio(self) -> float:
         """The rate as a fraction of the baseline rate."""
         return self.messages_per_s / self.floor.messages_per_s
+
+    @property
+    def rate_summary(self) -> str:
+        """The headline of a load that was sent at the maximum rate."""
+        return f"{self.messages_per_s:,.0f} messages/s, {self.baseline_ratio:.2f} × the floor"
 
 
 def _plain(value: Any) -> Any:
@@ -115,24 +117,21 @@ def _plain(value: Any) -> Any:
     return asdict(value) if hasattr(value, "__dataclass_fields__") else value
 
 
-# ------------------------------------------------------------------ for people
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BenchOutcome:
     """A result and its human-readable presentation.
 
-    `summary` is the headline, and `read` describes what was verified. `rows` are (name, value, explanation) and precede the
-    standard rows, unless `tables` replaces them all. `span` describes the interval over which the rate was measured. `also`
-    counts additional anomalies. `panels` are plotted from left to right, and a nested list is stacked vertically.
+    `summary` is the headline, and `read` describes what was verified. `rows` precede the standard rows, unless `tables`
+    replaces them all. `span` describes the interval over which the rate was measured. `also` counts additional anomalies.
+    `panels` are plotted from left to right, and a nested list is stacked vertically.
     """
 
     result: BenchResult
     summary: str
     read: str = ""
-    rows: Sequence[tuple[str, str | Text, str]] = ()
+    rows: Sequence[Row] = ()
     span: str = "first send to last ack"
-    roles: Mapping[str, str] = field(default_factory=lambda: {"client": "client", "session": "session", "store": "store"})
+    roles: Mapping[str, str] = field(default_factory=lambda: {role: role for role in CPU_ROLES})
     also: Mapping[str, int] = field(default_factory=dict)
     examples: Sequence[str] = ()
     tables: Sequence[RenderableType] = ()
@@ -176,19 +175,11 @@ def show(outcome: BenchOutcome, console: Console) -> None:
         console.print()
     if not outcome.tables:
         console.print(_scale_table(result.rows) if result.rows else _single_run_table(outcome))
-    settings = " · ".join(
-        f"{name.replace('_per_s', '/s').replace('_', ' ')} {value}" for name, value in result.settings.items()
-    )
-    for line in (settings, machine_line(result.machine), f"commit {result.commit}"):
+    names = (name.replace("_per_s", "/s").replace("_", " ") for name in result.settings)
+    settings = " · ".join(f"{name} {value}" for name, value in zip(names, result.settings.values(), strict=True))
+    machine = "{cpu} · {cores} cores · {memory_gib} GiB · {kernel} · Python {python} · {filesystem}".format_map(result.machine)
+    for line in (settings, machine, f"commit {result.commit}"):
         console.print(Text(line, style="dim"), soft_wrap=True)
-
-
-def machine_line(machine: Mapping[str, Any]) -> str:
-    """Format the machine description as one line."""
-    return (
-        f"{machine['cpu']} · {machine['cores']} cores · {machine['memory_gib']} GiB · {machine['kernel']} · "
-        f"Python {machine['python']} · {machine['filesystem']}"
-    )
 
 
 def _single_run_table(outcome: BenchOutcome) -> Table:
@@ -216,13 +207,12 @@ def _scale_table(rows: Sequence[BenchResult]) -> Table:
         table.add_column(heading, justify="right", no_wrap=True)
     for row in rows:
         cpu = row.cpu_us_per_message
-        found = f"{row.lost}/{row.duplicated}/{row.reordered}"
         table.add_row(
             str(row.own["partitions"]),
             f"{row.messages_per_s:,.0f}",
             f"{row.baseline_ratio:.2f}",
             *("–" if used is None else f"{used:.2f}" for used in (cpu.client, cpu.session, cpu.store, cpu.total)),
-            Text(found, "green" if found == "0/0/0" else "bold red"),
+            verdict_cell(row),
         )
     return table
 
@@ -241,7 +231,7 @@ def figure(value: float | None) -> str:
     return "–" if value is None else f"{value:,.{0 if value >= 100 else 1 if value >= 10 else 2}f}"
 
 
-def verdict_cell(verdict: Verdict) -> Text:
+def verdict_cell(verdict: Verdict | BenchResult) -> Text:
     """Format the counts of lost, duplicated and reordered messages."""
     found = f"{verdict.lost}/{verdict.duplicated}/{verdict.reordered}"
     return Text(found, "green" if found == "0/0/0" else "bold red")
@@ -276,5 +266,5 @@ class Progress:
         self._bars.start()
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    def __exit__(self, *_: object) -> None:
         self._bars.stop()

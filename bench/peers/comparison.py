@@ -8,11 +8,10 @@ from dataclasses import replace
 from typing import Final
 
 from trilogue.actors.protocol.errors import LaunchError, Unavailable
-from trilogue.bench import limits
-from trilogue.bench.harness.baseline import measure_baseline
 from trilogue.bench.harness.measure import Bench
 from trilogue.bench.harness.system import scratch_directory
 from trilogue.bench.harness.trial import CLOSED_LOOPS, WARM_UP, Trial, combined
+from trilogue.bench.limits import BODY_BYTES
 from trilogue.bench.load.callers import Shape
 from trilogue.bench.load.checker import Verdict
 from trilogue.bench.output.report import BenchOutcome
@@ -31,7 +30,7 @@ SHAPES: Final = (*CLOSED_LOOPS, PIPELINED, FAILOVER)  # the failover comes last,
 BEFORE_KILL_S: Final = 1.0
 
 
-def compare(
+def peers(
     bench: Bench, *, peers: Collection[str] | None, configurations: Collection[str], workloads: Collection[str], seconds: int,
     warm_up: int | None,
 ) -> BenchOutcome:  # fmt: skip
@@ -43,8 +42,7 @@ def compare(
     shapes = [shape for shape in SHAPES if shape.name in workloads]
     results, failures = list[SystemResult](), dict[str, str]()
     with scratch_directory(bench.where) as scratch:
-        bench.progress.phase("measuring the floor")
-        floor = measure_baseline(scratch)
+        floor = bench.baseline(scratch)
         for peer in chosen:
             # A system with a single configuration runs it whichever is chosen.
             for configuration in [] if peer.name in missing else [c for c in peer.acks if c in configurations] or peer.acks:
@@ -61,8 +59,8 @@ def compare(
         verdict = Verdict()
         for result in results:
             verdict.add(result.verdict)
-        settings = {"seconds_each": seconds, "body_bytes": limits.BODY_BYTES, "partitions": PARTITIONS, "seed": bench.seed}
-        run = combined(measurements, verdict, floor.merged_with(measure_baseline(scratch)), scratch, settings)
+        settings = {"seconds_each": seconds, "body_bytes": BODY_BYTES, "partitions": PARTITIONS, "seed": bench.seed}
+        run = combined(measurements, verdict, floor.merged_with(bench.baseline(scratch)), scratch, settings)
     return output.outcome(run, shapes, results, missing, failures)
 
 
@@ -82,8 +80,6 @@ def _measure(
                 continue
             if shape is PIPELINED:
                 trial.run(replace(shape, title=WARM_UP.title), min(warm_up_s / 2, seconds))
-            is_kill = shape is FAILOVER
-            measurements[shape.name] = (
-                trial.run(shape, BEFORE_KILL_S, deployment.leader()) if is_kill else trial.run(shape, seconds)
-            )
+            duration_s, victims = (BEFORE_KILL_S, deployment.leader()) if shape is FAILOVER else (seconds, ())
+            measurements[shape.name] = trial.run(shape, duration_s, victims)
         return SystemResult(peer, configuration, deployment.version, warm_up_s, measurements, trial.verify())

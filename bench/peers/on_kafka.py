@@ -10,7 +10,6 @@ import shutil
 import threading
 from collections.abc import AsyncIterator, Awaitable, Collection, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager, closing, contextmanager, suppress
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -18,7 +17,7 @@ from typing import Any, Final
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.bench import limits
 from trilogue.bench.harness.redis_process import HOST
-from trilogue.bench.load.endpoint import LogConnection, Outgoing, Visitor
+from trilogue.bench.load.endpoint import Endpoint, LogConnection, Outgoing, Visitor
 from trilogue.bench.output.report import Progress
 from trilogue.bench.peers.peer import PARTITIONS, Peer, PeerDeployment, free_ports, missing_library, server, wait_until
 
@@ -76,7 +75,7 @@ class _AsyncProducer:
                 future.set_exception(Unavailable(str(error)))
 
 
-class _KafkaConnection:
+class _KafkaConnection(LogConnection):
     burst_messages = 1_000
     bursts_in_flight = 64
 
@@ -122,9 +121,6 @@ class _KafkaConnection:
             produce(TOPIC, body, session, on_delivery=partial(delivered, k))
         return acked()
 
-    async def recent(self, session: str, count: int) -> list[bytes]:
-        raise Unavailable(KAFKA.unsupported["history"])
-
     async def read(self, sessions: Collection[str], visit: Visitor) -> None:
         from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, TopicPartition
 
@@ -144,22 +140,10 @@ class _KafkaConnection:
                 await asyncio.sleep(0)
 
 
-@dataclass(frozen=True, slots=True)
-class KafkaEndpoint:
-    """The brokers' ports."""
-
-    ports: Sequence[int]
-    counts_from_one: bool = False
-
-    @property
-    def settings(self) -> dict[str, Any]:
-        """The settings that all clients share."""
-        return {"bootstrap.servers": ",".join(f"{HOST}:{port}" for port in self.ports), **CLIENT_SETTINGS}
-
-    @asynccontextmanager
-    async def connect(self) -> AsyncIterator[LogConnection]:
-        with closing(_KafkaConnection(self.settings)) as connection:
-            yield connection
+@asynccontextmanager
+async def _connect(settings: dict[str, Any]) -> AsyncIterator[LogConnection]:
+    with closing(_KafkaConnection(settings)) as connection:
+        yield connection
 
 
 def _main_jar() -> Path | None:
@@ -243,14 +227,15 @@ def _deploy(directory: Path, configuration: str, progress: Progress) -> Iterator
                 raise one.failure()
         command = [java, *JVM_OPTIONS, "-cp", f"{jar.parent}/*", "kafka.Kafka"]
         servers = [stack.enter_context(server([*command, file], file.with_suffix(".log"))) for file in files]
-        endpoint, pids = KafkaEndpoint(ports), [one.process.pid for one in servers]
+        pids = [one.process.pid for one in servers]
+        settings = {"bootstrap.servers": ",".join(f"{HOST}:{port}" for port in ports), **CLIENT_SETTINGS}
 
         def leader() -> list[int]:
-            admin = AdminClient(endpoint.settings)
+            admin = AdminClient(dict(settings))
             return [pids[wait_until(lambda: _leaders(admin, syncs=configuration == "syncing"), "Kafka's topic", servers)[0]]]
 
         leader()
-        yield PeerDeployment(endpoint, jar.stem.partition("-")[2], {"server": pids}, leader)
+        yield PeerDeployment(Endpoint(partial(_connect, settings)), jar.stem.partition("-")[2], {"server": pids}, leader)
 
 
 KAFKA: Final = Peer(

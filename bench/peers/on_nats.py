@@ -8,14 +8,13 @@ import secrets
 import time
 from collections.abc import AsyncIterator, Awaitable, Collection, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager, contextmanager
-from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from trilogue.actors.protocol.errors import Unavailable
 from trilogue.bench import limits
 from trilogue.bench.harness.redis_process import HOST, find_server
-from trilogue.bench.load.endpoint import LogConnection, Outgoing, Visitor
+from trilogue.bench.load.endpoint import Endpoint, LogConnection, Outgoing, Visitor
 from trilogue.bench.output.report import Progress
 from trilogue.bench.peers.peer import Peer, PeerDeployment, free_ports, is_program, missing_library, server, wait_until
 
@@ -43,7 +42,7 @@ async def _client(ports: Sequence[int], *, reconnect: bool = True) -> AsyncItera
         await client.close()
 
 
-class _NatsConnection:
+class _NatsConnection(LogConnection):
     burst_messages = 500
     bursts_in_flight = 8
 
@@ -51,9 +50,6 @@ class _NatsConnection:
         from nats.errors import Error
 
         self._client, self._stream, self._error = client, client.jetstream(timeout=limits.STUCK_S), Error
-
-    def tune(self, callers: int) -> None:
-        """No setting depends on the number of callers."""
 
     async def send(self, session: str, number: int, body: bytes) -> int:
         subject, headers = f"{STREAM}.{session}", {"Nats-Msg-Id": f"{session}-{number}"}
@@ -87,9 +83,6 @@ class _NatsConnection:
         ack = await self._stream.publish(f"{STREAM}.{session}", body, headers=headers)
         return range(ack.seq - len(burst) + 1, ack.seq + 1)
 
-    async def recent(self, session: str, count: int) -> list[bytes]:
-        raise Unavailable(NATS.unsupported["history"])
-
     async def read(self, sessions: Collection[str], visit: Visitor) -> None:
         from nats.js.api import AckPolicy, ConsumerConfig
 
@@ -103,17 +96,10 @@ class _NatsConnection:
                     visit(session, message.metadata.sequence.stream, message.data)
 
 
-@dataclass(frozen=True, slots=True)
-class NatsEndpoint:
-    """The servers' client ports. The stream's leader comes first, which saves every request a hop."""
-
-    ports: Sequence[int]
-    counts_from_one: bool = False
-
-    @asynccontextmanager
-    async def connect(self) -> AsyncIterator[LogConnection]:
-        async with _client(self.ports) as client:
-            yield _NatsConnection(client)
+@asynccontextmanager
+async def _connect(ports: Sequence[int]) -> AsyncIterator[LogConnection]:
+    async with _client(ports) as client:
+        yield _NatsConnection(client)
 
 
 def _has_atomic_batches(client: Any) -> bool:
@@ -162,7 +148,7 @@ def _deploy(directory: Path, configuration: str, progress: Progress) -> Iterator
 
         leader, version = describe()
         pids = [one.process.pid for one in servers]
-        endpoint = NatsEndpoint(ports[leader:] + ports[:leader])
+        endpoint = Endpoint(partial(_connect, ports[leader:] + ports[:leader]))  # the leader first, to save a hop
         yield PeerDeployment(endpoint, version, {"server": pids}, lambda: [pids[describe()[0]]])
 
 

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Awaitable, Collection, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager, contextmanager
-from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -13,8 +12,9 @@ import redis
 import redis.asyncio
 
 from trilogue.bench import limits
-from trilogue.bench.harness.redis_process import HOST, RedisServer, find_server
-from trilogue.bench.load.endpoint import TOO_FEW_COPIES, LogConnection, Outgoing, Visitor
+from trilogue.bench.harness.redis_process import HOST, find_server, replicated_servers
+from trilogue.bench.load.driver import read_each
+from trilogue.bench.load.endpoint import TOO_FEW_COPIES, Endpoint, LogConnection, Outgoing, Visitor
 from trilogue.bench.output.report import Progress
 from trilogue.bench.peers.peer import Peer, PeerDeployment, is_program, wait_until
 
@@ -28,15 +28,12 @@ def _position(entry_id: bytes) -> int:
     return int(milliseconds) << 20 | int(counter)
 
 
-class _RedisConnection:
+class _RedisConnection(LogConnection):
     burst_messages = 1_000
     bursts_in_flight = 1  # only one connection keeps the order, and WAIT blocks it
 
     def __init__(self, client: Any) -> None:
         self._client = client
-
-    def tune(self, callers: int) -> None:
-        """No setting depends on the number of callers."""
 
     async def send(self, session: str, number: int, body: bytes) -> int:
         return (await self._append([(session, number, body)]))[0]
@@ -55,36 +52,24 @@ class _RedisConnection:
         return [fields[b"b"] for _, fields in reversed(await self._client.xrevrange(session, count=count))]
 
     async def read(self, sessions: Collection[str], visit: Visitor) -> None:
-        remaining = iter(sessions)
+        async def read_session(session: str) -> None:
+            start = b"-"
+            while True:
+                page = await self._client.xrange(session, start, count=limits.PAGE_MESSAGES)
+                for entry_id, fields in page:
+                    visit(session, _position(entry_id), fields[b"b"])
+                if len(page) < limits.PAGE_MESSAGES:
+                    return
+                start = b"(" + page[-1][0]
 
-        async def read_some() -> None:
-            for session in remaining:
-                start = b"-"
-                while True:
-                    page = await self._client.xrange(session, start, count=limits.PAGE_MESSAGES)
-                    for entry_id, fields in page:
-                        visit(session, _position(entry_id), fields[b"b"])
-                    if len(page) < limits.PAGE_MESSAGES:
-                        break
-                    start = b"(" + page[-1][0]
-
-        await asyncio.gather(*(read_some() for _ in range(limits.READ_AT_ONCE_SESSIONS)))
+        await read_each(sessions, read_session)
 
 
-@dataclass(frozen=True, slots=True)
-class RedisEndpoint:
-    """The primary."""
-
-    port: int
-    counts_from_one: bool = False
-
-    @asynccontextmanager
-    async def connect(self) -> AsyncIterator[LogConnection]:
-        # A socket timeout would cost a timer per command; the benchmark has its own deadline.
-        async with redis.asyncio.Redis(
-            host=HOST, port=self.port, max_connections=CONNECTIONS_MAX, socket_timeout=None
-        ) as client:
-            yield _RedisConnection(client)
+@asynccontextmanager
+async def _connect(port: int) -> AsyncIterator[LogConnection]:
+    # A socket timeout would cost a timer per command; the benchmark has its own deadline.
+    async with redis.asyncio.Redis(host=HOST, port=port, max_connections=CONNECTIONS_MAX, socket_timeout=None) as client:
+        yield _RedisConnection(client)
 
 
 def _binary() -> Path | None:
@@ -100,10 +85,7 @@ def _missing() -> list[str]:
 def _deploy(directory: Path, configuration: str, progress: Progress) -> Iterator[PeerDeployment]:
     binary, settings = _binary(), SETTINGS[configuration]
     assert binary is not None
-    with ExitStack() as stack:
-        servers = [stack.enter_context(RedisServer(binary, directory / "primary", settings))]
-        following = settings | {"replicaof": f"{HOST} {servers[0].port}"}
-        servers += [stack.enter_context(RedisServer(binary, directory / f"replica-{k}", following)) for k in range(REPLICAS)]
+    with replicated_servers(binary, directory, settings, REPLICAS) as servers, ExitStack() as stack:
         client: Any = stack.enter_context(redis.Redis(host=HOST, port=servers[0].port))
 
         def is_replicating() -> bool:
@@ -112,7 +94,7 @@ def _deploy(directory: Path, configuration: str, progress: Progress) -> Iterator
         wait_until(is_replicating, "Redis replication")
         about = client.info("server")
         version = f"Valkey {about['valkey_version']}" if "valkey_version" in about else str(about["redis_version"])
-        yield PeerDeployment(RedisEndpoint(servers[0].port), version, {"server": [one.pid for one in servers]})
+        yield PeerDeployment(Endpoint(partial(_connect, servers[0].port)), version, {"server": [one.pid for one in servers]})
 
 
 REDIS: Final = Peer(

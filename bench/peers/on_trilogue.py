@@ -9,7 +9,7 @@ from typing import Final
 
 from trilogue.actors.release import RELEASE
 from trilogue.bench.harness.system import SystemOptions, running_system
-from trilogue.bench.load.endpoint import TrilogueEndpoint
+from trilogue.bench.load.endpoint import trilogue_endpoint
 from trilogue.bench.output.report import Progress
 from trilogue.bench.peers.peer import PARTITIONS, Peer, PeerDeployment
 
@@ -24,7 +24,7 @@ def _deploy(directory: Path, configuration: str, progress: Progress) -> Iterator
             partition = status["partitions"][0]
             return [status["actors"][name]["pid"] for name in (partition["actor"], partition["stores"][0])]
 
-        yield PeerDeployment(TrilogueEndpoint(system.target), RELEASE, system.target.pids, leader)
+        yield PeerDeployment(trilogue_endpoint(system.target), RELEASE, system.target.pids, leader)
 
 
 TRILOGUE: Final = Peer("trilogue", acks={"default": "three copies, all synced"}, missing=list, deploy=_deploy)

@@ -10,7 +10,6 @@ from rich.console import RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from trilogue.actors.protocol.errors import counted
 from trilogue.bench.harness.measure import MeasuredRun
 from trilogue.bench.harness.trial import LONE, Measurement
 from trilogue.bench.load.callers import Shape
@@ -62,10 +61,9 @@ def outcome(
     names = list(dict.fromkeys(one.peer.name for one in results))
     panels = [_panel(shape, results) for shape in shapes]
     columns: list[Any] = [panels[0::2], panels[1::2]] if len(panels) > 1 else panels
-    return BenchOutcome(
-        result=result,
-        summary=f"The same work on {', '.join(names)}",
-        read=f"{counted(result.messages, 'message')} read back",
+    return run.outcome(
+        result,
+        f"The same work on {', '.join(names)}",
         also={"failed systems": len(failures)} if failures else {},
         examples=[*run.report.verdict.examples, *(f"{name}: {error}" for name, error in failures.items())],
         tables=[*(part for shape in shapes for part in _workload(shape, results)), _acks(results), *notes],

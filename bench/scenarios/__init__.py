@@ -1,1 +1,1 @@
-"""The benchmarks, one for each module."""
+"""The benchmarks: one module for each, or for a closely related pair. Their own loads are in ``loads``."""

@@ -3,7 +3,7 @@
 import tempfile
 
 from trilogue.actors.protocol.errors import UsageError, counted
-from trilogue.bench.harness.measure import Bench, measure, run_in_subprocess
+from trilogue.bench.harness.measure import Bench
 from trilogue.bench.load.driver import send_all
 from trilogue.bench.load.workload import at_random, in_rounds
 from trilogue.bench.output.report import BenchOutcome, spread
@@ -15,43 +15,31 @@ def table(bench: Bench, *, messages: int, body_bytes: int) -> BenchOutcome:
     settings = {"table_messages": messages, "body_bytes": body_bytes, "seed": bench.seed}
     with bench.system() as system:
         workload = at_random(messages, 1, body_bytes, bench.seed, system.prefix)
-        run = measure(system, bench.progress, settings, read_tables, workload)
+        run = bench.measure(system, settings, read_tables, workload)
     seconds = (run.report.waits_ns / 1e9).tolist()
     result = run.result("table", tables=len(seconds), table_s=spread(seconds))
     slowest = f"{messages / max(seconds):,.0f} in the slowest of {len(seconds)}"
-    return BenchOutcome(
-        result=result,
-        summary=f"{result.messages_per_s:,.0f} messages/s into Arrow tables ({slowest})",
-        read=f"{counted(result.messages, 'message')} read back",
-        span="from the call to the table",
-        examples=run.report.verdict.examples,
-    )
+    summary = f"{result.messages_per_s:,.0f} messages/s into Arrow tables ({slowest})"
+    return run.outcome(result, summary, span="from the call to the table")
 
 
 def export(bench: Bench, *, messages: int, sessions: int, body_bytes: int) -> BenchOutcome:
     """Measure a full export to Parquet files on the stores' disk, run in a separate process."""
     if messages < sessions:
         raise UsageError(f"--messages {messages}: at least one for each of {sessions} sessions")
-    each = messages // sessions
     settings = {"sessions": sessions, "body_bytes": body_bytes, "seed": bench.seed}
     with bench.system() as system, tempfile.TemporaryDirectory(dir=system.scratch, prefix="export-") as directory:
-        workload = in_rounds(each, sessions, body_bytes, bench.seed, system.prefix)
-        filled = run_in_subprocess(bench.progress, send_all, system.target, workload, is_read_back=False)
+        workload = in_rounds(messages // sessions, sessions, body_bytes, bench.seed, system.prefix)
+        filled = bench.run(send_all, system.target, workload, is_read_back=False)
         by_name = bench.where.address is not None
-        run = measure(system, bench.progress, settings, export_all, workload, directory, by_name=by_name)
+        run = bench.measure(system, settings, export_all, workload, directory, by_name=by_name)
     report = run.report
     report.verdict.add(filled.verdict)
     grew_mib = round(report.grew_bytes / (1 << 20), 1)
     result = run.result("export", grew_mib=grew_mib, files=report.files, file_bytes=report.file_bytes)
-    files = counted(report.files, "Parquet file")
-    return BenchOutcome(
-        result=result,
-        summary=f"{result.messages_per_s:,.0f} messages/s into {files}, {grew_mib:,.0f} MiB above start",
-        read=f"{counted(result.messages, 'message')} read back",
-        rows=[
-            ("memory", f"{grew_mib:+,.0f} MiB", "peak resident growth of the exporting process"),
-            ("files", f"{report.files:,}", f"{report.file_bytes / 1e6:,.0f} MB; every row read back by pyarrow alone"),
-        ],
-        span="from the call to the last file",
-        examples=report.verdict.examples,
-    )
+    rows = [
+        ("memory", f"{grew_mib:+,.0f} MiB", "peak resident growth of the exporting process"),
+        ("files", f"{report.files:,}", f"{report.file_bytes / 1e6:,.0f} MB; every row read back by pyarrow alone"),
+    ]
+    rate = f"{result.messages_per_s:,.0f} messages/s into {counted(report.files, 'Parquet file')}"
+    return run.outcome(result, f"{rate}, {grew_mib:,.0f} MiB above start", rows=rows, span="from the call to the last file")

@@ -8,18 +8,15 @@ from typing import Any, Final
 
 from rich.table import Table
 
-from trilogue.actors.protocol.errors import counted
-from trilogue.bench import limits
-from trilogue.bench.harness.baseline import measure_baseline
 from trilogue.bench.harness.measure import Bench
 from trilogue.bench.harness.trial import CALLERS, CLOSED_LOOPS, LONE, WARM_UP, Measurement, Trial, combined
+from trilogue.bench.limits import BODY_BYTES
 from trilogue.bench.load.callers import Shape
-from trilogue.bench.load.endpoint import TrilogueEndpoint
+from trilogue.bench.load.endpoint import trilogue_endpoint
 from trilogue.bench.output import plots
-from trilogue.bench.output.report import BenchOutcome, Latency, figure, table_of, verdict_cell
+from trilogue.bench.output.report import CPU_ROLES, BenchOutcome, Latency, figure, table_of, verdict_cell
 
 LOAD_PERCENTS: Final = (10, 50, 80)
-ROLES: Final = ("client", "session", "store")
 
 
 def chat(bench: Bench, *, workloads: Collection[str], seconds: int, processes: int) -> BenchOutcome:
@@ -27,20 +24,17 @@ def chat(bench: Bench, *, workloads: Collection[str], seconds: int, processes: i
     is_open = "open-loop" in workloads
     shapes = [shape for shape in CLOSED_LOOPS if shape.name in workloads or (is_open and shape in (LONE, CALLERS))]
     with bench.system() as system, ExitStack() as stack:
-        bench.progress.phase("measuring the floor")
-        floor = measure_baseline(system.scratch)
-        endpoint, pids = TrilogueEndpoint(system.target), system.target.pids
+        floor = bench.baseline(system.scratch)
+        endpoint, pids = trilogue_endpoint(system.target), system.target.pids
         trial = Trial(stack, endpoint, pids, bench.progress, seed=bench.seed, processes=processes, prefix=system.prefix)
         trial.run(WARM_UP, seconds / 3)
         closed = {shape: trial.run(shape, seconds) for shape in shapes}
         opened = {percent: trial.run(_open_loop(percent, closed[CALLERS]), seconds) for percent in LOAD_PERCENTS if is_open}
         verdict = trial.verify()
-        settings = {
-            "seconds_each": seconds, "processes": processes, "body_bytes": limits.BODY_BYTES, "seed": bench.seed,
-            "partitions": system.partitions, "copies": system.target.copies, "nodes": system.nodes,
-        }  # fmt: skip
+        settings = {"seconds_each": seconds, "processes": processes, "body_bytes": BODY_BYTES, "seed": bench.seed}
         measurements = [*closed.values(), *opened.values()]
-        run = combined(measurements, verdict, floor.merged_with(measure_baseline(system.scratch)), system.scratch, settings)
+        floor = floor.merged_with(bench.baseline(system.scratch))
+        run = combined(measurements, verdict, floor, system.scratch, settings | system.settings)
     ratio = round(opened[50].latency_ms.p99 / closed[LONE].latency_ms.p50, 2) if is_open else None
     result = run.result(
         "chat",
@@ -52,16 +46,8 @@ def chat(bench: Bench, *, workloads: Collection[str], seconds: int, processes: i
     summary = f"{first.per_s:,.0f}/s ({first.shape.title})"
     if ratio is not None:
         summary += f"; at half that rate, p99 is {ratio:.1f} × a lone send's p50"
-    return BenchOutcome(
-        result=result,
-        summary=summary,
-        read=f"{counted(result.messages, 'message')} read back",
-        examples=verdict.examples,
-        tables=[_table(measurements), *([_schedule_table(opened)] if opened else [])],
-        panels=_panels(list(closed.values()), opened),
-        widths=(1, 1),
-        height=5.4,
-    )
+    tables = [_table(measurements), *([_schedule_table(opened)] if opened else [])]
+    return run.outcome(result, summary, tables=tables, panels=_panels([*closed.values()], opened), widths=(1, 1), height=5.4)
 
 
 def _open_loop(percent: int, maximum: Measurement) -> Shape:
@@ -74,10 +60,10 @@ def _open_loop_json(percent: int, one: Measurement) -> dict[str, Any]:
 
 
 def _table(measurements: Sequence[Measurement]) -> Table:
-    table = table_of("workload", "per s", "p50\nms", "p99\nms", *(f"{role}\nµs" for role in ROLES), "lost/dup\n/reord")
+    table = table_of("workload", "per s", "p50\nms", "p99\nms", *(f"{role}\nµs" for role in CPU_ROLES), "lost/dup\n/reord")
     for one in measurements:
         latency, cpu_us = one.latency_ms, one.cpu_us
-        figures = (one.per_s, latency.p50, latency.p99, *(cpu_us.get(role) for role in ROLES))
+        figures = (one.per_s, latency.p50, latency.p99, *(cpu_us.get(role) for role in CPU_ROLES))
         table.add_row(one.shape.title, *map(figure, figures), verdict_cell(one.verdict))
     return table
 

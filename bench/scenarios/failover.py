@@ -28,14 +28,16 @@ import psutil
 
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable, UsageError, counted
 from trilogue.bench import limits
-from trilogue.bench.harness.measure import Bench, measure, show_progress
+from trilogue.bench.harness.measure import Bench, show_progress
 from trilogue.bench.harness.system import LOOPBACK, MeasuredSystem, Status, is_local
+from trilogue.bench.limits import BODY_BYTES
 from trilogue.bench.load.driver import SteadyReport, send_steadily
 from trilogue.bench.load.subprocesses import BenchSubprocess
 from trilogue.bench.load.workload import Ints, over_partitions
 from trilogue.bench.output import plots
 from trilogue.bench.output.report import BenchOutcome, Progress, spread
 
+VICTIMS = {"session": "the partition's SessionActor", "store": "a store of the partition", "supervisor": "the Supervisor"}
 MS: Final = 1_000_000
 STEP_MS: Final = 10.0
 BEFORE_MS: Final = 200.0
@@ -64,52 +66,45 @@ class Fault(NamedTuple):
 def failover(bench: Bench, *, kills: int, kill: str, pause: bool) -> BenchOutcome:
     """Measure how long acks stall when actors are killed in turn while one client keeps sending."""
     settings = {
-        "kill": kill, "pause_s": limits.PAUSE_S if pause else 0, "sessions": 64, "body_bytes": limits.BODY_BYTES, "outbox": "memory",
+        "kill": kill, "pause_s": limits.PAUSE_S if pause else 0, "sessions": 64, "body_bytes": BODY_BYTES, "outbox": "memory",
         "offered_messages_per_s": limits.OFFERED_PER_S, "in_flight_max": limits.IN_FLIGHT_MAX, "seed": bench.seed,
     }  # fmt: skip
     with bench.system() as system:
         faults = Faults(system, kill, kills, pause=pause, seed=bench.seed)
-        workload = over_partitions(system.partitions, 64, limits.BODY_BYTES, bench.seed, system.prefix)
+        workload = over_partitions(system.partitions, 64, BODY_BYTES, bench.seed, system.prefix)
         pacing = (limits.OFFERED_PER_S, limits.IN_FLIGHT_MAX)
-        run = measure(system, bench.progress, settings, send_steadily, workload, *pacing, attend=faults)
-    impact = measure_impact(faults.made, run.report, np.arange(system.partitions), paused=pause)
+        run = bench.measure(system, settings, send_steadily, workload, *pacing, monitor=faults)
+    impact = measure_impact(faults.injected, run.report, np.arange(system.partitions), paused=pause)
     stalls = [
         {
             "victim": fault.victim.name, "victim_epoch": fault.victim.epoch or None, "partitions": fault.victim.partitions,
             "stall_ms": stall_ms, "epoch": epoch, "whole_again_s": round(fault.recovery_s, 2),
         }
-        for fault, stall_ms, epoch in zip(faults.made, impact.stalls_ms, impact.ended_by, strict=True)
+        for fault, stall_ms, epoch in zip(faults.injected, impact.stalls_ms, impact.ended_by, strict=True)
     ]  # fmt: skip
-    stall, recovery = spread(impact.stalls_ms), spread([round(fault.recovery_s, 2) for fault in faults.made])
+    stall, recovery = spread(impact.stalls_ms), spread([round(fault.recovery_s, 2) for fault in faults.injected])
     result = run.result(
         "failover", kills=len(stalls), stall_ms=stall, stalls=stalls, whole_again_s=recovery,
         longest_gap_ms=impact.longest_gap_ms, epochs=impact.epochs, stale_acks=len(impact.stale),
     )  # fmt: skip
-    victim = {"session": "the partition's SessionActor", "store": "a store of the partition", "supervisor": "the Supervisor"}[
-        kill
-    ]
-    what = f"{'a pause' if pause else 'kill -9'} of {victim}, {counted(kills, 'time')}"
+    what = f"{'a pause' if pause else 'kill -9'} of {VICTIMS[kill]}, {counted(kills, 'time')}"
     each = " ".join(f"{stall_ms:,.0f}" for stall_ms in impact.stalls_ms[:40]) + (" …" if kills > 40 else "")
     epochs = ", ".join(f"{group[0]} to {group[-1]}" for group in impact.epochs[:8]) + (" …" if len(impact.epochs) > 8 else "")
+    longest = f"longest {stall['max']:,.0f}; from the fault to the first ack of a later message"
     rows = [
-        (
-            "stall",
-            f"{stall['p50']:,.0f} ms p50",
-            f"longest {stall['max']:,.0f}; from the fault to the first ack of a later message",
-        ),
+        ("stall", f"{stall['p50']:,.0f} ms p50", longest),
         ("", counted(kills, "time"), each),
         ("longest gap", f"{impact.longest_gap_ms:,.0f} ms", "between two acks of one partition, in the whole run"),
         ("full recovery", f"{recovery['p50']:.1f} s p50", f"longest {recovery['max']:.1f}; every actor and every copy is back"),
         ("epochs", f"{sum(map(len, impact.epochs))} acked", epochs),
     ]
     if pause and kill == "session":
-        taken = sum(epoch > fault.victim.epoch for fault, epoch in zip(faults.made, impact.ended_by, strict=True))
+        taken = sum(epoch > fault.victim.epoch for fault, epoch in zip(faults.injected, impact.ended_by, strict=True))
         rows.append(("taken over", f"{taken} of {kills}", "pauses in which another writer took over"))
     noun = "pause" if pause else "kill"
-    return BenchOutcome(
-        result=result,
-        summary=f"{stall['p50']:,.0f} ms stall (p50), {stall['max']:,.0f} ms at most, after {what}",
-        read=f"{counted(result.messages, 'message')} read back",
+    return run.outcome(
+        result,
+        f"{stall['p50']:,.0f} ms stall (p50), {stall['max']:,.0f} ms at most, after {what}",
         rows=rows,
         also={"stale acks": len(impact.stale)},
         examples=[*run.report.verdict.examples, *impact.stale[:10]],
@@ -119,9 +114,6 @@ def failover(bench: Bench, *, kills: int, kill: str, pause: bool) -> BenchOutcom
         ],
         height=2.6 + max(1.2, min(4.4, 0.22 * kills)),
     )
-
-
-# ------------------------------------------------------------------ injecting faults
 
 
 def choose(status: Status, kind: str, index: int) -> FaultTarget:
@@ -187,10 +179,10 @@ def signal_victim(victim: FaultTarget, number: signal.Signals) -> Fault:
 
 
 class Faults:
-    """Injects faults while it monitors a load. `made` lists the faults so far."""
+    """Injects faults while it monitors a load. `injected` lists the faults so far."""
 
     def __init__(self, system: MeasuredSystem, kind: str, count: int, *, pause: bool, seed: int) -> None:
-        self.made: list[Fault] = []
+        self.injected: list[Fault] = []
         self._system, self._kind, self._count, self._pause = system, kind, count, pause
         self._random = random.Random(seed)
         self._acked_upto_ns = 0
@@ -213,7 +205,7 @@ class Faults:
             since_ns = time.monotonic_ns()
             what = f"{'the pause' if self._pause else 'kill -9'} of {fault.victim.name}"
             self._until_recovered(worker, status, what, fault.after_ns, 0 if self._pause else fault.victim.pid)
-            self.made.append(fault._replace(recovery_s=(time.monotonic_ns() - since_ns) / 1e9))
+            self.injected.append(fault._replace(recovery_s=(time.monotonic_ns() - since_ns) / 1e9))
         worker.request_stop()
         show_progress(worker, progress)
 
@@ -257,9 +249,6 @@ class Faults:
             if is_last:
                 why = why or "some messages submitted since then are not acked"
                 raise Unavailable(f"the system had not recovered {limits.HEALTHY_TIMEOUT_S:.0f} s after {what}: {why}")
-
-
-# ------------------------------------------------------------------ measuring the impact
 
 
 @dataclass(frozen=True, slots=True)

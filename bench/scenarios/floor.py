@@ -3,7 +3,7 @@
 import numpy as np
 
 from trilogue.bench import limits
-from trilogue.bench.harness.baseline import MESSAGE_BYTES, RATE_FRAME_BYTES, measure_baseline
+from trilogue.bench.harness.baseline import MESSAGE_BYTES, RATE_FRAME_BYTES
 from trilogue.bench.harness.measure import Bench, MeasuredRun
 from trilogue.bench.harness.system import scratch_directory
 from trilogue.bench.load.checker import Verdict
@@ -16,8 +16,7 @@ from trilogue.bench.output.report import BenchOutcome
 def floor(bench: Bench) -> BenchOutcome:
     """Measure only the hardware baseline."""
     with scratch_directory(bench.where) as directory:
-        bench.progress.phase("measuring the floor")
-        measured, machine = measure_baseline(directory, limits.FLOOR_ALONE_S), machine_facts(directory)
+        measured, machine = bench.baseline(directory, limits.FLOOR_ALONE_S), machine_facts(directory)
     small_ns = np.array(measured.small_frames_ns)
     report = Report(
         messages=measured.messages, seconds=measured.seconds, cpu_s={}, verdict=Verdict(), submitted_ns=np.zeros_like(small_ns),

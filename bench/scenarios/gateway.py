@@ -4,7 +4,8 @@ import numpy as np
 
 from trilogue.bench import limits
 from trilogue.bench.harness.idle import until_idle
-from trilogue.bench.harness.measure import Bench, measure, run_in_subprocess
+from trilogue.bench.harness.measure import Bench
+from trilogue.bench.limits import BODY_BYTES
 from trilogue.bench.load.workload import at_random
 from trilogue.bench.output import plots
 from trilogue.bench.output.report import BenchOutcome, Latency
@@ -13,16 +14,13 @@ from trilogue.bench.scenarios.loads import gateway as http
 
 def gateway(bench: Bench, *, messages: int, idle: int, readers: int, sessions: int, seconds: int) -> BenchOutcome:
     """Measure one gateway with token authentication enabled."""
-    settings = {"body_bytes": limits.BODY_BYTES, "in_flight": 1, "idle": idle, "readers": readers, "sessions": sessions}
-    with bench.system() as system, http.running(system.target, system.scratch) as served:
-        target, progress = system.target, bench.progress
-        until_idle(system, progress)
-        run = measure(
-            system, progress, settings, http.post_and_send, served, at_random(messages, 1, limits.BODY_BYTES, bench.seed)
-        )
-        kib, percent, of_idle = run_in_subprocess(progress, http.idle_readers, target, served, idle, seconds)
-        crowd_ns, of_crowd = run_in_subprocess(progress, http.fan_out, served, readers, limits.CROWD_MESSAGES)
-        unread_ns, of_unread = run_in_subprocess(progress, http.unread, target, served, sessions, limits.UNREAD_TIMES)
+    settings = {"body_bytes": BODY_BYTES, "in_flight": 1, "idle": idle, "readers": readers, "sessions": sessions}
+    with bench.system() as system, http.running(system.target, system.scratch) as server:
+        until_idle(system, bench.progress)
+        run = bench.measure(system, settings, http.post_and_send, server, at_random(messages, 1, BODY_BYTES, bench.seed))
+        kib, percent, of_idle = bench.run(http.idle_readers, system.target, server, idle, seconds)
+        crowd_ns, of_crowd = bench.run(http.fan_out, server, readers, limits.CROWD_MESSAGES)
+        unread_ns, of_unread = bench.run(http.unread, system.target, server, sessions, limits.UNREAD_TIMES)
     for verdict in (of_idle, of_crowd, of_unread):
         run.report.verdict.add(verdict)
     curves = {
@@ -40,9 +38,7 @@ def gateway(bench: Bench, *, messages: int, idle: int, readers: int, sessions: i
         ("crowd", f"{crowd.p50:.0f} ms p50", f"p99 {crowd.p99:.0f}; from a POST to each of {readers:,} readers"),
         ("unread", f"{unread.p50:.1f} ms p50", f"p99 {unread.p99:.1f}; {sessions:,} sessions in one call"),
     ]
-    return BenchOutcome(
-        result=result, rows=rows, examples=run.report.verdict.examples, widths=(1, 1),
-        panels=[plots.percentiles(dict([*curves.items()][at : at + 2])) for at in (0, 2)],
-        summary=f"{post.p50:.2f} ms (p50) for a POST, {post.p50 - send.p50:+.2f} ms versus a plain send",
-        read=f"all messages, {len(crowd_ns):,} deliveries and all counts compared", span="one POST at a time",
-    )  # fmt: skip
+    summary = f"{post.p50:.2f} ms (p50) for a POST, {post.p50 - send.p50:+.2f} ms versus a plain send"
+    read = f"all messages, {len(crowd_ns):,} deliveries and all counts compared"
+    panels = [plots.percentiles(dict([*curves.items()][at : at + 2])) for at in (0, 2)]
+    return run.outcome(result, summary, read=read, rows=rows, span="one POST at a time", panels=panels, widths=(1, 1))

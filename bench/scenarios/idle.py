@@ -1,9 +1,8 @@
 """`trilogue bench idle`: the CPU use of a system without traffic."""
 
-from trilogue.actors.protocol.errors import counted
-from trilogue.bench import limits
 from trilogue.bench.harness.idle import cpu_percents, empty_actors, wait
-from trilogue.bench.harness.measure import Bench, measure
+from trilogue.bench.harness.measure import Bench
+from trilogue.bench.limits import BODY_BYTES
 from trilogue.bench.load.driver import send_all
 from trilogue.bench.load.workload import at_random
 from trilogue.bench.output.report import BenchOutcome
@@ -13,7 +12,7 @@ def idle(bench: Bench, *, seconds: int, after: int) -> BenchOutcome:
     """Measure an idle system's CPU use against the same number of empty actors, on the same Ray at the same time."""
     settings = {"idle_s": seconds, "after_s": after, "seed": bench.seed}
     with bench.system() as system:
-        run = measure(system, bench.progress, settings, send_all, at_random(20_000, 64, limits.BODY_BYTES, bench.seed))
+        run = bench.measure(system, settings, send_all, at_random(20_000, 64, BODY_BYTES, bench.seed))
         pids = {name: int(one["pid"]) for name, one in system.status()["actors"].items()}
         with empty_actors(len(pids)) as empty:
             wait(bench.progress, after, "waiting for the system to become idle")
@@ -21,7 +20,4 @@ def idle(bench: Bench, *, seconds: int, after: int) -> BenchOutcome:
     result = run.result("idle", actors=len(pids), actors_percent=actors_percent, empty_percent=empty_percent)
     more = f"{actors_percent - empty_percent:.1f} % of a core more than as many empty Ray actors"
     rest = f"of a core, all {len(pids)} actors; as many empty ones: {empty_percent:.2f} %; for {seconds} s"
-    return BenchOutcome(
-        result=result, summary=f"{len(pids)} idle actors use {more}", read=f"{counted(result.messages, 'message')} read back",
-        rows=[("at rest", f"{actors_percent:.2f} %", rest)], examples=run.report.verdict.examples,
-    )  # fmt: skip
+    return run.outcome(result, f"{len(pids)} idle actors use {more}", rows=[("at rest", f"{actors_percent:.2f} %", rest)])

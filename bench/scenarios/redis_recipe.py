@@ -12,14 +12,13 @@ from rich.text import Text
 
 from trilogue.actors.protocol.errors import Unavailable, counted
 from trilogue.bench import limits
-from trilogue.bench.harness.baseline import measure_baseline
-from trilogue.bench.harness.measure import Bench, MeasuredRun, run_in_subprocess, warm_up_count
-from trilogue.bench.harness.redis_process import HOST, RedisServer, find_server
+from trilogue.bench.harness.measure import Bench, MeasuredRun, warm_up_count
+from trilogue.bench.harness.redis_process import RedisServer, find_server, replicated_servers
 from trilogue.bench.harness.system import scratch_directory
 from trilogue.bench.load.machine import machine_facts
 from trilogue.bench.load.workload import at_random
 from trilogue.bench.output import plots
-from trilogue.bench.output.report import BenchOutcome, Latency
+from trilogue.bench.output.report import BenchOutcome, Latency, Row
 from trilogue.bench.scenarios.loads.redis_recipe import DEDUPE_S, count_losses, crash, send_by_recipe
 from trilogue.bench.scenarios.throughput import latency, throughput
 
@@ -37,33 +36,26 @@ def redis_recipe(
     progress, warm_up, singles = bench.progress, warm_up_count(messages), min(limits.SINGLE_MESSAGES, messages)
     workload = at_random(warm_up + messages + singles, sessions, body_bytes, bench.seed)
     with scratch_directory(bench.where) as directory:
-        progress.phase("measuring the floor")
-        before = measure_baseline(directory)
+        before = bench.baseline(directory)
         with _redis_servers(binary, directory, wait) as servers:
             url, version = servers[0].url, _version(servers[0])
-            report = run_in_subprocess(
-                progress, send_by_recipe, url, wait, [one.pid for one in servers], workload, warm_up, singles
-            )
+            report = bench.run(send_by_recipe, url, wait, [one.pid for one in servers], workload, warm_up, singles)
             lost, wrong = None, list[str]()
             if crashes:
-                reports = crash(
-                    url, wait, crashes, body_bytes, bench.seed, lambda k: progress.phase("killing senders", k, crashes)
-                )
+                reports = crash(url, wait, crashes, body_bytes, bench.seed, progress.phase)
                 lost, wrong = uvloop.run(count_losses(url, reports, body_bytes, bench.seed))
-        progress.phase("measuring the floor")
-        floor, machine = before.merged_with(measure_baseline(directory)), machine_facts(directory)
-    beside = _measure_trilogue(bench, messages, sessions, body_bytes) if compare else None
+        floor, machine = before.merged_with(bench.baseline(directory)), machine_facts(directory)
+    ours = _measure_trilogue(bench, messages, sessions, body_bytes) if compare else None
     settings = {
         "sessions": sessions, "body_bytes": body_bytes, "connections": limits.CONNECTIONS,
         "batch_messages": limits.BURST_MESSAGES, "wait": wait, "servers": 1 + wait, "appendfsync": "always",
         "dedupe_s": DEDUPE_S, "copies": 1 + wait, "seed": bench.seed,
     }  # fmt: skip
     single = Latency.of(report.single_ns)
-    result = MeasuredRun(report, floor, machine, settings).result(
-        "redis-recipe", server=version, lonely_ms=single, crash=lost, unexplained=len(wrong), trilogue=beside
-    )
+    run = MeasuredRun(report, floor, machine, settings)
+    result = run.result("redis-recipe", server=version, lonely_ms=single, crash=lost, unexplained=len(wrong), trilogue=ours)
     what = "one server" if not wait else f"a primary and {counted(wait, 'replica')}, WAIT {wait}"
-    rows: list[tuple[str, str | Text, str]] = [("server", version, f"{what}; appendonly yes, appendfsync always")]
+    rows: list[Row] = [("server", version, f"{what}; appendonly yes, appendfsync always")]
     panels = [plots.percentiles({"full load": report.waits_ns, "one in flight": report.single_ns})]
     if lost is not None:
         between, at_random_ = lost["kills_between"], lost["kills"] - lost["kills_between"]
@@ -76,14 +68,13 @@ def redis_recipe(
         colours = (plots.QUIET, plots.RED, plots.AMBER)
         panels.append(plots.bars("Second run: what kills cost", f"of {lost['messages']:,} messages", costs, colours))
     rows.append(("one in flight", f"{single.p50:.2f} ms p50", f"p99 {single.p99:.2f}, p99.9 {single.p999:.2f}"))
-    if beside is not None:
-        alone = beside["lonely_ms"]
+    if ours is not None:
+        alone = ours["lonely_ms"]
         same = f"the same load, three copies; one in flight {alone.p50:.2f} ms p50, p99 {alone.p99:.2f}"
-        rows.append(("trilogue", f"{beside['messages_per_s']:,.0f} messages/s", same))
-    return BenchOutcome(
-        result=result,
-        summary=f"{result.messages_per_s:,.0f} messages/s, {result.baseline_ratio:.2f} × the floor",
-        read=f"{counted(messages, 'message')} read back",
+        rows.append(("trilogue", f"{ours['messages_per_s']:,.0f} messages/s", same))
+    return run.outcome(
+        result,
+        result.rate_summary,
         rows=rows,
         roles={"client": "client", "store": "Redis"},
         also={"that no crash explains": len(wrong)} if wrong else {},
@@ -96,12 +87,8 @@ def redis_recipe(
 def _redis_servers(binary: Path, directory: Path, replicas: int) -> Iterator[list[RedisServer]]:
     """Yield a primary and its caught-up replicas. Each server syncs every write to disk before it responds."""
     durable = {"appendonly": "yes", "appendfsync": "always", "maxmemory-policy": "noeviction"}
-    with contextlib.ExitStack() as stack:
-        primary = stack.enter_context(RedisServer(binary, directory / "redis", durable))
-        follow = durable | {"replicaof": f"{HOST} {primary.port}"}
-        others = [RedisServer(binary, directory / f"replica-{k + 1}", follow) for k in range(replicas)]
-        servers = [primary, *map(stack.enter_context, others)]
-        with Redis.from_url(primary.url) as client:
+    with replicated_servers(binary, directory, durable, replicas) as servers:
+        with Redis.from_url(servers[0].url) as client:
             deadline = time.monotonic() + limits.REPLICAS_TIMEOUT_S
             while str(client.info("replication")).count("'state': 'online'") < replicas:
                 if time.monotonic() > deadline:

@@ -8,14 +8,15 @@ import numpy as np
 
 from trilogue.actors.protocol.errors import counted
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.bench import limits
-from trilogue.bench.harness.measure import Bench, MeasuredRun, measure, warm_up_count
+from trilogue.bench.harness.measure import Bench, MeasuredRun, warm_up_count
 from trilogue.bench.harness.system import ray_nodes, running_system
+from trilogue.bench.limits import BODY_BYTES
 from trilogue.bench.load.checker import Verdict
 from trilogue.bench.load.driver import Report, send_all
+from trilogue.bench.load.machine import add_cpu_s
 from trilogue.bench.load.workload import at_random
 from trilogue.bench.output import plots
-from trilogue.bench.output.report import BenchOutcome, BenchResult
+from trilogue.bench.output.report import BenchOutcome
 
 
 def scale(bench: Bench, *, counts: Sequence[int], messages: int, sessions: int) -> BenchOutcome:
@@ -23,54 +24,39 @@ def scale(bench: Bench, *, counts: Sequence[int], messages: int, sessions: int) 
     # Filling the outbox before yielding keeps the batch size independent of the partition count. With small bursts, more
     # partitions would mean smaller batches, and the rows would compare batch sizes.
     burst = DEFAULT_LIMITS.outbox_messages_max
-    settings = {
-        "sessions": sessions,
-        "body_bytes": limits.BODY_BYTES,
-        "outbox": "memory",
-        "burst_messages": burst,
-        "seed": bench.seed,
-    }
+    settings = {"sessions": sessions, "body_bytes": BODY_BYTES, "outbox": "memory", "burst_messages": burst, "seed": bench.seed}
     warm_up = warm_up_count(messages)
-    workload = at_random(warm_up + messages, sessions, limits.BODY_BYTES, bench.seed)
+    workload = at_random(warm_up + messages, sessions, BODY_BYTES, bench.seed)
     runs: list[MeasuredRun[Report]] = []
     with ray_nodes(bench.where, bench.progress):
         for count in counts:
             bench.progress.about = f"{counted(count, 'partition')}: "
             with running_system(replace(bench.where, partitions=count), bench.progress) as system:
-                runs.append(
-                    measure(system, bench.progress, settings, send_all, workload, warm_up=warm_up, burst_messages=burst)
-                )
+                runs.append(bench.measure(system, settings, send_all, workload, warm_up=warm_up, burst_messages=burst))
     bench.progress.about = ""
     rows = [run.result("scale", partitions=count, nodes=bench.where.nodes) for run, count in zip(runs, counts, strict=True)]
-    result = replace(_merged(runs, {"partitions": ",".join(map(str, counts)), "messages_each": messages}), rows=rows)
+    total = _merged(runs, {"partitions": ",".join(map(str, counts)), "messages_each": messages})
+    result = replace(total.result("scale"), rows=rows)
     first, last = rows[0].cpu_us_per_message.total, rows[-1].cpu_us_per_message.total
     partitions = counted(counts[0], "partition") if len(counts) == 1 else f"{counts[0]} to {counts[-1]} partitions"
     summary = f"{result.messages_per_s:,.0f} messages/s over {partitions}"
     if len(rows) > 1 and first is not None and last is not None:
         summary = f"{last / first - 1:+.1%} CPU time per message from {partitions}"
-    return BenchOutcome(
-        result=result,
-        summary=summary,
-        read=f"{counted(result.messages, 'message')} read back",
-        examples=[
-            f"{count} partitions: {one}" for run, count in zip(runs, counts, strict=True) for one in run.report.verdict.examples
-        ],
-        panels=[plots.cpu_by_partitions(rows), plots.rate_by_partitions(rows)],
-    )
+    examples = [f"{n} partitions: {one}" for run, n in zip(runs, counts, strict=True) for one in run.report.verdict.examples]
+    panels = [plots.cpu_by_partitions(rows), plots.rate_by_partitions(rows)]
+    return total.outcome(result, summary, examples=examples, panels=panels)
 
 
-def _merged(runs: Sequence[MeasuredRun[Report]], settings: Mapping[str, Any]) -> BenchResult:
-    """Merge the runs into one result, with totals, per-message means and the percentiles of all timed acks."""
+def _merged(runs: Sequence[MeasuredRun[Report]], settings: Mapping[str, Any]) -> MeasuredRun[Report]:
+    """Merge the runs into one, with their totals and all their timed acks."""
     verdict, floor, cpu_s = Verdict(), runs[0].floor, dict[str, float | None]()
     for run in runs:
         verdict.add(run.report.verdict)
         floor = floor.merged_with(run.floor) if run is not runs[0] else floor
-        for role, used_s in run.report.cpu_s.items():
-            before_s = cpu_s.get(role, 0.0)
-            cpu_s[role] = None if used_s is None or before_s is None else before_s + used_s
+        add_cpu_s(cpu_s, run.report.cpu_s)
     waits_ns = np.concatenate([run.report.waits_ns for run in runs])
     report = Report(
         messages=sum(run.report.messages for run in runs), seconds=sum(run.report.seconds for run in runs),
         cpu_s=cpu_s, verdict=verdict, submitted_ns=np.zeros_like(waits_ns), acked_ns=waits_ns,
     )  # fmt: skip
-    return MeasuredRun(report, floor, runs[0].machine, {**runs[0].settings, **settings}).result("scale")
+    return MeasuredRun(report, floor, runs[0].machine, {**runs[0].settings, **settings})

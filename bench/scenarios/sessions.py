@@ -10,14 +10,14 @@ import psutil
 
 from trilogue.bench import limits
 from trilogue.bench.harness.idle import actor_pids, until_idle
-from trilogue.bench.harness.measure import Bench, MeasuredRun, measure, run_in_subprocess
+from trilogue.bench.harness.measure import Bench
 from trilogue.bench.harness.system import ROLES, MeasuredSystem, RestartableSystem, restartable_system
-from trilogue.bench.load.driver import Report, first_ack, send_all
+from trilogue.bench.load.driver import first_ack, send_all
 from trilogue.bench.load.subprocesses import BenchSubprocess
 from trilogue.bench.load.workload import in_rounds
 from trilogue.bench.output import plots
-from trilogue.bench.output.report import BenchOutcome, Latency, Progress
-from trilogue.bench.scenarios.loads.sessions import wake
+from trilogue.bench.output.report import BenchOutcome, Latency, Progress, Row
+from trilogue.bench.scenarios.loads.sessions import access_cold_sessions
 
 
 def sessions(bench: Bench, *, sessions: int, body_bytes: int) -> BenchOutcome:
@@ -37,72 +37,57 @@ def sessions(bench: Bench, *, sessions: int, body_bytes: int) -> BenchOutcome:
     with restartable_system(bench.where, progress) as restartable:
         progress.phase("starting the system")
         system = restartable.up()
-        run_in_subprocess(progress, first_ack, system.target)
+        bench.run(first_ack, system.target)
         system, empty_s = _restart(restartable, system, progress, "an empty log")
         until_idle(system, progress)
         snapshots = [_uss_mib(system)]
-        run = measure(system, progress, settings, send_all, workload, is_read_back=False)
+        run = bench.measure(system, settings, send_all, workload, is_read_back=False)
         idle_after_s = until_idle(system, progress)
         snapshots.append(_uss_mib(system))
         system, full_s = _restart(restartable, system, progress, f"{sessions:,} sessions")
         until_idle(system, progress)
         snapshots.append(_uss_mib(system))
-        access = run_in_subprocess(progress, wake, system.target, more, filled, drawn[:cold_count], drawn[2 * cold_count :])
+        access = bench.run(access_cold_sessions, system.target, more, filled, drawn[:cold_count], drawn[2 * cold_count :])
         snapshots.append(_uss_mib(system))
         roles = {name: one["role"] for name, one in system.status()["actors"].items()}
     run.report.verdict.add(access.verdict)
-    memory = []
+    memory: list[dict[str, Any]] = []
+    grew = {}
     for name in sorted(set.intersection(*map(set, snapshots))):
         empty, full, restarted, read = (round(snapshot[name], 1) for snapshot in snapshots)
         sizes = {"empty_mib": empty, "full_mib": full, "restarted_mib": restarted, "read_mib": read}
         memory.append({"name": name, "role": roles[name], **sizes})
-    return _sessions_outcome(run, access, memory, idle_after_s, (empty_s, full_s), sessions)
-
-
-def _sessions_outcome(
-    run: MeasuredRun[Report],
-    access: Any,
-    memory: list[dict[str, Any]],
-    idle_after_s: float,
-    restart_s: tuple[float, float],
-    sessions: int,
-) -> BenchOutcome:
-    grew = {
-        one["name"]: round(max(one["full_mib"], one["restarted_mib"], one["read_mib"]) - one["empty_mib"], 1) for one in memory
-    }
-    most = {role: max(grew[one["name"]] for one in memory if one["role"] == role) for role in ROLES}
-    empty_s, full_s = restart_s
-    cold = {"history": Latency.of(access.pages_ns), "send": Latency.of(access.sends_ns)}
+        grew[name] = round(max(full, restarted, read) - empty, 1)
+    most = {role: max(mib for name, mib in grew.items() if roles[name] == role) for role in ROLES}
     result = run.result(
         "sessions", sessions=sessions, memory=memory, session_grew_mib=most["session"], store_grew_mib=most["store"],
         idle_after_s=round(idle_after_s, 1), restart_s={"empty": round(empty_s, 2), "full": round(full_s, 2)},
-        cold_history_ms=cold["history"], cold_send_ms=cold["send"], asked_sessions=len(access.pages_ns),
-        read_back_sessions=access.sessions, read_back_messages=access.messages,
+        cold_history_ms=Latency.of(access.pages_ns), cold_send_ms=Latency.of(access.sends_ns),
+        asked_sessions=len(access.pages_ns), read_back_sessions=access.sessions, read_back_messages=access.messages,
     )  # fmt: skip
-    rows = []
-    for one in memory:
-        parts = f"empty {one['empty_mib']:.0f}, idle with all {one['full_mib']:.0f}, restarted {one['restarted_mib']:.0f}"
-        rows.append((one["name"], f"{grew[one['name']]:+,.0f} MiB", f"{parts}, read {one['read_mib']:.0f}; private (USS)"))
-    rows += [
+    rows = [
+        *(_memory_row(one, grew[one["name"]]) for one in memory),
         ("restart", f"{full_s:.1f} s", f"{empty_s:.1f} with an empty log; `up` after kill -9 of all, to the first ack"),
         ("idle", f"after {idle_after_s:.0f} s", "from the last ack until the actors were idle"),
+        *(_cold_row(name, result.own[f"cold_{name}_ms"], len(access.pages_ns)) for name in ("history", "send")),
     ]
-    for name, ms in cold.items():
-        what = f"p99 {ms.p99:.2f}, longest {ms.max:.2f}; the first of {len(access.pages_ns):,} cold sessions"
-        rows.append((f"cold {name}", f"{ms.p50:.2f} ms p50", what))
     grown = f"{most['session']:+,.0f} MiB a SessionActor, {most['store']:+,.0f} MiB a store"
-    colours = [plots.ROLE_COLOURS[one["role"]] for one in memory]
-    return BenchOutcome(
-        result=result,
-        summary=f"{sessions:,} idle sessions: {grown}, {full_s - empty_s:+.1f} s at a restart",
-        read=f"{access.messages:,} messages of {access.sessions:,} sessions, and all heads, read back",
-        rows=rows,
-        examples=run.report.verdict.examples,
-        panels=[
-            plots.percentiles({"first history": access.pages_ns, "first send": access.sends_ns}),
-            plots.bars("Memory over the empty system", "private MiB (USS)", grew, colours, "{:+.0f}"),
-        ],
-    )
+    summary = f"{sessions:,} idle sessions: {grown}, {full_s - empty_s:+.1f} s at a restart"
+    verified = f"{access.messages:,} messages of {access.sessions:,} sessions, and all heads, read back"
+    colours = [plots.ROLE_COLOURS[roles[name]] for name in grew]
+    curves = plots.percentiles({"first history": access.pages_ns, "first send": access.sends_ns})
+    bars = plots.bars("Memory over the empty system", "private MiB (USS)", grew, colours, "{:+.0f}")
+    return run.outcome(result, summary, read=verified, rows=rows, panels=[curves, bars])
+
+
+def _memory_row(actor: dict[str, Any], grew_mib: float) -> Row:
+    parts = f"empty {actor['empty_mib']:.0f}, idle with all {actor['full_mib']:.0f}, restarted {actor['restarted_mib']:.0f}"
+    return actor["name"], f"{grew_mib:+,.0f} MiB", f"{parts}, read {actor['read_mib']:.0f}; private (USS)"
+
+
+def _cold_row(name: str, ms: Latency, count: int) -> Row:
+    detail = f"p99 {ms.p99:.2f}, longest {ms.max:.2f}; the first of {count:,} cold sessions"
+    return f"cold {name}", f"{ms.p50:.2f} ms p50", detail
 
 
 def _restart(owner: RestartableSystem, system: MeasuredSystem, progress: Progress, what: str) -> tuple[MeasuredSystem, float]:

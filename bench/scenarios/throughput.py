@@ -5,13 +5,14 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-from trilogue.actors.protocol.errors import UsageError, counted
+from trilogue.actors.protocol.errors import UsageError
 from trilogue.bench import limits
-from trilogue.bench.harness.measure import Bench, MeasuredRun, measure, warm_up_count
-from trilogue.bench.load.driver import Report, send_all
+from trilogue.bench.harness.measure import Bench, warm_up_count
+from trilogue.bench.limits import BODY_BYTES
+from trilogue.bench.load.driver import send_all
 from trilogue.bench.load.workload import at_random
 from trilogue.bench.output import plots
-from trilogue.bench.output.report import BenchOutcome, BenchResult
+from trilogue.bench.output.report import BenchOutcome
 from trilogue.client.paths import absolute_data_path
 
 
@@ -24,44 +25,24 @@ def throughput(bench: Bench, *, messages: int, sessions: int, body_bytes: int, o
     }  # fmt: skip
     with _new_outbox(outbox) as file, bench.system() as system:
         workload = at_random(warm_up + messages, sessions, body_bytes, bench.seed, system.prefix)
-        run = measure(system, bench.progress, settings, send_all, workload, warm_up=warm_up, outbox=file)
-    return rate_outcome(run, run.result("throughput"))
+        run = bench.measure(system, settings, send_all, workload, warm_up=warm_up, outbox=file)
+    result = run.result("throughput")
+    curves = plots.percentiles({"full load": run.report.waits_ns, "floor, one frame": run.floor_ns})
+    return run.outcome(result, result.rate_summary, panels=[plots.over_time(result, run.report), curves], widths=(1, 1))
 
 
 def latency(bench: Bench, *, messages: int) -> BenchOutcome:
     """Measure the time from send to ack with one message in flight."""
     warm_up = 500
-    settings = {"sessions": 1, "body_bytes": limits.BODY_BYTES, "outbox": "memory", "in_flight": 1, "seed": bench.seed}
+    settings = {"sessions": 1, "body_bytes": BODY_BYTES, "outbox": "memory", "in_flight": 1, "seed": bench.seed}
     with bench.system() as system:
-        workload = at_random(warm_up + messages, 1, limits.BODY_BYTES, bench.seed, system.prefix)
-        run = measure(system, bench.progress, settings, send_all, workload, warm_up=warm_up, one_by_one=True)
+        workload = at_random(warm_up + messages, 1, BODY_BYTES, bench.seed, system.prefix)
+        run = bench.measure(system, settings, send_all, workload, warm_up=warm_up, one_by_one=True)
     result = run.result("latency")
     ratio = result.latency_ms.p50 / result.floor.latency_ms_p50
     curves = {"trilogue, one message in flight": run.report.waits_ns, "floor, one frame in flight": run.floor_ns}
-    return BenchOutcome(
-        result=result,
-        summary=f"{result.latency_ms.p50:.3f} ms (p50) from send to ack on three disks, {ratio:.2f} × the floor",
-        read=f"{counted(messages, 'message')} read back",
-        examples=run.report.verdict.examples,
-        panels=[plots.percentiles(curves)],
-    )
-
-
-def rate_outcome(run: MeasuredRun[Report], result: BenchResult, read: str = "") -> BenchOutcome:
-    """Build the outcome of a load that was sent at the maximum rate."""
-    report = run.report
-    acked_at_s = (report.acked_ns - report.began_ns) / 1e9
-    return BenchOutcome(
-        result=result,
-        summary=f"{result.messages_per_s:,.0f} messages/s, {result.baseline_ratio:.2f} × the floor",
-        read=f"{read or counted(result.messages, 'message')} read back",
-        examples=report.verdict.examples,
-        panels=[
-            plots.over_time(result, acked_at_s, report.timed_every),
-            plots.percentiles({"full load": report.waits_ns, "floor, one frame": run.floor_ns}),
-        ],
-        widths=(1, 1),
-    )
+    summary = f"{result.latency_ms.p50:.3f} ms (p50) from send to ack on three disks, {ratio:.2f} × the floor"
+    return run.outcome(result, summary, panels=[plots.percentiles(curves)])
 
 
 @contextlib.contextmanager

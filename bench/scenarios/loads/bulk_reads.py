@@ -73,10 +73,8 @@ async def export_all(parent: Parent, target: LoadTarget, workload: Workload, dir
         grew_bytes = _memory_bytes("VmHWM") - before
         files = sorted(Path(directory).glob("partition=*/*.parquet"))
         verify_parquet_files(parent, workload, files, load.verdict)
-        if summary["messages"] != workload.messages:
-            load.verdict.found(
-                "lost", f"{summary['messages']} of {workload.messages} messages were exported, according to the export"
-            )
+        if (exported := summary["messages"]) != workload.messages:
+            load.verdict.found("lost", f"{exported} of {workload.messages} messages were exported, according to the export")
         file_bytes = sum(file.stat().st_size for file in files)
         return load.report(
             ExportReport, messages=workload.messages, grew_bytes=grew_bytes, files=len(files), file_bytes=file_bytes

@@ -100,16 +100,17 @@ async def read_live(parent: Parent, target: LoadTarget, workload: Workload, mess
     return ReaderResult([reading.got for reading in readings], verdict, np.array(taken), np.array(taken_ns), cpu_s, last_ns)
 
 
-class ReaderPool:
+class ReaderPool(ExitStack):
     """Manages all reader processes. Use it as a context manager."""
 
     def __init__(
         self, parent: Parent, target: LoadTarget, workload: Workload, messages: int, readers: int, processes: int
     ) -> None:
+        super().__init__()
         self.progress: list[tuple[int, int]] = []  # (time in ns, the slowest reader's offset)
-        self._parent, self._ends = parent, ExitStack()
+        self._parent = parent
         shares = [readers // processes + (number < readers % processes) for number in range(processes)]
-        self._workers = [BenchSubprocess(read_live, target, workload, messages, share) for share in shares]
+        self._workers = [self.enter_context(BenchSubprocess(read_live, target, workload, messages, n)) for n in shares]
         self._latest: list[ReaderProgress | None] = [None] * processes
 
     @property
@@ -153,17 +154,9 @@ class ReaderPool:
         for worker in self._workers:
             worker.request_stop()
 
-    def __enter__(self) -> ReaderPool:
-        for worker in self._workers:
-            self._ends.enter_context(worker)
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._ends.close()
-
 
 async def fan_out(
-    parent: Parent, target: LoadTarget, workload: Workload, *, warm_up: int, readers: int, processes: int, per_s: int
+    parent: Parent, target: LoadTarget, workload: Workload, warm_up: int, readers: int, processes: int, per_s: int
 ) -> DeliveryReport:
     """Send to a session with many live readers, at `per_s` messages per second, or at the slowest reader's pace if 0."""
     messages = workload.messages

@@ -57,9 +57,8 @@ def running(target: LoadTarget, scratch: Path) -> Iterator[RunningGateway]:
     rights = {"read": ["*"], "write": ["*"], **dict.fromkeys(("requests_per_s", "bytes_per_s", "connections_max"), ENDLESS)}
     token = jwt.encode({"sub": "bench", "exp": time.time() + ENDLESS, "trilogue": rights}, secret)
     command = [sys.executable, "-m", "trilogue.cluster", "gateway", "--port=0", f"--key={key}", f"--address={target.address}"]
-    with subprocess.Popen(
-        command, env=os.environ | {"TRILOGUE_TOKEN_FILE": str(token_file)}, stdout=subprocess.PIPE
-    ) as process:
+    environment = os.environ | {"TRILOGUE_TOKEN_FILE": str(token_file)}
+    with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE) as process:
         try:
             if process.stdout is None or not (received := process.stdout.readline()):
                 raise Unavailable("the gateway has not started")

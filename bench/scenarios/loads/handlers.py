@@ -73,7 +73,7 @@ async def worker_pids(client: Client) -> list[int]:
 
 
 async def submit_all(parent: Parent, target: LoadTarget, workload: Workload, warm_up: int) -> HandledReport:
-    """Send like `load.send_all`, wait until all messages are handled, and check each state against what was sent."""
+    """Send like `send_all`, wait until all messages are handled, and check each state against what was sent."""
     async with ClientLoad(parent, target, workload) as load:
         worker = psutil.Process((await worker_pids(load.client))[0])
         roles = {"worker": [worker.pid], **target.pids}
@@ -140,9 +140,6 @@ def verify_state(session: str, state: dict[str, int], messages: int, crc: int, v
         verdict.found("duplicated" if more > 0 else "lost", f"{session} has counted {state['count']} of {messages}", abs(more))
     elif state["crc"] != crc:
         verdict.found("reordered", f"{session} has handled other messages, or in another order")
-
-
-# ---------------------------------------------------------------------- one message at a time
 
 
 @contextlib.asynccontextmanager

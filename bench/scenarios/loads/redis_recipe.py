@@ -31,7 +31,7 @@ from trilogue.bench.load.checker import Acks, Ledger, MessageColumns, ReadChecke
 from trilogue.bench.load.driver import Report, disable_gc
 from trilogue.bench.load.machine import CpuMeter
 from trilogue.bench.load.subprocesses import BenchSubprocess, Parent
-from trilogue.bench.load.workload import SENDER, Ints, Noise, Workload
+from trilogue.bench.load.workload import SENDER, Bodies, Ints, Noise, Workload
 from trilogue.client import Ack
 
 DEDUPE_S: Final = 86_400
@@ -289,11 +289,11 @@ class SenderReports:
         return kind
 
 
-def crash(url: str, replicas: int, kills: int, body_bytes: int, seed: int, killed: Callable[[int], object]) -> SenderReports:
-    """Start and kill `kills` senders in turn, then let a final one finish. `killed` is called with the count so far."""
+def crash(url: str, replicas: int, kills: int, body_bytes: int, seed: int, show: Callable[..., None]) -> SenderReports:
+    """Start and kill `kills` senders in turn, then let a final one finish. `show` is `Progress.phase`."""
     reports, choose = SenderReports(), random.Random(seed)
     for number in range(kills):
-        killed(number)
+        show("killing senders", number, kills)
         step = (CLAIMED, AT_RANDOM, NUMBERED, AT_RANDOM)[number % 4]
         responses, delay_s = choose.randint(1, limits.CRASH_RESPONSES_MAX), choose.uniform(0, limits.CRASH_DELAY_S_MAX)
         first = reports.responded_upto + 1
@@ -308,9 +308,8 @@ def crash(url: str, replicas: int, kills: int, body_bytes: int, seed: int, kille
             for report in sender.kill():
                 reports.record(report)
         reports.killed_at.append((reports.submitted_upto if reports.submitted_upto > reports.responded_upto else 0, step))
-    with BenchSubprocess(
-        send_until_killed, SenderJob(url, replicas, body_bytes, seed, reports.responded_upto + 1, reports.submitted_upto)
-    ) as sender:
+    job = SenderJob(url, replicas, body_bytes, seed, reports.responded_upto + 1, reports.submitted_upto)
+    with BenchSubprocess(send_until_killed, job) as sender:
         for report in sender.reports():
             reports.record(report)
     return reports
@@ -344,12 +343,7 @@ def losses(reports: SenderReports, entries: Sequence[StreamEntry], last_seq: int
     }
 
 
-def unexplained(
-    reports: SenderReports,
-    entries: Sequence[StreamEntry],
-    claimed: Collection[int],
-    bodies: Callable[[Sequence[int]], list[bytes]],
-) -> list[str]:
+def unexplained(reports: SenderReports, entries: Sequence[StreamEntry], claimed: Collection[int], bodies: Bodies) -> list[str]:
     """Describe the anomalies that a crash cannot explain. Any such anomaly invalidates the loss counts."""
     times = Counter(entry.n for entry in entries)
     submitted, stored = set(range(1, reports.submitted_upto + 1)), reports.responses["stored"]

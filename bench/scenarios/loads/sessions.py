@@ -24,7 +24,7 @@ class ColdAccessReport(NamedTuple):
     verdict: Verdict
 
 
-async def wake(
+async def access_cold_sessions(
     parent: Parent, target: LoadTarget, workload: Workload, filled: int, to_read: Sequence[int], also: Sequence[int]
 ) -> ColdAccessReport:
     """Time the first access to sessions that have not been used since the system started.

@@ -15,9 +15,12 @@ from rich.console import Console
 
 from trilogue.actors.protocol.errors import DirectoryUnusable, Unavailable
 from trilogue.actors.runtime.locks import lock_directory
-from trilogue.bench.harness import baseline, system
+from trilogue.bench import limits
+from trilogue.bench.harness import system
 from trilogue.bench.harness.measure import Bench
 from trilogue.bench.harness.system import SCRATCH_MARK, MeasuredSystem, SystemOptions, pids_by_role, scratch_directory
+from trilogue.bench.load.checker import Verdict
+from trilogue.bench.load.driver import Report
 from trilogue.bench.output import plots
 from trilogue.bench.output.report import BaselineFigures, BenchOutcome, BenchResult, CpuUs, Latency, show, spread, write_json
 from trilogue.bench.scenarios import floor, redis_recipe
@@ -149,7 +152,7 @@ def test_replacement_of_a_redis_store_invalidates_the_run(tmp_path: Path) -> Non
 
 def test_baseline_measurement_leaves_no_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(floor, "scratch_directory", lambda _: nullcontext(tmp_path))
-    monkeypatch.setattr(floor, "measure_baseline", lambda directory, _: baseline.measure_baseline(directory, 0.01))
+    monkeypatch.setattr(limits, "FLOOR_ALONE_S", 0.01)
 
     class Progress:
         def phase(self, name: str) -> None:
@@ -224,6 +227,7 @@ def test_percentiles_round_up_to_an_observed_latency() -> None:
 
 
 WAITS = np.random.default_rng(1).integers(1_000_000, 9_000_000, 5000)
+REPORT = Report(messages=1000, seconds=0.01, cpu_s={}, verdict=Verdict(), timed_every=16, acked_ns=WAITS)
 ROWS = [result(own={"partitions": count}) for count in (1, 2)]
 
 
@@ -233,7 +237,7 @@ ROWS = [result(own={"partitions": count}) for count in (1, 2)]
         ([plots.percentiles({"full load": WAITS, "floor": WAITS // 9})], "full load"),
         ([plots.percentiles({"one": WAITS[:1], "none": WAITS[:0]})], "percentile"),
         (
-            [plots.over_time(result(), WAITS / 1e9, 16), [plots.bars("Sessions", "messages", {"tea ☕": 3})] * 2],
+            [plots.over_time(result(), REPORT), [plots.bars("Sessions", "messages", {"tea ☕": 3})] * 2],
             "Acks over time",
         ),
         ([plots.cpu_by_partitions(ROWS), plots.rate_by_partitions(ROWS)], "CPU time per message"),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import pkgutil
 import subprocess
 import sys
 from collections import defaultdict
@@ -17,6 +18,7 @@ from trilogue.bench.load import driver as load
 from trilogue.bench.load.driver import LoadTarget, send_all, send_steadily
 from trilogue.bench.load.subprocesses import BenchSubprocess
 from trilogue.bench.load.workload import at_random, over_partitions
+from trilogue.bench.scenarios import loads
 from trilogue.bench.scenarios.loads.redis_recipe import SenderJob, send_until_killed
 from trilogue.client import Ack, Message
 
@@ -171,7 +173,7 @@ def test_subprocess_exits_silently_when_its_parent_is_killed() -> None:
 
 
 def test_a_load_imports_neither_ray_nor_matplotlib_and_shows_no_token() -> None:
-    modules = "trilogue.bench.scenarios.loads.fanout, trilogue.bench.scenarios.loads.bulk_reads, trilogue.bench.scenarios.loads.redis_recipe"
+    modules = ", ".join(f"{loads.__name__}.{module.name}" for module in pkgutil.iter_modules(loads.__path__))
     code = f"import sys, {modules}; sys.exit(any(name in sys.modules for name in ('ray', 'matplotlib')))"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
     assert "secret" not in repr(LoadTarget("127.0.0.1:1", "secret", 3, {}))

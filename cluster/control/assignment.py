@@ -134,7 +134,7 @@ class _Actor:
 
     name: str
     number: int
-    silence: FailureDetector | None = None  # failure detector, created at the first response on the current connection
+    detector: FailureDetector | None = None  # created at the first response on the current connection
     partition: int = NO_PARTITION
     epoch: int = 0
     state: str = ""
@@ -166,34 +166,32 @@ class Assignment:
         self._partitions = [_PartitionAssignment(now_ms) for _ in range(partitions)]
         self._limits = limits
         self._awake = AwakeTime(now_ms, limits.supervisor_ping_ms // 2)  # The shell ticks at this interval.
-        self._unheard = {*sessions, *stores}  # actors that have not responded yet (rule 1)
+        self._awaited = {*sessions, *stores}  # actors that have not responded yet (rule 1)
         self._leaving: frozenset[str] = frozenset()
-        self._ended_ms: dict[str, int] = {}  # leaving actor -> when it was told to stop
-        self.leads = True
-        """Whether to emit `OrderTakeoverEffect` and `StopActorEffect` effects. False in the standby Supervisor, which only
-        observes."""
-        self._first_heard_ms: int | None = None
+        self._stopped_ms: dict[str, int] = {}  # leaving actor -> when it was ordered to stop
+        self.leads = True  # The standby Supervisor only observes: it orders and stops no actor.
+        self._first_response_ms: int | None = None
         self._now_ms = now_ms
 
     def handle(self, event: Event) -> list[Effect]:
         """Apply one event and return the effects to execute."""
         effects: list[Effect] = []
-        self._pass_time(event.now_ms)
+        self._advance_clock(event.now_ms)
         match event:
             case ActorReportedEvent():
-                if not self._on_answered(event):
+                if not self._on_report(event):
                     return []
             case ActorDisconnectedEvent(name, _):
                 self._on_lost(name)
             case StoreEpochsEvent(store, epochs, _):
-                self._unheard.discard(store)
+                self._awaited.discard(store)
                 for number, epoch in epochs.items():
-                    self._learn(number, epoch)
+                    self._raise_epoch(number, epoch)
             case TakeoverStartedEvent(name, number, _):
                 if name in self._actors and self._actors[name].ordered == number:
                     self._partitions[number].begun = True
             case TakeoverRefusedEvent(name, number, text, _):
-                if self._failed(number, name, f"{name} cannot take it over: {text}"):
+                if self._fail_order(number, name, f"{name} cannot take it over: {text}"):
                     effects.append(QueryEpochsEffect())
             case DesiredActorsEvent(sessions, leaving, _):
                 self._actors = {name: _Actor(name, number) for number, name in enumerate(sessions)} | self._actors
@@ -201,7 +199,7 @@ class Assignment:
             case AssignmentTickEvent():
                 self._on_tick()
         self._find_owners()
-        return effects + self._orders() + self._ends()
+        return effects + self._orders() + self._stops()
 
     # ------------------------------------------------------------------ status
 
@@ -232,65 +230,65 @@ class Assignment:
 
     # ------------------------------------------------------------------ events
 
-    def _pass_time(self, now_ms: int) -> None:
+    def _advance_clock(self, now_ms: int) -> None:
         self._now_ms = now_ms
         if slept_ms := self._awake.pass_to(now_ms):
             for partition in self._partitions:
                 partition.ordered_ms += slept_ms
 
-    def _on_answered(self, event: ActorReportedEvent) -> bool:
+    def _on_report(self, event: ActorReportedEvent) -> bool:
         """Record a SessionActor's report, and return whether it changed anything."""
         actor = self._actors.get(event.name)
         if actor is None or not NO_PARTITION <= event.partition < len(self._partitions):
             return False
-        known = self._is_heard(actor)
-        if actor.silence is None:
+        known = self._is_responsive(actor)
+        if actor.detector is None:
             limits = self._limits
-            actor.silence = FailureDetector(limits.supervisor_silent_ms, limits.supervisor_ping_ms, limits, self._awake.ms)
+            actor.detector = FailureDetector(limits.supervisor_silent_ms, limits.supervisor_ping_ms, limits, self._awake.ms)
         else:
-            actor.silence.heard(self._awake.ms)
-        said = (event.partition, event.epoch, event.state)
+            actor.detector.heard(self._awake.ms)
+        reported = (event.partition, event.epoch, event.state)
         before = actor.partition
-        if known and (before, actor.epoch, actor.state) == said and actor.ordered == NO_PARTITION:
+        if known and (before, actor.epoch, actor.state) == reported and actor.ordered == NO_PARTITION:
             return False
-        self._unheard.discard(event.name)
-        if self._first_heard_ms is None:
-            self._first_heard_ms = event.now_ms
-        actor.partition, actor.epoch, actor.state = said
+        self._awaited.discard(event.name)
+        if self._first_response_ms is None:
+            self._first_response_ms = event.now_ms
+        actor.partition, actor.epoch, actor.state = reported
         if event.partition != NO_PARTITION:
             partition = self._partitions[event.partition]
-            self._learn(event.partition, event.epoch)
+            self._raise_epoch(event.partition, event.epoch)
             if not (event.epoch or partition.ordered or event.name in partition.failed):
-                self._give(event.partition, actor)  # A previous Supervisor issued this order.
+                self._record_order(event.partition, actor)  # A previous Supervisor issued this order.
             if partition.ordered == event.name:
                 partition.begun = True
         elif actor.ordered != NO_PARTITION and self._partitions[actor.ordered].begun:
-            self._failed(actor.ordered, event.name, f"{event.name} has tried to take it over, and has given up")
+            self._fail_order(actor.ordered, event.name, f"{event.name} has tried to take it over, and has given up")
         return True
 
     def _on_lost(self, name: str) -> None:
         actor = self._actors.get(name)
         if actor is None:
             return
-        actor.silence, actor.partition, actor.epoch = None, NO_PARTITION, 0
-        self._ended_ms.pop(name, None)
-        self._failed(actor.ordered, name, f"{name} was lost while it took it over")
+        actor.detector, actor.partition, actor.epoch = None, NO_PARTITION, 0
+        self._stopped_ms.pop(name, None)
+        self._fail_order(actor.ordered, name, f"{name} was lost while it took it over")
 
     def _on_tick(self) -> None:
         for number, partition in enumerate(self._partitions):
             if not partition.ordered:
                 continue
-            if not self._is_heard(self._actors[partition.ordered]):
-                self._failed(number, partition.ordered, f"{partition.ordered} fell silent while it took it over")
+            if not self._is_responsive(self._actors[partition.ordered]):
+                self._fail_order(number, partition.ordered, f"{partition.ordered} fell silent while it took it over")
             elif self._now_ms - partition.ordered_ms >= (take_ms := self._limits.supervisor_take_ms):
-                self._failed(number, partition.ordered, f"{partition.ordered} did not get it within {take_ms // 1000} s")
+                self._fail_order(number, partition.ordered, f"{partition.ordered} did not get it within {take_ms // 1000} s")
 
-    def _learn(self, number: int, epoch: int) -> None:
+    def _raise_epoch(self, number: int, epoch: int) -> None:
         if 0 <= number < len(self._partitions):
             partition = self._partitions[number]
             partition.epoch = max(partition.epoch, epoch)
 
-    def _failed(self, number: int, name: str, why: str) -> bool:
+    def _fail_order(self, number: int, name: str, why: str) -> bool:
         """Record that `name` failed to take over partition `number`. Return False if it had no such order."""
         if number == NO_PARTITION or name not in self._actors or self._actors[name].ordered != number:
             return False
@@ -311,7 +309,7 @@ class Assignment:
         claims: dict[int, str] = {}
         for name, actor in self._actors.items():
             number = actor.partition
-            if number != NO_PARTITION and 0 < actor.epoch == self._partitions[number].epoch and self._is_heard(actor):
+            if number != NO_PARTITION and 0 < actor.epoch == self._partitions[number].epoch and self._is_responsive(actor):
                 claims[number] = name
         for number, partition in enumerate(self._partitions):
             owner = claims.get(number, "")
@@ -337,54 +335,54 @@ class Assignment:
         at_home = [number for number in orphans if number in spares and not self._partitions[number].failed]
         effects: list[Effect] = [self._order(number, spares.pop(number)) for number in at_home]
         for number in orphans:
-            willing = [spare for spare in spares.values() if self._may_try(number, spare)]
+            willing = [spare for spare in spares.values() if self._may_retry(number, spare)]
             if willing and not self._partitions[number].ordered:
                 best = min(willing, key=lambda spare: self._rank(number, spare))
                 effects.append(self._order(number, spares.pop(best.number)))
         return effects
 
-    def _ends(self) -> list[Effect]:
+    def _stops(self) -> list[Effect]:
         if not self.leads:
             return []
-        leaving = [one for name, one in self._actors.items() if name in self._leaving and self._is_heard(one)]
+        leaving = [one for name, one in self._actors.items() if name in self._leaving and self._is_responsive(one)]
         chosen = [one for one in leaving if one.partition == one.ordered == NO_PARTITION]
         if not chosen and all(one.owner for one in self._partitions) and self.spares():
             chosen = leaving[:1]
         again_ms = self._limits.supervisor_again_ms
-        due = [one.name for one in chosen if self._now_ms - self._ended_ms.get(one.name, -again_ms) >= again_ms]
-        self._ended_ms |= dict.fromkeys(due, self._now_ms)
+        due = [one.name for one in chosen if self._now_ms - self._stopped_ms.get(one.name, -again_ms) >= again_ms]
+        self._stopped_ms |= dict.fromkeys(due, self._now_ms)
         return [StopActorEffect(name) for name in due]
 
     def _order(self, number: int, spare: _Actor) -> OrderTakeoverEffect:
-        self._give(number, spare)
+        self._record_order(number, spare)
         return OrderTakeoverEffect(spare.name, number, self._partitions[number].epoch)
 
-    def _give(self, number: int, actor: _Actor) -> None:
+    def _record_order(self, number: int, actor: _Actor) -> None:
         partition = self._partitions[number]
         partition.ordered, partition.ordered_ms, partition.begun = actor.name, self._now_ms, False
         actor.ordered = number
 
     def _may_order(self) -> bool:
-        if not self._unheard:
+        if not self._awaited:
             return True
-        first = self._first_heard_ms
+        first = self._first_response_ms
         if first is None or self._now_ms - first < self._limits.supervisor_grace_ms:
             return False
-        self._unheard.clear()
+        self._awaited.clear()
         return True
 
-    def _may_try(self, number: int, spare: _Actor) -> bool:
+    def _may_retry(self, number: int, spare: _Actor) -> bool:
         failed_ms = self._partitions[number].failed.get(spare.name)
         return failed_ms is None or self._now_ms - failed_ms >= self._limits.supervisor_again_ms
 
     def _rank(self, number: int, spare: _Actor) -> tuple[int, int, int]:
         failed_ms = self._partitions[number].failed.get(spare.name, -1)
-        place = 0 if spare.number == number else 1 if spare.number >= len(self._partitions) else 2
-        return failed_ms, place, spare.number
+        preference = 0 if spare.number == number else 1 if spare.number >= len(self._partitions) else 2
+        return failed_ms, preference, spare.number
 
-    def _is_heard(self, actor: _Actor) -> bool:
-        return actor.silence is not None and not actor.silence.is_gone(self._awake.ms)
+    def _is_responsive(self, actor: _Actor) -> bool:
+        return actor.detector is not None and not actor.detector.is_gone(self._awake.ms)
 
     def _is_spare(self, actor: _Actor) -> bool:
         is_free = actor.partition == actor.ordered == NO_PARTITION and actor.name not in self._leaving
-        return is_free and self._is_heard(actor)
+        return is_free and self._is_responsive(actor)

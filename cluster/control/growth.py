@@ -23,28 +23,30 @@ from trilogue.cluster.files import ClusterRecord, Places, store_name
 
 
 class Growth:
-    """Tracks machines over time. Call `look` periodically with the live machines."""
+    """Tracks machines over time. Call `update` periodically with the live machines."""
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
-        self._there_ms: dict[str, int] = {}  # live machine -> when it was first seen
-        self._away_ms: dict[str, int] = {}  # absent machine with stores -> when it was first missed
+        self._up_since_ms: dict[str, int] = {}  # live machine -> when it was first seen
+        self._down_since_ms: dict[str, int] = {}  # absent machine with stores -> when it was first missed
 
-    def look(self, record: ClusterRecord, machines: Collection[str], now_ms: int) -> ClusterRecord:
+    def update(self, record: ClusterRecord, machines: Collection[str], now_ms: int) -> ClusterRecord:
         """Return the updated record. `machines` are the machines that can currently host stores."""
         assert record.places is not None
         limits, stores = self._limits, Counter(record.places.hosts.values())
-        self._there_ms = {name: self._there_ms.get(name, now_ms) for name in sorted(machines)}
-        self._away_ms = {name: self._away_ms.get(name, now_ms) for name in sorted(stores) if name not in machines}
-        gone = {name for name in record.gone if name in self._away_ms}
+        self._up_since_ms = {name: self._up_since_ms.get(name, now_ms) for name in sorted(machines)}
+        self._down_since_ms = {name: self._down_since_ms.get(name, now_ms) for name in sorted(stores) if name not in machines}
+        gone = {name for name in record.gone if name in self._down_since_ms}
         if record.stores_asked or not machines:
             return record._replace(gone=tuple(sorted(gone)))
-        joined = [name for name, ms in self._there_ms.items() if not stores[name] and now_ms - ms >= limits.machine_joined_ms]
+        joined = [
+            name for name, ms in self._up_since_ms.items() if not stores[name] and now_ms - ms >= limits.machine_joined_ms
+        ]
         successors: list[str] = []
-        for name in sorted(self._away_ms.keys() - gone):
-            lost_ms = self._away_ms[name] - limits.ray_notice_ms
-            successor = [one for one in joined if self._there_ms[one] >= lost_ms and one not in successors][:1]
-            if successor or now_ms - self._away_ms[name] >= limits.machine_gone_ms:
+        for name in sorted(self._down_since_ms.keys() - gone):
+            lost_ms = self._down_since_ms[name] - limits.ray_notice_ms
+            successor = [one for one in joined if self._up_since_ms[one] >= lost_ms and one not in successors][:1]
+            if successor or now_ms - self._down_since_ms[name] >= limits.machine_gone_ms:
                 gone.add(name)
                 successors += successor
         chosen = [*sorted(stores.keys() - gone), *successors]

@@ -55,13 +55,13 @@ class VoterSetHealth(NamedTuple):
 
 
 class VoterSetWatch:
-    """Decides when the voter set must change. Call `look` periodically with the stores' responses."""
+    """Decides when the voter set must change. Call `update` periodically with the stores' responses."""
 
     def __init__(self, stores: Sequence[str], limits: Limits, now_ms: int) -> None:
         self._stores, self._gone_ms = tuple(stores), limits.register_gone_ms
         self._awake = AwakeTime(now_ms, limits.register_look_ms)
-        self._heard_ms = dict.fromkeys(stores, now_ms)
-        self._back_ms: dict[str, int] = {}  # responding store -> when it started responding
+        self._responded_ms = dict.fromkeys(stores, now_ms)
+        self._up_since_ms: dict[str, int] = {}  # responding store -> when it started responding
         self._leaving: frozenset[str] = frozenset()
         self.health: VoterSetHealth | None = None
 
@@ -69,21 +69,21 @@ class VoterSetWatch:
         """Set the current stores, and those in `leaving` that are being evacuated."""
         self._stores, self._leaving = tuple(stores), leaving
 
-    def look(
+    def update(
         self, voter_set: VoterSet, acceptors: Mapping[str, str], now_ms: int, machines: Mapping[str, str] = MappingProxyType({})
     ) -> tuple[str, ...] | None:
         """Return the new voters, or None if no change is needed. `acceptors` maps each store that just responded to its
         acceptor id, and `machines` maps stores to their machines where known."""
         self._awake.pass_to(now_ms)
-        self._heard_ms |= dict.fromkeys(acceptors, self._awake.ms)
-        self._back_ms = {name: self._back_ms.get(name, self._awake.ms) for name in acceptors}
+        self._responded_ms |= dict.fromkeys(acceptors, self._awake.ms)
+        self._up_since_ms = {name: self._up_since_ms.get(name, self._awake.ms) for name in acceptors}
         self.health = health = self._health(voter_set, acceptors)
         if health.may_lose < 0:
             return None
         wanted = list(voter_set.acceptors)
         spares = [name for name in self._stores if name in acceptors and name not in (*wanted, *self._leaving)]
 
-        def on_its_machine(name: str) -> int:
+        def voters_beside(name: str) -> int:
             at = machines.get(name, name)
             return sum(machines.get(other, other) == at for other in wanted if other != name)
 
@@ -93,7 +93,7 @@ class VoterSetWatch:
             wanted.insert(at, best())
 
         def best() -> str:
-            spares.sort(key=on_its_machine)
+            spares.sort(key=voters_beside)
             return spares.pop(0)
 
         changed = False
@@ -109,9 +109,9 @@ class VoterSetWatch:
         while spares and len(wanted) < FOUNDERS:
             wanted.append(best())
             changed = True
-        close = [name for name in wanted if on_its_machine(name)]
-        settled = [name for name in spares if self._awake.ms - self._back_ms[name] >= self._gone_ms]
-        if close and not changed and any(not on_its_machine(name) for name in settled):
+        close = [name for name in wanted if voters_beside(name)]
+        settled = [name for name in spares if self._awake.ms - self._up_since_ms[name] >= self._gone_ms]
+        if close and not changed and any(not voters_beside(name) for name in settled):
             replace(close[-1])
             changed = True
         return tuple(wanted) if changed else None
@@ -121,7 +121,7 @@ class VoterSetWatch:
         for name, acceptor in voter_set.acceptors.items():
             if acceptors.get(name, acceptor) != acceptor:
                 gone[name] = "its directory was emptied"
-            elif self._awake.ms - self._heard_ms.setdefault(name, self._awake.ms) >= self._gone_ms:
+            elif self._awake.ms - self._responded_ms.setdefault(name, self._awake.ms) >= self._gone_ms:
                 gone[name] = "it does not answer"
         answering = tuple(name for name, acceptor in voter_set.acceptors.items() if acceptors.get(name) == acceptor)
         return VoterSetHealth(voter_set, answering, gone)
@@ -139,12 +139,12 @@ class RegisterKeeper:
         self._stores = tuple(stores)
         self._register = RegisterClient(founders_of(stores), connection_to, limits, others=lambda: self._stores)
         self._watch = VoterSetWatch(stores, limits, self._now_ms())
-        self._news = asyncio.Event()
+        self._wake_up = asyncio.Event()
         self._moves = 0
         self._problem = ""
         self.leads = True
         """Whether to poll the stores. True only in the leading Supervisor."""
-        self.has_looked = False
+        self.has_polled = False
         self.settled = 0
         """The number of the latest voter set whose stores have received all keys."""
         spawn(self._run(), "the register's keeper")
@@ -153,19 +153,19 @@ class RegisterKeeper:
         """Set the current stores as in `VoterSetWatch.change`, and poll at once."""
         self._stores = tuple(stores)
         self._watch.change(stores, leaving)
-        self._news.set()
+        self._wake_up.set()
 
     @property
     def voter_set(self) -> VoterSet:
         """The newest voter set seen so far. Its number is 0 if none has been seen."""
         return self._watch.health.voter_set if self._watch.health is not None else VoterSet(0, {})
 
-    def look_soon(self) -> None:
+    def poll_soon(self) -> None:
         """Poll without waiting for the interval, because a store has just connected."""
-        self._news.set()
+        self._wake_up.set()
 
     def status(self) -> dict[str, Any]:
-        """Return the register's part of `trilogue status`. `VoterSetHealth` defines `describe_possible_loss` and `lost`."""
+        """Return the register's part of `trilogue status`. `VoterSetHealth` defines `may_lose` and `lost`."""
         health = self._watch.health
         return {
             "charter": health.voter_set.number if health is not None else 0,
@@ -183,34 +183,34 @@ class RegisterKeeper:
 
     async def _run(self) -> None:
         while True:
-            self._news.clear()
+            self._wake_up.clear()
             try:
                 if self.leads:
-                    await self._look()
+                    await self._poll()
                 self._problem = ""
             except (Unavailable, ProtocolError) as error:
                 self._problem = str(error)
             try:
                 async with asyncio.timeout(aligned_delay_s(self._limits.register_look_ms / 1000)):
-                    await self._news.wait()
+                    await self._wake_up.wait()
             except TimeoutError:
                 continue
 
-    async def _look(self) -> None:
+    async def _poll(self) -> None:
         voter_set, acceptors, behind = await self._register.survey()
-        self.has_looked = True
+        self.has_polled = True
         if voter_set is None:
             return  # The first writer has not created the register yet.
         await self._register.tell(voter_set, behind)
         machines = {name: link.machine for name in acceptors if (link := self._connection_to(name)) is not None}
-        wanted = self._watch.look(voter_set, acceptors, self._now_ms(), machines)
+        wanted = self._watch.update(voter_set, acceptors, self._now_ms(), machines)
         health = self._watch.health
         assert health is not None
         if wanted is not None:
             logger.info("the metadata quorum moves to %s; gone: %s", ", ".join(wanted), ", ".join(health.gone) or "none")
             voter_set = await self._register.move_voter_set(wanted, self._keys, timeout_ms=self._limits.register_move_ms)
             self._moves += 1
-            self._watch.look(voter_set, acceptors, self._now_ms(), machines)
+            self._watch.update(voter_set, acceptors, self._now_ms(), machines)
         elif voter_set.number != self.settled and health.may_lose >= 0:
             await self._register.settle(self._keys, timeout_ms=self._limits.register_move_ms)
         else:

@@ -38,7 +38,7 @@ def test_stores_wiped_one_after_another_rejoin_the_voter_set_without_data_loss(t
         keeper = keeper_of(system)
         for number, name in enumerate(FOUNDERS, 2):
             await system.empty(name)
-            keeper.look_soon()
+            keeper.poll_soon()
             status = await until(keeper, lambda status, number=number: status["charter"] == number)  # type: ignore[misc]
             assert set(status["stores"]) == set(FOUNDERS)
         assert await writer.read("k") == ValueFound(1, b"a")

@@ -36,7 +36,7 @@ def test_no_spread_keeps_all_stores_on_this_machine(tmp_path: Path) -> None:
 def test_no_spread_adds_no_stores_on_other_machines_later(tmp_path: Path) -> None:
     record, growth = start(tmp_path, NODES, spread=False), Growth(DEFAULT_LIMITS)
     for now_ms in (0, 3_600_000):
-        assert growth.look(record, [node.host for node in NODES], now_ms) == record
+        assert growth.update(record, [node.host for node in NODES], now_ms) == record
 
 
 def test_spread_uses_every_machine_and_no_spread_moves_nothing_back(tmp_path: Path) -> None:

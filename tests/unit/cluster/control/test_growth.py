@@ -25,7 +25,7 @@ def lived(record: ClusterRecord, *times: tuple[str, int]) -> ClusterRecord:
     growth, began_ms = Growth(DEFAULT_LIMITS), 0
     for machines, ms in times:
         for now_ms in range(began_ms, began_ms + ms + 1, 5_000):
-            record = growth.look(record, machines, now_ms)
+            record = growth.update(record, machines, now_ms)
             assert record.is_sound
         began_ms += ms
     return record

@@ -30,7 +30,7 @@ def after(
     """Poll with the same responses from the first second until `until_ms`, and return the decision."""
     decided = None
     for now_ms in range(STEP_MS, until_ms + 1, STEP_MS):
-        decided = one.look(voter_set, acceptors, now_ms)
+        decided = one.update(voter_set, acceptors, now_ms)
     return decided
 
 
@@ -45,20 +45,20 @@ def test_voter_set_is_unchanged_while_all_voters_respond() -> None:
 @pytest.mark.guarantee("G11")
 def test_emptied_store_is_readmitted_at_once_with_its_new_acceptor_id() -> None:
     one = watch()
-    assert one.look(VOTER_SET, IDS | {"store-2": "another"}, STEP_MS) == ("store-1", "store-2", "store-3")
+    assert one.update(VOTER_SET, IDS | {"store-2": "another"}, STEP_MS) == ("store-1", "store-2", "store-3")
 
 
 @pytest.mark.guarantee("G11")
 def test_unresponsive_voter_is_replaced_by_a_spare_only_after_the_timeout() -> None:
     one = watch()
     assert after(one, without("store-2"), GONE_MS - STEP_MS) is None
-    assert one.look(VOTER_SET, without("store-2"), GONE_MS) == ("store-1", "store-4", "store-3")
+    assert one.update(VOTER_SET, without("store-2"), GONE_MS) == ("store-1", "store-4", "store-3")
 
 
 def test_evacuated_store_is_replaced_as_a_voter_and_never_chosen_as_one() -> None:
     one = watch()
     one.change(STORES, frozenset({"store-2"}))
-    assert one.look(VOTER_SET, IDS, STEP_MS) == ("store-1", "store-4", "store-3")
+    assert one.update(VOTER_SET, IDS, STEP_MS) == ("store-1", "store-4", "store-3")
     one.change(STORES, frozenset({"store-4"}))
     assert after(one, without("store-2"), GONE_MS) is None
 
@@ -66,7 +66,7 @@ def test_evacuated_store_is_replaced_as_a_voter_and_never_chosen_as_one() -> Non
 def test_repeatedly_restarting_voter_is_not_replaced() -> None:
     one = watch()
     for now_ms in range(STEP_MS, 100_000, STEP_MS):
-        assert one.look(VOTER_SET, IDS if now_ms % 5_000 == 0 else without("store-2"), now_ms) is None
+        assert one.update(VOTER_SET, IDS if now_ms % 5_000 == 0 else without("store-2"), now_ms) is None
 
 
 def test_without_a_spare_the_voter_set_is_unchanged_and_the_lost_voter_is_reported() -> None:
@@ -98,14 +98,14 @@ def test_two_unresponsive_voters_do_not_count_as_lost_before_the_timeout() -> No
 def test_single_voter_set_grows_to_three_as_stores_are_added() -> None:
     one = watch()
     alone = VoterSet(1 << 20, {"store-3": IDS["store-3"]})
-    assert one.look(alone, {"store-3": IDS["store-3"]}, STEP_MS) is None
-    assert one.look(alone, IDS, 2 * STEP_MS) == ("store-3", "store-1", "store-2")
+    assert one.update(alone, {"store-3": IDS["store-3"]}, STEP_MS) is None
+    assert one.update(alone, IDS, 2 * STEP_MS) == ("store-3", "store-1", "store-2")
 
 
 def test_supervisor_pause_does_not_count_towards_voter_timeouts() -> None:
     one = watch()
-    assert one.look(VOTER_SET, IDS, STEP_MS) is None
-    assert one.look(VOTER_SET, without("store-2"), STEP_MS + 3 * GONE_MS) is None
+    assert one.update(VOTER_SET, IDS, STEP_MS) is None
+    assert one.update(VOTER_SET, without("store-2"), STEP_MS + 3 * GONE_MS) is None
     assert after(one, IDS, STEP_MS) is None
 
 
@@ -128,11 +128,11 @@ def test_voters_are_on_different_machines_if_possible() -> None:
     left = {name: acceptor for name, acceptor in ids.items() if MACHINES[name] != "3"}
     decided = None
     for now_ms in range(0, GONE_MS + STEP_MS, STEP_MS):
-        decided = one.look(VOTER_SET, left, now_ms, MACHINES)
+        decided = one.update(VOTER_SET, left, now_ms, MACHINES)
     assert decided == ("store-1", "store-2", "store-4"), "machine 3 is lost"
 
     voter_set = VoterSet(2, {name: ids[name] for name in decided})
-    looks = [one.look(voter_set, ids, now_ms, MACHINES) for now_ms in range(2 * GONE_MS, 4 * GONE_MS, STEP_MS)]
+    looks = [one.update(voter_set, ids, now_ms, MACHINES) for now_ms in range(2 * GONE_MS, 4 * GONE_MS, STEP_MS)]
     assert looks[0] is None, "it may be gone again in a moment"
     spread = next(found for found in looks if found is not None)
     assert {MACHINES[name] for name in spread} == {"1", "2", "3"}
@@ -145,5 +145,5 @@ def test_lost_voter_is_replaced_on_a_machine_without_a_voter() -> None:
     one = VoterSetWatch(stores, DEFAULT_LIMITS, 0)
     left = {name: acceptor for name, acceptor in ids.items() if name != "store-3"}
     for now_ms in range(0, GONE_MS, STEP_MS):
-        assert one.look(VOTER_SET, left, now_ms, at) is None
-    assert one.look(VOTER_SET, left, GONE_MS, at) == ("store-1", "store-2", "store-5")
+        assert one.update(VOTER_SET, left, now_ms, at) is None
+    assert one.update(VOTER_SET, left, GONE_MS, at) == ("store-1", "store-2", "store-5")

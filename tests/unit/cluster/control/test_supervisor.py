@@ -33,17 +33,17 @@ class Actor:
         info = {"name": name, "role": "store", "cluster": CLUSTER, "pid": pid}
         self.serves: tuple[int, int, str] = (-1, 0, "spare")
         self.plan: list[Any] = []
-        self.told: dict[str, str] = {}
+        self.known_addresses: dict[str, str] = {}
         self.ranges = [(1, ["store-1", "store-2"])]
         self.name, self.orders, self.refusals = name, list[list[int]](), 0
-        self.deaf = False
+        self.is_unresponsive = False
         self.server = Server(TOKEN, info, self._on_message, lambda _: None, lambda *_: None, DEFAULT_LIMITS)
 
     def _on_message(self, connection: Connection, message: list[Any]) -> None:
         if message[0] == MessageType.WHERE:
-            self.told = message[2] if len(message) > 2 else self.told
+            self.known_addresses = message[2] if len(message) > 2 else self.known_addresses
             connection.reply(message[1], ROUTE)
-        elif message[0] == MessageType.PING and not self.deaf:
+        elif message[0] == MessageType.PING and not self.is_unresponsive:
             connection.reply(message[1], ["session", self.name, *self.serves])
         elif message[0] == MessageType.PLAN:
             self.plan = message[5:]
@@ -142,14 +142,14 @@ def desired(run_files: tuple[str, ...] = ()) -> Desired:
 
 
 def in_world(
-    test: Callable[[World, Supervisor], Awaitable[None]], run_files: tuple[str, ...] = (), told: Desired | None = None
+    test: Callable[[World, Supervisor], Awaitable[None]], run_files: tuple[str, ...] = (), wanted: Desired | None = None
 ) -> None:
     """Run `test` with a Supervisor in an empty world."""
 
     async def bounded() -> None:
         async with asyncio.timeout(DEADLINE_S):
-            world = World(told or desired(run_files))
-            await test(world, Supervisor(told or desired(run_files), world, world))
+            world = World(wanted or desired(run_files))
+            await test(world, Supervisor(wanted or desired(run_files), world, world))
 
     asyncio.run(bounded())
 
@@ -208,7 +208,7 @@ def test_unresponsive_owner_is_replaced_and_a_spare_that_refuses_is_ordered_agai
         await until(served_by("session-0"), supervisor)
         spare = world.actors["session-1"]
         spare.refusals = 2
-        world.actors["session-0"].deaf = True
+        world.actors["session-0"].is_unresponsive = True
         await until(served_by("session-1"), supervisor)
         assert spare.orders == [[0, 1]] * 3
 
@@ -277,7 +277,7 @@ def test_without_a_store_the_where_response_lists_other_addresses_and_no_writer(
         await world.lose("store-1")
         await world.lose("store-2")
         await until(lambda status: {*status["losses"]} == {"store-1", "store-2"}, supervisor)
-        route = await ask(supervisor, MessageType.WHERE)
+        route = await request_to(supervisor, MessageType.WHERE)
         assert "writers" not in route
         assert {*route["addresses"]} > {*world.addresses.values()}
 
@@ -289,7 +289,7 @@ def test_stores_are_sent_all_actor_addresses_again_after_an_actor_moves() -> Non
         own = {"supervisor": await supervisor.ready()}
         await until(all_connected, supervisor)
         for _ in range(2):
-            await until(lambda _: {**world.addresses, **own} == world.actors["store-1"].told, supervisor)
+            await until(lambda _: {**world.addresses, **own} == world.actors["store-1"].known_addresses, supervisor)
             await world.lose("session-1")
             await until(all_connected, supervisor)
 
@@ -315,7 +315,7 @@ def test_run_file_tracks_moved_actors_and_another_systems_file_is_untouched(tmp_
     assert not (tmp_path / "absent.json").exists()
 
 
-async def ask(supervisor: Supervisor, message_type: MessageType, *items: Any) -> Any:
+async def request_to(supervisor: Supervisor, message_type: MessageType, *items: Any) -> Any:
     async with connection_to(await supervisor.ready(), TOKEN) as connection:
         return await connection.request(message_type, *items)
 
@@ -323,19 +323,19 @@ async def ask(supervisor: Supervisor, message_type: MessageType, *items: Any) ->
 def test_changing_a_running_system_notifies_its_session_actors() -> None:
     async def test(world: World, supervisor: Supervisor) -> None:
         await until(all_connected, supervisor)
-        changed = await ask(supervisor, MessageType.CHANGE, {"stores": 3, "spare_sessions": 2, "keep_s": 60})
+        changed = await request_to(supervisor, MessageType.CHANGE, {"stores": 3, "spare_sessions": 2, "keep_s": 60})
         assert changed == {"stores": [2, 3], "spare_sessions": [1, 2], "keep_s": [0, 60], "stores_asked": [False, True]}
         status = await until(lambda status: len(status["watched"]) == 6 and all_connected(status), supervisor)
         assert {"store-3", "session-2"} <= status["watched"].keys()
         plan = [["store-1", "store-2", "store-3"], [], 2, 2, 60, 0]
         assert [world.actors[name].plan for name in ("session-0", "session-1", "session-2")] == [plan] * 3
-        assert await ask(supervisor, MessageType.CHANGE, {"stores": 3}) == {}, "nothing is written down twice"
+        assert await request_to(supervisor, MessageType.CHANGE, {"stores": 3}) == {}, "nothing is written down twice"
         with pytest.raises(Refused, match="taking stores away"):
-            await ask(supervisor, MessageType.CHANGE, {"stores": 2})
+            await request_to(supervisor, MessageType.CHANGE, {"stores": 2})
         with pytest.raises(Refused, match="only copies, stores"):
-            await ask(supervisor, MessageType.CHANGE, {"partitions": 2})
+            await request_to(supervisor, MessageType.CHANGE, {"partitions": 2})
 
-        await ask(supervisor, MessageType.CHANGE, {"spare_sessions": 1})
+        await request_to(supervisor, MessageType.CHANGE, {"spare_sessions": 1})
         await until(lambda status: "session-2" not in status["watched"], supervisor)
         await until(lambda status: status["spare_sessions"] == ["session-1"], supervisor)
 
@@ -356,15 +356,15 @@ def test_machine_can_be_drained_and_undrained_while_the_system_runs() -> None:
     """The partition moves to the spare, and the store is stopped once no partition needs it."""
     one, other, third = "127.0.0.2", "127.0.0.3", "127.0.0.4"
     places = Places({"store-1": one, "store-2": other, "store-3": third}, {})
-    told = replace(desired(), record=desired().record._replace(stores=3, places=places))
+    wanted = replace(desired(), record=desired().record._replace(stores=3, places=places))
 
     async def test(world: World, supervisor: Supervisor) -> None:
         world.free = [one, other]
         await until(served_by("session-0"), supervisor)
         await until(all_connected, supervisor)
         with pytest.raises(Refused, match=f"nothing of this system is on 127.0.0.9: name one of {one}, {other}, {third}"):
-            await ask(supervisor, MessageType.DRAIN, "127.0.0.9", True)
-        await ask(supervisor, MessageType.DRAIN, one, True)
+            await request_to(supervisor, MessageType.DRAIN, "127.0.0.9", True)
+        await request_to(supervisor, MessageType.DRAIN, one, True)
         await until(served_by("session-1"), supervisor)
         await until(lambda status: status["spare_sessions"] == ["session-0"], supervisor)
         await until(lambda _: world.actors["session-1"].plan[1] == ["store-1"], supervisor)
@@ -372,24 +372,24 @@ def test_machine_can_be_drained_and_undrained_while_the_system_runs() -> None:
         assert world.actors["session-1"].plan[:2] == [["store-1", "store-2", "store-3"], ["store-1"]]
         assert "store-1" in world.addresses, "the partition's log needs it"
         with pytest.raises(Refused, match=f"without {other} only 1 disk would be left, and each message needs 2"):
-            await ask(supervisor, MessageType.DRAIN, other, True)
+            await request_to(supervisor, MessageType.DRAIN, other, True)
         world.actors["session-1"].ranges = [(1, ["store-2", "store-3"])]
         await until(lambda status: status["watched"]["store-1"] == f"{one} is drained", supervisor)
         assert "store-1" not in world.addresses
 
-        await ask(supervisor, MessageType.DRAIN, one, False)
+        await request_to(supervisor, MessageType.DRAIN, one, False)
         await until(all_connected, supervisor)
         assert world.actors["session-1"].plan[1] == []
         with pytest.raises(Refused, match="is not drained; these are: none"):
-            await ask(supervisor, MessageType.DRAIN, one, False)
+            await request_to(supervisor, MessageType.DRAIN, one, False)
 
-    in_world(test, told=told)
+    in_world(test, wanted=wanted)
 
 
 def test_machine_that_ray_is_draining_is_evacuated_automatically() -> None:
     one, other = "127.0.0.2", "127.0.0.3"
     record = desired().record._replace(places=Places({"store-1": one, "store-2": other}, {}), stores_asked=True)
-    told = replace(desired(), record=record, host="127.0.0.4")
+    wanted = replace(desired(), record=record, host="127.0.0.4")
 
     async def test(world: World, supervisor: Supervisor) -> None:
         world.free = [one, other]
@@ -401,7 +401,7 @@ def test_machine_that_ray_is_draining_is_evacuated_automatically() -> None:
         assert (await supervisor.status())["drained"] == [one]
         assert world.written.record.drained == (), "it is forgotten with the machine"
 
-    in_world(test, told=told)
+    in_world(test, wanted=wanted)
 
 
 @pytest.mark.guarantee("G11")
@@ -419,7 +419,7 @@ def test_session_actors_crowded_on_one_machine_are_rebalanced_by_moving_the_spar
         assert spread.items() <= world.addresses.items()
         assert (await supervisor.status())["failovers"] == 0
 
-    in_world(test, told=replace(desired(), record=record, host="127.0.0.4"))
+    in_world(test, wanted=replace(desired(), record=record, host="127.0.0.4"))
 
 
 @pytest.mark.guarantee("G2", "G11")
@@ -427,7 +427,7 @@ def test_store_on_a_drained_machine_is_restarted_while_a_partition_needs_it() ->
     """This happens, for example, after a power failure in the middle of a drain."""
     one, other = "127.0.0.2", "127.0.0.3"
     places = Places({"store-1": one, "store-2": other}, {})
-    told = replace(desired(), record=desired().record._replace(places=places, drained=(one,)))
+    wanted = replace(desired(), record=desired().record._replace(places=places, drained=(one,)))
 
     async def test(world: World, supervisor: Supervisor) -> None:
         world.free = [other]
@@ -441,16 +441,16 @@ def test_store_on_a_drained_machine_is_restarted_while_a_partition_needs_it() ->
         await until(lambda status: status["watched"]["store-1"] == f"{one} is drained", supervisor)
         assert "store-1" not in world.addresses
 
-    in_world(test, told=told)
+    in_world(test, wanted=wanted)
 
 
 @pytest.mark.guarantee("G11")
 def test_one_supervisor_leads_and_the_standby_takes_over_when_it_is_unresponsive() -> None:
     machines = Places({"store-1": "127.0.0.2", "store-2": "127.0.0.3"}, {})
-    told = replace(desired(), record=desired().record._replace(places=machines))
+    wanted = replace(desired(), record=desired().record._replace(places=machines))
 
     async def test(world: World, first: Supervisor) -> None:
-        second = Supervisor(told, world, world, name="supervisor-2")
+        second = Supervisor(wanted, world, world, name="supervisor-2")
         world.addresses["supervisor-2"], world.addresses["supervisor"] = await second.ready(), await first.ready()
         await until(all_connected, first)
         status = await until(lambda status: all_connected(status) and served_by("session-0")(status), second)
@@ -458,9 +458,9 @@ def test_one_supervisor_leads_and_the_standby_takes_over_when_it_is_unresponsive
         await world.lose("session-0")
         await until(served_by("session-1"), second)
         assert world.actors["session-1"].orders == [[0, 1]], "one of them has ordered it"
-        assert await ask(second, MessageType.CHANGE, {"keep_s": 60}) == {"keep_s": [0, 60]}
+        assert await request_to(second, MessageType.CHANGE, {"keep_s": 60}) == {"keep_s": [0, 60]}
         with pytest.raises(Refused, match="taking stores away"):
-            await ask(second, MessageType.CHANGE, {"stores": 1})
+            await request_to(second, MessageType.CHANGE, {"stores": 1})
         await until(lambda status: status["keep_s"] == 60, second)
 
         await until(all_connected, second)
@@ -471,7 +471,7 @@ def test_one_supervisor_leads_and_the_standby_takes_over_when_it_is_unresponsive
         await until(served_by("session-0"), second)
         await until(lambda _: "session-1" in world.created, second)
 
-    in_world(test, told=told)
+    in_world(test, wanted=wanted)
 
 
 @pytest.mark.parametrize("given", [actor_classes.StoreActor, actor_classes.SessionActor, actor_classes.Supervisor])

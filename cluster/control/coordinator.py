@@ -1,0 +1,131 @@
+"""The shell of ``assignment``: polls the actors, orders takeovers, and publishes the current settings to the actors.
+
+1. When the connection to a SessionActor is lost, a spare is ordered to take over in the same event loop iteration. This is
+   safe, because the spare first checks whether the stores still hear from the old writer.
+2. An order that gets no response counts as refused.
+"""
+
+import asyncio
+import contextlib
+import logging
+
+from trilogue.actors.net.connection import Connection, Refused
+from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.replication.partition_record import record_key
+from trilogue.actors.runtime.process import aligned_delay_s, spawn
+from trilogue.cluster.control import assignment
+from trilogue.cluster.control.leadership import Leadership
+from trilogue.cluster.control.register_keeper import RegisterKeeper
+from trilogue.cluster.control.state import SupervisorState
+
+logger = logging.getLogger(__name__)
+
+
+class Coordinator:
+    """Keeps every partition served. `leaving_stores`, `retired_stores` and `voter_set` are the values last published."""
+
+    def __init__(self, state: SupervisorState, leadership: Leadership) -> None:
+        self._state, self._leadership, self._limits = state, leadership, state.limits
+        partitions = state.desired.record.partitions
+        self.assignment = assignment.Assignment(state.sessions, state.stores, partitions, state.limits, state.now_ms())
+        self.register = RegisterKeeper(state.stores, map(record_key, range(partitions)), state.limits, state.connection_to)
+        self.leaving_stores = self.retired_stores = frozenset[str]()
+        self.voter_set = self.register.voter_set
+        self.all_open_s = state.clock()  # when all partitions were last observed open
+
+    def handle(self, event: assignment.Event) -> None:
+        """Pass the event to the assignment, and execute the resulting effects."""
+        for effect in self.assignment.handle(event):
+            if isinstance(effect, assignment.OrderTakeoverEffect):
+                spawn(self._order(*effect), f"order to {effect.name}")
+            elif isinstance(effect, assignment.StopActorEffect):
+                spawn(asyncio.to_thread(self._state.deployment.end, effect.name), f"stop of {effect.name}")
+            else:
+                spawn(self.query_stores(), "queries to the stores")
+
+    async def _order(self, name: str, partition: int, epoch: int) -> None:
+        try:
+            if (connection := self._state.connection_to(name)) is None:
+                raise Unavailable("it is not connected")
+            # The assignment detects an unresponsive spare long before this timeout.
+            await connection.request(MessageType.TAKE, partition, epoch, timeout_ms=self._limits.supervisor_take_ms)
+        except (Unavailable, Refused) as error:
+            self.handle(assignment.TakeoverRefusedEvent(name, partition, str(error), self._state.now_ms()))
+        else:
+            logger.info("%s takes partition %d over", name, partition)
+            self.handle(assignment.TakeoverStartedEvent(name, partition, self._state.now_ms()))
+
+    def publish(self) -> None:
+        """Send the current desired state to the register keeper, the assignment and every SessionActor."""
+        self.leaving_stores, self.retired_stores = self._state.leaving_stores, self._state.retired_stores
+        self.voter_set = self.register.voter_set
+        self.register.change(self._state.stores, self.leaving_stores)
+        self.update_assignment()
+        for name in self._state.sessions:
+            self.send_plan(name)
+
+    def update_assignment(self) -> None:
+        self.handle(assignment.DesiredActorsEvent(self._state.sessions, self._state.drained_sessions, self._state.now_ms()))
+
+    def send_plan(self, name: str) -> None:
+        """Send a SessionActor the current settings, because Ray restarts it with its original ones."""
+        state, record = self._state, self._state.desired.record
+        if self._leadership.leads and (connection := state.connection_to(name)) is not None:
+            stores = [store for store in state.stores if store not in self.retired_stores]
+            plan = record.changes, state.address, *self.voter_set, stores, sorted(self.leaving_stores)
+            connection.send([MessageType.PLAN, *plan, record.copies, record.min_copies, record.keep_s, record.keep_bytes])
+
+    async def poll_session_actor(self, name: str, connection: Connection) -> None:
+        while not connection.closed:
+            with contextlib.suppress(Unavailable, Refused):
+                # No short timeout: a late response is still a heartbeat. One that predates a disconnect is stale.
+                match await connection.request(MessageType.PING):
+                    case ["session", str(), int(partition), int(epoch), str(state)] if not connection.closed:
+                        self.handle(assignment.ActorReportedEvent(name, partition, epoch, state, self._state.now_ms()))
+            await asyncio.sleep(aligned_delay_s(self._limits.supervisor_ping_ms / 1000))
+
+    async def query_new_store(self, name: str, connection: Connection) -> None:
+        """Query a newly connected store until it responds. A store refuses requests while it is opening its log."""
+        while not connection.closed and not await self._query_store(name, connection):  # noqa: ASYNC110
+            await asyncio.sleep(self._limits.supervisor_ping_ms / 1000)
+
+    async def query_stores(self) -> None:
+        for name in self._state.stores:
+            if (connection := self._state.connection_to(name)) is not None:
+                await self._query_store(name, connection)
+
+    async def _query_store(self, name: str, connection: Connection) -> bool:
+        """Send a store all actor addresses and fetch its partition epochs. Return whether it responded."""
+        state = self._state
+        try:
+            response = await connection.request(
+                MessageType.WHERE, state.addresses, timeout_ms=state.limits.supervisor_silent_ms
+            )
+            epochs = {int(partition): int(epoch) for partition, (epoch, _) in response["writers"].items()}
+        except (Unavailable, Refused, TypeError, ValueError, KeyError, AttributeError):
+            return False
+        self.handle(assignment.StoreEpochsEvent(name, epochs, state.now_ms()))
+        return True
+
+    async def needed_stores(self) -> set[str] | None:
+        """Return the stores that vote or hold part of a log, or None if a partition is not open and may need any store."""
+        needed = {*self.register.voter_set.acceptors}
+        for number, partition in enumerate(self.assignment.serving()):
+            if (owner := self._state.connection_to(partition.owner)) is None:
+                return None
+            try:
+                status = await owner.request(MessageType.STATUS)
+                if (status["partition"], status["state"]) != (number, "open"):
+                    return None
+                needed |= {str(store) for _, stores in status["ranges"] for store in stores}
+            except (Unavailable, Refused, TypeError, ValueError, KeyError):
+                return None
+        self.all_open_s = self._state.clock()
+        return needed
+
+    async def is_needed(self, store: str) -> bool:
+        """Return whether the store must keep running although its machine is drained."""
+        if (needed := await self.needed_stores()) is None:
+            return self._state.clock() - self.all_open_s >= self._limits.register_gone_ms / 1000
+        return store in needed

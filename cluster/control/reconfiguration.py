@@ -1,0 +1,166 @@
+"""Changes a running system: its settings, its tokens, and the machines that its actors run on.
+
+1. Each machine with stores persists every new ClusterRecord. Ray restarts a Supervisor with its original record, so it fetches
+   the newest one from the machines before creating anything.
+2. The token file changes together with the record. Tokens travel only through Ray. A machine that was down gets the new tokens
+   as soon as one of its actors is seen again.
+3. An actor is stopped only to evacuate a machine, to rebalance, or to scale down: SessionActors one at a time, and a store once
+   neither a partition nor the voter set needs it. Until then a lost store is recreated.
+"""
+
+import asyncio
+import contextlib
+import logging
+import secrets
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from trilogue.actors.net.connection import Refused
+from trilogue.actors.net.tokens import Trust
+from trilogue.actors.protocol.errors import TrilogueError, Unavailable, UsageError
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.runtime.process import aligned_delay_s, spawn
+from trilogue.cluster.config.placement import drained, misplaced_supervisor, session_actor_to_rebalance, undrained
+from trilogue.cluster.config.settings import LOOPBACK
+from trilogue.cluster.control.growth import Growth
+from trilogue.cluster.control.watcher import ActorWatcher
+from trilogue.cluster.files import ClusterRecord, Desired
+from trilogue.cluster.terminal import one_line
+
+logger = logging.getLogger(__name__)
+Result = TypeVar("Result")
+
+
+class Reconfigurer:
+    def __init__(self, watcher: ActorWatcher) -> None:
+        self._watcher, self._state = watcher, watcher.state
+        self._leadership, self._coordinator = watcher.leadership, watcher.coordinator
+        self._changing = asyncio.Lock()
+        self._usable: set[str] = set()  # the live machines that are not drained, according to Ray
+        self.growth = Growth(self._state.limits)
+
+    async def run(self) -> None:
+        """Load the newest ClusterRecord, then periodically check the machines and stop misplaced actors."""
+        state, coordinator, sent_addresses = self._state, self._coordinator, dict[str, str]()
+        while True:
+            if (state.tokens_may_be_stale or not state.is_current.is_set()) and await self._load_newest():
+                state.is_current.set()
+            await asyncio.sleep(aligned_delay_s(state.limits.machines_look_ms / 1000))
+            if self._leadership.leads and state.is_current.is_set():
+                if state.desired.host not in LOOPBACK:  # On loopback, other machines are unreachable anyway.
+                    await self._check_machines()
+                if (state.leaving_stores, state.retired_stores) != (coordinator.leaving_stores, coordinator.retired_stores):
+                    coordinator.publish()
+                if state.addresses != sent_addresses:
+                    sent_addresses = state.addresses
+                    spawn(coordinator.query_stores(), "queries to the stores")
+                for name in (*await self._evacuated_stores(), *self._crowded_session_actor(), *self._misplaced_supervisor()):
+                    await asyncio.to_thread(state.deployment.end, name)
+
+    def adopt(self, desired: Desired) -> None:
+        self._state.set_desired(desired)
+        for name in self._state.actors:
+            if name not in self._state.watched:
+                self._watcher.watch(name)
+        self._coordinator.publish()
+
+    async def change(self, change: Callable[[ClusterRecord], ClusterRecord], token: str = "") -> dict[str, list[Any]]:
+        """Apply `change` to the ClusterRecord: persist it, notify the other Supervisor, then adopt it. Return {field: [old,
+        new]}. Raises `UsageError`, `DataError` or `Unavailable`."""
+        await self._state.is_current.wait()
+        async with self._changing:
+            before, record = self._state.desired.record._asdict(), change(self._state.desired.record)
+            if changes := {name: [before[name], value] for name, value in record._asdict().items() if value != before[name]}:
+                desired = await _call_ray(self._state.deployment.change, record, token)
+                logger.info("has changed %s", ", ".join(f"{name} to {now}" for name, (_, now) in changes.items()))
+                await self._leadership.send_record(desired.record)  # It may become the leader at any moment.
+                self.adopt(desired)
+            return changes
+
+    async def drain(self, machine: str, empty: bool) -> dict[str, list[Any]]:
+        """Drain the machine or, if `empty` is false, put it back into use. Raises the errors of `change`."""
+        state = self._state
+        if empty:
+            return await self.change(lambda record: drained(record, machine, state.machines_of(state.stores), state.leaving))
+        return await self.change(lambda record: undrained(record, machine))
+
+    async def rotate_token(self, is_new: bool) -> None:
+        """Add a second token or retire the older one, and verify that all actors agree. Raises the errors of `change`."""
+        state = self._state
+        if not await self._load_newest():
+            raise Unavailable(state.problem)
+        count, (newest, *older) = state.desired.record.token_changes + 1, Trust(state.desired.token).tokens()
+        connections = state.connections(state.watched)
+        if is_new and older:
+            raise UsageError("two tokens are valid already: `trilogue tokens retire` ends the older one")
+        if is_new or older:
+            text = f"{secrets.token_hex(32)}\n{newest}" if is_new else newest
+            await self.change(lambda record: record._replace(token_changes=max(count, record.token_changes)), text)
+        for name in connections.keys() - state.others:  # The other Supervisor fetches the tokens itself.
+            with contextlib.suppress(Unavailable, Refused):
+                if (await connections[name].request(MessageType.STATUS)).get("tokens") == 1 + is_new:
+                    continue
+            state.tokens_may_be_stale = True
+            raise Unavailable(f"the token is changed, but {name} has not confirmed it: see `trilogue doctor` in a minute")
+
+    async def _load_newest(self) -> bool:
+        """Adopt the newest ClusterRecord and tokens on the machines. Return False if Ray does not respond."""
+        state = self._state
+        async with self._changing:
+            were_stale, state.tokens_may_be_stale = state.tokens_may_be_stale, False
+            try:
+                self.adopt(await _call_ray(state.deployment.newest))
+                state.problem = ""
+            except TrilogueError as error:
+                state.tokens_may_be_stale |= were_stale
+                state.problem = f"what is desired now cannot be looked up: {error}"
+            return not state.problem
+
+    async def _check_machines(self) -> None:
+        """Evacuate machines that must no longer be used, and add stores where they are needed (``growth``)."""
+        state = self._state
+        try:
+            machines = await _call_ray(state.deployment.machines)
+            if (leaving := frozenset(name for name, leaves in machines.items() if leaves)) != state.leaving:
+                state.leaving = leaving
+                self._coordinator.publish()
+            usable = self._usable = machines.keys() - state.drained
+            await self.change(lambda record: self.growth.update(state.deployment.moved(record), usable, state.now_ms()))
+        except TrilogueError as error:
+            self._usable = set()
+            logger.info("cannot check or update the machines: %s", error)
+
+    async def _evacuated_stores(self) -> list[str]:
+        """Return the running stores on drained machines that neither a partition nor the voter set still needs."""
+        running = self._state.connections(self._coordinator.leaving_stores).keys()
+        needed = await self._coordinator.needed_stores() if running and self._coordinator.register.has_polled else None
+        return sorted(running - needed) if needed is not None else []
+
+    def _crowded_session_actor(self) -> list[str]:
+        """Return the next SessionActor to move to a machine that has returned or joined. Otherwise they would pile up on one
+        machine, and too few would survive its loss. Nothing moves while an actor is missing."""
+        state, assignment = self._state, self._coordinator.assignment
+        homes = {name: host for name, host in state.desired.places.hosts.items() if host in self._usable}
+        is_served = all(partition.state == "open" for partition in assignment.serving())
+        if not is_served or not all(map(state.connection_to, (*state.sessions, *homes))):
+            return []
+        return session_actor_to_rebalance(state.machines_of(state.sessions), {*homes.values()}, assignment.spares())
+
+    def _misplaced_supervisor(self) -> list[str]:
+        """Return the Supervisor to move to another machine, if any. This one moves only after evacuating its machine."""
+        state = self._state
+        if state.other_supervisor is None:
+            return []
+        at, homes = {state.name: state.machine, **state.machines_of(state.others)}, state.machines_of(state.stores).values()
+        is_last = not state.drained_sessions and not state.connections(state.drained_stores)
+        return [name for name in misplaced_supervisor(at, homes, state.drained) if name != state.name or is_last]
+
+
+async def _call_ray(function: Callable[..., Result], *arguments: Any) -> Result:
+    """Call `function` in a thread. Raises `Unavailable` for any Ray error, such as when the head is down."""
+    try:
+        return await asyncio.to_thread(function, *arguments)
+    except TrilogueError:
+        raise
+    except Exception as error:
+        raise Unavailable(f"Ray does not answer: {one_line(error)}") from None

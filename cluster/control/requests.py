@@ -1,0 +1,65 @@
+"""Responds to the requests that clients, commands, gateways and the other Supervisor send to a Supervisor."""
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Any
+
+from trilogue.actors.net.connection import Connection
+from trilogue.actors.net.server import respond_later, respond_with_logs
+from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.actors.protocol.format.wire_messages import Code, MessageType
+from trilogue.actors.replication.store_queries import where
+from trilogue.cluster.config.settings import changed
+from trilogue.cluster.control.leadership import Leadership
+from trilogue.cluster.control.reconfiguration import Reconfigurer
+from trilogue.cluster.control.state import SupervisorState
+from trilogue.cluster.files import SUPERVISOR, record_of
+from trilogue.cluster.metrics.gateway_reports import GatewayList
+
+
+@dataclass
+class SupervisorRequests:
+    state: SupervisorState
+    leadership: Leadership
+    reconfigurer: Reconfigurer
+    gateways: GatewayList
+    status: Callable[[], Awaitable[dict[str, Any]]]
+
+    def on_message(self, connection: Connection, message: list[Any]) -> None:
+        state, leadership, reconfigurer = self.state, self.leadership, self.reconfigurer
+        match message:
+            case [MessageType.PING, int(request)]:
+                connection.reply(request, [SUPERVISOR, state.name, leadership.leads, state.desired.record.changes])
+            case [MessageType.STATUS, int(request)]:
+                respond_later(connection, request, self.status)
+            case [MessageType.WHERE, int(request)]:
+                respond_later(connection, request, self._routing_table)
+            case [MessageType.WRITTEN, int(request), {**fields}]:
+                if (record := record_of({str(name): value for name, value in fields.items()})) is not None:
+                    if record.token_changes > state.desired.record.token_changes:
+                        state.is_current.clear()
+                    reconfigurer.adopt(state.deployment.adopt(record))
+                connection.reply(request, None)
+            case [MessageType.GATEWAY, int(request), {**report}]:
+                self.gateways.add(report, state.clock())
+                connection.reply(request, None)
+            case [MessageType.LOGS, int(request), *arguments]:
+                respond_with_logs(connection, request, arguments)
+            case [MessageType.CHANGE | MessageType.DRAIN | MessageType.ROTATE, int(request), *items] if not leadership.leads:
+                respond_later(connection, request, lambda: leadership.forward(MessageType(message[0]), items))
+            case [MessageType.CHANGE, int(request), {**settings}]:
+                respond_later(connection, request, lambda: reconfigurer.change(lambda record: changed(record, settings)))
+            case [MessageType.ROTATE, int(request), bool(is_new)]:
+                respond_later(connection, request, lambda: reconfigurer.rotate_token(is_new))
+            case [MessageType.DRAIN, int(request), str(machine), bool(empty)]:
+                respond_later(connection, request, lambda: reconfigurer.drain(machine, empty))
+            case [int(), int(request), *_] if message[0] in MessageType._value2member_map_:
+                connection.refuse(request, Code.NOT_HERE, "the Supervisor keeps no messages: ask WHERE")
+            case _:
+                raise ProtocolError("a message of unknown shape to the Supervisor")
+
+    async def _routing_table(self) -> Any:
+        """Return each partition's writer according to the stores' fences, plus all actor addresses."""
+        state, record, actors = self.state, self.state.desired.record, self.state.addresses
+        known = {"cluster": record.cluster, "partitions": record.partitions, "actors": actors, "addresses": [*actors.values()]}
+        return await where([*state.connections(state.stores).values()], state.limits, known)

@@ -1,0 +1,60 @@
+"""Keeps the run files up to date as actors move, and reads the system's location from them for `trilogue status`."""
+
+import asyncio
+import contextlib
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from trilogue.actors.net.addresses import split_address
+from trilogue.actors.protocol.errors import NewerFormat, TrilogueError
+from trilogue.actors.runtime.process import aligned_delay_s
+from trilogue.cluster.control.leadership import Leadership
+from trilogue.cluster.control.state import SupervisorState
+from trilogue.cluster.files import actor_names, find_run_file, read_run_file
+
+
+class RunFileUpdater:
+    def __init__(self, state: SupervisorState, leadership: Leadership) -> None:
+        self._state, self._leadership = state, leadership
+        self._addresses: dict[str, str] = {}
+        self.processes: dict[str, int] = {}
+        self.facts: dict[str, Any] | None = None
+
+    async def poll_facts(self) -> None:
+        """Periodically read the run file, for commands on other machines, and check that Ray's head responds. Ray kills all
+        actors a minute after the head is lost."""
+        while True:
+            with contextlib.suppress(TrilogueError):
+                run = await asyncio.to_thread(find_run_file, Path(self._state.desired.data))
+                if run is not None and run.cluster == self._state.desired.record.cluster:
+                    self.facts = run.facts | {"ray": {**run.facts["ray"], "answers": await self._is_listening(run.ray.address)}}
+            await asyncio.sleep(aligned_delay_s(self._state.limits.machines_look_ms / 1000))
+
+    async def _is_listening(self, address: str) -> bool:
+        with contextlib.suppress(OSError):  # includes `TimeoutError`
+            async with asyncio.timeout(self._state.limits.ray_connect_ms / 1000):
+                _, writer = await asyncio.open_connection(*split_address(address))
+            writer.close()
+            return True
+        return False
+
+    def record(self, name: str, address: str, pid: Any) -> None:
+        """Write an actor's new address and process id to the run files. A run file without actors is skipped, because the start
+        in progress will complete it."""
+        if not isinstance(pid, int):
+            return
+        self._addresses[name], self.processes[name], desired = address, pid, self._state.desired
+        for path in map(Path, desired.run_files if self._leadership.leads else ()):
+            try:
+                run = read_run_file(path)
+                if run is not None and run.cluster == desired.record.cluster and run.actors:
+                    running = {*actor_names(desired.record)} - self._state.retired_stores
+                    actors = {name: address for name, address in (run.actors | self._addresses).items() if name in running}
+                    processes = {name: pid for name, pid in (run.processes | self.processes).items() if name in actors}
+                    if (actors, processes) != (run.actors, run.processes):
+                        replace(run, actors=actors, processes=processes).write(path)
+            except NewerFormat:
+                continue  # A later version wrote this file, for another system.
+            except TrilogueError as error:
+                self._state.problem = str(error)

@@ -1,0 +1,111 @@
+"""The state that all parts of a Supervisor share: the desired state, the actors' connections, and what follows from both."""
+
+import asyncio
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, Protocol
+
+from trilogue.actors.net.addresses import split_address
+from trilogue.actors.net.connection import Connection
+from trilogue.actors.net.tokens import Trust
+from trilogue.actors.protocol.limits import Limits
+from trilogue.cluster.files import ClusterRecord, Desired, session_names, store_names, supervisor_names
+
+
+class Deployment(Protocol):
+    """The Ray operations that the Supervisor needs, as documented in `RayDeployment`. All but `adopt` and `moved` may block."""
+
+    def create(self, name: str, others: Sequence[str], *, is_needed: bool) -> Any: ...
+    def end(self, name: str) -> None: ...
+    def change(self, record: ClusterRecord, token: str = "") -> Desired: ...
+    def newest(self) -> Desired: ...
+    def adopt(self, record: ClusterRecord) -> Desired: ...
+    def moved(self, record: ClusterRecord) -> ClusterRecord: ...
+    def machines(self) -> dict[str, bool]: ...
+
+
+@dataclass(slots=True)
+class WatchedActor:
+    """An actor's connection and last address. `state` and `losses` appear in status reports."""
+
+    address: str = ""
+    state: str = "not looked at yet"
+    connection: Connection | None = None
+    losses: int = 0
+
+
+class SupervisorState:
+    """What the Supervisor `name` knows about the system. `others` names the other Supervisor, if the system has two."""
+
+    def __init__(self, name: str, desired: Desired, deployment: Deployment, limits: Limits) -> None:
+        self.name, self.desired, self.deployment, self.limits = name, desired, deployment, limits
+        self.clock = asyncio.get_running_loop().time
+        self.trust = Trust(desired.token, f"{desired.data}/token", desired.record.tls, desired.record.mutual)
+        self.address = self.problem = ""
+        self.is_current = asyncio.Event()  # set while `desired` is known to be the newest on the machines
+        self.tokens_may_be_stale = False  # on any machine
+        self.leaving: frozenset[str] = frozenset()  # machines that Ray is draining or that no longer match `--on`
+        self.set_desired(desired)
+        self.watched = {actor: WatchedActor() for actor in self.actors}
+
+    def set_desired(self, desired: Desired) -> None:
+        self.desired, self.trust.token = replace(desired, host=self.desired.host), desired.token
+        self.stores, self.sessions = store_names(desired.record), session_names(desired.record)
+        self.others = tuple(name for name in supervisor_names(desired.record) if name != self.name)
+        self.actors = (*self.stores, *self.sessions, *self.others)
+
+    def now_ms(self) -> int:
+        return int(self.clock() * 1000)
+
+    def connection_to(self, name: str) -> Connection | None:
+        return self.watched[name].connection if name in self.watched else None
+
+    def connections(self, names: Iterable[str]) -> dict[str, Connection]:
+        """Return the connections to those of the actors that are connected."""
+        return {name: connection for name in names if (connection := self.connection_to(name)) is not None}
+
+    def machines_of(self, names: Iterable[str]) -> dict[str, str]:
+        """Return the machines of those of the actors that are connected."""
+        return {name: connection.machine for name, connection in self.connections(names).items()}
+
+    @property
+    def other_supervisor(self) -> Connection | None:
+        return next(map(self.connection_to, self.others), None)
+
+    @property
+    def machine(self) -> str:
+        return split_address(self.address)[0]
+
+    @property
+    def addresses(self) -> dict[str, str]:
+        """The last known address of each actor that should be running."""
+        retired = self.retired_stores
+        others = {name: actor.address for name, actor in self.watched.items() if actor.address and name not in retired}
+        return others | {self.name: self.address}
+
+    @property
+    def drained(self) -> frozenset[str]:
+        """The machines that must be evacuated."""
+        return self.leaving.union(self.desired.record.drained)
+
+    @property
+    def drained_sessions(self) -> frozenset[str]:
+        drained = self.drained
+        return frozenset(name for name, machine in self.machines_of(self.sessions).items() if machine in drained)
+
+    @property
+    def drained_stores(self) -> frozenset[str]:
+        drained, hosts = self.drained, self.desired.places.hosts
+        return frozenset(name for name in self.stores if hosts.get(name) in drained)
+
+    @property
+    def leaving_stores(self) -> frozenset[str]:
+        """The stores to replace now: those on drained machines, once no SessionActor runs on such a machine. Until then, one of
+        them may be the store kept ready for a partition's next writer."""
+        return frozenset() if self.drained_sessions else self.drained_stores
+
+    @property
+    def retired_stores(self) -> frozenset[str]:
+        """Stopped stores on drained or lost machines. Only the Supervisor tries to reach them, and rarely."""
+        machines, hosts = self.drained.union(self.desired.record.gone), self.desired.places.hosts
+        return frozenset(name for name in self.stores if hosts.get(name) in machines and self.connection_to(name) is None)

@@ -1,0 +1,111 @@
+"""Keeps a connection to every actor, and creates missing actors. They have fixed names, so none is ever created twice."""
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from trilogue.actors.config import AddressBook
+from trilogue.actors.net.connection import Connection, Refused
+from trilogue.actors.net.dialling import connect
+from trilogue.actors.protocol.errors import NotAuthorized, TrilogueError, Unavailable
+from trilogue.actors.runtime.process import spawn
+from trilogue.cluster.control.assignment import ActorDisconnectedEvent
+from trilogue.cluster.control.coordinator import Coordinator
+from trilogue.cluster.control.leadership import Leadership
+from trilogue.cluster.control.run_files import RunFileUpdater
+from trilogue.cluster.control.state import SupervisorState, WatchedActor
+from trilogue.cluster.terminal import one_line
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass
+class ActorWatcher:
+    state: SupervisorState
+    leadership: Leadership
+    coordinator: Coordinator
+    run_files: RunFileUpdater
+    book: AddressBook
+    on_supervisor_lost: Callable[[], None]
+
+    def watch(self, name: str) -> None:
+        """Stay connected to the actor for as long as it is desired, and create it whenever it cannot be found."""
+        spawn(self._watch(name, self.state.watched.setdefault(name, WatchedActor())), f"watch of {name}")
+
+    async def _watch(self, name: str, actor: WatchedActor) -> None:
+        state, limits, clock = self.state, self.state.limits, self.state.clock
+        resolved_s = created_s = -math.inf
+        while name in state.actors:
+            lost: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+            # A restarted actor usually keeps its address, and is reachable there before Ray can resolve its name.
+            resolves = not actor.address or clock() - resolved_s >= limits.supervisor_ask_ray_ms / 1000
+            try:
+                address = await self.book.address_of(name) if resolves else actor.address
+                connection = await self._connect(name, address, lost)
+            except (TrilogueError, Refused) as error:
+                actor.state, wait_ms = str(error), limits.supervisor_find_ms
+                state.tokens_may_be_stale |= isinstance(error, NotAuthorized)
+                if resolves:
+                    if clock() - created_s > limits.supervisor_create_ms / 1000:
+                        created_s = clock()
+                        await self._create(name, actor)
+                    resolved_s = clock()
+                    wait_ms = limits.supervisor_ask_ray_ms if name in state.retired_stores else limits.supervisor_look_ms
+                await asyncio.sleep(wait_ms / 1000)
+                continue
+            actor.address = address
+            self.run_files.record(name, address, connection.peer_info.get("pid"))
+            actor.connection, actor.state = connection, "connected"
+            self._on_connected(name, connection)
+            actor.state = f"lost: {await lost}"
+            actor.connection, actor.losses = None, actor.losses + 1
+            if self.leadership.leads:
+                logger.warning("has lost %s: %s", name, lost.result())
+            if name in state.others:
+                self.leadership.other_led_s = -math.inf
+                self.on_supervisor_lost()
+            resolved_s = clock()
+        del state.watched[name]
+
+    async def _connect(self, name: str, address: str, lost: asyncio.Future[str]) -> Connection:
+        def on_closed(_: Connection, reason: str) -> None:
+            if name in self.state.sessions:
+                self.coordinator.handle(ActorDisconnectedEvent(name, self.state.now_ms()))
+            if not lost.done():
+                lost.set_result(reason)
+
+        connection = await connect(address, self.state.trust, on_message=lambda *_: None, on_closed=on_closed)
+        if connection.peer_info.get("name") != name:
+            connection.close()
+            raise Unavailable(f"{address} is not {name}")
+        return connection
+
+    def _on_connected(self, name: str, connection: Connection) -> None:
+        self.state.tokens_may_be_stale |= self.state.desired.record.token_changes > 0
+        self.coordinator.register.poll_soon()
+        if name in self.state.sessions:
+            self.coordinator.send_plan(name)
+            self.coordinator.update_assignment()
+            spawn(self.coordinator.poll_session_actor(name, connection), f"pings of {name}")
+        elif name in self.state.stores:
+            spawn(self.coordinator.query_new_store(name, connection), f"query to {name}")
+        else:
+            spawn(self.leadership.poll_other(connection), f"pings of {name}")
+
+    async def _create(self, name: str, actor: WatchedActor) -> None:
+        """Create the actor unless it exists. On failure, `actor.state` records the reason and `_watch` retries."""
+        state = self.state
+        await state.is_current.wait()
+        if not self.leadership.leads:
+            return
+        host = state.desired.places.hosts.get(name, "a machine that may be used")
+        is_drained = host in state.drained
+        try:
+            others = [state.machine] if name in state.others else [*state.machines_of(state.sessions).values()]
+            is_needed = is_drained and await self.coordinator.is_needed(name)
+            if await asyncio.to_thread(state.deployment.create, name, others, is_needed=is_needed) is None:
+                actor.state = f"{host} is drained" if is_drained else f"waits for {host}: no Ray node is alive there"
+        except Exception as error:
+            actor.state = f"cannot be created: {one_line(error)}"

@@ -4,8 +4,7 @@
 2. Each machine with stores also has a copy of the ClusterRecord, the token and the run file. Commands therefore work on any of
    these machines, and losing one machine loses none of these files.
 3. A machine that does not respond is treated as down.
-4. A task runs the code installed on its machine, which may be one version older or newer. The names and arguments of
-   `system_in`, `keep`, `renew`, `check_tls`, `note`, `stores_in` and `files.remove_run_files` must therefore not change.
+4. A task runs the code installed on its machine, so its function's name and arguments must not change (``trilogue.cluster``).
 """
 
 from __future__ import annotations
@@ -43,7 +42,7 @@ from trilogue.cluster.files import (
 )
 from trilogue.cluster.terminal import one_line
 
-Answer = TypeVar("Answer")
+Result = TypeVar("Result")
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,57 +80,65 @@ def free_resources() -> dict[str, dict[str, float]]:
     """Return each node's unreserved resources, by node id. Blocks."""
     import ray
 
-    ask: Any = ray._private.state.available_resources_per_node  # The public API only returns the sum over all nodes.
-    return dict(ask())
+    query: Any = ray._private.state.available_resources_per_node  # The public API only returns the sum over all nodes.
+    return dict(query())
 
 
-def ending_machines(nodes: Iterable[RayNode]) -> frozenset[str]:
+def draining_machines(nodes: Iterable[RayNode]) -> frozenset[str]:
     """Return the machines among `nodes` that Ray is draining, for its autoscaler or for an operator. Blocks."""
     import ray
 
-    ask: Any = ray._private.state.state.get_draining_nodes  # No public API; Ray Serve and Ray Train use this too.
-    ending = ask()
-    return frozenset(node.host for node in nodes if node.node_id in ending)
+    query: Any = ray._private.state.state.get_draining_nodes  # No public API; Ray Serve and Ray Train use this too.
+    draining = query()
+    return frozenset(node.host for node in nodes if node.node_id in draining)
+
+
+def this_host() -> str:
+    """Return this machine's address according to Ray."""
+    import ray
+
+    node_address: Any = ray.util.get_node_ip_address
+    return str(node_address())
 
 
 def others(record: ClusterRecord, nodes: Iterable[RayNode]) -> list[RayNode]:
     """Return the nodes of the other machines that have stores of this system. Blocks."""
-    import ray
-
     hosts = set(record.places.hosts.values()) if record.places is not None else set()
-    here: Any = ray.util.get_node_ip_address
-    return [node for node in nodes if node.host in hosts - {machine_name(here())}]
+    return [node for node in nodes if node.host in hosts - {machine_name(this_host())}]
 
 
 def on_each(
-    nodes: Iterable[RayNode], ask: Callable[..., Answer], *arguments: object, timeout_ms: int = DEFAULT_LIMITS.machine_answer_ms
-) -> dict[str, Answer]:
-    """Run `ask(*arguments)` once on each machine of `nodes`, and return {host: result}. Blocks. Re-raises a task's `DataError`,
-    and raises `LaunchError` if a machine cannot run the task."""
+    nodes: Iterable[RayNode],
+    task: Callable[..., Result],
+    *arguments: object,
+    timeout_ms: int = DEFAULT_LIMITS.machine_answer_ms,
+) -> dict[str, Result]:
+    """Run `task(*arguments)` once on each machine of `nodes`, and return {host: result}. Blocks. Re-raises a task's
+    `DataError`, and raises `LaunchError` if a machine cannot run the task."""
     import ray
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
     node_of = {node.host: node.node_id for node in sorted(nodes)}
     here: Any = ray.get_runtime_context()
     if list(node_of.values()) == [here.get_node_id()] or len(node_of) == 0:
-        return {host: ask(*arguments) for host in node_of}
-    task: Any = ray.remote(num_cpus=0, max_retries=0)(ask)
+        return {host: task(*arguments) for host in node_of}
+    remote: Any = ray.remote(num_cpus=0, max_retries=0)(task)
     calls = {
-        task.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node_id=node, soft=False)).remote(*arguments): host
+        remote.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node_id=node, soft=False)).remote(*arguments): host
         for host, node in node_of.items()
     }
     done, _ = ray.wait(list(calls), num_returns=len(calls), timeout=timeout_ms / 1000)
-    answers: dict[str, Answer] = {}
+    results: dict[str, Result] = {}
     for call in done:
         try:
-            answers[calls[call]] = ray.get(call)
+            results[calls[call]] = ray.get(call)
         except ray.exceptions.RayTaskError as error:
             if isinstance(error.cause, DataError):
                 raise type(error.cause)(f"on {calls[call]}: {error.cause}") from None
             raise LaunchError(f"{calls[call]} cannot run trilogue: {one_line(error)}; install it on every machine") from None
         except ray.exceptions.RayError:
             continue  # The machine has just been lost.
-    return answers
+    return results
 
 
 # ---------------------------------------------------------------------- record and token

@@ -66,7 +66,8 @@ def replace_gateway_actor(run: RunFile, options: GatewayOptions | None) -> str:
         join(run.ray.address, head_environment(Path(run.ray.token_file)) if run.ray.token_file else None)
     import ray
 
-    from trilogue.cluster.actor_classes import create_gateway
+    from trilogue.cluster.actor_classes import Gateway
+    from trilogue.cluster.control.ray_deployment import create_actor
 
     record, node = read_record(Path(run.data)), ray.get_runtime_context().get_node_id()
     assert record is not None
@@ -75,7 +76,8 @@ def replace_gateway_actor(run: RunFile, options: GatewayOptions | None) -> str:
         wait_for(lambda: options is None or _is_free(options), DEFAULT_LIMITS.ray_restart_ms)
     if options is None:
         return ""
-    actor = create_gateway(record, node, run.data, *options._replace(port=_free_port(options)))
+    arguments = record.label, run.data, *options._replace(port=_free_port(options))
+    actor = create_actor(Gateway, arguments, node, name=GATEWAYS + node, namespace=record.namespace)
     try:
         url: Any = ray.get(actor.ready.remote(), timeout=DEFAULT_LIMITS.ray_notice_ms / 1000)
     except ray.exceptions.RayError:

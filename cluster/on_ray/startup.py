@@ -258,7 +258,7 @@ def start_system(
     """
     import ray
 
-    from trilogue.cluster.actor_classes import Deployment
+    from trilogue.cluster.actor_classes import deployment_of
 
     deadline = time.monotonic() + timeout_s
     paths = [path for path in (data_run_file(settings.data), users) if path is not None]
@@ -270,7 +270,7 @@ def start_system(
     try:
         stores, sessions = len(store_names(desired.record)), len(session_names(desired.record))
         progress(f"creating {counted(stores, 'store')} and {counted(sessions, 'SessionActor')}")
-        deployment = Deployment(desired, here)
+        deployment = deployment_of(desired, here)
         wait_for(lambda: not deployment.lacking(), DEFAULT_LIMITS.ray_restart_ms)  # Another system may have only just stopped.
         if lacks := deployment.lacking():
             raise LaunchError(lacks)

@@ -26,13 +26,15 @@ from trilogue.actors.protocol.errors import LaunchError, UsageError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client.connection.discovery import SUPERVISORS, own_namespace
 from trilogue.client.handlers.calls import Group
-from trilogue.cluster.actor_classes import WORKER_OPTIONS, Worker
+from trilogue.cluster.actor_classes import Worker
+from trilogue.cluster.control.ray_deployment import ACTOR_OPTIONS
 from trilogue.cluster.files import GATEWAYS
 from trilogue.cluster.machines import free_resources
 
 logger = logging.getLogger(__name__)
 
 PREFIX: Final = "worker/"
+WORKER_OPTIONS: Final = ACTOR_OPTIONS | {"get_if_exists": False, "scheduling_strategy": "SPREAD"}  # The user may override them.
 FIXED_OPTIONS: Final = {"name", "namespace", "max_concurrency", "max_task_retries", "get_if_exists"}
 
 # A dataclass of the main program is pickled by value. With a copy of `MISSING`, its fields would seem to have two defaults.
@@ -65,11 +67,11 @@ class WorkerActor:
 
     def wait(self) -> None:
         """Wait until the worker has exited permanently, and kill it if it misses the deadline set by `stop`."""
-        look_s = DEFAULT_LIMITS.feed_tick_ms / 1000
+        poll_s = DEFAULT_LIMITS.feed_tick_ms / 1000
         ended = None
         while ray.is_initialized() and time.monotonic() < self._kill_at_s:
             try:
-                ray.get(ended := ended or self._handle.ended.remote(), timeout=look_s)
+                ray.get(ended := ended or self._handle.ended.remote(), timeout=poll_s)
                 return  # The worker kills its own actor. Avoid calling Ray, which `down` may be stopping right now.
             except ray.exceptions.GetTimeoutError:
                 continue
@@ -77,7 +79,7 @@ class WorkerActor:
                 if not _exists(self._name, self._namespace):
                     return
                 ended = None
-                time.sleep(look_s)
+                time.sleep(poll_s)
         self.kill()
 
     def kill(self) -> None:
@@ -104,14 +106,14 @@ def start_actors(group: Group, count: int, options: dict[str, Any]) -> list[Work
             fits_now = _fits(options, free_resources().values())
             started.append(WorkerActor(create(group, namespace, place, count), name, namespace))
             if not fits_now and fits_at_all:
-                _end(leaving)
+                _stop_all(leaving)
             started[-1].until_ready()
-            _end(leaving)
+            _stop_all(leaving)
     except BaseException:
         for one in started[min(place, len(former)) :]:  # Workers that have already replaced an old one keep running.
             one.kill()
         raise
-    _end(former[count:])
+    _stop_all(former[count:])
     return started
 
 
@@ -126,7 +128,7 @@ def actors_of(namespace: str, group: str = "") -> list[WorkerActor]:
     return found
 
 
-def _end(actors: list[WorkerActor]) -> None:
+def _stop_all(actors: list[WorkerActor]) -> None:
     for one in actors:
         one.stop()
     for one in actors:

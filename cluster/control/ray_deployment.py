@@ -1,0 +1,208 @@
+"""Creates and stops a system's actors on Ray, and distributes its ClusterRecord to the machines. ``placement`` picks the nodes.
+
+Actors are named, detached, and restarted without limit. Ray never retries a call, because a retry could repeat its effect.
+Actors reserve no CPU unless the operator configures it, so they can run beside the user's work.
+"""
+
+import contextlib
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+
+from trilogue.actors.config import NOBODY, AddressBook, SessionConfig, StoreConfig
+from trilogue.actors.net.addresses import join_address
+from trilogue.actors.protocol.errors import Unavailable
+from trilogue.cluster import files, machines
+from trilogue.cluster.config import placement
+from trilogue.cluster.config.placement import RayNode, fitting
+from trilogue.cluster.config.ports import choose_ports
+from trilogue.cluster.files import STANDBY, SUPERVISOR, ClusterRecord, Desired, Places, session_names, store_names
+from trilogue.cluster.machines import System, living_nodes, on_each
+
+ACTOR_OPTIONS: Final[dict[str, Any]] = {
+    "lifetime": "detached",
+    "max_restarts": -1,
+    "max_task_retries": 0,
+    "num_cpus": 0,
+    "memory": files.MEMORY_DEFAULT,
+    "max_concurrency": 64,
+    "get_if_exists": True,
+}
+
+
+def create_actor(cls: type, arguments: Sequence[Any], node: str, *, soft: bool = False, **options: Any) -> Any:
+    """Create an actor on `node` and return its handle. If the affinity is `soft`, Ray may choose another node."""
+    import ray
+    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+    remote: Any = ray.remote(num_cpus=0)(cls)
+    affinity = NodeAffinitySchedulingStrategy(node_id=node, soft=soft)
+    return remote.options(**ACTOR_OPTIONS | options, scheduling_strategy=affinity).remote(*arguments)
+
+
+class RayDeployment:
+    """Implements the Supervisor's `Deployment` protocol on Ray. `here` is the id of the node where the system was started.
+    `classes` are the actor classes of a store, a SessionActor and a Supervisor."""
+
+    def __init__(self, desired: Desired, here: str, classes: tuple[type, type, type], book: AddressBook) -> None:
+        self._desired, self._here, self._classes, self._book = desired, here, classes, book
+        self._hosts = dict(desired.places.hosts)
+        self._searched: set[str] = set()  # newly joined machines that have reported their stores
+        self._found: dict[str, str] = {}  # store -> the newly joined machine that holds it
+        self._leaving: frozenset[str] = frozenset()  # machines to evacuate although no operator has drained them
+
+    def machines(self) -> dict[str, bool]:
+        """Map each live machine to whether it must be evacuated: Ray is draining it, or it does not match `--on`."""
+        nodes = living_nodes()
+        hosts, fit = {node.host for node in nodes}, {node.host for node in fitting(self._desired.record, nodes)}
+        self._leaving = machines.draining_machines(nodes) | hosts - fit
+        return {host: host in self._leaving for host in hosts}
+
+    def create(self, name: str, others: Sequence[str] = (), *, is_needed: bool = False) -> Any:
+        """Create the actor if it is missing. Return its handle, or None while its machine is down or being evacuated.
+
+        `others` are the machines of the running actors of the same kind. A store that `is_needed` is created even on a machine
+        that is being evacuated.
+        """
+        node = self._node_for(name, living_nodes(), others, is_needed=is_needed)
+        if node is None:
+            return None
+        record, (store, session, supervisor) = self._desired.record, self._classes
+        options: dict[str, Any] = {"name": name, "namespace": record.namespace}
+        if name in (SUPERVISOR, STANDBY):
+            # Soft affinity lets Ray restart a Supervisor on any node: it may be the only one when its machine is lost.
+            return create_actor(supervisor, (self._desired, self._here, name), node, soft=True, **options)
+        # Hard affinity, because Ray may ignore a soft one and put several actors on one node. When the node is lost, Ray
+        # reports the actor as dead, and the Supervisor recreates it on a live node.
+        cls, arguments = (store, [self._store(name)]) if name in self._hosts else (session, (self._session(name), self._book))
+        return create_actor(cls, arguments, node, num_cpus=record.cpus, memory=record.memory, **options)
+
+    def lacking(self) -> str:
+        """Return a one-line description of a node that lacks the resources to reserve, or "" if all have enough."""
+        record, nodes = self._desired.record, living_nodes()
+        actors = Counter(self._node_for(name, nodes) for name in (*store_names(record), *session_names(record)))
+        return placement.lacking(record, actors, nodes, machines.free_resources())
+
+    def _node_for(self, name: str, nodes: list[RayNode], others: Sequence[str] = (), *, is_needed: bool = False) -> str | None:
+        """Return the id of the node that should run the actor, or None if no node is suitable."""
+        record = self._desired.record
+        usable = [node for node in fitting(record, nodes) if node.host not in (*record.drained, *self._leaving)]
+        homes = [node for node in usable if node.host in self._hosts.values()]
+        if name in (SUPERVISOR, STANDBY):
+            homes = [*(node for node in usable if node.node_id == self._here), *homes]
+            taken = others or [node.host for node in homes[:1] if name == STANDBY]
+            return placement.first_node_outside(taken, homes) or self._here
+        if name in self._hosts:
+            self._find_moved_store(name, nodes)
+            return placement.node_of(name, self._hosts, nodes if is_needed else usable)
+        return placement.spread_over(session_names(record).index(name), homes or usable, others)
+
+    def end(self, name: str) -> None:
+        """Kill the actor. Ray does not restart it, but `create` may create it again."""
+        import ray
+
+        with contextlib.suppress(ValueError, ray.exceptions.RayError):
+            ray.kill(ray.get_actor(name, namespace=self._desired.record.namespace), no_restart=True)
+
+    def moved(self, record: ClusterRecord) -> ClusterRecord:
+        """Return `record` updated with the machine where each store was last found."""
+        if (places := record.places) is None:
+            return record
+        hosts = {name: self._hosts.get(name, host) for name, host in places.hosts.items()}
+        return record._replace(places=Places(hosts, places.ports))
+
+    def change(self, record: ClusterRecord, token: str = "") -> Desired:
+        """Assign machines and ports to new stores, write the record (and `token`) to every machine with stores; adopt it."""
+        nodes = living_nodes()
+        here = next((node for node in nodes if node.node_id == self._here), nodes[0])
+        requested = record.places.hosts if record.places is not None else {}
+        hosts = placement.plan(record, nodes, here, {**requested, **self._hosts})
+        if record.on != self._desired.record.on:
+            placement.check_on(record, hosts, nodes)
+        known = self._desired.places.ports
+        new = [name for name in files.actor_names(record) if name not in known]
+        places = Places(hosts, known | choose_ports(new, self._desired.host, 0, {}))
+        record = record._replace(places=places, changes=record.changes + 1)
+        homes = [node for node in nodes if node.host in hosts.values()]
+        on_each(homes, machines.keep, self._desired.data, System(record, token or self._desired.token))
+        if token:
+            self._use_tokens(System(record, token), self._others_with_data(nodes))
+        if (run_file := files.find_run_file(Path(self._desired.data))) is not None:  # Commands on new machines need it.
+            on_each(homes, machines.note, run_file)
+        return self.adopt(record)
+
+    def newest(self) -> Desired:
+        """Adopt the newest record found on the machines, with its tokens, and update machines that have older tokens."""
+        nodes = living_nodes()
+        homes = [node for node in nodes if node.host in self._hosts.values()] or nodes  # All the original machines may be gone.
+        own, results = self._desired.record, on_each(homes, machines.system_in, self._desired.data).values()
+        known = [system for system in results if system is not None and system.record.cluster == own.cluster]
+        newest = max(known, key=lambda system: system.rank, default=None)
+        if own.token_changes > (newest.record.token_changes if newest is not None else 0):
+            raise Unavailable("no machine with the newest token responds")
+        if newest is not None and newest.record.token_changes:
+            self._use_tokens(newest, [*homes, *self._others_with_data(nodes)])
+        return self.adopt(newest.record if newest is not None else own)
+
+    def _others_with_data(self, nodes: list[RayNode]) -> list[RayNode]:
+        """Return the nodes that may hold the token file without a store: this node, and the one that started the system."""
+        return [node for node in nodes if node.node_id == self._here or node.host == machines.this_host()]
+
+    def _use_tokens(self, system: System, nodes: list[RayNode]) -> None:
+        record = self._desired.record._replace(token_changes=system.record.token_changes)
+        self._desired = replace(self._desired, record=record, token=system.token)
+        on_each(nodes, machines.renew, self._desired.data, system)
+
+    def adopt(self, record: ClusterRecord) -> Desired:
+        """Adopt an already persisted record if it is newer than the current one."""
+        if record.changes > self._desired.record.changes and record.places is not None:
+            self._desired = replace(self._desired, record=record)
+            self._hosts = dict(record.places.hosts)
+        return self._desired
+
+    def _find_moved_store(self, name: str, nodes: list[RayNode]) -> None:
+        """If the store's machine is down, search newly joined machines for the store: the address may have changed."""
+        live = {node.host for node in nodes}
+        if self._hosts[name] in live:
+            return
+        if joined := live - self._searched - set(self._hosts.values()):
+            data = Path(self._desired.data)
+            results = machines.stores_on(self._desired.record, data, [node for node in nodes if node.host in joined])
+            self._found |= {store: host for host, stores in results.items() for store in stores}
+            self._searched |= results.keys()  # Machines that did not respond are queried again.
+        # Ray takes a minute to notice a lost machine. Until then its stores are not moved, even if they are found elsewhere.
+        self._hosts |= {store: host for store, host in self._found.items() if host in live and self._hosts[store] not in live}
+        self._searched &= live
+
+    def _store(self, name: str) -> StoreConfig:
+        desired, record = self._desired, self._desired.record
+        server = record.server_of(name)
+        return StoreConfig(
+            directory=placement.own_directory(record, name, Path(desired.data)),
+            allow_tmpfs=desired.allow_tmpfs,
+            url=server,
+            credentials=desired.credentials if server else NOBODY,
+            **self._shared_config(name),
+        )
+
+    def _session(self, name: str) -> SessionConfig:
+        record, stores = self._desired.record, store_names(self._desired.record)
+        return SessionConfig(
+            stores=stores,
+            copies=record.copies,
+            min_copies=record.min_copies,
+            first_stores=stores[: record.first_stores],
+            keep_s=record.keep_s,
+            keep_bytes=record.keep_bytes,
+            **self._shared_config(name),
+        )
+
+    def _shared_config(self, name: str) -> dict[str, Any]:
+        desired, record = self._desired, self._desired.record
+        return {
+            "name": name, "cluster_id": record.cluster, "log_id": record.log_id, "partitions": record.partitions,
+            "token": desired.token, "listen": join_address(desired.host, desired.places.ports.get(name, 0)),
+            "data": desired.data, "system": record.label, "tls": record.tls, "mutual": record.mutual,
+        }  # fmt: skip

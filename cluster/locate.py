@@ -13,7 +13,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.net.dialling import connect
@@ -21,18 +21,14 @@ from trilogue.actors.net.tokens import Trust, read_token
 from trilogue.actors.protocol.errors import DataError, NotAuthorized, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.client import Client
 from trilogue.client.addresses import split_addresses
 from trilogue.client.paths import absolute_data_path
 from trilogue.cluster.files import RunFile, data_home, find_run_file
 from trilogue.cluster.terminal import shell_command_line
 
-if TYPE_CHECKING:
-    from trilogue.client import Client
-
 _LIMITS = replace(DEFAULT_LIMITS, handshake_timeout_ms=DEFAULT_LIMITS.ask_timeout_ms)
 Found = TypeVar("Found")
-
-# ---------------------------------------------------------------------- finding
 
 
 class LocatedSystem(NamedTuple):
@@ -56,14 +52,12 @@ class LocatedSystem(NamedTuple):
 
     def client(self, **options: Any) -> Client:
         """Return an unopened client for the system."""
-        from trilogue.client import Client
-
         token = Path(self.token_file) if self.token_file else self.token
         return Client(address=",".join(self.addresses), token=token, tls=self.tls, **options)
 
-    def silent(self, answers: Mapping[str, Any]) -> TrilogueError:
+    def no_response_error(self, responses: Mapping[str, Any]) -> TrilogueError:
         """Return the error for when no actor responded: a wrong token, how to start the system, or the connection error."""
-        why = _why_none(answers)
+        why = _first_error(responses)
         if isinstance(why, NotAuthorized):
             return why
         if self.run is not None:
@@ -83,25 +77,23 @@ def locate(address: str | None, data: Path | None) -> LocatedSystem:
     """Locate the system without contacting it. Raises `Unavailable` if no location is known, `NotAuthorized` if there is no
     token, and `UsageError` for a malformed address."""
     source, named = "--address", address
-    if named is None and data is None and (named := os.environ.get("TRILOGUE_ADDRESS") or None) is not None:
-        source = "TRILOGUE_ADDRESS"
+    if address is None and data is None:
+        source, named = "TRILOGUE_ADDRESS", os.environ.get("TRILOGUE_ADDRESS") or None
     if named is not None:
         addresses = split_addresses(named, source)
         run = _run_file_with(addresses, data)
         others = run.addresses if run is not None else []  # The named actor may be down.
-        return _known(list(dict.fromkeys([*addresses, *others])), run)
-    run = find_run_file(data)
-    if run is None and data is None:
-        run = find_run_file(data_home())
+        return _with_credentials(list(dict.fromkeys([*addresses, *others])), run)
+    run = find_run_file(data) or (find_run_file(data_home()) if data is None else None)
     if run is None:
         where = f" on {absolute_data_path(data)}" if data is not None else ""
         option = ("--data", data) if data is not None else ()
         up = shell_command_line("up", *option)
         raise Unavailable(f"nothing is running{where}: start it with `{up}`; --address names one that runs elsewhere")
-    return _known(run.addresses, run)
+    return _with_credentials(run.addresses, run)
 
 
-def _known(addresses: list[str], run: RunFile | None) -> LocatedSystem:
+def _with_credentials(addresses: list[str], run: RunFile | None) -> LocatedSystem:
     """Build a `LocatedSystem`. A token file or certificates named in the environment override the system's own."""
     token_file = os.environ.get("TRILOGUE_TOKEN_FILE") or (run.token_file if run is not None else "")
     if not token_file:
@@ -131,20 +123,17 @@ def _run_file_with(addresses: list[str], data: Path | None) -> RunFile | None:
     return None
 
 
-async def run_file_behind(known: LocatedSystem) -> RunFile | None:
+async def run_file_behind(system: LocatedSystem) -> RunFile | None:
     """Return the system's run file, even if only an address is known, or None if its data is not on this machine."""
-    if known.run is not None:
-        return known.run
-    where = await ask(await first_responding_address(known.addresses, known.trust), known.trust, MessageType.WHERE)
-    for status in (await ask_all(where["addresses"], known.trust, MessageType.STATUS)).values():
-        if is_answer(status) and status.get("directory"):
+    if system.run is not None:
+        return system.run
+    where = await ask(await first_responding_address(system.addresses, system.trust), system.trust, MessageType.WHERE)
+    for status in (await ask_all(where["addresses"], system.trust, MessageType.STATUS)).values():
+        if is_response(status) and status.get("directory"):
             run = find_run_file(Path(status["directory"]).parent)
             if run is not None and run.cluster == where["cluster"]:
                 return run
     return None
-
-
-# ---------------------------------------------------------------------- requests
 
 
 @contextlib.asynccontextmanager
@@ -179,61 +168,61 @@ async def ask_all(
         except TrilogueError as error:
             return error
 
-    known = list(dict.fromkeys(addresses))
-    return dict(zip(known, await asyncio.gather(*map(one, known)), strict=True))
+    unique = list(dict.fromkeys(addresses))
+    return dict(zip(unique, await asyncio.gather(*map(one, unique)), strict=True))
 
 
-def is_answer(answer: Any) -> bool:
+def is_response(response: Any) -> bool:
     """Return whether a value from `ask_all` is a response rather than an error."""
-    return not isinstance(answer, TrilogueError)
+    return not isinstance(response, TrilogueError)
 
 
-def _why_none(answers: Mapping[str, Any]) -> TrilogueError:
-    wrong_token = (answer for answer in answers.values() if isinstance(answer, NotAuthorized))
-    return next(wrong_token, None) or Unavailable(str(next(iter(answers.values()), "no address is known")))
+def _first_error(responses: Mapping[str, Any]) -> TrilogueError:
+    wrong_token = (response for response in responses.values() if isinstance(response, NotAuthorized))
+    return next(wrong_token, None) or Unavailable(str(next(iter(responses.values()), "no address is known")))
 
 
 async def first_responding_address(addresses: Iterable[str], trust: Trust | str) -> str:
     """Return the first address at which an actor responds. Raises `Unavailable` if none does, or `NotAuthorized`."""
-    answers = await ask_all(addresses, trust, MessageType.PING)
-    for address, answer in answers.items():
-        if is_answer(answer):
+    responses = await ask_all(addresses, trust, MessageType.PING)
+    for address, response in responses.items():
+        if is_response(response):
             return address
-    raise _why_none(answers)
+    raise _first_error(responses)
 
 
-async def check_system_responds(known: LocatedSystem) -> None:
+async def check_system_responds(system: LocatedSystem) -> None:
     """Raise `Unavailable` or `NotAuthorized`, with advice, unless one of the system's actors responds."""
-    answers = await ask_all(known.addresses, known.trust, MessageType.PING)
-    if not any(map(is_answer, answers.values())):
-        raise known.silent(answers)
+    responses = await ask_all(system.addresses, system.trust, MessageType.PING)
+    if not any(map(is_response, responses.values())):
+        raise system.no_response_error(responses)
 
 
 @contextlib.asynccontextmanager
-async def client_of(known: LocatedSystem) -> AsyncIterator[Client]:
+async def client_of(system: LocatedSystem) -> AsyncIterator[Client]:
     """Yield an open client for the system. Raises the same errors as `check_system_responds`."""
-    await check_system_responds(known)
-    async with known.client() as client:
+    await check_system_responds(system)
+    async with system.client() as client:
         yield client
 
 
-async def stop_workers(known: LocatedSystem, group: str | None = None) -> list[str]:
+async def stop_workers(system: LocatedSystem, group: str | None = None) -> list[str]:
     """Stop the workers of one group, or of all groups, after their pending commits, and return their names. Raises
     `Unavailable` if some workers do not exit in time."""
     limits, clock, stopped = DEFAULT_LIMITS, asyncio.get_running_loop().time, set[str]()
-    routes = filter(is_answer, (await ask_all(known.addresses, known.trust, MessageType.WHERE)).values())
+    routes = filter(is_response, (await ask_all(system.addresses, system.trust, MessageType.WHERE)).values())
     by_epoch = sorted((*writer, number) for route in routes for number, writer in route.get("writers", {}).items())
     writers = {number: address for _, address, number in by_epoch}.values()
     deadline = clock() + (limits.worker_end_ms + limits.feed_silent_ms) / 1000
     while True:
         left: set[str] = set()
-        for address, status in (await ask_all(writers, known.trust, MessageType.STATUS, limits.request_timeout_ms)).items():
-            if not is_answer(status):
+        for address, status in (await ask_all(writers, system.trust, MessageType.STATUS, limits.request_timeout_ms)).items():
+            if not is_response(status):
                 raise Unavailable(f"cannot list the workers of a SessionActor: {status}")
             for name, workers in status.get("workers", {}).items():
                 if group in (None, name):
                     left.update(workers)
-                    await ask(address, known.trust, MessageType.DISMISS, name, False, timeout_ms=limits.request_timeout_ms)
+                    await ask(address, system.trust, MessageType.DISMISS, name, False, timeout_ms=limits.request_timeout_ms)
         if not left:
             return sorted(stopped)
         if clock() > deadline:
@@ -246,12 +235,9 @@ def _ignore(*_: Any) -> None:
     """Ignore unsolicited messages and the closing of the connection."""
 
 
-# ---------------------------------------------------------------------- waiting
-
-
-def wait_for(look: Callable[[], Found], timeout_ms: int) -> Found:
-    """Poll `look` until it returns a true value or the timeout expires, and return its last result. Blocks the thread."""
+def wait_for(check: Callable[[], Found], timeout_ms: int) -> Found:
+    """Poll `check` until it returns a true value or the timeout expires, and return its last result. Blocks the thread."""
     deadline = time.monotonic() + timeout_ms / 1000
-    while not (found := look()) and time.monotonic() < deadline:
+    while not (found := check()) and time.monotonic() < deadline:
         time.sleep(DEFAULT_LIMITS.wait_look_ms / 1000)
     return found

@@ -1,6 +1,6 @@
 """Collect the status of a running system: the object that `trilogue status --json` prints. Its keys are stable.
 
-An actor that does not respond is listed as missing. `describe_possible_loss` is how many more stores can be lost before acks
+An actor that does not respond is listed as missing. `may_lose` is how many more stores can be lost before acks
 stop, and before the register stops. `at_once` counts simultaneous losses. `in_turn` counts successive losses, each after a
 spare has replaced the previous store and the voter set has been updated. None means already stopped, or unknown. Rules:
 
@@ -25,38 +25,37 @@ from trilogue.actors.replication.store_queries import newest
 from trilogue.client.connection.discovery import SUPERVISORS
 from trilogue.cluster.config.descriptions import protection
 from trilogue.cluster.files import find_run_file, record_of
-from trilogue.cluster.locate import LocatedSystem, ask_all, is_answer
+from trilogue.cluster.locate import LocatedSystem, ask_all, is_response
 
 FORMAT: Final = 1
-HOPS: Final = 4
+ADDRESS_HOPS_MAX: Final = 4
 FACTS: Final = ("data", "started_by", "ray", "logs")
 """The keys of `RunFile.facts`."""
 
 
-async def gather(known: LocatedSystem) -> dict[str, Any]:
+async def gather(system: LocatedSystem) -> dict[str, Any]:
     """Request every actor's status. The result does not depend on the caller's machine or on the address that it starts from.
     Raises `Unavailable` if no actor responds, and `NotAuthorized` for a wrong token."""
-    answers: dict[str, Any] = {}
+    responses: dict[str, Any] = {}
     routes: list[dict[str, Any]] = []
-    found = known.addresses
+    found = system.addresses
     # Follow the addresses in the responses: actors may have moved, or the caller may know only one address.
-    for _ in range(HOPS):
-        new, told = await asyncio.gather(
-            *(ask_all(found, known.trust, message_type) for message_type in (MessageType.STATUS, MessageType.WHERE))
-        )
-        answers |= new
-        routes += filter(is_answer, told.values())
-        there = {address: answer for address, answer in answers.items() if is_answer(answer)}
-        found = [address for address in newest(routes)["addresses"] if address not in answers] if routes else []
-        if there and not found and all(answer["role"] == "store" for answer in there.values()):
-            found = [*there]  # A store that has just restarted will soon learn the other actors' addresses.
+    for _ in range(ADDRESS_HOPS_MAX):
+        requests = (ask_all(found, system.trust, kind) for kind in (MessageType.STATUS, MessageType.WHERE))
+        statuses, locations = await asyncio.gather(*requests)
+        responses |= statuses
+        routes += filter(is_response, locations.values())
+        responding = {address: response for address, response in responses.items() if is_response(response)}
+        found = [address for address in newest(routes)["addresses"] if address not in responses] if routes else []
+        if responding and not found and all(one["role"] == "store" for one in responding.values()):
+            found = [*responding]  # A store that has just restarted will soon learn the other actors' addresses.
             await asyncio.sleep(DEFAULT_LIMITS.supervisor_look_ms / 1000)
         if not found:
             break
-    if not there:
-        raise known.silent(answers)
-    actors = {str(answer["name"]): _with_scrubber_counts(answer) for answer in there.values()}
-    return _shape(known, dict(sorted(actors.items())), newest(routes) if routes else {})
+    if not responding:
+        raise system.no_response_error(responses)
+    actors = {str(response["name"]): _with_scrubber_counts(response) for response in responding.values()}
+    return _summarize(system, dict(sorted(actors.items())), newest(routes) if routes else {})
 
 
 def _with_scrubber_counts(actor: dict[str, Any]) -> dict[str, Any]:
@@ -68,22 +67,22 @@ def _with_scrubber_counts(actor: dict[str, Any]) -> dict[str, Any]:
     return actor | {"scrubber": actor["scrubber"] | counts}
 
 
-class Watcher:
+class StatusPoller:
     """Polls the status, and follows the actors when their addresses change. `name` is the system's label."""
 
-    def __init__(self, known: LocatedSystem) -> None:
-        self.known, self.name, self._first = known, "", known.addresses
+    def __init__(self, system: LocatedSystem) -> None:
+        self.system, self.name, self._first = system, "", system.addresses
 
     async def status(self) -> dict[str, Any]:
         """Return the current status, like `gather`."""
         try:
-            status = await gather(self.known)
+            status = await gather(self.system)
         except Unavailable:
-            run = find_run_file(Path(self.known.run.data)) if self.known.run is not None else None
-            addresses = [*self.known.addresses, *self._first, *(run.addresses if run is not None else ())]
-            self.known = self.known._replace(addresses=[*dict.fromkeys(addresses)])
+            run = find_run_file(Path(self.system.run.data)) if self.system.run is not None else None
+            addresses = [*self.system.addresses, *self._first, *(run.addresses if run is not None else ())]
+            self.system = self.system._replace(addresses=[*dict.fromkeys(addresses)])
             raise
-        self.known = self.known._replace(addresses=status["addresses"])
+        self.system = self.system._replace(addresses=status["addresses"])
         record = record_of(leading(status["actors"]).get("record", {}))
         self.name = record.label if record is not None else self.name
         return status
@@ -91,8 +90,8 @@ class Watcher:
 
 def leading(actors: Mapping[str, dict[str, Any]]) -> dict[str, Any]:
     """Return the leading Supervisor's status from `actors`, else any Supervisor's, else an empty dict."""
-    said = [actors[name] for name in SUPERVISORS if name in actors]
-    return next((one for one in said if one.get("leads")), said[0] if said else {})
+    supervisors = [actors[name] for name in SUPERVISORS if name in actors]
+    return next((one for one in supervisors if one.get("leads")), supervisors[0] if supervisors else {})
 
 
 def healthy(status: dict[str, Any]) -> bool:
@@ -105,27 +104,27 @@ def healthy(status: dict[str, Any]) -> bool:
 def is_change_complete(status: dict[str, Any], new_stores: Collection[str], copies: int = 0) -> bool:
     """Return true if a change is complete: the new stores are open, and every partition is open with `copies` replicas (any
     number if 0). Old stores may be missing, since that may be the reason for the change."""
-    there = {one["name"] for one in status["stores"] if one["state"] == "open"}
+    open_names = {one["name"] for one in status["stores"] if one["state"] == "open"}
     is_open = all(one["state"] == "open" and copies in (0, len(one["stores"])) for one in status["partitions"])
-    return set(new_stores) <= there and is_open
+    return set(new_stores) <= open_names and is_open
 
 
-def _shape(known: LocatedSystem, actors: dict[str, dict[str, Any]], route: dict[str, Any]) -> dict[str, Any]:
+def _summarize(system: LocatedSystem, actors: dict[str, dict[str, Any]], route: dict[str, Any]) -> dict[str, Any]:
     stores = {name: one for name, one in actors.items() if one.get("role") == "store"}
     sessions = [one for one in actors.values() if one.get("role") == "session"]
     supervisor = leading(actors)
-    heard = supervisor.get("partitions", {})
+    views = supervisor.get("partitions", {})
     # If two SessionActors claim a partition, the one with the higher epoch owns it; the other exits on its own.
     serving = sorted((one for one in sessions if one["partition"] is not None), key=lambda one: int(one["epoch"]))
     owners = {int(one["partition"]): one for one in serving}
-    count = int(route.get("partitions") or len(heard) or max(owners, default=-1) + 1)
-    partitions = [_partition(number, owners.get(number), heard.get(number), route) for number in range(count)]
+    count = int(route.get("partitions") or len(views) or max(owners, default=-1) + 1)
+    partitions = [_partition(number, owners.get(number), views.get(number), route) for number in range(count)]
     expected = {name for one in owners.values() for name in (*one["members"], *one["spares"])}
     expected |= set(supervisor.get("watched") or (SUPERVISORS[0], *route.get("actors", ())))
     retired = {*supervisor.get("drained", ()), *supervisor.get("gone", ())}
     expected -= {name for name, host in supervisor.get("machines", {}).items() if host in retired}
     register = register_of(stores) | {"gone": supervisor.get("register", {}).get("gone", {})}
-    there = sum(one["state"] == "open" for one in stores.values())
+    open_stores = sum(one["state"] == "open" for one in stores.values())
 
     def setting(name: str) -> int | None:
         """Return a setting from the Supervisor or a SessionActor, or None if none of them responded."""
@@ -135,7 +134,7 @@ def _shape(known: LocatedSystem, actors: dict[str, dict[str, Any]], route: dict[
         "format": FORMAT,
         "cluster": str(route.get("cluster", "")),
         "addresses": [str(one["address"]) for one in actors.values()],
-        **(supervisor.get("run") or (known.run.facts if known.run is not None else dict.fromkeys(FACTS))),
+        **(supervisor.get("run") or (system.run.facts if system.run is not None else dict.fromkeys(FACTS))),
         "partitions": partitions,
         "spare_sessions": sorted(str(one["name"]) for one in sessions if one["partition"] is None),
         "failovers": supervisor.get("failovers"),
@@ -144,29 +143,29 @@ def _shape(known: LocatedSystem, actors: dict[str, dict[str, Any]], route: dict[
         "missing": sorted(expected - set(actors)),
         "retention": {name: setting(name) for name in ("keep_s", "keep_bytes")},
         "register": register,
-        "may_lose": margins(partitions, register, there, setting("min_copies")),
+        "may_lose": margins(partitions, register, open_stores, setting("min_copies")),
         "protects_against": _protection(stores, partitions),
         "actors": actors,
     }
 
 
 def _partition(
-    partition: int, one: dict[str, Any] | None, heard: dict[str, Any] | None, route: dict[str, Any]
+    partition: int, one: dict[str, Any] | None, view: dict[str, Any] | None, route: dict[str, Any]
 ) -> dict[str, Any]:
-    """Build a partition's status from its owner's status `one` and the Supervisor's view `heard`, or else from `route`.
+    """Build a partition's status from its owner's status `one` and the Supervisor's view `view`, or else from `route`.
 
     `stores` are the replicas of its last range, and `spares` the stores that could replace one of them now. All messages in the
     frames up to `floor` were deleted. The log's timestamps are `clock_ahead_s` ahead of the stores' clocks.
     """
-    about = {key: heard.get(key) if heard is not None else None for key in ("since", "failovers")}
+    about = {key: view.get(key) if view is not None else None for key in ("since", "failovers")}
     if one is None:
         epoch, address = route.get("writers", {}).get(partition, (0, ""))
-        state = f"its SessionActor does not answer at {address or 'any known address'}"
-        if heard is not None and heard["actor"] is None:
-            state = str(heard["state"])
+        state = f"its SessionActor does not answer at {address or 'any system address'}"
+        if view is not None and view["actor"] is None:
+            state = str(view["state"])
         return {"partition": partition, "state": state, "actor": None, "epoch": epoch, "copies": 0, "stores": [], "spares": [],
                 "address": address, "committed": 0, "floor": 0, "hot_sessions": 0, "clock_ahead_s": 0.0, **about}  # fmt: skip
-    if heard is not None and heard["actor"] != one["name"]:
+    if view is not None and view["actor"] != one["name"]:
         about["since"] = None
     same = (
         "partition", "state", "epoch", "copies", "spares", "address", "committed", "floor", "hot_sessions", "clock_ahead_s",
@@ -209,43 +208,35 @@ def _protection(stores: dict[str, dict[str, Any]], partitions: Sequence[dict[str
     return protection({name: at[name] for name in worst}, len(worst), servers)
 
 
-# ---------------------------------------------------------------------- how many more stores may be lost
-
-
 def register_of(stores: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
     """Summarize the register from the responding stores: the newest voter set, and which of its voters can vote.
 
-    `describe_possible_loss` is how many voters can be lost at once. It is negative without a majority, and None before the
+    `may_lose` is how many voters can be lost at once. It is negative without a majority, and None before the
     first voter set.
     """
-    told = {name: one["register"] for name, one in stores.items() if isinstance(one.get("register"), dict)}
-    number = max((int(one["charter"]) for one in told.values()), default=0)
-    keepers = next((sorted(one["acceptors"]) for one in told.values() if one["charter"] == number), [])
+    states = {name: one["register"] for name, one in stores.items() if isinstance(one.get("register"), dict)}
+    number = max((int(one["charter"]) for one in states.values()), default=0)
+    voters = next((sorted(one["acceptors"]) for one in states.values() if one["charter"] == number), [])
     # A store cannot vote if it has lost its register state or does not know the newest voter set yet.
-    answering = [name for name in keepers if name in told and told[name]["member"] and told[name]["charter"] == number]
-    majority = len(keepers) // 2 + 1
-    return {
-        "charter": number,
-        "stores": keepers,
-        "answering": answering,
-        "may_lose": len(answering) - majority if number else None,
-    }
+    voting = [name for name in voters if name in states and states[name]["member"] and states[name]["charter"] == number]
+    may_lose = len(voting) - (len(voters) // 2 + 1) if number else None
+    return {"charter": number, "stores": voters, "answering": voting, "may_lose": may_lose}
 
 
 def margins(
-    partitions: Sequence[Mapping[str, Any]], register: Mapping[str, Any], there: int, min_copies: int | None
+    partitions: Sequence[Mapping[str, Any]], register: Mapping[str, Any], open_stores: int, min_copies: int | None
 ) -> dict[str, dict[str, int | None]]:
-    """Return the `describe_possible_loss` field of the status. `there` is the number of open stores."""
-    of_register = _of_register(register, there)
+    """Return the `may_lose` field of the status. `open_stores` is the number of open stores."""
+    of_register = _of_register(register, open_stores)
     return {"acks": _of_acks(partitions, of_register, min_copies), "register": of_register}
 
 
-def _of_register(register: Mapping[str, Any], there: int) -> dict[str, int | None]:
+def _of_register(register: Mapping[str, Any], open_stores: int) -> dict[str, int | None]:
     at_once = register["may_lose"]
     if at_once is None or at_once < 0:
         return {"at_once": None, "in_turn": None}
-    size = max(len(register["stores"]), min(FOUNDERS, there))
-    return {"at_once": at_once, "in_turn": max(at_once, there - (size // 2 + 1))}
+    size = max(len(register["stores"]), min(FOUNDERS, open_stores))
+    return {"at_once": at_once, "in_turn": max(at_once, open_stores - (size // 2 + 1))}
 
 
 def _of_acks(

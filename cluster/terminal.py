@@ -40,9 +40,6 @@ class Bars(Protocol):
         ...
 
 
-# ---------------------------------------------------------------------- streams
-
-
 def prepare_streams() -> None:
     """Make stdout and stderr accept any text: a closed stream discards it, and unencodable characters are escaped."""
     for name in ("stdout", "stderr"):
@@ -56,15 +53,15 @@ def prepare_streams() -> None:
 def silence(stream: IO[str]) -> None:
     """Discard all further output to `stream`, including buffered output."""
     with contextlib.suppress(OSError):  # The stream has no file descriptor.
-        nowhere = os.open(os.devnull, os.O_WRONLY)
-        os.dup2(nowhere, stream.fileno())
-        os.close(nowhere)
+        null = os.open(os.devnull, os.O_WRONLY)
+        os.dup2(null, stream.fileno())
+        os.close(null)
 
 
 def json_text(value: Any, indent: int | None = None) -> str:
     """Format `value` as JSON for standard output, escaping non-ASCII characters unless the stream is UTF-8."""
-    speaks_utf8 = (sys.stdout.encoding or "").lower().replace("-", "") == "utf8"
-    text = json.dumps(value, indent=indent, ensure_ascii=not speaks_utf8)
+    is_utf8 = (sys.stdout.encoding or "").lower().replace("-", "") == "utf8"
+    text = json.dumps(value, indent=indent, ensure_ascii=not is_utf8)
     # JSON allows these characters in strings, but they control terminals or end lines.
     return re.sub("[\x7f-\x9f\u2028\u2029]", lambda found: f"\\u{ord(found[0]):04x}", text)
 
@@ -104,9 +101,6 @@ def _shell_escape(character: str) -> str:
         return character.encode("unicode_escape").decode()
     errors = "surrogateescape" if "\udc80" <= character <= "\udcff" else "surrogatepass"
     return "".join(f"\\x{byte:02x}" for byte in character.encode("utf-8", errors))
-
-
-# ---------------------------------------------------------------------- signals
 
 
 class Interrupted(Exception):

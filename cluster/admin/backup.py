@@ -44,21 +44,20 @@ from trilogue.cluster.locate import LocatedSystem, ask, connection_to
 from trilogue.cluster.status import gather, leading
 from trilogue.cluster.terminal import Bars
 
-ONLY, NEXT = store_name(1), store_name(2)
+BACKUP_STORE, VACANT_STORE = store_name(1), store_name(2)
 
 
-async def write_backup(known: LocatedSystem, to: Path, bars: Bars) -> dict[str, Any]:
-    """Write a backup to `to`. Return `{"to", "partitions": {partition: frames}, "bytes"}`. Raises `Unavailable`,
-    `DataError`."""
-    known.trust.need_all_rights("make a backup")
+async def write_backup(system: LocatedSystem, to: Path, bars: Bars) -> dict[str, Any]:
+    """Write a backup to `to`. Return the `--json` report. Raises `Unavailable` or `DataError`."""
+    system.trust.need_all_rights("make a backup")
     make_directory(to)
     if any(to.iterdir()):
         raise DirectoryInUse(f"{to} is not empty: a backup needs a directory of its own")
-    status = await gather(known)
+    status = await gather(system)
     record = record_of(leading(status["actors"]).get("record", {}))
     if record is None:
         raise Unavailable("no Supervisor responds, and a backup needs its record of the system: try again shortly")
-    directory = to / ONLY
+    directory = to / BACKUP_STORE
     make_directory(directory)
     medium = FilesMedium(directory, DEFAULT_LIMITS.journal_file_bytes)
     identity = open_identity(medium, cluster=record.cluster, log_id=record.log_id, fresh_store=uuid.uuid4().hex)
@@ -67,28 +66,28 @@ async def write_backup(known: LocatedSystem, to: Path, bars: Bars) -> dict[str, 
     try:
         for partition in range(record.partitions):
             copied[partition] = 0
-            async for frames, upto in _frames(known, status, partition):
+            async for frames, upto in _frames(system, status, partition):
                 await asyncio.to_thread(journal.copy, frames)
                 copied[partition] += len(frames)
                 bars.advance(f"partition {partition}", copied[partition], upto)
     finally:
         journal.close()
-    member = Replica(ONLY, identity.store, journal.incarnation)
-    await _found_register(directory, record, status, member)
-    write_whole(to / "token", "\n".join(known.trust.tokens()).encode() + b"\n", mode=0o600)
+    replica = Replica(BACKUP_STORE, identity.store, journal.incarnation)
+    await _create_register(directory, record, status, replica)
+    write_whole(to / "token", "\n".join(system.trust.tokens()).encode() + b"\n", mode=0o600)
     write_record(to, record._replace(places=None, urls=(), drained=(), gone=(), on=(), cpus=0, memory=MEMORY_DEFAULT))
     return {"to": str(to), "partitions": copied, "bytes": journal.bytes_written}
 
 
-async def _frames(known: LocatedSystem, status: dict[str, Any], partition: int) -> AsyncIterator[tuple[list[bytes], int]]:
+async def _frames(system: LocatedSystem, status: dict[str, Any], partition: int) -> AsyncIterator[tuple[list[bytes], int]]:
     """Yield (page of committed frames, total frame count) for the partition. If a store fails, continue from the next one."""
     owner = status["partitions"][partition]["address"]
-    upto, holders = await ask(owner, known.trust, MessageType.HOLDERS, partition)
+    upto, holders = await ask(owner, system.trust, MessageType.HOLDERS, partition)
     index, crc = 1, 0
     problem: Exception = Unavailable(f"no store has all of partition {partition} yet: try again later")
     for holder in holders:
         try:
-            async with connection_to(holder, known.trust) as connection:
+            async with connection_to(holder, system.trust) as connection:
                 while index <= upto:
                     frames = await connection.request(MessageType.FRAMES, partition, index, upto)
                     if not frames:
@@ -105,19 +104,19 @@ async def _frames(known: LocatedSystem, status: dict[str, Any], partition: int) 
     raise Unavailable(f"partition {partition} was copied up to frame {index - 1} of {upto}: {problem}")
 
 
-async def _found_register(directory: Path, record: ClusterRecord, status: dict[str, Any], member: Replica) -> None:
+async def _create_register(directory: Path, record: ClusterRecord, status: dict[str, Any], replica: Replica) -> None:
     """Create the backup's register and write the partition records to it (rules 2 and 3)."""
     name = uuid.uuid4().hex
     acceptor = Acceptor.open(directory, cluster=record.cluster, fresh_acceptor=name, limits=DEFAULT_LIMITS)
     try:
-        voter_set = rescued(status["register"]["charter"], {ONLY: name})
+        voter_set = rescued(status["register"]["charter"], {BACKUP_STORE: name})
         await acceptor.answer(MessageType.FOUND, [voter_set.number, voter_set.acceptors])
-        vacant = Replica(NEXT, VACANT + uuid.uuid4().hex, 0)
-        members = (member, vacant) if record.min_copies > 1 else (member,)
+        vacant = Replica(VACANT_STORE, VACANT + uuid.uuid4().hex, 0)
+        replicas = (replica, vacant) if record.min_copies > 1 else (replica,)
         for partition in range(record.partitions):
-            # above any writer that started during the backup
+            # The epoch must exceed that of any writer that started during the backup.
             epoch = int(status["partitions"][partition]["epoch"]) + EPOCH_STEP
-            written = encode_record(PartitionRecord(epoch, f"backup {name}", "", (Range(1, members),)))
+            written = encode_record(PartitionRecord(epoch, f"backup {name}", "", (Range(1, replicas),)))
             await _vote(acceptor, voter_set, record_key(partition), written)
     finally:
         await asyncio.to_thread(acceptor.close)

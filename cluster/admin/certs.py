@@ -43,14 +43,13 @@ def issue(directory: Path, client: str | None = None, days: int = 365) -> Path:
     except (OSError, ValueError, TypeError) as error:
         raise DirectoryUnusable(f"{directory} cannot be used ({error}): restore its files, or name a new directory") from None
     uses = [ExtendedKeyUsageOID.CLIENT_AUTH, *[ExtendedKeyUsageOID.SERVER_AUTH] * (client is None)]
-    draft = _draft(_name(client or NAME), key, authority.subject, signer, days).add_extension(
-        x509.ExtendedKeyUsage(uses), False
-    )
+    draft = _draft(_name(client or NAME), key, authority.subject, signer, days)
+    draft = draft.add_extension(x509.ExtendedKeyUsage(uses), False)
     if client is None:
         draft = draft.add_extension(x509.SubjectAlternativeName([x509.DNSName(NAME)]), False)
-    believed = read_pem(own / AUTHORITY) if (own / AUTHORITY).exists() else b""
-    if (pem := authority.public_bytes(Encoding.PEM)) not in believed:
-        write_whole(own / AUTHORITY, pem + believed)
+    trusted = read_pem(own / AUTHORITY) if (own / AUTHORITY).exists() else b""
+    if (pem := authority.public_bytes(Encoding.PEM)) not in trusted:
+        write_whole(own / AUTHORITY, pem + trusted)
     write_whole(own / CERTIFICATE, draft.sign(signer, SHA256()).public_bytes(Encoding.PEM))
     return own
 
@@ -61,9 +60,8 @@ def _authority(directory: Path) -> tuple[x509.Certificate, Key]:
     key = _key(directory / "ca.key")
     if not (directory / AUTHORITY).exists():
         name = _name(f"trilogue authority {secrets.token_hex(4)}")
-        write_whole(
-            directory / AUTHORITY, _draft(name, key, name, key, AUTHORITY_DAYS).sign(key, SHA256()).public_bytes(Encoding.PEM)
-        )
+        certificate = _draft(name, key, name, key, AUTHORITY_DAYS).sign(key, SHA256())
+        write_whole(directory / AUTHORITY, certificate.public_bytes(Encoding.PEM))
     return x509.load_pem_x509_certificate(read_pem(directory / AUTHORITY)), key
 
 

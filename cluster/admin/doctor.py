@@ -55,17 +55,17 @@ async def examine(address: str | None, data: Path | None) -> list[Finding]:
     return sorted(findings, key=lambda one: (not one.advice, topics.index(one.topic)))
 
 
-async def examine_system(known: LocatedSystem) -> list[Finding]:
+async def examine_system(system: LocatedSystem) -> list[Finding]:
     """Check a running system and its machines. Raises `Unavailable` if no actor responds, or `NotAuthorized`."""
-    known.trust.need_all_rights("examine the machines")
-    status = await gather(known)
+    system.trust.need_all_rights("examine the machines")
+    status = await gather(system)
     problems = problems_in_words(status)
     findings = [Finding("system", "", text, "see `trilogue status` and `trilogue logs`") for text in problems]
     findings += [] if problems else [Finding("system", "", "every partition takes messages, and has all its copies")]
     machines: dict[str, Any] = {}
     for store in status["stores"]:  # One at a time, because stores may share a disk.
         try:
-            async with connection_to(store["address"], known.trust) as connection:
+            async with connection_to(store["address"], system.trust) as connection:
                 before_us, (clock_us, *_), after_us = wall_us(), await connection.request(MessageType.CLOCK), wall_us()
                 facts = await connection.request(MessageType.CHECKUP)
         except Unavailable as error:
@@ -107,12 +107,12 @@ def of_disk(where: str, facts: Mapping[str, Any]) -> Iterator[Finding]:
     if "disk_problem" in facts:
         yield Finding("disk", where, f"{facts['directory']}: {facts['disk_problem']}", "make it writable, and free some space")
         return
-    usual_s, advice = facts["syncs_s"][len(facts["syncs_s"]) // 2], ""
-    if usual_s > SYNC_SLOW_S:
+    median_s, advice = facts["syncs_s"][len(facts["syncs_s"]) // 2], ""
+    if median_s > SYNC_SLOW_S:
         advice = "every ack waits for fsync: use an SSD, and keep other writers off it"
-    elif usual_s < SYNC_TOO_FAST_S:
+    elif median_s < SYNC_TOO_FAST_S:
         advice = "too fast for a real disk, so a power cut would lose data: avoid tmpfs and mounts that ignore fsync"
-    yield Finding("fsync", where, f"{1000 * usual_s:.2f} ms, at most {1000 * facts['syncs_s'][-1]:.2f}", advice)
+    yield Finding("fsync", where, f"{1000 * median_s:.2f} ms, at most {1000 * facts['syncs_s'][-1]:.2f}", advice)
     is_short = facts["bytes_free"] < FREE_SHARE_MIN * facts["bytes"]
     found = f"{size(facts['bytes_free'])} of {size(facts['bytes'])} are free"
     yield Finding("disk", where, found, "add space, or limit retention: `trilogue up --keep-bytes SIZE`" * is_short)
@@ -120,9 +120,9 @@ def of_disk(where: str, facts: Mapping[str, Any]) -> Iterator[Finding]:
 
 def of_clock(where: str, before_us: int, clock_us: int, after_us: int) -> Finding:
     """Evaluate a remote clock reading that was taken between two readings of the local clock."""
-    ahead_ms, doubt_ms = (clock_us - (before_us + after_us) / 2) / 1000, (after_us - before_us) / 2000
-    is_wrong = abs(ahead_ms) - doubt_ms > DEFAULT_LIMITS.clock_tolerance_ms
-    found = f"{round(ahead_ms):+,} ± {doubt_ms:.0f} ms relative to this machine's clock"
+    ahead_ms, error_ms = (clock_us - (before_us + after_us) / 2) / 1000, (after_us - before_us) / 2000
+    is_wrong = abs(ahead_ms) - error_ms > DEFAULT_LIMITS.clock_tolerance_ms
+    found = f"{round(ahead_ms):+,} ± {error_ms:.0f} ms relative to this machine's clock"
     return Finding("clock", where, found, "run NTP on both machines: timestamps and token expiry depend on it" * is_wrong)
 
 
@@ -138,8 +138,8 @@ def of_machines(machines: Mapping[str, Mapping[str, Any]]) -> Iterator[Finding]:
             yield from _of_memory(where, facts)
         if "certificate" in facts:
             yield _of_certificate(where, facts["certificate"])
-    for found, places in versions.items():
-        yield Finding("versions", ", ".join(places), found, "install the same versions on all machines" * (len(versions) > 1))
+    for found, hosts in versions.items():
+        yield Finding("versions", ", ".join(hosts), found, "install the same versions on all machines" * (len(versions) > 1))
 
 
 def _of_memory(where: str, facts: Mapping[str, Any]) -> Iterator[Finding]:
@@ -158,24 +158,23 @@ def _of_certificate(where: str, pem: bytes) -> Finding:
         end = x509.load_pem_x509_certificate(pem).not_valid_after_utc
     except ValueError:
         return Finding("certificate", where, "it cannot be read", advice)
-    return Finding(
-        "certificate", where, f"it expires on {end:%F}", advice * ((end - datetime.now(UTC)).days < CERTIFICATE_DAYS_MIN)
-    )
+    days_left = (end - datetime.now(UTC)).days
+    return Finding("certificate", where, f"it expires on {end:%F}", advice * (days_left < CERTIFICATE_DAYS_MIN))
 
 
 def of_actors(actors: Mapping[str, dict[str, Any]]) -> Iterator[Finding]:
     """Evaluate Ray's settings, the actors' ports, TLS and the tokens."""
     niceness, _, advice = niceness_in_words(actors).partition("; ")
     yield Finding("Ray", "", niceness or "the actors run at niceness 0", advice)
-    places = {name: split_address(one["address"]) for name, one in actors.items()}
-    is_open, leader = any(host not in LOOPBACK for host, _ in places.values()), leading(actors)
+    addresses = {name: split_address(one["address"]) for name, one in actors.items()}
+    is_open, leader = any(host not in LOOPBACK for host, _ in addresses.values()), leading(actors)
     if leader.get("ray_has_token") is False:
         advice = "anyone who can reach Ray can read trilogue's token: start Ray 2.52 or newer with RAY_AUTH_MODE=token"
         yield Finding("Ray", "", "it runs without a token", advice)
     wanted = leader["record"]["places"]["ports"] if leader else {}
     moved = [
         f"{name} has {port}, not {wanted[name]}"
-        for name, (_, port) in places.items()
+        for name, (_, port) in addresses.items()
         if wanted.get(name) not in (None, 0, port)
     ]
     advice = "another program took that port: free it, or open the new port in your firewall"
@@ -184,9 +183,5 @@ def of_actors(actors: Mapping[str, dict[str, Any]]) -> Iterator[Finding]:
     advice = "messages cross the network unencrypted: `trilogue certs DIR`, then start with --tls DIR/system"
     yield Finding("TLS", "", tls + ", and only this machine can connect" * (not is_open), advice * (is_open and tls == "off"))
     tokens = max(one.get("tokens", 1) for one in actors.values())
-    yield Finding(
-        "tokens",
-        "",
-        counted(tokens, "valid token"),
-        "once all clients have the new token: `trilogue tokens retire`" * (tokens > 1),
-    )
+    advice = "once all clients have the new token: `trilogue tokens retire`"
+    yield Finding("tokens", "", counted(tokens, "valid token"), advice * (tokens > 1))

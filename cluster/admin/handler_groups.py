@@ -42,15 +42,15 @@ async def _groups(client: Client, only: str | None) -> list[str]:
     return groups if only is None else [only]
 
 
-async def status(known: LocatedSystem, group: str | None) -> list[dict[str, Any]]:
+async def status(system: LocatedSystem, group: str | None) -> list[dict[str, Any]]:
     """Return the status of `group`, or of all groups if it is None."""
-    async with client_of(known) as client:
+    async with client_of(system) as client:
         return [await operating.status(client, name) for name in await _groups(client, group)]
 
 
-async def order(known: LocatedSystem, group: str, sessions: Sequence[str], what: operating.Order) -> dict[str, bool]:
+async def order(system: LocatedSystem, group: str, sessions: Sequence[str], what: operating.Order) -> dict[str, bool]:
     """Apply the order to `sessions`, or to all eligible ones if it is empty. Return {session: whether it changed}."""
-    async with client_of(known) as client:
+    async with client_of(system) as client:
         await _groups(client, group)
         if not sessions:
             parked = (await operating.status(client, group))["parked"]
@@ -60,28 +60,28 @@ async def order(known: LocatedSystem, group: str, sessions: Sequence[str], what:
         return done
 
 
-def stop(known: LocatedSystem, group: str) -> list[str]:
+def stop(system: LocatedSystem, group: str) -> list[str]:
     """Stop the group's workers on all machines, and return their names."""
 
     async def check() -> None:
-        async with client_of(known) as client:
+        async with client_of(system) as client:
             await _groups(client, group)
 
     run(check())
     stopped: set[str] = set()
     with contextlib.suppress(Unavailable):
-        stopped.update(run(stop_workers(known, group)))
+        stopped.update(run(stop_workers(system, group)))
     with contextlib.suppress(LaunchError):  # Also kill actors that are hung, or that Ray is restarting.
-        join_system(known)
+        join_system(system)
         from trilogue.cluster.on_ray.workers import actors_of
 
         for actor in actors_of(own_namespace(), group):
             actor.kill()
-    return sorted({*stopped, *run(stop_workers(known, group))})
+    return sorted({*stopped, *run(stop_workers(system, group))})
 
 
-async def remove(known: LocatedSystem, group: str) -> int:
+async def remove(system: LocatedSystem, group: str) -> int:
     """Delete the states and timers of a stopped group, and return the number of its sessions."""
-    async with client_of(known) as client:
+    async with client_of(system) as client:
         await _groups(client, group)
         return await operating.remove(client, group)

@@ -12,7 +12,7 @@ from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, LOG_EVENTS_MAX
 from trilogue.actors.runtime.event_log import Event, read_logs
 from trilogue.cluster.locate import ask, data_unless_running, locate
-from trilogue.cluster.status import Watcher
+from trilogue.cluster.status import StatusPoller
 
 
 async def recent_events(address: str | None, data: Path | None, level: int, last: int, *, follow: bool) -> AsyncIterator[Event]:
@@ -26,19 +26,19 @@ async def recent_events(address: str | None, data: Path | None, level: int, last
         for event in read_logs(directory / "logs", "", level, last):
             yield event
         return
-    known = locate(address, data)
-    watcher, seen = Watcher(known), dict[str, str]()  # `seen` maps each machine to the time of its newest event.
+    system = locate(address, data)
+    poller, seen = StatusPoller(system), dict[str, str]()  # `seen` maps each machine to the time of its newest event.
 
     async def of_machine(machine: str, address: str) -> list[Event]:
-        asked = (seen[machine], level, LOG_EVENTS_MAX) if machine in seen else ("", level, last)
+        query = (seen[machine], level, LOG_EVENTS_MAX) if machine in seen else ("", level, last)
         events: list[Event] = []
         with contextlib.suppress(Unavailable):
-            events = await ask(address, known.trust, MessageType.LOGS, *asked, timeout_ms=DEFAULT_LIMITS.request_timeout_ms)
-            seen[machine] = events[-1]["time"] if events else asked[0]
+            events = await ask(address, system.trust, MessageType.LOGS, *query, timeout_ms=DEFAULT_LIMITS.request_timeout_ms)
+            seen[machine] = events[-1]["time"] if events else query[0]
         return [{**event, "machine": machine} for event in events]
 
     async def new_events() -> list[Event]:
-        addresses = {address.rpartition(":")[0]: address for address in (await watcher.status())["addresses"]}
+        addresses = {address.rpartition(":")[0]: address for address in (await poller.status())["addresses"]}
         found = await asyncio.gather(*(of_machine(*one) for one in addresses.items()))
         return sorted((event for events in found for event in events), key=lambda event: event["time"])
 

@@ -28,48 +28,48 @@ TIMEOUT_S_MIN, TIMEOUT_S_MAX = 0.001, 86_400
 
 
 async def send(
-    known: LocatedSystem, session: str, text: str | bytes, sender: str | None, outbox: Path | None, timeout_s: float
+    system: LocatedSystem, session: str, text: str | bytes, sender: str | None, outbox: Path | None, timeout_s: float
 ) -> Ack:
     """Send `text` and wait for the ack. Raises `Unavailable` after `timeout_s`; the message may still have been stored."""
     check_session(session)
     if not TIMEOUT_S_MIN <= timeout_s <= TIMEOUT_S_MAX:
         raise UsageError(f"--timeout {timeout_s:g}: must be between {TIMEOUT_S_MIN:g} and {TIMEOUT_S_MAX:,} seconds")
     if outbox is None:
-        await check_system_responds(known)
-    client = known.client(
-        sender=sender if sender is not None else _default_sender(known),
+        await check_system_responds(system)
+    client = system.client(
+        sender=sender if sender is not None else _default_sender(system),
         outbox=outbox,
         connect_timeout_s=timeout_s,
         close_timeout_s=DEFAULT_LIMITS.command_close_ms / 1000,
     )
     body = text.encode("utf-8", "surrogateescape") if isinstance(text, str) else text
-    ack, late = None, ""
+    ack, timeout_text = None, ""
     with contextlib.suppress(Unsent):  # The `Unavailable` below reports the unsent message.
         async with client:
             try:
                 async with asyncio.timeout(timeout_s):
                     ack = await client.send(session, body)
             except TimeoutError:
-                why = await _explain_timeout(known, session)
-                late = f"no ack within {timeout_s:g} s, the message may have been stored ({why})"
+                why = await _explain_timeout(system, session)
+                timeout_text = f"no ack within {timeout_s:g} s, the message may have been stored ({why})"
     if ack is None:
-        raise Unavailable(f"{late}; {advice_without_ack(known, session, outbox)}")
+        raise Unavailable(f"{timeout_text}; {advice_without_ack(system, session, outbox)}")
     return ack
 
 
-def advice_without_ack(known: LocatedSystem, session: str, outbox: Path | None) -> str:
+def advice_without_ack(system: LocatedSystem, session: str, outbox: Path | None) -> str:
     """Return advice for a message that may or may not have been stored."""
-    data = ("--data", known.run.data) if known.run is not None else ("--address", known.addresses[0])
+    data = ("--data", system.run.data) if system.run is not None else ("--address", system.addresses[0])
     if outbox is not None:
         command = shell_command_line("send", *data, "--outbox", outbox)
         return f"it is kept in {outbox}: the next `{command} …` delivers it exactly once"
     return f"check with `{shell_command_line('tail', *data, session)}` before you send it again"
 
 
-async def _explain_timeout(known: LocatedSystem, session: str) -> str:
+async def _explain_timeout(system: LocatedSystem, session: str) -> str:
     """Explain from the system's status why the session's partition does not respond."""
     try:
-        status = await gather(known)
+        status = await gather(system)
     except TrilogueError as error:
         return str(error)
     if not status["partitions"]:
@@ -82,7 +82,7 @@ async def _explain_timeout(known: LocatedSystem, session: str) -> str:
 
 
 async def tail(
-    known: LocatedSystem,
+    system: LocatedSystem,
     session: str,
     after: int | None,
     limit: int | None,
@@ -101,7 +101,7 @@ async def tail(
     if after is not None and not 0 <= after <= SEQ_MAX:
         raise UsageError(f"--after {after}: must be a seq, or 0 for the beginning")
     left = sys.maxsize if limit is None else limit
-    async with client_of(known) as client:
+    async with client_of(system) as client:
         if after is None:
             last, head = limit or LAST_DEFAULT, (await client.heads([session]))[session]
             page = await client.history(session, last=last)
@@ -121,27 +121,27 @@ async def tail(
                         return
 
 
-async def trim(known: LocatedSystem, session: str, before: int) -> int:
+async def trim(system: LocatedSystem, session: str, before: int) -> int:
     """Delete the session's messages below `before`, and return the first remaining seq. Raises the errors of `Client.trim`."""
     check_session(session)
     if not 0 < before <= SEQ_MAX:
         raise UsageError(f"--before {before}: must be between 1 and the last seq + 1")
-    async with client_of(known) as client:
+    async with client_of(system) as client:
         try:
             return await client.trim(session, before=before)
         except Unavailable as error:
             raise Unavailable(f"{error} (the trim may have been applied, and is safe to repeat)") from None
 
 
-async def erase(known: LocatedSystem, session: str, seq: int) -> None:
+async def erase(system: LocatedSystem, session: str, seq: int) -> None:
     """Erase one message. Raises the errors of `Client.erase`."""
-    async with client_of(known) as client:
-        await client.erase(session, seq, sender=_default_sender(known))
+    async with client_of(system) as client:
+        await client.erase(session, seq, sender=_default_sender(system))
 
 
-def _default_sender(known: LocatedSystem) -> str:
-    if known.trust.rights is not None:
-        return known.trust.rights.name
+def _default_sender(system: LocatedSystem) -> str:
+    if system.trust.rights is not None:
+        return system.trust.rights.name
     try:
         return getpass.getuser()
     except (OSError, KeyError):

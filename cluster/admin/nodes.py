@@ -25,14 +25,14 @@ def machines_of(status: dict[str, Any]) -> list[dict[str, Any]]:
     for one in actors.values():
         if one.get("role") == "session" and one["partition"] is not None:
             needed[one["partition"]] |= {name for _, stores in one["ranges"] for name in stores}
-    places, drained = supervisor.get("machines", {}), supervisor.get("drained", [])
+    assigned, drained = supervisor.get("machines", {}), supervisor.get("drained", [])
     found = []
     # A machine that has never hosted anything and has nothing assigned is listed only if it was drained.
-    for machine in sorted({*at.values(), *places.values(), *supervisor.get("record", {}).get("drained", [])}):
+    for machine in sorted({*at.values(), *assigned.values(), *supervisor.get("record", {}).get("drained", [])}):
         here = sorted(name for name, host in at.items() if host == machine)
-        stores = [name for name, host in places.items() if host == machine and name not in at]
+        missing = [name for name, host in assigned.items() if host == machine and name not in at]
         votes = sum(name in here for name in status["register"]["stores"])
-        copies = sum(any(at.get(name, places.get(name)) == machine for name in stores) for stores in needed.values())
+        copies = sum(any(at.get(name, assigned.get(name)) == machine for name in stores) for stores in needed.values())
         state = "in use" if here else "gone" if machine in supervisor.get("gone", ()) else "away"
         if machine in drained:
             state = "being emptied" if here or copies else "empty"
@@ -40,7 +40,7 @@ def machines_of(status: dict[str, Any]) -> list[dict[str, Any]]:
             "machine": machine,
             "state": state,
             "actors": here,
-            "missing": stores if state not in ("empty", "gone") else [],
+            "missing": missing if state not in ("empty", "gone") else [],
             "partitions": sorted(actors[name]["partition"] for name in here if actors[name].get("partition") is not None),
             "copies": copies,
             "votes": votes,
@@ -48,19 +48,19 @@ def machines_of(status: dict[str, Any]) -> list[dict[str, Any]]:
     return found
 
 
-async def request_supervisor(known: LocatedSystem, message_type: MessageType, *items: Any) -> Any:
+async def request_supervisor(system: LocatedSystem, message_type: MessageType, *items: Any) -> Any:
     """Send a request to the leading Supervisor, and retry if it exits or moves. Raises `Unavailable`, also on a refusal."""
-    known.trust.need_all_rights("change the system")
+    system.trust.need_all_rights("change the system")
     wait_ms = 2 * DEFAULT_LIMITS.machine_answer_ms  # The Supervisor persists the change on every machine.
 
     async def once() -> Any:
-        supervisor = leading((await gather(known))["actors"])
+        supervisor = leading((await gather(system))["actors"])
         if not supervisor:
             raise Unavailable("no Supervisor responds, and changes need one: try again shortly")
-        async with connection_to(supervisor["address"], known.trust) as connection:
+        async with connection_to(supervisor["address"], system.trust) as connection:
             return await connection.request(message_type, *items, timeout_ms=wait_ms)
 
-    await check_system_responds(known)
+    await check_system_responds(system)
     try:
         return await retry_until(asyncio.get_running_loop().time() + DEFAULT_LIMITS.ray_notice_ms / 1000, once)
     except Refused as refusal:
@@ -68,18 +68,18 @@ async def request_supervisor(known: LocatedSystem, message_type: MessageType, *i
 
 
 async def drain_machine(
-    known: LocatedSystem, machine: str, *, undo: bool, timeout_s: float, progress: Progress
+    system: LocatedSystem, machine: str, *, undo: bool, timeout_s: float, progress: Progress
 ) -> dict[str, Any]:
     """Drain the machine and wait until it is empty; with `undo`, return it to service. Return its entry in `machines_of`.
 
     Raises `Unavailable` if the drain is refused or times out. After a timeout the drain continues.
     """
     machine = machine_name(machine)
-    await request_supervisor(known, MessageType.DRAIN, machine, not undo)
+    await request_supervisor(system, MessageType.DRAIN, machine, not undo)
     try:
         async with asyncio.timeout(timeout_s):
             while True:
-                found = next(one for one in machines_of(await gather(known)) if one["machine"] == machine)
+                found = next(one for one in machines_of(await gather(system)) if one["machine"] == machine)
                 if undo or found["state"] == "empty":
                     return found
                 actors, copies = counted(len(found["actors"]), "actor"), counted(found["copies"], "partition")

@@ -72,13 +72,15 @@ def register_in_words(register: dict[str, Any], missing: Sequence[str] = (), nam
     if not register["charter"]:
         return None
     gone = register["gone"]
-    away = [
+    absent = [
         f"{name} ({gone[name]})" if name in gone else name for name in register["stores"] if name not in register["answering"]
     ]
-    text = f"formed by {', '.join(register['stores'])}" + (f"; missing: {', '.join(away)}" if away else "")
+    text = f"formed by {', '.join(register['stores'])}" + (f"; missing: {', '.join(absent)}" if absent else "")
     if register["may_lose"] < 0:
-        silent = {*register["stores"], *filter(lambda name: name.startswith("store-"), missing)} - {*register["answering"]}
-        rescue = shell_command_line("rescue", *named, *(word for name in sorted(silent) for word in ("--lost", name)))
+        unresponsive = {*register["stores"], *filter(lambda name: name.startswith("store-"), missing)} - {
+            *register["answering"]
+        }
+        rescue = shell_command_line("rescue", *named, *(word for name in sorted(unresponsive) for word in ("--lost", name)))
         text += f": UNAVAILABLE until a majority returns with its data; if the stores are permanently lost: `{rescue}`"
     return text
 
@@ -86,12 +88,12 @@ def register_in_words(register: dict[str, Any], missing: Sequence[str] = (), nam
 def margins_in_words(found: Mapping[str, Mapping[str, int | None]]) -> str:
     """Describe in one line how many more stores can be lost."""
 
-    def some(one: Mapping[str, int | None]) -> str:
+    def describe(one: Mapping[str, int | None]) -> str:
         if one["in_turn"] is None:
             return "already stopped"
         return f"{one['in_turn']} one after another, {one['at_once']} at once" if one["in_turn"] else "none"
 
-    return f"before acks stop: {some(found['acks'])}; before the metadata quorum stops: {some(found['register'])}"
+    return f"before acks stop: {describe(found['acks'])}; before the metadata quorum stops: {describe(found['register'])}"
 
 
 def clocks_in_words(found: dict[str, Any]) -> list[str]:

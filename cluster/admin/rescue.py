@@ -26,7 +26,7 @@ from trilogue.actors.protocol.errors import Unavailable, UsageError
 from trilogue.actors.protocol.format.compacted_frame import header_of
 from trilogue.actors.protocol.format.frames import Header
 from trilogue.actors.protocol.format.wire_messages import Code, FenceResponse, MessageType, StoreView
-from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.register.proposal import VersionConflict
 from trilogue.actors.protocol.register.voter_set import ERA, FOUNDERS, VoterSet, founders_of, is_first, rescued
 from trilogue.actors.protocol.register.votes import NO_BALLOT, vote_from_prepare
@@ -41,6 +41,7 @@ from trilogue.actors.replication.register_client import RegisterClient
 from trilogue.cluster.admin.rescue_plan import VACANT, Recovery, SurvivingLog, least_ensemble, recover
 from trilogue.cluster.locate import LocatedSystem, connection_to
 from trilogue.cluster.status import gather, leading
+from trilogue.cluster.terminal import Progress
 
 EPOCH_STEP: Final = 1 << 20
 """How far above the highest known epoch a rescue fences: enough to exceed any epoch that only the lost stores knew."""
@@ -48,8 +49,6 @@ VERSION_STEP: Final = 1 << 40
 FENCE_ATTEMPTS: Final = 5
 VOTER_SETS_BACK: Final = 64
 UNFINISHED_MS: Final = 2_500
-
-Progress = Callable[[str], None]
 
 
 class RescueFacts(NamedTuple):
@@ -81,20 +80,19 @@ class Layout(NamedTuple):
 
 
 async def rescue(
-    known: LocatedSystem,
+    system: LocatedSystem,
     lost: Sequence[str],
     confirm: Callable[[RescueFacts], bool],
     progress: Progress,
     *,
     accept_loss: bool = False,
-    limits: Limits = DEFAULT_LIMITS,
 ) -> dict[str, Any] | None:
     """Rescue the system and return the report, or None if `confirm` returns false. Raises `UsageError` or `Unavailable`."""
     progress("querying all stores")
-    status = await gather(known)
+    status = await gather(system)
     layout = _layout(status)
-    if strange := sorted(set(lost) - set(layout.stores)):
-        raise UsageError(f"no store is named {' or '.join(strange)}; the stores are {', '.join(layout.stores)}")
+    if unknown := sorted(set(lost) - set(layout.stores)):
+        raise UsageError(f"no store is named {' or '.join(unknown)}; the stores are {', '.join(layout.stores)}")
     watched = leading(status["actors"]).get("watched", {})
     if alive := [name for name in lost if name in status["missing"] and watched.get(name) == "connected"]:
         raise Unavailable(
@@ -104,10 +102,9 @@ async def rescue(
     async with AsyncExitStack() as stack:
         connections: dict[str, Connection] = {}
         for name in layout.stores:
-            address = status["actors"].get(name, {}).get("address")
-            if address:
-                connections[name] = await stack.enter_async_context(connection_to(address, known.trust))
-        work = Rescue(layout, connections, tuple(dict.fromkeys(lost)), limits)
+            if address := status["actors"].get(name, {}).get("address"):
+                connections[name] = await stack.enter_async_context(connection_to(address, system.trust))
+        work = Rescue(layout, connections, tuple(dict.fromkeys(lost)))
         facts = await work.look()
         if not facts.whole and not accept_loss:
             raise Unavailable(
@@ -120,10 +117,9 @@ async def rescue(
 
 def describe_possible_loss(facts: RescueFacts) -> str:
     """Explain to the operator why acked messages may be lost."""
-    doubted = [*facts.lost, *(name for name in facts.uncertain if name not in facts.lost)]
-    text = f"an acked message may have had only {facts.least} copies, all of them on {', '.join(doubted)}"
-    cut = [name for name in facts.uncertain if name not in facts.lost]
-    return text + (f" ({', '.join(cut)} truncated a damaged log tail, whose contents are unknown)" if cut else "")
+    truncated = [name for name in facts.uncertain if name not in facts.lost]
+    text = f"an acked message may have had only {facts.least} copies, all of them on {', '.join([*facts.lost, *truncated])}"
+    return text + (f" ({', '.join(truncated)} truncated a damaged log tail, whose contents are unknown)" if truncated else "")
 
 
 def _layout(status: dict[str, Any]) -> Layout:
@@ -136,20 +132,18 @@ def _layout(status: dict[str, Any]) -> Layout:
 
 
 class Rescue:
-    """One run of a rescue: `look` only reads, and `run_in_subprocess` makes the changes."""
+    """One run of a rescue: `look` only reads, and `carry_out` makes the changes."""
 
-    def __init__(
-        self, layout: Layout, connections: dict[str, Connection], lost: tuple[str, ...], limits: Limits = DEFAULT_LIMITS
-    ) -> None:
-        self._layout, self._connections, self._lost, self._limits = layout, connections, lost, limits
-        self._left = tuple(name for name in layout.stores if name not in lost)
-        self._register = RegisterClient(founders_of(layout.stores), connections.get, limits, others=lambda: layout.stores)
-        self._members: dict[str, Replica] = {}
+    def __init__(self, layout: Layout, connections: dict[str, Connection], lost: tuple[str, ...]) -> None:
+        self._layout, self._connections, self._lost = layout, connections, lost
+        self._survivors = tuple(name for name in layout.stores if name not in lost)
+        self._register = RegisterClient(
+            founders_of(layout.stores), connections.get, DEFAULT_LIMITS, others=lambda: layout.stores
+        )
+        self._replicas: dict[str, Replica] = {}
         self._acceptors: dict[str, str] = {}
         self._epochs: dict[int, int] = {}
         self._addresses: dict[int, str] = {}
-
-    # ------------------------------------------------------------------ inspection
 
     async def look(self) -> RescueFacts:
         """Inspect the surviving stores. Raises `Unavailable` if a rescue is unnecessary or impossible."""
@@ -159,15 +153,15 @@ class Rescue:
             raise Unavailable("no responding store knows of a metadata quorum: it never existed, or too much is lost")
         self._acceptors = survey.acceptors
         resumed = await self._check_lost(voter_set)
-        await self._check_left(voter_set)
+        await self._check_survivors(voter_set)
         records = await self._old_records(voter_set)
         self._check_records(records)
-        uncertain = await self._look_at_partitions(records)
+        uncertain = await self._inspect_partitions(records)
         return RescueFacts(
             voter_set=voter_set,
             votes=tuple(name for name in voter_set.acceptors if self._has_vote(voter_set, name)),
             lost=self._lost,
-            left=self._left,
+            left=self._survivors,
             fresh=tuple(name for name in self._lost if name in self._acceptors),
             partitions=self._layout.partitions,
             least=least_ensemble(self._layout.min_copies, [one for record in records.values() for one in record.ranges]),
@@ -196,17 +190,14 @@ class Rescue:
 
     async def _is_complete(self) -> bool:
         try:
-            await self._register.settle(self._keys(), timeout_ms=UNFINISHED_MS)
+            await self._register.settle([*map(record_key, range(self._layout.partitions))], timeout_ms=UNFINISHED_MS)
         except Unavailable:
             return False
         return True
 
-    def _keys(self) -> list[str]:
-        return [record_key(partition) for partition in range(self._layout.partitions)]
-
-    async def _check_left(self, voter_set: VoterSet) -> None:
+    async def _check_survivors(self, voter_set: VoterSet) -> None:
         """Raise `Unavailable` unless every surviving store responds and, if it is a voter, has kept its identity."""
-        for name in self._left:
+        for name in self._survivors:
             connection = self._connections.get(name)
             if connection is None:
                 raise Unavailable(
@@ -216,10 +207,10 @@ class Rescue:
             info = connection.peer_info
             if not isinstance(info.get("store"), str) or not isinstance(info.get("incarnation"), int):
                 raise Unavailable(f"{name} is not open yet, or refuses to serve (`trilogue status` shows why): fix that first")
-            self._members[name] = Replica(name, info["store"], info["incarnation"])
+            self._replicas[name] = Replica(name, info["store"], info["incarnation"])
             if name in voter_set.acceptors and name in self._acceptors and not self._has_vote(voter_set, name):
                 raise Unavailable(f"{name} is no longer the same store, because its directory was emptied: add --lost {name}")
-        if not self._left:
+        if not self._survivors:
             raise Unavailable("no store has survived: there is no data to recover")
 
     async def _old_records(self, voter_set: VoterSet) -> dict[int, PartitionRecord]:
@@ -227,20 +218,20 @@ class Rescue:
         found: dict[int, PartitionRecord] = {}
         first = max(1, voter_set.number // ERA * ERA, voter_set.number - VOTER_SETS_BACK)
         for number in range(voter_set.number, first - 1, -1):
-            asked = [p for p in range(self._layout.partitions) if p not in found]
-            cells = await asyncio.gather(*(self._accepted(number, record_key(partition)) for partition in asked))
-            found |= {p: decode_record(data) for p, data in zip(asked, cells, strict=True) if data}
+            pending = [p for p in range(self._layout.partitions) if p not in found]
+            cells = await asyncio.gather(*(self._accepted(number, record_key(partition)) for partition in pending))
+            found |= {p: decode_record(data) for p, data in zip(pending, cells, strict=True) if data}
         return found
 
     async def _accepted(self, number: int, key: str) -> bytes:
         """Return the value that was accepted under the highest ballot, or empty bytes if there is none."""
         best = NO_BALLOT, b""
-        for name in self._left:
+        for name in self._survivors:
             try:
-                answer = await self._connections[name].request(MessageType.PREPARE, number, key, *NO_BALLOT)
+                response = await self._connections[name].request(MessageType.PREPARE, number, key, *NO_BALLOT)
             except Refused:
                 continue  # This store was not in that voter set.
-            vote = vote_from_prepare(answer, self._limits.register_data_bytes_max)
+            vote = vote_from_prepare(response, DEFAULT_LIMITS.register_data_bytes_max)
             if vote.value is not None and vote.value.version:
                 best = max(best, (vote.accepted, vote.value.data))
         return best[1]
@@ -250,32 +241,30 @@ class Rescue:
         for partition, record in records.items():
             self._epochs[partition] = record.epoch
             self._addresses[partition] = record.address
-            for member in (member for one in record.ranges for member in one.members):
-                now = self._connections[member.name].peer_info.get("store") if member.name in self._connections else None
-                if member.name in self._lost and now == member.store:
-                    raise Unavailable(f"{member.name} responds and still has its data: it is not lost; nothing was changed")
-                if member.name in self._left and now != member.store:
+            for replica in (replica for one in record.ranges for replica in one.members):
+                now = self._connections[replica.name].peer_info.get("store") if replica.name in self._connections else None
+                if replica.name in self._lost and now == replica.store:
+                    raise Unavailable(f"{replica.name} responds and still has its data: it is not lost; nothing was changed")
+                if replica.name in self._survivors and now != replica.store:
                     raise Unavailable(
-                        f"{member.name} is not the store that partition {partition} was written to, because its directory was "
-                        f"emptied: add --lost {member.name}"
+                        f"{replica.name} is not the store that partition {partition} was written to, because its directory was "
+                        f"emptied: add --lost {replica.name}"
                     )
 
-    async def _look_at_partitions(self, records: dict[int, PartitionRecord]) -> tuple[str, ...]:
+    async def _inspect_partitions(self, records: dict[int, PartitionRecord]) -> tuple[str, ...]:
         """Record the highest known epochs, and return the stores that may have lost frames that they once held."""
         uncertain: set[str] = set()
-        for name in self._left:
+        for name in self._survivors:
             status = await self._connections[name].request(MessageType.STATUS)
             for number, one in status["partitions"].items():
                 if not one["certain"]:
                     uncertain.add(name)
                 self._epochs[int(number)] = max(self._epochs.get(int(number), 0), int(one["epoch"]))
             for record in records.values():
-                now = self._members[name]
+                now = self._replicas[name]
                 if any(m.store == now.store and m.incarnation != now.incarnation for m in record.ranges[-1].members):
                     uncertain.add(name)
         return tuple(sorted(uncertain))
-
-    # ------------------------------------------------------------------ recovery
 
     async def carry_out(self, facts: RescueFacts, progress: Progress, *, accept_loss: bool) -> dict[str, Any]:
         """Perform the confirmed rescue. Raises `Unavailable` if it would lose data and `accept_loss` is false."""
@@ -284,12 +273,12 @@ class Rescue:
         recoveries: dict[int, Recovery] = {}
         for partition in range(self._layout.partitions):
             progress(f"fencing partition {partition} of {self._layout.partitions}")
-            epochs[partition], answers = await self._fence(partition, writer)
-            holdings = await self._holdings(partition, answers)
+            epochs[partition], responses = await self._fence(partition, writer)
+            logs = await self._surviving_logs(partition, responses)
             vacant = Replica(self._lost[0] if self._lost else "nobody", VACANT + uuid.uuid4().hex, 0)
-            recoveries[partition] = recover(holdings, self._layout.copies, self._layout.min_copies, vacant)
+            recoveries[partition] = recover(logs, self._layout.copies, self._layout.min_copies, vacant)
         self._check_recoveries(recoveries, accept_loss=accept_loss)
-        voter_set = facts.voter_set if facts.resumed else rescued(facts.voter_set.number, self._keepers(facts))
+        voter_set = facts.voter_set if facts.resumed else rescued(facts.voter_set.number, self._new_voters(facts))
         progress(f"forming the new metadata quorum (voter set {voter_set.number}) on {', '.join(voter_set.acceptors)}")
         await self._register.adopt(voter_set)
         await self._register.tell(voter_set, self._connections)
@@ -302,56 +291,56 @@ class Rescue:
                 kept.add(partition)  # An earlier rescue already restored this record.
         return self._report(facts, voter_set, recoveries, kept)
 
-    def _keepers(self, facts: RescueFacts) -> dict[str, str]:
+    def _new_voters(self, facts: RescueFacts) -> dict[str, str]:
         """Choose the new voters: first the intact old voters, then other surviving stores, then empty replacements."""
-        order = dict.fromkeys([*facts.votes, *self._left, *facts.fresh])
+        order = dict.fromkeys([*facts.votes, *self._survivors, *facts.fresh])
         return {name: self._acceptors[name] for name in [name for name in order if name in self._acceptors][:FOUNDERS]}
 
     async def _fence(self, partition: int, writer: str) -> tuple[int, dict[str, FenceResponse]]:
         """Fence the partition (rule 4). Return the new epoch and each surviving store's response."""
         for _ in range(FENCE_ATTEMPTS):
-            views = await self._of_all_left(MessageType.INSPECT, partition)
+            views = await self._request_survivors(MessageType.INSPECT, partition)
             seen = max(self._epochs.get(partition, 0), *(StoreView(*view).epoch for view in views.values()))
             epoch = seen + EPOCH_STEP
             try:
-                told = await self._of_all_left(MessageType.FENCE, partition, epoch, writer, self._addresses.get(partition, ""))
+                responses = await self._request_survivors(
+                    MessageType.FENCE, partition, epoch, writer, self._addresses.get(partition, "")
+                )
             except Refused as refusal:
                 if refusal.code != Code.DEPOSED:
                     raise Unavailable(f"partition {partition} cannot be fenced: {refusal.text}") from None
                 continue  # A writer took over with a higher epoch first.
-            answers = {name: FenceResponse.of(answer) for name, answer in told.items()}
-            return epoch, answers
+            return epoch, {name: FenceResponse.of(response) for name, response in responses.items()}
         raise Unavailable(f"partition {partition} cannot be fenced, because writers keep taking it over: run the rescue again")
 
-    async def _of_all_left(self, message_type: MessageType, *items: Any) -> dict[str, Any]:
+    async def _request_survivors(self, message_type: MessageType, *items: Any) -> dict[str, Any]:
         """Send a request to every surviving store, and return the responses by name. Raises `Unavailable` or `Refused`."""
-        answers = await asyncio.gather(*(self._connections[name].request(message_type, *items) for name in self._left))
-        return dict(zip(self._left, answers, strict=True))
+        responses = await asyncio.gather(*(self._connections[name].request(message_type, *items) for name in self._survivors))
+        return dict(zip(self._survivors, responses, strict=True))
 
-    async def _holdings(self, partition: int, answers: dict[str, FenceResponse]) -> list[SurvivingLog]:
+    async def _surviving_logs(self, partition: int, responses: dict[str, FenceResponse]) -> list[SurvivingLog]:
         """Add to each fence response the CRCs that link one store's log to another's (`rescue_plan`, rule 4)."""
-        bases = sorted({answer.base for answer in answers.values() if answer.base > 1})
-        holdings = []
-        for name, answer in answers.items():
-            last = answer.tail[-1].frame_index if answer.tail else answer.base - 1
+        bases = sorted({response.base for response in responses.values() if response.base > 1})
+        logs = []
+        for name, response in responses.items():
+            last = response.tail[-1].frame_index if response.tail else response.base - 1
             base_prev = 0
-            if answer.base > 1:
-                header = await self._header(name, partition, answer.base) if last >= answer.base else None
-                base_prev = header.prev_crc if header is not None else answer.tail[0].crc
+            if response.base > 1:
+                header = await self._header(name, partition, response.base) if last >= response.base else None
+                base_prev = header.prev_crc if header is not None else response.tail[0].crc
             links = {}
-            for index in (base - 1 for base in bases if answer.base <= base - 1 <= last):
-                header = await self._header(name, partition, index)
-                if header is not None:
+            for index in (base - 1 for base in bases if response.base <= base - 1 <= last):
+                if (header := await self._header(name, partition, index)) is not None:
                     links[index] = header.header_crc
-            holdings.append(SurvivingLog(self._members[name], answer, base_prev, links))
-        return holdings
+            logs.append(SurvivingLog(self._replicas[name], response, base_prev, links))
+        return logs
 
     async def _header(self, name: str, partition: int, index: int) -> Header | None:
         try:
             frames = await self._connections[name].request(MessageType.FRAMES, partition, index, index)
         except Refused as refusal:
             raise Unavailable(f"{name} cannot read frame {index} of partition {partition}: {refusal.text}") from None
-        return header_of(frames[0], self._limits.frame_bytes_max) if frames else None
+        return header_of(frames[0], DEFAULT_LIMITS.frame_bytes_max) if frames else None
 
     def _check_recoveries(self, recoveries: dict[int, Recovery], *, accept_loss: bool) -> None:
         for partition, one in recoveries.items():
@@ -369,7 +358,7 @@ class Rescue:
         self, facts: RescueFacts, voter_set: VoterSet, recoveries: dict[int, Recovery], kept: Iterable[int]
     ) -> dict[str, Any]:
         # A store that refuses to serve still responds, but reports no identity.
-        there = [name for name, connection in self._connections.items() if "store" in connection.peer_info]
+        serving = [name for name, connection in self._connections.items() if "store" in connection.peer_info]
         return {
             "ok": not any(one.holes for one in recoveries.values()),
             "charter": voter_set.number,
@@ -377,7 +366,7 @@ class Rescue:
             "lost": list(facts.lost),
             "left": list(facts.left),
             "whole": facts.whole,
-            "stores_there": len(there),
+            "stores_there": len(serving),
             "copies": self._layout.copies,
             "min_copies": self._layout.min_copies,
             "partitions": [

@@ -77,21 +77,23 @@ def least_ensemble(min_copies: int, ranges: Sequence[Range]) -> int:
     return min([min_copies, *filter(None, sizes)])
 
 
-def recover(holdings: Sequence[SurvivingLog], copies: int, min_copies: int, vacant: Replica) -> Recovery:
+def recover(logs: Sequence[SurvivingLog], copies: int, min_copies: int, vacant: Replica) -> Recovery:
     """Plan the recovery from the logs of all surviving stores. `vacant` stands in wherever a store is missing."""
-    committed = max(holding.committed for holding in holdings)
-    witnesses = [holding for holding in holdings if holding.committed == committed]
-    known = {crc for holding in witnesses if (crc := holding.crcs.get(committed)) is not None}
-    if committed and len(known) != 1:
-        names = ", ".join(holding.member.name for holding in witnesses)
-        what = "no surviving store has it" if not known else f"{names} have different versions of it"
+    committed = max(log.committed for log in logs)
+    witnesses = [log for log in logs if log.committed == committed]
+    crcs = {crc for log in witnesses if (crc := log.crcs.get(committed)) is not None}
+    if committed and len(crcs) != 1:
+        names = ", ".join(log.member.name for log in witnesses)
+        what = "no surviving store has it" if not crcs else f"{names} have different versions of it"
         return Recovery("", 0, (), (), (), f"frame {committed} is known to be committed, and {what}")
-    able = [holding for holding in holdings if committed == 0 or holding.crcs.get(committed) in known]
-    sure = [holding for holding in able if holding.answer.certain] or able
-    best = max(sure, key=lambda holding: (holding.end, -holding.answer.base))
-    doubts = [doubt for holding in holdings if holding is not best and (doubt := _doubt(best, holding, committed))]
-    equal = sorted((h for h in sure if _same_end(h, best)), key=lambda h: (h.answer.base, h is not best))[:copies]
-    ranges, holes = _ranges(equal, best, holdings, vacant)
+    candidates = [log for log in logs if committed == 0 or log.crcs.get(committed) in crcs]
+    certain = [log for log in candidates if log.answer.certain] or candidates
+    best = max(certain, key=lambda log: (log.end, -log.answer.base))
+    doubts = [doubt for log in logs if log is not best and (doubt := _doubt(best, log, committed))]
+    equal = sorted((log for log in certain if _same_end(log, best)), key=lambda log: (log.answer.base, log is not best))[
+        :copies
+    ]
+    ranges, holes = _ranges(equal, best, logs, vacant)
     members = ranges[-1].members
     if len(members) < min_copies:
         ranges = (*ranges[:-1], Range(ranges[-1].first, (*members, vacant)))
@@ -105,28 +107,28 @@ def _same_end(one: SurvivingLog, other: SurvivingLog) -> bool:
 def _doubt(best: SurvivingLog, other: SurvivingLog, committed: int) -> str:
     """Describe the frames of `other` that are in doubt (rule 3), or return an empty string."""
     kept = best.crcs
-    strange = [index for index, crc in other.crcs.items() if index > committed and kept.get(index) != crc]
-    if not strange:
+    differing = [index for index, crc in other.crcs.items() if index > committed and kept.get(index) != crc]
+    if not differing:
         return ""
-    first, last = min(strange), max(strange)
+    first, last = min(differing), max(differing)
     frames = f"frame {first}" if first == last else f"frames {first}-{last}"
     return f"{other.member.name} has {frames}, missing or different on {best.member.name}: those messages may have been acked"
 
 
 def _ranges(
-    members: Sequence[SurvivingLog], best: SurvivingLog, holdings: Sequence[SurvivingLog], vacant: Replica
+    members: Sequence[SurvivingLog], best: SurvivingLog, logs: Sequence[SurvivingLog], vacant: Replica
 ) -> tuple[tuple[Range, ...], tuple[tuple[int, int], ...]]:
     """Return the ranges from frame 1 onward, and the intervals of lost frames (rule 4)."""
-    first = max(holding.answer.base for holding in members)
-    ranges = [Range(first, tuple(holding.member for holding in members))]
+    first = max(log.answer.base for log in members)
+    ranges = [Range(first, tuple(log.member for log in members))]
     # Work backward from the highest base. At each step, take the earliest-starting store whose chain leads to that base.
-    at = next((holding for holding in members if holding.answer.base == first), best)
+    at = next((log for log in members if log.answer.base == first), best)
     while first > 1:
-        before = [h for h in holdings if h.answer.base < first and h.links.get(first - 1) == at.base_prev]
-        before += [h for h in members if h.answer.base < first]
+        before = [log for log in logs if log.answer.base < first and log.links.get(first - 1) == at.base_prev]
+        before += [log for log in members if log.answer.base < first]
         if not before:
             return (Range(1, (vacant,)), *ranges), ((1, first - 1),)
-        at = min(before, key=lambda holding: holding.answer.base)
+        at = min(before, key=lambda log: log.answer.base)
         first = at.answer.base
         ranges.insert(0, Range(first, (at.member,)))
     return tuple(ranges), ()

@@ -78,27 +78,31 @@ def up(settings: Settings, ray_address: str | None, timeout_s: float, progress: 
     check_platform()
     make_directory(settings.data)
     with start_lock(settings.data):
-        known = find_alive(settings.data, progress)
-        joins = known is None or _has_other_head(known, ray_address)
+        run_file = find_alive(settings.data, progress)
+        joins = run_file is None or _has_other_head(run_file, ray_address)
         if joins:
-            known = _join(settings, ray_address, progress)
-        if known is None:
+            run_file = _join(settings, ray_address, progress)
+        if run_file is None:
             return _start(settings, ray_address, timeout_s, progress)
-        check_same(settings, known, None if joins else ray_address)
+        check_same(settings, run_file, None if joins else ray_address)
         overshadowed = _other_system(settings.data)
-        changed = _change(settings, known, timeout_s, progress)
-        known = _record_addresses_on_machines(known) if joins else _with_present_actors(find_run_file(settings.data) or known)
-        if known.started_by == "up" and (users := writable_user_run_file()) is not None:
-            known.write(users)  # Commands without --data use the system of the last `up`.
-        return UpResult(known, True, overshadowed, changed)
+        changed = _change(settings, run_file, timeout_s, progress)
+        if joins:
+            run_file = _record_addresses_on_machines(run_file)
+        else:  # The Supervisor records a new actor in the run file only after connecting to it.
+            run_file = find_run_file(settings.data) or run_file
+            run_file = replace(run_file, actors=run_file.actors | _current_addresses(run_file))
+        if run_file.started_by == "up" and (users := writable_user_run_file()) is not None:
+            run_file.write(users)  # Commands without --data use the system of the last `up`.
+        return UpResult(run_file, True, overshadowed, changed)
 
 
-def _has_other_head(known: RunFile, ray_address: str | None) -> bool:
+def _has_other_head(run_file: RunFile, ray_address: str | None) -> bool:
     """Return true if Ray's head has moved. A head that persists to Redis restarts the system automatically, at any address."""
-    if ray_address in (None, known.ray.address) or known.ray.temp_dir:
+    if ray_address in (None, run_file.ray.address) or run_file.ray.temp_dir:
         return False
     try:
-        check_reachable(known.ray.address)
+        check_reachable(run_file.ray.address)
     except LaunchError:
         return True
     return False
@@ -116,41 +120,41 @@ def _join(settings: Settings, ray_address: str | None, progress: Progress) -> Ru
         return None
     import ray
 
-    known = running.run_file
-    if not known.ray.temp_dir:
-        known = replace(known, ray=RayRun(ray_address if ray_address != AUTO else str(ray.get_runtime_context().gcs_address)))
-    note(known)
-    return known
+    run_file = running.run_file
+    if not run_file.ray.temp_dir:
+        run_file = replace(
+            run_file, ray=RayRun(ray_address if ray_address != AUTO else str(ray.get_runtime_context().gcs_address))
+        )
+    note(run_file)
+    return run_file
 
 
-def _with_present_actors(known: RunFile) -> RunFile:
-    """Add the actors that respond now: the Supervisor records a new actor in the run file only after connecting to it."""
-    actors = run(gather(LocatedSystem.of(known)))["actors"]
-    return replace(known, actors=known.actors | {name: str(one["address"]) for name, one in actors.items()})
+def _current_addresses(run_file: RunFile) -> dict[str, str]:
+    return {name: str(one["address"]) for name, one in run(gather(LocatedSystem.of(run_file)))["actors"].items()}
 
 
-def _record_addresses_on_machines(known: RunFile) -> RunFile:
+def _record_addresses_on_machines(run_file: RunFile) -> RunFile:
     """Record the current addresses of the actors and of Ray's head on every machine of the system."""
-    actors = {name: str(one["address"]) for name, one in run(gather(LocatedSystem.of(known)))["actors"].items()}
-    known, hosts = replace(known, actors=actors), set(map(machine_of, actors.values()))
-    note(known)
-    on_each([node for node in living_nodes() if node.host in hosts], note, known)
-    return known
+    run_file = replace(run_file, actors=_current_addresses(run_file))
+    hosts = set(map(machine_of, run_file.actors.values()))
+    note(run_file)
+    on_each([node for node in living_nodes() if node.host in hosts], note, run_file)
+    return run_file
 
 
-def _change(settings: Settings, known: RunFile, timeout_s: float, progress: Progress) -> dict[str, tuple[Any, Any]]:
+def _change(settings: Settings, run_file: RunFile, timeout_s: float, progress: Progress) -> dict[str, tuple[Any, Any]]:
     """Have the Supervisor apply any new settings, and wait until all partitions are open. Return {setting: (before, now)}."""
-    asked = changes(settings)
-    where = LocatedSystem.of(known)
-    changed = run(request_supervisor(where, MessageType.CHANGE, asked)) if asked else {}
+    requested = changes(settings)
+    system = LocatedSystem.of(run_file)
+    changed = run(request_supervisor(system, MessageType.CHANGE, requested)) if requested else {}
     was, now = changed.get("stores", (0, 0))
     new = [store_name(number) for number in range(was + 1, now + 1)]
     _, copies = changed.get("copies", (0, 0))
     progress("changing the system" if changed else "waiting until every partition accepts messages")
-    if not wait_for(lambda: is_change_complete(run(gather(where)), new, copies), int(1000 * timeout_s)):
-        is_so = "the settings are applied, but a new store or a partition" if changed else "the system is up, but a partition"
-        raise LaunchError(f"{is_so} is not open yet: see `{shell_command_line('status', '--data', known.data)}`")
-    return {name: (was, now) for name, (was, now) in changed.items() if name in asked}
+    if not wait_for(lambda: is_change_complete(run(gather(system)), new, copies), int(1000 * timeout_s)):
+        subject = "the settings are applied, but a new store or a partition" if changed else "the system is up, but a partition"
+        raise LaunchError(f"{subject} is not open yet: see `{shell_command_line('status', '--data', run_file.data)}`")
+    return {name: (was, now) for name, (was, now) in changed.items() if name in requested}
 
 
 def _start(settings: Settings, ray_address: str | None, timeout_s: float, progress: Progress) -> UpResult:
@@ -160,26 +164,26 @@ def _start(settings: Settings, ray_address: str | None, timeout_s: float, progre
         settings = sized_for_cluster(settings)
     check_free(settings)
 
-    def begun(ray_run: RayRun) -> None:
+    def on_ray_started(ray_run: RayRun) -> None:
         # If another system is running, commands without --data keep using that system until the new one is up.
         note_start(settings, ray_run, "up", None if overshadowed else users)
 
     try:
         if ray_address is not None:
             ray_run = RayRun(ray_address)
-            begun(ray_run)
+            on_ray_started(ray_run)
         else:
             progress("starting Ray")
-            ray_run = start_head(settings.data, begun, timeout_s, prepare_join)
+            ray_run = start_head(settings.data, on_ray_started, timeout_s, prepare_join)
             join(ray_run.address, head_environment(Path(ray_run.token_file)))
         start_system(settings, ray_run, "up", timeout_s=timeout_s, users=users, progress=progress)
     except NeedsRescue:
         raise  # Leave the system running, because a rescue needs its stores.
     except BaseException:
         # Remove the run files last: if this process is killed meanwhile, `down` can still find the leftovers.
-        if (known := find_run_file(settings.data)) is not None:
-            end_head(known.ray, settings.data)
-            remove_run_files(known)
+        if (run_file := find_run_file(settings.data)) is not None:
+            end_head(run_file.ray, settings.data)
+            remove_run_files(run_file)
         raise
     written = find_run_file(settings.data)
     if written is None:
@@ -187,19 +191,19 @@ def _start(settings: Settings, ray_address: str | None, timeout_s: float, progre
     return UpResult(written, False, overshadowed, {})
 
 
-def check_same(settings: Settings, known: RunFile, ray_address: str | None) -> None:
+def check_same(settings: Settings, run_file: RunFile, ray_address: str | None) -> None:
     """Raise `SettingsDiffer` if the settings differ from the running system's in a way that needs a restart."""
-    end_first = f"`{shell_command_line('down', '--data', settings.data)}` first"
-    if ray_address not in (None, AUTO, known.ray.address):
+    stop_first = f"`{shell_command_line('down', '--data', settings.data)}` first"
+    if ray_address not in (None, AUTO, run_file.ray.address):
         raise SettingsDiffer(
-            f"the system is already running on the Ray at {known.ray.address}: omit --ray-address, or {end_first}"
+            f"the system is already running on the Ray at {run_file.ray.address}: omit --ray-address, or {stop_first}"
         )
     record = read_record(settings.data)
     if record is not None:
-        address = next(iter(known.addresses), "")
+        address = next(iter(run_file.addresses), "")
         if record.places is not None:  # The first actor, which has the requested port, may be down.
             address = f"{address.rpartition(':')[0]}:{record.places.ports.get(store_name(1), 0)}"
-        check_running(settings, record, address, end_first)
+        check_running(settings, record, address, stop_first)
 
 
 def _other_system(data: Path) -> str:
@@ -216,56 +220,56 @@ def down(address: str | None, data: Path | None, progress: Progress) -> RunFile 
 
     Raises `LaunchError` for a running system that a program launched, or that was not started on this machine.
     """
-    known = _known(address, data)
-    if known is None:
+    run_file = _find_run_file_to_stop(address, data)
+    if run_file is None:
         return None
-    if known.started_by == "launch":
-        if find_alive(Path(known.data)) is not None:
+    if run_file.started_by == "launch":
+        if find_alive(Path(run_file.data)) is not None:
             raise LaunchError(
-                f"a program launched the system of {known.data}: stop that program, or call its cluster.shutdown()"
+                f"a program launched the system of {run_file.data}: stop that program, or call its cluster.shutdown()"
             )
         return None
-    if known.ray.session_id:
+    if run_file.ray.session_id:
         progress("stopping the actors and Ray")
-        end_workers(known)
-        ended = end_head(known.ray, Path(known.data)) > 0
+        end_workers(run_file)
+        ended = end_head(run_file.ray, Path(run_file.data)) > 0
     else:
-        progress(f"stopping the actors on Ray at {known.ray.address}")
-        ended = _end_on_joined(known)
-    remove_run_files(known)
-    return known if ended else None
+        progress(f"stopping the actors on Ray at {run_file.ray.address}")
+        ended = _stop_on_joined_ray(run_file)
+    remove_run_files(run_file)
+    return run_file if ended else None
 
 
-def _known(address: str | None, data: Path | None) -> RunFile | None:
+def _find_run_file_to_stop(address: str | None, data: Path | None) -> RunFile | None:
     if address is None and not os.environ.get("TRILOGUE_ADDRESS"):
-        known = find_run_file(data) or (find_run_file(data_home()) if data is None else None)
-        if known is None or not os.environ.get("TRILOGUE_TOKEN_FILE"):
-            return known
+        run_file = find_run_file(data) or (find_run_file(data_home()) if data is None else None)
+        if run_file is None or not os.environ.get("TRILOGUE_TOKEN_FILE"):
+            return run_file
     found = locate(address, data)
     found.trust.need_all_rights("stop the system")
-    known = run(run_file_behind(found))
-    if known is None:
+    run_file = run(run_file_behind(found))
+    if run_file is None:
         raise LaunchError(f"the system at {found.addresses[0]} was not started on this machine: run `trilogue down` there")
-    if not {*found.trust.tokens()} & {*LocatedSystem.of(known).trust.tokens()}:
+    if not {*found.trust.tokens()} & {*LocatedSystem.of(run_file).trust.tokens()}:
         # The run file was found by the address alone: no actor has checked the token yet.
         raise NotAuthorized(
             f"TRILOGUE_TOKEN_FILE does not hold the token of the system at {found.addresses[0]}: nothing was stopped; "
             "unset TRILOGUE_TOKEN_FILE, or set it to that system's token file"
         )
-    return known
+    return run_file
 
 
-def _end_on_joined(known: RunFile) -> bool:
+def _stop_on_joined_ray(run_file: RunFile) -> bool:
     """Stop the system's actors on a Ray cluster that it joined. Return false if there were none."""
     try:
-        join(known.ray.address)
+        join(run_file.ray.address)
     except LaunchError as error:
-        if answers(known):
+        if answers(run_file):
             raise LaunchError(
                 f"the system is running, and only Ray can stop it: {error} Or run `ray stop` on each machine"
             ) from None
         return False
-    cluster = find_running(settings_of(data=known.data), data_is_given=True)
+    cluster = find_running(settings_of(data=run_file.data), data_is_given=True)
     if cluster is None:
         return False
     cluster.shutdown()

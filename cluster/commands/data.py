@@ -5,21 +5,13 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, NoReturn
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from trilogue.actors.protocol.errors import Unavailable, UsageError, counted
-from trilogue.cluster.commands.options import Address, Data, Json, flag, named_by, named_path, option
-from trilogue.cluster.commands.output import (
-    PROBLEMS_SHOWN,
-    console,
-    end_with,
-    print_lines,
-    progress_bars,
-    step_progress,
-    warn_deprecated,
-)
+from trilogue.cluster.commands.options import Address, Data, Json, flag, named_by, named_path, option, warn_deprecated
+from trilogue.cluster.commands.output import PROBLEMS_SHOWN, console, end_with, print_lines, progress_bars, step_progress
 from trilogue.cluster.locate import locate
 from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line, size
 
@@ -104,33 +96,22 @@ def verify(
         raise UsageError("--accept-loss needs --repair")
     if repair and export is not None:
         raise UsageError("--export compares an export, and --repair changes stores: pass only one of them")
-    if repair:
-        _repair(address, data, accept_loss, json)
     if export is not None:
-        _verify_export(address, data, export, json)
+        from trilogue.cluster.admin.verify.export_comparison import compare
+
+        with reporting_interruption("comparing the export with the stores", "nothing was changed"), progress_bars() as bars:
+            report = run(compare(locate(address, data), export, bars))
+        end_with(report, json, _print_compared, report["ok"])
+    if repair:
+        from trilogue.cluster.admin.verify.repair import repair_stores
+
+        warn_deprecated("--repair" + " --accept-loss" * accept_loss, "`trilogue up` repairs damaged stores automatically")
+        with reporting_interruption("repairing the stores", "the same command continues the repair"), progress_bars() as bars:
+            report = repair_stores(address, data, bars, accept_loss=accept_loss)
+        end_with(report, json, _print_verified, report["ok"])
     with reporting_interruption("reading the stores", "nothing was changed"), progress_bars() as bars:
         report = verify_up_or_down(address, data, bars)
     end_with(report, json, _print_verified, report["ok"])
-
-
-def _repair(address: str | None, data: Path | None, accept_loss: bool, json: bool) -> NoReturn:
-    from trilogue.cluster.admin.verify.repair import repair
-
-    warn_deprecated(
-        "--repair --accept-loss" if accept_loss else "--repair", "`trilogue up` repairs damaged stores automatically"
-    )
-    with reporting_interruption("repairing the stores", "the same command continues the repair"), progress_bars() as bars:
-        report = repair(address, data, bars, accept_loss=accept_loss)
-    end_with(report, json, _print_verified, report["ok"])
-
-
-def _verify_export(address: str | None, data: Path | None, export: str, json: bool) -> NoReturn:
-    from trilogue.cluster.admin.verify.export_comparison import compare
-
-    known = locate(address, data)
-    with reporting_interruption("comparing the export with the stores", "nothing was changed"), progress_bars() as bars:
-        report = run(compare(known, export, bars))
-    end_with(report, json, _print_compared, report["ok"])
 
 
 def _print_verified(report: dict[str, Any]) -> None:
@@ -188,10 +169,10 @@ def rescue(
             raise UsageError("cannot prompt for confirmation without a terminal: pass --yes")
         return typer.confirm("Confirm that these stores are permanently lost, and start the rescue?", default=False, err=True)
 
-    known = locate(address, data)
-    known.trust.need_all_rights("rescue the system")
+    system = locate(address, data)
+    system.trust.need_all_rights("rescue the system")
     with reporting_interruption("rescuing the system", "repeat the command to continue"):
-        report = run(rescue_system(known, lost or [], confirm, console(stderr=True).write_line, accept_loss=accept_loss))
+        report = run(rescue_system(system, lost or [], confirm, console(stderr=True).write_line, accept_loss=accept_loss))
     if report is None:
         raise Unavailable("nothing was changed")
     end_with(report, json, lambda _: _print_rescued(report, named_by(address, data)), report["ok"])
@@ -203,14 +184,17 @@ def _print_plan(facts: RescueFacts) -> None:
 
     voters, votes = ", ".join(facts.voter_set.acceptors), ", ".join(facts.votes) or "none"
     lost = ", ".join(facts.lost) or "none"
-    unseen = [name for name in facts.lost if name not in facts.fresh]
+    unreachable = [name for name in facts.lost if name not in facts.fresh]
     harmless = f"no acked message is lost: each was on at least {facts.least} stores, so a surviving store has it"
     print_lines(
         f"metadata quorum, according to the surviving stores: {voters} (voter set {facts.voter_set.number}); "
         f"voters with intact state: {votes}",
         f"declared permanently lost with --lost: {lost}"
         + (f"; already replaced by empty stores with the same name: {', '.join(facts.fresh)}" * bool(facts.fresh)),
-        *(f"{name} IS UNREACHABLE FROM HERE: if it is still running, any messages it accepts now are lost" for name in unseen),
+        *(
+            f"{name} IS UNREACHABLE FROM HERE: if it is still running, any messages it accepts now are lost"
+            for name in unreachable
+        ),
         f"surviving stores: {', '.join(facts.left)}",
         "an earlier rescue was interrupted; this run completes it:" if facts.resumed else "the rescue will do the following:",
         f"  1. make {', '.join(facts.left)} reject all previous writers of {counted(facts.partitions, 'partition')}",
@@ -232,14 +216,14 @@ def _print_rescued(report: dict[str, Any], named: Sequence[object]) -> None:
             print_lines(f"{text}; try to recover the lost stores' disks")
         for given_up in one["given_up"]:
             print_lines(f"  {where}: discarded: {given_up}")
-    there, least = report["stores_there"], report["min_copies"]
-    stores_up = f"{counted(there, 'store')} {'is' if there == 1 else 'are'} up"
-    if there < least:
+    up_count, min_copies = report["stores_there"], report["min_copies"]
+    stores_up = f"{counted(up_count, 'store')} {'is' if up_count == 1 else 'are'} up"
+    if up_count < min_copies:
         up = shell_command_line("up", "--data", report["data"] or "DIR")
         print_lines(
-            f"{stores_up}, but acks need {least}: start the missing stores (they may be empty), "
-            f"add new ones with `{up} --stores N`, or continue with fewer copies with `{up} --min-copies {there}`"
+            f"{stores_up}, but acks need {min_copies}: start the missing stores (they may be empty), "
+            f"add new ones with `{up} --stores N`, or continue with fewer copies with `{up} --min-copies {up_count}`"
         )
-    elif there < report["copies"]:
+    elif up_count < report["copies"]:
         print_lines(f"{stores_up}: messages get fewer copies until {report['copies']} are up")
     print_lines(f"next, run `{shell_command_line('status', *named)}`, then `{shell_command_line('verify', *named)}`")

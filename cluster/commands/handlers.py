@@ -42,17 +42,17 @@ def run_group(
     address: Address = None,
     data: Data = None,
 ) -> None:
-    known = locate(address, data)
-    known.trust.need_all_rights("run handlers")
-    run(check_system_responds(known))
+    system = locate(address, data)
+    system.trust.need_all_rights("run handlers")
+    run(check_system_responds(system))
     sys.path.insert(0, os.getcwd())
     if workers > 0:
-        join_system(known)  # Join before the user's module can import Ray.
+        join_system(system)  # Join before the user's module can import Ray.
     group = handler_groups.load_group(target)
     logging.getLogger("trilogue.client.handlers").addHandler(logging.StreamHandler())
     with (
         reporting_interruption(f"running {group.name}", "its workers have stopped"),
-        start_workers(group, known, workers, {}) as running,
+        start_workers(group, system, workers, {}) as running,
     ):
         where = f"in {counted(workers, 'Ray actor')}" if workers else "in this process"
         typer.echo(f"{group.name} handles {', '.join(group.patterns)} {where}; Ctrl-C stops it")

@@ -10,13 +10,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from trilogue.actors.protocol.errors import UsageError, counted
-from trilogue.cluster.commands.options import Address, Data, Json, flag, named_path, option
-from trilogue.cluster.commands.output import (
-    end_with,
-    print_lines,
-    step_progress,
-    warn_deprecated,
-)
+from trilogue.cluster.commands.options import Address, Data, Json, flag, named_path, option, warn_deprecated
+from trilogue.cluster.commands.output import end_with, print_lines, step_progress
 from trilogue.cluster.commands.quantity_options import seconds_option
 from trilogue.cluster.config.settings import option_text, settings_of
 from trilogue.cluster.config.spread import spread_advice
@@ -184,12 +179,12 @@ def gateway(
 
     from trilogue.cluster.admin.gateway_launcher import parse_gateway_options
 
-    options, known = parse_gateway_options(f"{listen}:{port}", key, origin, audience, issuer, leeway), locate(address, data)
+    options, system = parse_gateway_options(f"{listen}:{port}", key, origin, audience, issuer, leeway), locate(address, data)
     from trilogue.cluster.gateway.standalone import serve  # Parsing has checked that its packages are installed.
 
     logging.basicConfig(format="%(asctime)s %(message)s")
     with contextlib.suppress(KeyboardInterrupt):
-        run(serve(known, options, lambda url: typer.echo(f"the gateway and its chat page are at {url}")), uvloop.run)
+        run(serve(system, options, lambda url: typer.echo(f"the gateway and its chat page are at {url}")), uvloop.run)
 
 
 @app.command(help="Stop the system that `up` started. The data is kept. Exit code 0: nothing is running any more.")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -18,6 +19,11 @@ def named_path(text: str) -> Path:
 def named_by(address: str | None, data: Path | None) -> tuple[object, ...]:
     """Return the option that selected the system, for use in suggested commands."""
     return ("--address", address) if address is not None else ("--data", data) if data is not None else ()
+
+
+def warn_deprecated(option: str, advice: str) -> None:
+    """Print a deprecation notice on standard error, so that the output of `--json` stays valid."""
+    print(f"warning: {option} is deprecated: {advice}", file=sys.stderr)
 
 
 def option(metavar: str, help: str, *names: str, **more: Any) -> Any:

@@ -37,11 +37,6 @@ def end_with(report: dict[str, Any], json: bool, show: str | Callable[[dict[str,
     raise typer.Exit(SUCCESS if ok else FAILURE)
 
 
-def warn_deprecated(option: str, advice: str) -> None:
-    """Print a deprecation notice on standard error, so that the output of `--json` stays valid."""
-    print(f"warning: {option} is deprecated: {advice}", file=sys.stderr)
-
-
 def console(*, stderr: bool = False) -> OutputConsole:
     from trilogue.cluster.console import OutputConsole
 

@@ -41,12 +41,12 @@ def send(
     json: Json = False,
 ) -> None:
 
-    known = locate(address, data)
+    system = locate(address, data)
     with reporting_interruption("reading standard input", "nothing was sent"):
         body = _read_standard_input() if text == "-" else text
-    state = f"the message may have been stored; {messages.advice_without_ack(known, session, outbox)}"
+    state = f"the message may have been stored; {messages.advice_without_ack(system, session, outbox)}"
     with reporting_interruption("waiting for the ack", state):
-        ack = run(messages.send(known, session, body, sender, outbox, timeout))
+        ack = run(messages.send(system, session, body, sender, outbox, timeout))
     where = f" on {ack.machines} machines" if ack.machines > 1 else ""
     summary = f"{ack.session} {ack.seq}: stored on {counted(ack.copies, 'store')}{where}"
     end_with(ack._asdict(), json, summary)

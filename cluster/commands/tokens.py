@@ -79,8 +79,8 @@ def retire(address: Address = None, data: Data = None, json: Json = False) -> No
 
 
 def _rotate(address: str | None, data: Path | None, json: bool, summary: str, *, is_new: bool) -> None:
-    known = locate(address, data)
-    known.trust.need_all_rights("rotate tokens")
+    system = locate(address, data)
+    system.trust.need_all_rights("rotate tokens")
     with reporting_interruption("rotating the token", "`trilogue doctor` shows how many tokens are valid"):
-        run(request_supervisor(known, MessageType.ROTATE, is_new))
+        run(request_supervisor(system, MessageType.ROTATE, is_new))
     end_with({"tokens": 1 + is_new}, json, summary)

@@ -20,45 +20,43 @@ from trilogue.cluster.admin.problems import problems_in_words
 from trilogue.cluster.console import OutputConsole
 from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.metrics.activity import ActorActivity, activity_between
-from trilogue.cluster.status import Watcher
+from trilogue.cluster.status import StatusPoller
 from trilogue.cluster.terminal import size
 
 BARS: Final = "▁▂▃▄▅▆▇█"
-LOOKS_KEPT_MAX: Final = 60
+POLLS_KEPT_MAX: Final = 60
 WIDTH_WITHOUT_GRAPHS: Final = 68
 
 
 class Top:
-    """The screen of `top`, as a Rich renderable. Pass each new status to `take`."""
+    """The screen of `top`, as a Rich renderable. Pass each new status to `update`."""
 
     def __init__(self, name: str, status: dict[str, Any], now_s: float) -> None:
-        self.trouble = ""  # the error from the last poll, if it failed
+        self.error = ""  # the error from the last poll, if it failed
         self._name, self._status, self._at_s = name, status, now_s
-        self._looks = defaultdict[object, deque[ActorActivity]](
-            lambda: deque([ActorActivity()], LOOKS_KEPT_MAX)
-        )  # by partition, or by store
+        # Keyed by partition number or store name.
+        self._history = defaultdict[object, deque[ActorActivity]](lambda: deque([ActorActivity()], POLLS_KEPT_MAX))
 
-    def take(self, status: dict[str, Any], now_s: float) -> None:
-        """Update the screen's data with the current status."""
+    def update(self, status: dict[str, Any], now_s: float) -> None:
         before, now = self._status["actors"], status["actors"]
         actors = {one["partition"]: one["actor"] for one in status["partitions"]} | {name: name for name in _stores(status)}
         for row, name in actors.items():
-            self._looks[row].append(activity_between(before.get(name, {}), now.get(name, {}), now_s - self._at_s))
-        self._status, self._at_s, self.trouble = status, now_s, ""
+            self._history[row].append(activity_between(before.get(name, {}), now.get(name, {}), now_s - self._at_s))
+        self._status, self._at_s, self.error = status, now_s, ""
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         status = self._status
-        newest = [self._looks[one["partition"]][-1] for one in status["partitions"]]
-        stored, delivered = f"{sum(one.taken for one in newest):,.0f}", f"{sum(one.given for one in newest):,.0f}"
+        newest = [self._history[one["partition"]][-1] for one in status["partitions"]]
+        stored, delivered = f"{sum(one.in_per_s for one in newest):,.0f}", f"{sum(one.out_per_s for one in newest):,.0f}"
         yield Text.assemble(
             (f" trilogue {self._name} ", "bold reverse"), "  ", (stored, "bold cyan"), " stored/s   ", (delivered, "bold cyan"),
             " delivered/s   ", counted(status["failovers"] or 0, "failover"), "\n",
         )  # fmt: skip
-        problems = [self.trouble] if self.trouble else problems_in_words(status)
+        problems = [self.error] if self.error else problems_in_words(status)
         yield from (Text(f" ▲ {text}", "bold yellow") for text in problems)
         if not problems:
             yield Text(" ● every partition takes messages, and has all its copies", "green")
-        width = max(1, min(LOOKS_KEPT_MAX, (options.max_width - WIDTH_WITHOUT_GRAPHS - 4) // 2))
+        width = max(1, min(POLLS_KEPT_MAX, (options.max_width - WIDTH_WITHOUT_GRAPHS - 4) // 2))
         for table in (self._partitions(width), self._stores(width), self._machines()):
             yield from ("", table)
 
@@ -67,22 +65,22 @@ class Top:
             {"partition": 11, "stores": 9, ">stored/s": 9, "": width, ">ack p50": 9, ">p99": 7, " ": width, ">lag": 9}
         )
         for one in self._status["partitions"]:
-            looks, writer = self._looks[one["partition"]], self._status["actors"].get(one["actor"], {})
+            history, writer = self._history[one["partition"]], self._status["actors"].get(one["actor"], {})
             table.add_row(
                 f"{one['partition']} [dim]{one['actor'] or 'none'}",
                 " ".join(name.removeprefix("store-") for name in one["stores"]),
-                f"{looks[-1].taken:,.0f}", *_graphs(looks, width), f"{writer.get('readers_lag', 0):,}",
+                f"{history[-1].in_per_s:,.0f}", *_graphs(history, width), f"{writer.get('readers_lag', 0):,}",
                 style=None if one["state"] == "open" else "yellow",
             )  # fmt: skip
         return table
 
     def _stores(self, width: int) -> Table:
         table = _table({"store": 11, "on disk": 9, ">in/s": 9, "": width, ">fsync p50": 9, ">p99": 7, " ": width, ">free": 9})
-        there = {one["name"]: one for one in self._status["stores"]}
+        by_name = {one["name"]: one for one in self._status["stores"]}
         for name in _stores(self._status):
-            looks, one = self._looks[name], there.get(name, {})
+            history, one = self._history[name], by_name.get(name, {})
             table.add_row(
-                name, size(one.get("bytes")), size(round(looks[-1].taken)), *_graphs(looks, width),
+                name, size(one.get("bytes")), size(round(history[-1].in_per_s)), *_graphs(history, width),
                 size(one.get("disk_bytes_free")), style=None if one.get("state") == "open" else "yellow",
             )  # fmt: skip
         return table
@@ -109,10 +107,10 @@ def _table(widths: dict[str, int]) -> Table:
     return table
 
 
-def _graphs(looks: Sequence[ActorActivity], width: int) -> Iterator[Text | str]:
+def _graphs(history: Sequence[ActorActivity], width: int) -> Iterator[Text | str]:
     """Yield the throughput graph, the p50 and p99 latencies, and the p99 graph."""
-    shown = [*looks][-width:]
-    yield _graph([one.taken for one in shown], width, "cyan")
+    shown = [*history][-width:]
+    yield _graph([one.in_per_s for one in shown], width, "cyan")
     yield from (f"{1000 * s:.{1 if s < 0.1 else 0}f} ms" if s else "-" for s in (shown[-1].p50_s, shown[-1].p99_s))
     yield _graph([one.p99_s for one in shown], width, "magenta")
 
@@ -124,26 +122,26 @@ def _graph(values: Sequence[float], width: int, style: str) -> Text:
     return Text("".join(bars).rjust(width), style)
 
 
-async def watch(known: LocatedSystem, seconds: int | None) -> None:
+async def watch(system: LocatedSystem, seconds: int | None) -> None:
     """Show a live view until Ctrl-C. With `seconds`, or without a terminal, poll for that long and print the final view."""
-    watcher, paper, clock = Watcher(known), OutputConsole(), asyncio.get_running_loop().time
-    status = await watcher.status()
-    picture = Top(watcher.name, status, clock())
+    poller, console, clock = StatusPoller(system), OutputConsole(), asyncio.get_running_loop().time
+    status = await poller.status()
+    screen = Top(poller.name, status, clock())
 
-    async def look() -> None:
+    async def poll() -> None:
         await asyncio.sleep(DEFAULT_LIMITS.watch_ms / 1000)
         try:
-            picture.take(await watcher.status(), clock())
+            screen.update(await poller.status(), clock())
         except Unavailable as error:
-            picture.trouble = str(error)
+            screen.error = str(error)
 
-    if seconds is None and paper.is_terminal:
-        with Live(picture, console=paper, screen=True, auto_refresh=False) as live:
+    if seconds is None and console.is_terminal:
+        with Live(screen, console=console, screen=True, auto_refresh=False) as live:
             while True:
-                await look()
+                await poll()
                 live.refresh()
     for _ in range(seconds or 1):
-        await look()
-    if not paper.is_terminal:
-        paper.width = WIDTH_WITHOUT_GRAPHS + 4 + 2 * min(seconds or 1, LOOKS_KEPT_MAX)
-    paper.print(picture)
+        await poll()
+    if not console.is_terminal:
+        console.width = WIDTH_WITHOUT_GRAPHS + 4 + 2 * min(seconds or 1, POLLS_KEPT_MAX)
+    console.print(screen)

@@ -92,10 +92,10 @@ async def plan(
 
 async def _ranges_of(client: Client, sessions: list[str]) -> list[SessionBounds]:
     """Return the current first and last seq of each non-empty session, sorted by name."""
-    turn = asyncio.Semaphore(HEADS_AT_ONCE)
+    slots = asyncio.Semaphore(HEADS_AT_ONCE)
 
     async def first(session: str) -> int:
-        async with turn:
+        async with slots:
             try:
                 await client.history(session, limit=1)
             except HistoryTrimmed as trimmed:
@@ -109,12 +109,12 @@ async def _ranges_of(client: Client, sessions: list[str]) -> list[SessionBounds]
 
 def assign(parts: list[DatasetPart], hosts: Mapping[int, list[str]], nodes: Mapping[str, str]) -> dict[str, list[DatasetPart]]:
     """Return {host: parts}, giving each part to the least loaded Ray host with one of its stores, or to "" (any host)."""
-    burden: Counter[str] = Counter()
+    load: Counter[str] = Counter()
     assigned: dict[str, list[DatasetPart]] = {}
     for part in parts:
         possible = [host for host in dict.fromkeys(hosts.get(part.partition, ())) if host in nodes]
-        host = min(possible, key=lambda one: burden[one]) if possible else ""
-        burden[host] += 1
+        host = min(possible, key=lambda one: load[one]) if possible else ""
+        load[host] += 1
         assigned.setdefault(host, []).append(part._replace(host=host))
     return assigned
 

@@ -1,4 +1,4 @@
-"""The Ray Data source that runs the read tasks of ``datasets`` on nodes near the stores. Importing it takes a second."""
+"""The Ray Data source that runs the read tasks of ``read_tasks`` on nodes near the stores. Importing it takes a second."""
 
 from __future__ import annotations
 
@@ -68,4 +68,4 @@ def read_in_task(part: DatasetPart, columns: list[str], limits: Limits = DEFAULT
     core: Any = ray._private.worker.global_worker.core_worker  # type: ignore[attr-defined]
     # The number of earlier attempts at this task. Some Ray versions do not expose it.
     attempt: Callable[[], int] | None = getattr(core, "get_current_task_attempt_number", None)
-    return read(part, columns, is_again=attempt is None or attempt() != 0, limits=limits)
+    return read(part, columns, is_retry=attempt is None or attempt() != 0, limits=limits)

@@ -66,7 +66,7 @@ class ExportSelection(NamedTuple):
 
 
 async def export(
-    known: LocatedSystem, where: str, chosen: ExportSelection, message_type: Progress, limits: Limits = DEFAULT_LIMITS
+    system: LocatedSystem, where: str, chosen: ExportSelection, progress: Progress, limits: Limits = DEFAULT_LIMITS
 ) -> dict[str, Any]:
     """Run an export and return the `--json` report. Raises `UsageError`, `Unavailable`, `WrongCluster`, `OSError`."""
     for session in chosen.sessions:
@@ -75,16 +75,16 @@ async def export(
         raise InvalidRange(f"--after {chosen.after}: a seq is 0 or more")
     started = time.monotonic()
     target = ExportTarget.open(where)
-    async with client_of(known) as client:
+    async with client_of(system) as client:
         tables = tables_of(client)
         partitions = await tables.partitions()
         if chosen.partition is not None and not 0 <= chosen.partition < partitions:
             raise UsageError(f"there is no partition {chosen.partition}: they are 0 to {partitions - 1}")
         await asyncio.to_thread(_check, target, tables.cluster, partitions)
         with target.lock() as is_alone:
-            await asyncio.to_thread(migrate, target, _parquet, message_type)
+            await asyncio.to_thread(migrate, target, _parquet, progress)
             manifest = await asyncio.to_thread(begin, target, tables.cluster, partitions, is_alone=is_alone)
-            work = _Work(target, manifest, tables, chosen, message_type, limits)
+            work = _ExportRun(target, manifest, tables, chosen, progress, limits)
             if not is_alone:
                 await work.remove_leftovers()
             wanted = range(partitions) if chosen.partition is None else [chosen.partition]
@@ -103,21 +103,21 @@ async def export(
 def _check(target: ExportTarget, cluster: str, partitions: int) -> tuple[Manifest, set[str]]:
     """Return the manifest (a new one if none exists), and the export files that it does not list."""
     manifest = read_manifest(target)
-    there = {name for name in target.files() if is_ours(name)}
+    present = {name for name in target.files() if is_ours(name)}
     if manifest is None:
-        if any(UNFINISHED not in name for name in there):
+        if any(UNFINISHED not in name for name in present):
             raise UsageError(f"{target.name} has files of an export, and no {MANIFEST}: name another directory")
         manifest = Manifest(cluster, partitions, 0)
     if (manifest.cluster, manifest.partitions) != (cluster, partitions):
         raise WrongCluster(f"{target.name} is an export of the system {manifest.cluster}, not of {cluster}: name another one")
-    return manifest, there - manifest.names
+    return manifest, present - manifest.names
 
 
 def begin(target: ExportTarget, cluster: str, partitions: int, *, is_alone: bool) -> Manifest:
     """Start a run and write its manifest. If `is_alone` (we hold the lock), first remove leftovers of interrupted runs."""
-    manifest, rests = _check(target, cluster, partitions)
-    for rest in rests if is_alone else ():
-        target.remove(rest)
+    manifest, leftovers = _check(target, cluster, partitions)
+    for leftover in leftovers if is_alone else ():
+        target.remove(leftover)
     manifest = manifest.next_run(secrets.token_hex(4))
     target.write(MANIFEST, manifest.as_json())
     return manifest
@@ -130,7 +130,7 @@ class _Superseded(TrilogueError):
         super().__init__(f"another export writes to {target.name} now: this one ends; nothing of it was lost")
 
 
-class _Work:
+class _ExportRun:
     """One export run, with counters for what it has written."""
 
     def __init__(
@@ -139,10 +139,10 @@ class _Work:
         manifest: Manifest,
         tables: Tables,
         chosen: ExportSelection,
-        message_type: Progress,
+        progress: Progress,
         limits: Limits,
     ) -> None:
-        self._target, self._tables, self._chosen, self._say, self._limits = target, tables, chosen, message_type, limits
+        self._target, self._tables, self._chosen, self._progress, self._limits = target, tables, chosen, progress, limits
         self.manifest = manifest
         self.messages = self.sessions = self.files = self.body_bytes = self.edited = 0
 
@@ -157,7 +157,7 @@ class _Work:
 
     async def partition(self, partition: int) -> None:
         """Export the new messages of a partition."""
-        self._say(f"partition {partition}")
+        self._progress(f"partition {partition}")
         exported = await asyncio.to_thread(self._exported, partition)
         stores = self._tables.stores_of(partition)
         upto = await stores.committed()
@@ -176,7 +176,7 @@ class _Work:
             if file.rows:
                 await self._publish(replace(await file.close(), upto=upto))
         except BaseException as error:
-            await file.give_up(error)
+            await file.discard(error)
             raise
 
     async def _edit(self, stores: PartitionStores, partition: int, upto: int) -> None:
@@ -230,8 +230,8 @@ class _Work:
                 self._target.remove(path)
             raise
 
-    def _file(self, partition: int, number: int) -> _File:
-        return _File(self._target, partition, *self.manifest.paths(partition, number), self._limits)
+    def _file(self, partition: int, number: int) -> _FileWriter:
+        return _FileWriter(self._target, partition, *self.manifest.paths(partition, number), self._limits)
 
     def _exported(self, partition: int) -> Exported:
         try:
@@ -264,13 +264,12 @@ class _Work:
         self.messages += file.rows
         self.files += 1
         self.body_bytes += file.body_bytes
-        self._say(f"partition {file.partition}: {counted(self.messages, 'message')} in {counted(self.files, 'file')} so far")
+        self._progress(
+            f"partition {file.partition}: {counted(self.messages, 'message')} in {counted(self.files, 'file')} so far"
+        )
 
 
-# ---------------------------------------------------------------------- files
-
-
-class _File:
+class _FileWriter:
     """Writes one data file and its range file, which both appear at `close`. Runs are buffered until they fill a part (one row
     group), which is written while the next is being filled."""
 
@@ -353,7 +352,7 @@ class _File:
             self._first_session, self._last_session,
         )  # fmt: skip
 
-    async def give_up(self, error: BaseException) -> None:
+    async def discard(self, error: BaseException) -> None:
         """Discard the partly written file."""
         with contextlib.suppress(Exception):
             await self._written()

@@ -36,8 +36,6 @@ _NAMES: Final = re.compile(
 )
 RANGES: Final = pa.schema([("session", pa.string()), ("first_seq", pa.int64()), ("last_seq", pa.int64())])
 
-# ---------------------------------------------------------------------- files
-
 
 @dataclass(frozen=True, slots=True)
 class DataFile:
@@ -126,9 +124,6 @@ def is_ours(path: str) -> bool:
 def is_read(path: str) -> bool:
     """Return whether a program that reads the whole directory would get message rows from a file at `path`."""
     return path.endswith(".parquet") and not (path == MANIFEST or (is_ours(path) and "/_" in path))
-
-
-# ---------------------------------------------------------------------- ranges of messages
 
 
 class Ranges:

@@ -44,13 +44,13 @@ class DatasetPart(NamedTuple):
     tls: str = ""
 
 
-def read(part: DatasetPart, columns: list[str], *, is_again: bool, limits: Limits = DEFAULT_LIMITS) -> Iterator[pa.Table]:
-    """Yield a part's blocks. `is_again` is true if the task may be a retry."""
-    for block in _ahead(lambda: _blocks(part, is_again, limits)):
+def read(part: DatasetPart, columns: list[str], *, is_retry: bool, limits: Limits = DEFAULT_LIMITS) -> Iterator[pa.Table]:
+    """Yield a part's blocks. `is_retry` is true if the task may be a retry."""
+    for block in _prefetched(lambda: _blocks(part, is_retry, limits)):
         yield block.select(columns)
 
 
-async def _blocks(part: DatasetPart, is_again: bool, limits: Limits) -> AsyncGenerator[pa.Table, None]:
+async def _blocks(part: DatasetPart, is_retry: bool, limits: Limits) -> AsyncGenerator[pa.Table, None]:
     async def spans() -> AsyncIterator[SeqRange]:
         for session, first_seq, last_seq in rows_of(part.ranges):
             yield SeqRange(session, first_seq - 1, last_seq)
@@ -60,7 +60,7 @@ async def _blocks(part: DatasetPart, is_again: bool, limits: Limits) -> AsyncGen
         tables = tables_of(client)
         stores = tables.stores_of(part.partition, part.host or None)
         try:
-            async for runs in tables.runs(stores, spans(), passes_over_gone=not is_again):
+            async for runs in tables.runs(stores, spans(), passes_over_gone=not is_retry):
                 for one in runs:
                     for block in cutter.take(one):
                         yield block
@@ -88,12 +88,12 @@ class Cutter:
                 columns.take(run)
                 return
             ends = enumerate(accumulate(map(len, run.bodies), initial=columns.size_bytes))
-            behind = min(next((k for k, size in ends if k and size >= self._bytes), count), self._rows_max - columns.count)
-            columns.take(part_of(run, run.first_seq, behind))
+            taken_count = min(next((k for k, size in ends if k and size >= self._bytes), count), self._rows_max - columns.count)
+            columns.take(part_of(run, run.first_seq, taken_count))
             yield self._cut()
-            if behind == count:
+            if taken_count == count:
                 return
-            run = part_of(run, run.first_seq + behind, count - behind)
+            run = part_of(run, run.first_seq + taken_count, count - taken_count)
 
     def rest(self) -> pa.Table | None:
         """Return the final block, or None if no rows remain. If no block was cut so far, return it even when empty."""
@@ -105,9 +105,9 @@ class Cutter:
         return pa.Table.from_batches([columns.batch(columns.cut())]).cast(PLAIN)
 
 
-def _ahead(source: Callable[[], AsyncGenerator[pa.Table, None]]) -> Iterator[pa.Table]:
+def _prefetched(source: Callable[[], AsyncGenerator[pa.Table, None]]) -> Iterator[pa.Table]:
     """Yield the blocks of an async generator that runs on its own thread, one block ahead (rule 3)."""
-    given: SimpleQueue[pa.Table | BaseException | None] = SimpleQueue()
+    ready: SimpleQueue[pa.Table | BaseException | None] = SimpleQueue()
     taken = asyncio.Semaphore(1)
     runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
     loop = runner.get_loop()
@@ -116,30 +116,30 @@ def _ahead(source: Callable[[], AsyncGenerator[pa.Table, None]]) -> Iterator[pa.
         async with aclosing(source()) as blocks:
             async for block in blocks:
                 await taken.acquire()
-                given.put(block)
+                ready.put(block)
 
     def work() -> None:
         try:
             with runner:
                 loop.run_until_complete(filling)
-            given.put(None)
+            ready.put(None)
         except BaseException as error:
-            given.put(error)
+            ready.put(error)
 
     filling = loop.create_task(fill(), name="trilogue-blocks")
     thread = threading.Thread(target=work, name="trilogue-blocks", daemon=True)
     thread.start()
     try:
-        while (block := given.get()) is not None:
+        while (block := ready.get()) is not None:
             if isinstance(block, BaseException):
                 raise block
-            _tell(loop, taken.release)
+            _call_in_loop(loop, taken.release)
             yield block
     finally:
-        _tell(loop, filling.cancel)
+        _call_in_loop(loop, filling.cancel)
         thread.join()
 
 
-def _tell(loop: asyncio.AbstractEventLoop, what: Callable[[], object]) -> None:
+def _call_in_loop(loop: asyncio.AbstractEventLoop, what: Callable[[], object]) -> None:
     with suppress(RuntimeError):  # The loop is already closed.
         loop.call_soon_threadsafe(what)

@@ -84,13 +84,13 @@ class ExportTarget:
         """Return the content of a metadata file, or None if it is missing. Raises `pyarrow.ArrowInvalid` if it is invalid."""
         try:
             with self.open_input(path) as stream:
-                says = (pq.read_metadata(stream).metadata or {}).get(NOTE)
+                encoded = (pq.read_metadata(stream).metadata or {}).get(NOTE)
         except FileNotFoundError:
             return None
-        if says is None:
+        if encoded is None:
             raise pa.ArrowInvalid(f"{path} has no export metadata")
         try:
-            return b64decode(says)
+            return b64decode(encoded)
         except ValueError as error:
             raise pa.ArrowInvalid(f"{path} is damaged: {error}") from None
 
@@ -120,30 +120,30 @@ class ExportTarget:
                     verify(file)
 
         folder, _, name = path.rpartition("/")
-        meanwhile = f"{folder}/{UNFINISHED}{name}"
+        temporary = f"{folder}/{UNFINISHED}{name}"
         self._create_folder(folder)
-        descriptor = _nameless_file(self._at(folder)) if self.is_local else None
+        descriptor = _open_unnamed(self._at(folder)) if self.is_local else None
         if descriptor is not None:
             try:
                 with self.system.open_output_stream(f"/proc/self/fd/{descriptor}") as stream:
                     yield stream
                 os.fsync(descriptor)
                 check(f"/proc/self/fd/{descriptor}")
-                _name(descriptor, self._at(meanwhile), self._at(path))
+                _link(descriptor, self._at(temporary), self._at(path))
             finally:
                 os.close(descriptor)
         else:
             try:
-                with self.system.open_output_stream(self._at(meanwhile)) as stream:
+                with self.system.open_output_stream(self._at(temporary)) as stream:
                     yield stream
-                check(self._at(meanwhile))
+                check(self._at(temporary))
             except BaseException:
                 with contextlib.suppress(OSError):
-                    self.system.delete_file(self._at(meanwhile))
+                    self.system.delete_file(self._at(temporary))
                 raise
             if self.is_local:
-                sync(self._at(meanwhile))
-            self.system.move(self._at(meanwhile), self._at(path))
+                sync(self._at(temporary))
+            self.system.move(self._at(temporary), self._at(path))
         if self.is_local:
             sync(self._at(folder))
 
@@ -188,7 +188,7 @@ class ExportTarget:
         return f"{self.root}/{path}"
 
 
-def _nameless_file(folder: str) -> int | None:
+def _open_unnamed(folder: str) -> int | None:
     """Open an unnamed file that vanishes on close unless it is linked. Return None if the file system lacks O_TMPFILE."""
     if not hasattr(os, "O_TMPFILE"):
         return None
@@ -200,7 +200,7 @@ def _nameless_file(folder: str) -> int | None:
         raise
 
 
-def _name(descriptor: int, meanwhile: str, path: str) -> None:
+def _link(descriptor: int, temporary: str, path: str) -> None:
     """Link an unnamed file to `path`, replacing any existing file."""
 
     def link(name: str) -> None:  # Python follows the /proc link only if given `src_dir_fd`, whose value is ignored.
@@ -210,6 +210,6 @@ def _name(descriptor: int, meanwhile: str, path: str) -> None:
         link(path)
     except FileExistsError:
         with contextlib.suppress(FileNotFoundError):
-            os.unlink(meanwhile)
-        link(meanwhile)
-        os.rename(meanwhile, path)
+            os.unlink(temporary)
+        link(temporary)
+        os.rename(temporary, path)

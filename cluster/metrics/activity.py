@@ -12,8 +12,8 @@ from trilogue.actors.runtime.counters import BUCKETS_S
 class ActorActivity(NamedTuple):
     """An actor's activity since the last poll: messages per second in and out (bytes for a store), and latency quantiles."""
 
-    taken: float = 0.0
-    given: float = 0.0
+    in_per_s: float = 0.0
+    out_per_s: float = 0.0
     p50_s: float = 0.0
     p99_s: float = 0.0
 
@@ -34,5 +34,5 @@ def activity_between(before: dict[str, Any], now: dict[str, Any], seconds: float
     old, new = before["counts"], now["counts"]
     waits = [later - earlier for earlier, later in zip(old["waits"], new["waits"], strict=True)]
     names = ("bytes_in", "bytes_out") if now["role"] == "store" else ("messages_in", "messages_out")
-    taken, given = ((new[name] - old[name]) / seconds for name in names)
-    return ActorActivity(taken, given, quantile_s(waits, 0.5), quantile_s(waits, 0.99))
+    in_per_s, out_per_s = ((new[name] - old[name]) / seconds for name in names)
+    return ActorActivity(in_per_s, out_per_s, quantile_s(waits, 0.5), quantile_s(waits, 0.99))

@@ -128,8 +128,8 @@ def dashboard() -> dict[str, Any]:
     panels: list[dict[str, Any]] = []
     for number, (title, row) in enumerate(ROWS.items()):
         top, width = number * (PANEL_HEIGHT + 1), GRID_WIDTH // len(row)
-        place = {"x": 0, "y": top, "w": GRID_WIDTH, "h": 1}
-        panels.append({"type": "row", "title": title, "collapsed": False, "panels": [], "gridPos": place})
+        position = {"x": 0, "y": top, "w": GRID_WIDTH, "h": 1}
+        panels.append({"type": "row", "title": title, "collapsed": False, "panels": [], "gridPos": position})
         panels += (_graph(one, {"x": k * width, "y": top + 1, "w": width, "h": PANEL_HEIGHT}) for k, one in enumerate(row))
     systems = f"label_values({PREFIX}connections, system)"
     return {
@@ -143,15 +143,15 @@ def dashboard() -> dict[str, Any]:
     }  # fmt: skip
 
 
-def _graph(panel: Panel, place: dict[str, int]) -> dict[str, Any]:
+def _graph(panel: Panel, position: dict[str, int]) -> dict[str, Any]:
     targets = [
         {"refId": letter, "legendFormat": legend, "expr": re.sub(r"@(\w+)", rf'{PREFIX}\1{{system="$system"}}', query)}
         for letter, (legend, query) in zip("ABCDEF", panel.queries.items(), strict=False)
     ]
-    look = {"fillOpacity": 8, "showPoints": "never", "axisSoftMin": 0, "axisSoftMax": 0.01 if panel.unit == "s" else 1}
+    style = {"fillOpacity": 8, "showPoints": "never", "axisSoftMin": 0, "axisSoftMax": 0.01 if panel.unit == "s" else 1}
     return {
-        "type": "timeseries", "title": panel.title, "gridPos": place, "datasource": SOURCE, "targets": targets,
-        "fieldConfig": {"defaults": {"unit": panel.unit, "custom": look}, "overrides": []},
+        "type": "timeseries", "title": panel.title, "gridPos": position, "datasource": SOURCE, "targets": targets,
+        "fieldConfig": {"defaults": {"unit": panel.unit, "custom": style}, "overrides": []},
     }  # fmt: skip
 
 

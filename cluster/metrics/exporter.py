@@ -19,7 +19,7 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client.handlers import operating
 from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.metrics.definitions import PREFIX, MetricSample, samples_of
-from trilogue.cluster.status import Watcher
+from trilogue.cluster.status import StatusPoller
 
 
 class SystemCollector(Collector):
@@ -28,12 +28,12 @@ class SystemCollector(Collector):
     There are no series while no actor responds. Handler metrics require the system token.
     """
 
-    def __init__(self, known: LocatedSystem) -> None:
+    def __init__(self, system: LocatedSystem) -> None:
         """Take the first sample. Raises `Unavailable` or `NotAuthorized` if the system cannot be queried."""
-        self._watcher, self._lock = Watcher(known), threading.Lock()
+        self._poller, self._lock = StatusPoller(system), threading.Lock()
         self._groups: list[dict[str, Any]] = []
         self._groups_s = -math.inf
-        self._samples, self._samples_s = asyncio.run(self._ask()), monotonic()
+        self._samples, self._samples_s = asyncio.run(self._sample()), monotonic()
         self._registry = CollectorRegistry()
         self._registry.register(self)
 
@@ -51,7 +51,7 @@ class SystemCollector(Collector):
             if monotonic() - self._samples_s >= DEFAULT_LIMITS.watch_ms / 1000:
                 self._samples = []
                 with contextlib.suppress(Unavailable):
-                    self._samples = asyncio.run(self._ask())
+                    self._samples = asyncio.run(self._sample())
                 self._samples_s = monotonic()
             samples = self._samples
         families: dict[str, prometheus_client.Metric] = {}
@@ -62,12 +62,12 @@ class SystemCollector(Collector):
             families[metric.name].add_sample(name, labels, value)
         return families.values()
 
-    async def _ask(self) -> list[MetricSample]:
-        status, known, limits = await self._watcher.status(), self._watcher.known, DEFAULT_LIMITS
-        if known.trust.rights is None and monotonic() - self._groups_s >= limits.handlers_metrics_ms / 1000:
+    async def _sample(self) -> list[MetricSample]:
+        status, system, limits = await self._poller.status(), self._poller.system, DEFAULT_LIMITS
+        if system.trust.rights is None and monotonic() - self._groups_s >= limits.handlers_metrics_ms / 1000:
             self._groups, self._groups_s = [], monotonic()
             with contextlib.suppress(Unavailable, TimeoutError):
-                async with asyncio.timeout(2 * limits.status_ms / 1000), known.client() as client:
+                async with asyncio.timeout(2 * limits.status_ms / 1000), system.client() as client:
                     groups = await operating.groups(client)
                     self._groups = await asyncio.gather(*(operating.status(client, name) for name in groups))
-        return [sample for one in (*status["actors"].values(), *self._groups) for sample in samples_of(self._watcher.name, one)]
+        return [sample for one in (*status["actors"].values(), *self._groups) for sample in samples_of(self._poller.name, one)]

@@ -35,11 +35,11 @@ class GatewayList:
 
     def add(self, report: Mapping[Any, Any], now_s: float) -> None:
         """Record a report. Unknown keys are ignored, and missing numbers are 0."""
-        known: dict[str, Any] = {key: str(report.get(key, ""))[:TEXT_CHARACTERS_MAX] for key in _TEXTS}
-        known["state"] = STOPPED if report.get("state") == STOPPED else OPEN
-        known |= {key: value if type(value := report.get(key)) is int else 0 for key in (*_GAUGES, *_COUNTERS)}
-        self._reports.pop(known["name"], None)
-        self._reports[known["name"]] = now_s, known
+        entry: dict[str, Any] = {key: str(report.get(key, ""))[:TEXT_CHARACTERS_MAX] for key in _TEXTS}
+        entry["state"] = STOPPED if report.get("state") == STOPPED else OPEN
+        entry |= {key: value if type(value := report.get(key)) is int else 0 for key in (*_GAUGES, *_COUNTERS)}
+        self._reports.pop(entry["name"], None)
+        self._reports[entry["name"]] = now_s, entry
         if len(self._reports) > self._limits.gateways_listed_max:
             del self._reports[next(iter(self._reports))]
 
@@ -48,9 +48,9 @@ class GatewayList:
         limits, listed = self._limits, []
         for _, (reported_s, report) in sorted(self._reports.items()):
             age_ms = 1000 * (now_s - reported_s)
-            is_silent = report["state"] == OPEN and age_ms > MISSED_REPORTS_MAX * limits.gateway_report_ms
+            is_overdue = report["state"] == OPEN and age_ms > MISSED_REPORTS_MAX * limits.gateway_report_ms
             if age_ms <= limits.gateway_listed_ms:
-                state = SILENT if is_silent else report["state"]
+                state = SILENT if is_overdue else report["state"]
                 listed.append(report if state == OPEN else report | {"state": state, **dict.fromkeys(_GAUGES, 0)})
         return listed
 

@@ -275,8 +275,8 @@ def test_with_json_each_command_prints_one_object_and_a_refusal_prints_nothing(r
         assert running(command, *arguments, *data, "--json", code=1).stdout == "", command
     address = ("--address", running.run_file["addresses"][0])
     for command, arguments in {"down": (), "status": (), "nodes": (), "send": ("scripted", "text"), "verify": ()}.items():
-        said = running(command, *arguments, *address, "--json", code=1, TRILOGUE_TOKEN_FILE=str(wrong))
-        assert (said.stdout, "token" in said.stderr) == ("", True), command
+        printed = running(command, *arguments, *address, "--json", code=1, TRILOGUE_TOKEN_FILE=str(wrong))
+        assert (printed.stdout, "token" in printed.stderr) == ("", True), command
 
 
 def test_a_second_up_reports_already_running_and_refuses_settings_that_cannot_change(running: Shell) -> None:
@@ -332,9 +332,9 @@ def test_a_wrong_token_and_a_missing_token_give_different_errors(running: Shell,
 def test_bad_input_gives_a_one_line_error_that_names_the_cause(
     running: Shell, arguments: tuple[str, ...], named: str, code: int
 ) -> None:
-    said = running(*arguments, code=code).stderr
-    assert named in said
-    assert len(said.splitlines()) == 1
+    printed = running(*arguments, code=code).stderr
+    assert named in printed
+    assert len(printed.splitlines()) == 1
 
 
 def test_send_to_stopped_stores_reports_that_the_message_may_have_been_stored_and_why(running: Shell, tmp_path: Path) -> None:
@@ -472,11 +472,11 @@ def test_down_stops_everything_keeps_the_data_and_exits_zero_when_nothing_runs(r
 def test_a_port_in_use_is_detected_before_anything_is_started(shell: Shell, tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         listen = f"127.0.0.1:{taken.getsockname()[1]}"
-        said = shell("up", "--data", str(tmp_path / "data"), "--listen", listen, "--allow-tmpfs", code=1).stderr
-    assert "is taken" in said
-    assert len(said.splitlines()) == 1
+        printed = shell("up", "--data", str(tmp_path / "data"), "--listen", listen, "--allow-tmpfs", code=1).stderr
+    assert "is taken" in printed
+    assert len(printed.splitlines()) == 1
 
 
 def test_an_unreachable_ray_address_is_reported(shell: Shell, tmp_path: Path) -> None:
-    said = shell("up", "--data", str(tmp_path / "d"), "--ray-address", "127.0.0.1:9", "--allow-tmpfs", code=1).stderr
-    assert "no Ray at 127.0.0.1:9" in said
+    printed = shell("up", "--data", str(tmp_path / "d"), "--ray-address", "127.0.0.1:9", "--allow-tmpfs", code=1).stderr
+    assert "no Ray at 127.0.0.1:9" in printed

@@ -27,7 +27,7 @@ class CutOff:
     def __init__(self, root: Path) -> None:
         self.data = root / "it's my data"
         self.mark = secrets.token_hex(8)
-        self.said = root / "said"
+        self.output = root / "said"
         kept = {name: value for name, value in os.environ.items() if not name.startswith(("RAY_", "TRILOGUE_", "XDG_"))}
         self.environment = {**kept, "HOME": str(root), MARK: self.mark}
 
@@ -44,7 +44,7 @@ class CutOff:
             "--partitions",
             "1",
         ]
-        with self.said.open("wb") as sink:
+        with self.output.open("wb") as sink:
             return subprocess.Popen(command, env=self.environment, stdin=subprocess.DEVNULL, stdout=sink, stderr=sink)
 
     def down(self, *options: str) -> str:
@@ -71,7 +71,7 @@ class CutOff:
         return False
 
     def has_said(self, text: str) -> bool:
-        return text in self.said.read_text(errors="replace")
+        return text in self.output.read_text(errors="replace")
 
 
 @pytest.fixture
@@ -132,7 +132,7 @@ def test_down_without_options_stops_a_ray_that_a_killed_up_was_starting(user: Cu
 def test_an_interrupted_up_leaves_no_process_that_down_cannot_find(user: CutOff, moment: str, how: str) -> None:
     starting = user.start()
     eventually(lambda: MOMENTS[moment](user) or starting.poll() is not None, DEADLINE_S, moment)
-    assert starting.poll() is None, user.said.read_text()
+    assert starting.poll() is None, user.output.read_text()
     if how == "kill":
         starting.kill()
     elif how == "interrupt":
@@ -145,9 +145,9 @@ def test_an_interrupted_up_leaves_no_process_that_down_cannot_find(user: CutOff,
         starting.kill()
     code = starting.wait(DEADLINE_S)
     if how in ("interrupt", "terminate-twice"):
-        said = user.said.read_text()
-        assert code == 130, said
-        assert "Traceback" not in said
-        assert "interrupted while starting the system; nothing is running" in said.splitlines()[-1]
+        output = user.output.read_text()
+        assert code == 130, output
+        assert "Traceback" not in output
+        assert "interrupted while starting the system; nothing is running" in output.splitlines()[-1]
         assert not user.processes()
     check_down_finds_everything(user, "--data", str(user.data))

@@ -87,17 +87,17 @@ def test_every_command_refuses_an_unauthorized_caller_with_one_clear_error(
     trilogue("tokens new eve --read room-* --to reader")
     secrets.add(Path("reader").read_text().strip().rpartition(".")[2])
     for line in (*WATCHING, *OPERATING, *ON_SESSIONS):
-        said = trilogue(line, **how, codes=(1,))
-        assert re.fullmatch(f"trilogue: .*{says}.*", said.splitlines()[-1]), f"{line}: {said}"
+        printed = trilogue(line, **how, codes=(1,))
+        assert re.fullmatch(f"trilogue: .*{says}.*", printed.splitlines()[-1]), f"{line}: {printed}"
     assert system.is_well()
 
 
 def test_a_limited_token_can_run_the_commands_that_its_rights_allow(trilogue: Any) -> None:
     trilogue("tokens new ann --read * --write vault --trim vault --watch --valid-for 12h --to ann")
-    said = {line: trilogue(line, "ann") for line in (*WATCHING, *ON_SESSIONS)}
-    assert "ann  hello" in said["tail vault"]
+    printed = {line: trilogue(line, "ann") for line in (*WATCHING, *ON_SESSIONS)}
+    assert "ann  hello" in printed["tail vault"]
     assert re.search(r"Z INFO +default session-\d partition=0 epoch=1: is open after", trilogue("logs --last 2000", "ann"))
-    assert "store-4" in said["top"]
+    assert "store-4" in printed["top"]
     found = json.loads(trilogue("doctor --json", codes=(0, 1)))["findings"]
     assert {"clock", "fsync", "open files", "versions", "Ray", "ports", "certificate"} <= {one["topic"] for one in found}
 
@@ -160,10 +160,10 @@ def test_prometheus_finds_every_series_of_the_dashboard_and_the_alerts_through_b
     queries = [target["expr"] for panel in json.loads(board)["panels"] for target in panel.get("targets", ())]
     [port] = Path(system.run_file()["ray"]["temp_dir"]).glob("session_latest/metrics_export_port_*")
     node = {"targets": [f"127.0.0.1:{port.read_text()}"]}
-    with running(system, "handlers run shop:app --workers 1"), running(system, "metrics --listen 127.0.0.1:0") as said:
+    with running(system, "handlers run shop:app --workers 1"), running(system, "metrics --listen 127.0.0.1:0") as printed:
         jobs = {
             "ray": {"static_configs": [node], "authorization": {"credentials_file": str(system.data / "ray_token")}},
-            "plain": {"static_configs": [{"targets": [said.split("/")[2]]}]},
+            "plain": {"static_configs": [{"targets": [printed.split("/")[2]]}]},
         }
         with prometheus(system.root, jobs, rules) as ask:
 

@@ -24,7 +24,7 @@ def add(event, ctx):
 
 
 def test_a_group_is_run_unparked_stopped_and_removed_and_exits_with_its_system() -> None:
-    def said(*words: str, code: int = 0) -> str:
+    def output_of(*words: str, code: int = 0) -> str:
         done = system.run(*words)
         assert done.returncode == code, done.stdout + done.stderr
         return done.stdout + done.stderr
@@ -42,24 +42,24 @@ def test_a_group_is_run_unparked_stopped_and_removed_and_exits_with_its_system()
     with LocalSystem(1) as system:
         try:
             (system.root / "shop.py").write_text(SHOP)
-            assert "write MODULE:APP" in said("handlers", "run", "nowhere:app", code=2)
+            assert "write MODULE:APP" in output_of("handlers", "run", "nowhere:app", code=2)
             for text in ("3", "four", "5"):
-                said("send", "order-1", text)
+                output_of("send", "order-1", text)
             here = run()
             eventually(parked, COMMAND_TIMEOUT_S, "order-1 is parked")
-            status = said("handlers", "status", code=1)
+            status = output_of("handlers", "status", code=1)
             assert all(part in status for part in ("order-1 at message 2", "2 messages in 1 session", "int(event.body)"))
-            assert "existing groups: billing" in said("handlers", "skip", "biling", "order-1", code=2)
-            assert said("handlers", "skip", "billing", "--all") == "order-1 has resumed\n"
-            eventually(lambda: "sum=8" in said("tail", "sums"), COMMAND_TIMEOUT_S, "order-1 has resumed")
-            assert said("handlers", "stop", "billing") == "billing: 1 worker stopped\n"
+            assert "existing groups: billing" in output_of("handlers", "skip", "biling", "order-1", code=2)
+            assert output_of("handlers", "skip", "billing", "--all") == "order-1 has resumed\n"
+            eventually(lambda: "sum=8" in output_of("tail", "sums"), COMMAND_TIMEOUT_S, "order-1 has resumed")
+            assert output_of("handlers", "stop", "billing") == "billing: 1 worker stopped\n"
             assert here.wait(COMMAND_TIMEOUT_S) == 0
-            assert json.loads(said("handlers", "remove", "billing", "--json"))["sessions"] == 1
+            assert json.loads(output_of("handlers", "remove", "billing", "--json"))["sessions"] == 1
             interrupted = run("--workers", "1")
-            eventually(lambda: said("tail", "sums").count("sum=3") == 2, COMMAND_TIMEOUT_S, "the group has started over")
+            eventually(lambda: output_of("tail", "sums").count("sum=3") == 2, COMMAND_TIMEOUT_S, "the group has started over")
             interrupted.send_signal(signal.SIGINT)
             assert interrupted.wait(COMMAND_TIMEOUT_S) == 130
-            assert "worker  none" in said("handlers", "status", code=1)
+            assert "worker  none" in output_of("handlers", "status", code=1)
             last = run()
             system.verify()
             system.down()

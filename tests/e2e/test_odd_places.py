@@ -43,8 +43,8 @@ def test_a_system_needs_only_its_data_directory_and_suggests_valid_shell_command
         return done.stdout
 
     try:
-        said = run(f'trilogue up --data "{data}" --partitions 1 --timeout 180').splitlines()
-        send, tail, status, down = said[said.index("next:") + 1 :]
+        printed = run(f'trilogue up --data "{data}" --partitions 1 --timeout 180').splitlines()
+        send, tail, status, down = printed[printed.index("next:") + 1 :]
         try:
             assert run(send) == "room-42 1: stored on 3 stores\n"
             assert run(tail).rstrip().endswith("hello there")

@@ -15,14 +15,11 @@ from typing import Any, Final
 from trilogue.actors.journal.control_records import FillRecord
 from trilogue.actors.journal.identity import read_identity
 from trilogue.actors.journal.journal import Journal
-from trilogue.actors.journal.scan import Scanner
 from trilogue.actors.protocol.format.compacted_frame import header_of, lost_frame, payload_of_records
 from trilogue.actors.protocol.format.records import GONE, SKIP, Alias, Record, Run, Skip, TrimmedRun, TrimRecord, unpack_records
 from trilogue.actors.protocol.ids import EPOCH_NUMBERS, follows
-from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import Edit
-from trilogue.actors.store.contents import StoreContents
-from trilogue.cluster.admin.verify.stopped_system import ScannedStore, chain_of, copies_of, open_medium
+from trilogue.cluster.admin.verify.stopped_system import ScannedStore, chain_of, copies_of, scan_store
 from trilogue.cluster.files import ClusterRecord, store_names
 
 UNKNOWN_SENDER: Final = "lost/" + "0" * 32
@@ -34,7 +31,7 @@ def replace_lost_frames(data: Path, record: ClusterRecord) -> None:
     A frame whose header is lost on all stores is left as it is. Raises `DataError` if a store cannot be read.
     """
     with ExitStack() as opened:
-        stores = [store for name in store_names(record) if (store := _scan(data, record, name, opened)) is not None]
+        stores = [store for name in store_names(record) if (store := scan_store(data, record, name, opened)) is not None]
         writable = [store for store in stores if not record.server_of(store.name)]
         fills: dict[str, list[FillRecord]] = {}
         for partition in range(record.partitions if stores else 0):
@@ -50,17 +47,6 @@ def replace_lost_frames(data: Path, record: ClusterRecord) -> None:
             opened.callback(journal.close)
             for fill in fills[store.name]:
                 journal.append([fill])
-
-
-def _scan(data: Path, record: ClusterRecord, name: str, opened: ExitStack) -> ScannedStore | None:
-    medium = open_medium(data, record, name, opened)
-    identity = read_identity(medium, cluster=record.cluster, log_id=record.log_id) if medium is not None else None
-    if medium is None or identity is None:
-        return None
-    held = StoreContents(record.log_id, DEFAULT_LIMITS)
-    scanner = Scanner(medium, identity, held.replay)
-    scanner.run(medium.segments())
-    return ScannedStore(name, medium, held, scanner)
 
 
 def _placeholders(partition: int, stores: list[ScannedStore]) -> list[bytes]:

@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -33,10 +33,7 @@ from trilogue.cluster.export.formats import read_manifest
 from trilogue.cluster.export.manifest import MANIFEST, Coverage, DataFile, Manifest, coverage, is_ours, is_read, rows_of
 from trilogue.cluster.export.target import ExportTarget
 from trilogue.cluster.locate import LocatedSystem, client_of
-from trilogue.cluster.terminal import one_line
-
-if TYPE_CHECKING:
-    from trilogue.cluster.terminal import Bars
+from trilogue.cluster.terminal import Bars, one_line
 
 Parts = AsyncGenerator[pa.Table, None]
 BATCH_ROWS: Final = 16 * 1024
@@ -52,14 +49,14 @@ class Bounds(NamedTuple):
     exported: int
 
 
-async def compare(known: LocatedSystem, where: str, bars: Bars) -> dict[str, Any]:
+async def compare(system: LocatedSystem, where: str, bars: Bars) -> dict[str, Any]:
     """Compare the export at `where` and return the `--json` report. Raises `UsageError`, `Unavailable`, `WrongCluster`."""
     started = time.monotonic()
     target = ExportTarget.open(where)
     manifest = await asyncio.to_thread(read_manifest, target)
     if manifest is None:
         raise UsageError(f"{where} has no {MANIFEST}: it is no export, or its first run has not begun")
-    async with client_of(known) as client:
+    async with client_of(system) as client:
         tables = tables_of(client)
         partitions = await tables.partitions()
         if (manifest.cluster, manifest.partitions) != (tables.cluster, partitions):
@@ -67,37 +64,35 @@ async def compare(known: LocatedSystem, where: str, bars: Bars) -> dict[str, Any
         comparison = _Comparison(target, manifest, tables, bars)
         for partition in range(partitions):
             await comparison.partition(partition)
-    findings, notes = comparison.findings, comparison.notes
-    await asyncio.to_thread(_unnamed, target, findings, notes)
-    return {
-        "ok": findings.problem_count == 0, "export": where, "cluster": manifest.cluster, "files": len(manifest.files),
-        "messages": findings.messages, "trimmed": comparison.trimmed, "newer": comparison.newer,
-        "problem_count": findings.problem_count, "problems": [problem._asdict() for problem in findings.problems],
-        "notes": notes, "seconds": round(time.monotonic() - started, 3),
-    }  # fmt: skip
+    findings = comparison.findings
+    await asyncio.to_thread(_report_unlisted_files, target, findings)
+    return findings.report(
+        time.monotonic() - started, export=where, cluster=manifest.cluster, files=len(manifest.files),
+        messages=findings.messages, trimmed=comparison.trimmed, newer=comparison.newer,
+    )  # fmt: skip
 
 
-def _unnamed(target: ExportTarget, findings: Findings, notes: list[str]) -> None:
+def _report_unlisted_files(target: ExportTarget, findings: Findings) -> None:
     """Report files missing from the manifest. It is reread, because an export may have added files in the meantime."""
-    there = target.files()
+    present = target.files()
     manifest = read_manifest(target)
-    left = there - manifest.names if manifest is not None else there
+    left = present - manifest.names if manifest is not None else present
     for name in sorted(filter(is_read, left)):
         if is_ours(name):
             text = "an interrupted (or running) export left it behind: the next export removes it"
         else:
             text = "no export has written it: move it elsewhere"
         findings.add("unnamed", name, f"readers of the whole directory get its rows, but the manifest does not name it; {text}")
-    if rests := [name for name in left if not is_read(name)]:
-        notes.append(f"{counted(len(rests), 'file')} of an interrupted export: the next export removes them")
+    if leftovers := [name for name in left if not is_read(name)]:
+        findings.notes.append(f"{counted(len(leftovers), 'file')} of an interrupted export: the next export removes them")
 
 
 class _Comparison:
     def __init__(self, target: ExportTarget, manifest: Manifest, tables: Tables, bars: Bars) -> None:
         self._target, self._manifest, self._tables, self._bars = target, manifest, tables, bars
-        self.findings, self.notes = Findings(), list[str]()
+        self.findings = Findings()
         self.trimmed = self.newer = 0
-        self._all = sum(file.rows for file in manifest.files)
+        self._rows_total = sum(file.rows for file in manifest.files)
 
     async def partition(self, partition: int) -> None:
         """Compare the files of a partition, and count the messages that are not exported yet."""
@@ -133,10 +128,10 @@ class _Comparison:
         self.newer += newer
         if newer:
             text = f"partition {partition}: {counted(newer, 'message')} of {counted(sessions, 'session')}"
-            self.notes.append(f"{text} are not exported (yet)")
+            self.findings.notes.append(f"{text} are not exported (yet)")
         if left_out:
             text = f"partition {partition}: {counted(left_out, 'message')} were left out by --after {self._manifest.after}"
-            self.notes.append(f"{text}; no later export into this place adds them")
+            self.findings.notes.append(f"{text}; no later export into this place adds them")
 
     def _covered(self, ours: Coverage, partition: int, others: Iterator[Coverage]) -> Coverage | None:
         """Report the session's duplicated messages, and return the coverage of the next session."""
@@ -170,7 +165,7 @@ class _Comparison:
                 if parquet.metadata.num_rows != file.rows:
                     text = f"it has {parquet.metadata.num_rows} rows, and the manifest says {file.rows}"
                     self.findings.add("damaged", file.path, text)
-                elif text := _problem_of(parquet.schema_arrow):
+                elif text := _schema_problem(parquet.schema_arrow):
                     self.findings.add("differs", file.path, text)
                 else:
                     await self._rows(file, ranges, parquet.iter_batches(batch_size=BATCH_ROWS), bounds, stored)
@@ -180,11 +175,10 @@ class _Comparison:
             self.findings.add("damaged", file.path, one_line(error))
         finally:
             await stored.aclose()
-        if trimmed := sum(
-            max(0, min(bounds[s].first_seq - 1, last) - first + 1) for s, first, last in rows_of(ranges) if s in bounds
-        ):
+        counts = (min(bounds[s].first_seq - 1, last) - first + 1 for s, first, last in rows_of(ranges) if s in bounds)
+        if trimmed := sum(max(0, count) for count in counts):
             self.trimmed += trimmed
-            self.notes.append(f"{file.path}: {counted(trimmed, 'message')} of it were trimmed in the stores since")
+            self.findings.notes.append(f"{file.path}: {counted(trimmed, 'message')} of it were trimmed in the stores since")
 
     async def _rows(
         self, file: DataFile, ranges: pa.Table, batches: Iterator[pa.RecordBatch], bounds: dict[str, Bounds], stored: Parts
@@ -193,10 +187,10 @@ class _Comparison:
         ours = SCHEMA.empty_table()
         while True:
             batch = await asyncio.to_thread(next, batches, None)
-            rows = _as_ours(batch) if batch is not None else SCHEMA.empty_table()
+            rows = _with_export_schema(batch) if batch is not None else SCHEMA.empty_table()
             while True:
                 rows, ours = _within(rows, bounds), _within(ours, bounds)
-                ours = await _filled(ours, stored, bounds, rows.num_rows + (batch is None))
+                ours = await _extended(ours, stored, bounds, rows.num_rows + (batch is None))
                 text = _difference(rows, ours.slice(0, rows.num_rows))
                 if batch is None and ours.num_rows:
                     text = "the stores have messages of its ranges that it lacks"
@@ -213,7 +207,7 @@ class _Comparison:
                 return
             ours = ours.slice(rows.num_rows)
             self.findings.messages += rows.num_rows
-            self._bars.advance("messages", self.findings.messages, self._all)
+            self._bars.advance("messages", self.findings.messages, self._rows_total)
 
     async def _stored(self, stores: PartitionStores, ranges: pa.Table, bounds: dict[str, Bounds]) -> Parts:
         async def spans() -> AsyncIterator[SeqRange]:
@@ -231,28 +225,27 @@ class _Comparison:
         """Return the `Bounds` of each of the file's sessions for which the stores no longer have every exported message."""
         bounds: dict[str, Bounds] = {}
         listed = self._tables.sessions(stores, above=file.first_session[:-1], reserved=True)
-        there = await anext(listed, None)
+        present = await anext(listed, None)
         for session, first, last in rows_of(ranges):
-            while there is not None and there.session < session:
-                there = await anext(listed, None)
-            lowest, highest = (there.first_seq, there.last_seq) if there is not None and there.session == session else (1, 0)
+            while present is not None and present.session < session:
+                present = await anext(listed, None)
+            lowest, highest = (
+                (present.first_seq, present.last_seq) if present is not None and present.session == session else (1, 0)
+            )
             if lowest > first or highest < last:
                 bounds[session] = Bounds(lowest, highest, last)
         await listed.aclose()
         return bounds
 
 
-async def _filled(ours: pa.Table, stored: Parts, bounds: dict[str, Bounds], count: int) -> pa.Table:
+async def _extended(ours: pa.Table, stored: Parts, bounds: dict[str, Bounds], count: int) -> pa.Table:
     """Extend `ours` with the stores' next rows until it has at least `count` rows or none are left."""
     while ours.num_rows < count and (more := await anext(stored, None)) is not None:
         ours = pa.concat_tables([ours, _within(more, bounds)])
     return ours
 
 
-# ---------------------------------------------------------------------- comparing rows
-
-
-def _problem_of(schema: pa.Schema) -> str:
+def _schema_problem(schema: pa.Schema) -> str:
     """Describe what is wrong with a file's columns, or return "" if they match the export schema."""
     if schema.names != SCHEMA.names:
         return f"its columns are {', '.join(schema.names)}"
@@ -263,7 +256,7 @@ def _problem_of(schema: pa.Schema) -> str:
     return ""
 
 
-def _as_ours(batch: pa.RecordBatch) -> pa.Table:
+def _with_export_schema(batch: pa.RecordBatch) -> pa.Table:
     """Convert rows with checked columns to the types of `SCHEMA`. Raises `pyarrow.lib.ArrowException` for damage."""
     columns = []
     for field in SCHEMA:
@@ -302,7 +295,7 @@ def _difference(exported: pa.Table, stored: pa.Table) -> str:
     count = min(exported.num_rows, stored.num_rows)
     first, column = count, ""
     for name in SCHEMA.names:
-        ours, theirs = _whole(exported[name].slice(0, count)), _whole(stored[name].slice(0, count))
+        ours, theirs = _plain_array(exported[name].slice(0, count)), _plain_array(stored[name].slice(0, count))
         if not ours.equals(theirs):
             at = pc.index(pc.coalesce(pc.equal(ours, theirs), pc.and_(ours.is_null(), theirs.is_null())), False).as_py()
             if 0 <= at < first:
@@ -325,7 +318,7 @@ def _plain(kind: Any) -> Any:
     return pa.binary() if pa.types.is_large_binary(kind) else kind
 
 
-def _whole(column: Any) -> Any:
+def _plain_array(column: Any) -> Any:
     whole = column.combine_chunks()
     if isinstance(whole, pa.ChunkedArray):
         whole = pa.concat_arrays(whole.chunks) if whole.num_chunks else pa.array([], whole.type)

@@ -22,7 +22,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.compacted_frame import header_of, payload_of_records
@@ -61,14 +61,14 @@ class Problem(NamedTuple):
 
 @dataclass(slots=True)
 class Findings:
-    """Counts and problems across all partitions. Only the first `PROBLEMS_KEPT_MAX` problems are kept."""
+    """Counts, notes and problems across all partitions. Only the first `PROBLEMS_KEPT_MAX` problems are kept."""
 
     problems: list[Problem] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
     problem_count: int = 0
     frames: int = 0
     bytes: int = 0
     messages: int = 0
-    gone: int = 0
     skips: int = 0
     aliases: int = 0
     sessions: int = 0
@@ -79,18 +79,21 @@ class Findings:
         if len(self.problems) < PROBLEMS_KEPT_MAX:
             self.problems.append(Problem(kind, where, text))
 
+    def report(self, seconds: float, **facts: Any) -> dict[str, Any]:
+        """Return the object that `--json` prints, including the given `facts`."""
+        problems = {"problem_count": self.problem_count, "problems": [problem._asdict() for problem in self.problems]}
+        return {"ok": self.problem_count == 0, **facts, **problems, "notes": self.notes, "seconds": round(seconds, 3)}
 
+
+@dataclass(slots=True)
 class _Copy:
     """The checker's position in one store's log."""
 
-    __slots__ = ("broken", "crc", "epoch", "first", "index")
-
-    def __init__(self, first: int) -> None:
-        self.first = first
-        self.index = first - 1
-        self.crc = 0
-        self.epoch = 0
-        self.broken = first > 1  # True if the previous frame was not read, so the next `prev_crc` cannot be checked.
+    first: int
+    index: int
+    broken: bool  # True if the previous frame was not read, so the next `prev_crc` cannot be checked.
+    crc: int = 0
+    epoch: int = 0
 
 
 class PartitionChecker:
@@ -111,7 +114,7 @@ class PartitionChecker:
     ) -> None:
         self.partition = partition
         self._partitions = partitions
-        self._copies = {store: _Copy(first) for store, first in firsts.items()}
+        self._copies = {store: _Copy(first, first - 1, broken=first > 1) for store, first in firsts.items()}
         self._log_id = log_id
         self._frame_bytes_max = frame_bytes_max
         self._findings = findings
@@ -141,7 +144,7 @@ class PartitionChecker:
     @property
     def misses_trims(self) -> bool:
         """True if some deleted messages are not covered by any trim record seen so far."""
-        return bool(self._trims.unnamed())
+        return bool(self._trims.uncovered())
 
     def take_trims(self, store: str, frames: Sequence[bytes]) -> None:
         """Scan frames that follow the checked ones for trim records only."""
@@ -150,7 +153,7 @@ class PartitionChecker:
                 index = header_of(frame, self._frame_bytes_max).index
                 for record in map(unpack_record, unpack_items(payload_of_records(frame))):
                     if isinstance(record, LowWatermark):
-                        self._trims.floor(self._where(store, index), index, record)
+                        self._trims.retention_trim(self._where(store, index), index, record)
                     elif isinstance(record, TrimRecord):
                         self._trims.trim(record)
 
@@ -158,14 +161,11 @@ class PartitionChecker:
         """Report stores whose logs stop before frame `end`, and deleted messages that no trim covers."""
         for store, copy in self._copies.items():
             if copy.index < end:
-                self._findings.add(
-                    "missing", self._where(store, copy.index + 1), f"the log ends here; other stores continue to frame {end}"
-                )
+                text = f"the log ends here; other stores continue to frame {end}"
+                self._findings.add("missing", self._where(store, copy.index + 1), text)
         self._findings.sessions += len(self._last_seq)
         self._findings.senders += len(self._last_n)
         self._trims.finish()
-
-    # ------------------------------------------------------------------ one frame
 
     def _take_one(self, store: str, frame: bytes) -> None:
         index = self.next_index(store)
@@ -177,12 +177,12 @@ class PartitionChecker:
             self._findings.add("damaged", self._where(store, index), str(error))
             self._step(store, index, None)
             return
-        self._check_place(store, index, header)
+        self._check_header(store, index, header)
         if self._read_upto == index - 1 and self._read(store, index, frame, header):
             self._read_upto = index
         self._step(store, index, header)
 
-    def _check_place(self, store: str, index: int, header: Header) -> None:
+    def _check_header(self, store: str, index: int, header: Header) -> None:
         copy, where = self._copies[store], self._where(store, index)
         if self._log_id is None:
             self._log_id = header.log_id
@@ -194,9 +194,8 @@ class PartitionChecker:
         if header.epoch < copy.epoch:
             self._findings.add("epoch", where, f"epoch {header.epoch} comes after epoch {copy.epoch}")
         if header.committed_upto >= index:
-            self._findings.add(
-                "committed", where, f"it marks frame {header.committed_upto} as committed, which is not an earlier frame"
-            )
+            text = f"it marks frame {header.committed_upto} as committed, which is not an earlier frame"
+            self._findings.add("committed", where, text)
 
     def _step(self, store: str, index: int, header: Header | None) -> None:
         """Advance to the store's next frame, and compare the stores once all of them have delivered frame `index`."""
@@ -210,17 +209,14 @@ class PartitionChecker:
         if len(crcs) < sum(copy.first <= index for copy in self._copies.values()):
             return
         del self._waiting[index]
+        where = f"partition {self.partition} frame {index}"
         if len({crc for crc in crcs.values() if crc is not None}) > 1:
             shown = ", ".join(f"{name} {crc:#010x}" for name, crc in crcs.items() if crc is not None)
-            self._findings.add(
-                "disagree", f"partition {self.partition} frame {index}", f"the stores hold different frames: {shown}"
-            )
+            self._findings.add("disagree", where, f"the stores hold different frames: {shown}")
         if self._read_upto < index:
             # No copy was readable, so skip the frame. The gaps in later numbers show what it contained.
-            self._findings.add("lost", f"partition {self.partition} frame {index}", "no store holds a readable copy")
+            self._findings.add("lost", where, "no store holds a readable copy")
             self._read_upto = index
-
-    # ------------------------------------------------------------------ its records
 
     def _read(self, store: str, index: int, frame: bytes, header: Header) -> bool:
         where = self._where(store, index)
@@ -233,30 +229,27 @@ class PartitionChecker:
         if len(records) != header.count:
             self._findings.add("record", where, f"{len(records)} records where the header counts {header.count}")
         for record, item in zip(records, items, strict=True):
-            self._judge(where, index, record)
-            if isinstance(record, Run):
-                if keys := keys_of(item):
-                    self._keys.take(where, record, keys)
+            self._check_record(where, index, record)
+            if isinstance(record, Run) and (keys := keys_of(item)):
+                self._keys.take(where, record, keys)
             elif isinstance(record, TrimmedRun):
                 self._keys.take_gone(record)
             elif isinstance(record, Alias) and not self._trims.is_gone(record.session, record.seq):
                 self._keys.take_alias(where, record)  # Skipped for a deleted message, which keeps no expired key.
         return True
 
-    def _judge(self, where: str, index: int, record: Record) -> None:
+    def _check_record(self, where: str, index: int, record: Record) -> None:
         if isinstance(record, LowWatermark):
-            self._trims.floor(where, index, record)
+            self._trims.retention_trim(where, index, record)
             return
         if isinstance(record, ClockJumps):
             self._keys.take_jumps(record)
             return
         session = record.session
-        if partition_of(session, self._partitions) != self.partition:
-            self._findings.add(
-                "misplaced", where, f"session {session!r} belongs to partition {partition_of(session, self._partitions)}"
-            )
+        if (partition := partition_of(session, self._partitions)) != self.partition:
+            self._findings.add("misplaced", where, f"session {session!r} belongs to partition {partition}")
         if isinstance(record, Revised | Edit):
-            self._judge_revision(where, record)
+            self._check_revision(where, record)
             return
         if isinstance(record, TrimRecord):
             last_seq = self._last_seq.get(session, 0)
@@ -292,7 +285,7 @@ class PartitionChecker:
             self._findings.add(f"n-{kind}", where, f"sender {record.sender_id!r} in {session!r}: n {first_n} after {last_n}")
         self._last_n[key] = max(last_n, first_n + count - 1)
 
-    def _judge_revision(self, where: str, record: Revised | Edit) -> None:
+    def _check_revision(self, where: str, record: Revised | Edit) -> None:
         session, before = record.session, self._properties.get(record.session, NO_PROPERTIES).revision
         if isinstance(record, Revised):
             self._properties[session] = record.properties
@@ -313,15 +306,15 @@ class TrimChecker:
 
     def __init__(self, findings: Findings) -> None:
         self._findings = findings
-        self._floor = 0
+        self._low_watermark = 0
         self._before: dict[str, int] = {}  # session -> seq below which its messages were trimmed
         self._gone: dict[str, tuple[str, int, int]] = {}  # session -> its last deleted run: (location, frame, last seq)
 
-    def floor(self, where: str, index: int, record: LowWatermark) -> None:
+    def retention_trim(self, where: str, index: int, record: LowWatermark) -> None:
         """Record a retention trim of all messages in the frames up to `record.upto`."""
         if record.upto >= index:
             self._findings.add("trim", where, f"it trims up to frame {record.upto}, which is not an earlier frame")
-        self._floor = max(self._floor, record.upto)
+        self._low_watermark = max(self._low_watermark, record.upto)
 
     def trim(self, record: TrimRecord) -> None:
         """Record a trim of one session's messages below `record.before`."""
@@ -329,32 +322,31 @@ class TrimChecker:
 
     def gone(self, where: str, index: int, record: TrimmedRun) -> None:
         """Record a run whose messages were deleted."""
-        self._findings.gone += record.messages
         self._gone[record.session] = where, index, record.first_seq + record.messages - 1
 
     def is_gone(self, session: str, seq: int) -> bool:
         """Return true if this message, or a later one in its session, was deleted."""
         return session in self._gone and seq <= self._gone[session][2]
 
-    def unnamed(self) -> list[tuple[str, str, int]]:
+    def uncovered(self) -> list[tuple[str, str, int]]:
         """Return (session, location, last seq) for each session whose last deleted run no trim covers."""
         return [
             (session, where, last_seq)
             for session, (where, index, last_seq) in self._gone.items()
-            if index > self._floor and last_seq >= self._before.get(session, 0)
+            if index > self._low_watermark and last_seq >= self._before.get(session, 0)
         ]
 
     def finish(self) -> None:
         """Report the deleted messages that no trim covers."""
-        for session, where, last_seq in self.unnamed():
+        for session, where, last_seq in self.uncovered():
             self._findings.add("gone", where, f"session {session!r}: seq {last_seq} was deleted, but no trim covers it")
 
 
 class KeyChecker:
     """Checks one partition's idempotency keys in log order, and forgets each key when it expires."""
 
-    def __init__(self, findings: Findings, honoured_ms: int = DEFAULT_LIMITS.key_honoured_ms) -> None:
-        self._findings, self._honoured_us = findings, honoured_ms * 1000
+    def __init__(self, findings: Findings) -> None:
+        self._findings, self._lifetime_us = findings, DEFAULT_LIMITS.key_honoured_ms * 1000
         self._jumps: Times = ()  # the most recently recorded clock jumps of the log
         self._unsure_until_us = 0  # Until this time, an alias may refer to a key dropped before the jumps were known.
         self._seqs: dict[tuple[str, str], int] = {}  # (session, key) -> the seq of its newest message
@@ -384,7 +376,7 @@ class KeyChecker:
     def take_jumps(self, record: ClockJumps) -> None:
         """Use the record's clock jumps to compute the ages of keys from now on."""
         self._jumps = record.jumps
-        self._unsure_until_us = record.stored_at_us + self._honoured_us
+        self._unsure_until_us = record.stored_at_us + self._lifetime_us
 
     def take_alias(self, where: str, alias: Alias) -> None:
         """Check that an alias refers to a message with an unexpired key and the same body."""
@@ -398,12 +390,12 @@ class KeyChecker:
             self._findings.add("alias", where, text)
 
     def _forget(self, now_us: int) -> None:
-        over_us = ago(self._jumps, now_us, self._honoured_us)
+        expired_us = ago(self._jumps, now_us, self._lifetime_us)
         while self._keyed:
-            place, (key, stored_at_us, _) = next(iter(self._keyed.items()))
-            if stored_at_us > over_us:
+            message, (key, stored_at_us, _) = next(iter(self._keyed.items()))
+            if stored_at_us > expired_us:
                 return
-            del self._keyed[place]
-            session, seq = place
+            del self._keyed[message]
+            session, seq = message
             if self._seqs.get((session, key)) == seq:
                 del self._seqs[session, key]

@@ -35,16 +35,16 @@ STALL_TIMEOUT_S: Final = 60
 VERIFY_INTERVAL_S: Final = 1.0
 
 
-def repair(address: str | None, data: Path | None, bars: Bars, *, accept_loss: bool) -> dict[str, Any]:
+def repair_stores(address: str | None, data: Path | None, bars: Bars, *, accept_loss: bool) -> dict[str, Any]:
     """Repair the stores, and return the report of a final `trilogue verify`. Discarded frames are listed as problems.
 
     Raises `Unavailable` if there is no data, and `LaunchError` if the system does not start.
     """
     directory = run(data_unless_running(address, data))
     if directory is None:
-        known = locate(address, data)
-        known.trust.need_all_rights("read the stores")
-        return _verify_until_whole(known, bars) | {"mendable": False, "repairs": []}
+        system = locate(address, data)
+        system.trust.need_all_rights("read the stores")
+        return _verify_until_intact(system, bars) | {"mendable": False, "repairs": []}
     with start_lock(directory):
         was_migrated = migrate_data(directory)
     before = verify_down(directory, bars)
@@ -65,17 +65,17 @@ def repair(address: str | None, data: Path | None, bars: Bars, *, accept_loss: b
         if store in stores and store not in after["damaged_files"]:
             after["repairs"].append(_summary(stores[store], copies))
             after["notes"].append(f"{store} was repaired; {copies} has copies of its damaged files, and can be removed")
-    given_up = [problem for problem in _losses(before) if problem not in after["problems"]]
-    count = after["problem_count"] + len(given_up)
-    return after | {"ok": count == 0, "problem_count": count, "problems": [*after["problems"], *given_up]}
+    discarded = [problem for problem in _losses(before) if problem not in after["problems"]]
+    count = after["problem_count"] + len(discarded)
+    return after | {"ok": count == 0, "problem_count": count, "problems": [*after["problems"], *discarded]}
 
 
 def _backfill(data: Path, timeout_s: float, bars: Bars) -> dict[str, Any]:
     """Run the system until its stores are intact or the backfill stalls, and return the stores' status."""
     with start_isolated(settings_of(data=data, allow_tmpfs=True), timeout_s) as cluster:
-        known = LocatedSystem.of(cluster.run_file)
-        _verify_until_whole(known, bars)
-        return _stores(run(gather(known)))
+        system = LocatedSystem.of(cluster.run_file)
+        _verify_until_intact(system, bars)
+        return _stores(run(gather(system)))
 
 
 def _losses(report: dict[str, Any]) -> list[dict[str, str]]:
@@ -117,11 +117,11 @@ def _stores(status: dict[str, Any]) -> dict[str, Any]:
     return {name: actor for name, actor in status["actors"].items() if actor["role"] == "store"}
 
 
-def _verify_until_whole(known: LocatedSystem, bars: Bars) -> dict[str, Any]:
+def _verify_until_intact(system: LocatedSystem, bars: Bars) -> dict[str, Any]:
     """Repeat `verify` until the system is intact or the backfill stalls. Reading a damaged frame triggers its backfill."""
     filled, deadline = -1, 0.0
     while True:
-        report, status = run(verify(known, bars)), run(gather(known))
+        report, status = run(verify(system, bars)), run(gather(system))
         previous, filled = filled, sum(store["frames_filled"] for store in _stores(status).values())
         if filled != previous:
             deadline = time.monotonic() + STALL_TIMEOUT_S

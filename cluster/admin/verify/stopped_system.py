@@ -29,7 +29,7 @@ from trilogue.cluster.files import ClusterRecord, read_record, store_names
 from trilogue.cluster.locate import data_unless_running, locate
 from trilogue.cluster.terminal import Bars, run, shell_command_line
 
-ALL = "the stores"
+ANY_STORE = "the stores"
 
 
 class ScannedStore(NamedTuple):
@@ -51,9 +51,9 @@ def verify_up_or_down(address: str | None, data: Path | None, bars: Bars) -> dic
     directory = run(data_unless_running(address, data))
     if directory is not None and read_record(directory) is not None:
         return verify_down(directory, bars)
-    known = locate(address, data)
-    known.trust.need_all_rights("read the stores")
-    return run(verify(known, bars))
+    system = locate(address, data)
+    system.trust.need_all_rights("read the stores")
+    return run(verify(system, bars))
 
 
 def verify_down(data: Path, bars: Bars) -> dict[str, Any]:
@@ -69,28 +69,23 @@ def verify_down(data: Path, bars: Bars) -> dict[str, Any]:
         raise DirectoryUnusable(
             f"{data} was written by an earlier release: `{shell_command_line('up', '--data', data)}` migrates it"
         )
-    findings, notes, damaged_files, lost = Findings(), list[str](), dict[str, list[str]](), 0
+    findings, damaged_files, lost = Findings(), dict[str, list[str]](), 0
     with ExitStack() as opened:
         stores: list[ScannedStore] = []
         for number, name in enumerate(store_names(record), 1):
             bars.advance("reading the stores", number, len(store_names(record)))
             try:
-                medium = open_medium(data, record, name, opened)
-                identity = read_identity(medium, cluster=record.cluster, log_id=record.log_id) if medium is not None else None
-                if medium is None or identity is None:
-                    notes.append(f"{name} has no log on this machine: it was not read")
-                    continue
-                held = StoreContents(record.log_id, DEFAULT_LIMITS)
-                scanner = Scanner(medium, identity, held.replay)
-                scanner.run(medium.segments())
-                stores.append(ScannedStore(name, medium, held, scanner))
+                if (store := scan_store(data, record, name, opened)) is not None:
+                    stores.append(store)
+                else:
+                    findings.notes.append(f"{name} has no log on this machine: it was not read")
             except (DataError, Unavailable) as error:
                 findings.add("unreachable", name, str(error))
         for store in stores:
             for damage in store.scanner.damage:
                 where = _where(record, store.name, damage)
                 if store.has_recovered:
-                    notes.append(f"{where} is damaged, but its contents have already been restored")
+                    findings.notes.append(f"{where} is damaged, but its contents have already been restored")
                 else:
                     findings.add("damaged", where, damage.what)
                     file = str(segment_path(store.medium.directory, damage.segment))
@@ -98,27 +93,31 @@ def verify_down(data: Path, bars: Bars) -> dict[str, Any]:
                     if file not in files and not record.server_of(store.name):
                         files.append(file)
         for partition in sorted({partition for store in stores for partition in store.held.partitions()}):
-            lost += _check_partition(record, partition, stores, findings, notes, bars)
-    return {
-        "ok": findings.problem_count == 0,
-        "cluster": record.cluster,
-        "data": str(data),
-        "partitions": record.partitions,
-        "stores": sorted(store.name for store in stores),
-        "counts": {name: getattr(findings, name) for name in ("frames", "bytes", "messages", "skips", "sessions", "senders")},
-        "problem_count": findings.problem_count,
-        "problems": [problem._asdict() for problem in findings.problems],
-        "notes": notes,
-        "seconds": round(time.monotonic() - started, 3),
+            lost += _check_partition(record, partition, stores, findings, bars)
+    counts = {key: getattr(findings, key) for key in ("frames", "bytes", "messages", "skips", "sessions", "senders")}
+    names, seconds = sorted(store.name for store in stores), time.monotonic() - started
+    facts = {"cluster": record.cluster, "data": str(data), "partitions": record.partitions, "stores": names, "counts": counts}
+    return findings.report(seconds, **facts) | {
         "offline": True,
         "damaged_files": damaged_files,
         "mendable": bool(damaged_files) and not lost,
-        "repairs": [],  # set by `repair`
+        "repairs": [],  # Set by `repair_stores`.
     }
 
 
-def open_medium(data: Path, record: ClusterRecord, name: str, opened: ExitStack) -> Medium | None:
-    """Lock and open the store's storage backend. Return None if it is not on this machine."""
+def scan_store(data: Path, record: ClusterRecord, name: str, opened: ExitStack) -> ScannedStore | None:
+    """Lock and scan the store's log, or return None if it has none on this machine. Raises `DataError` or `Unavailable`."""
+    medium = _open_medium(data, record, name, opened)
+    identity = read_identity(medium, cluster=record.cluster, log_id=record.log_id) if medium is not None else None
+    if medium is None or identity is None:
+        return None
+    held = StoreContents(record.log_id, DEFAULT_LIMITS)
+    scanner = Scanner(medium, identity, held.replay)
+    scanner.run(medium.segments())
+    return ScannedStore(name, medium, held, scanner)
+
+
+def _open_medium(data: Path, record: ClusterRecord, name: str, opened: ExitStack) -> Medium | None:
     url = record.url_of(name)
     if is_redis(url):
         from trilogue.actors.journal.media.redis import RedisMedium
@@ -136,25 +135,25 @@ def open_medium(data: Path, record: ClusterRecord, name: str, opened: ExitStack)
     return FilesMedium(directory)
 
 
-def _check_partition(
-    record: ClusterRecord, partition: int, stores: list[ScannedStore], findings: Findings, notes: list[str], bars: Bars
-) -> int:
+def _check_partition(record: ClusterRecord, partition: int, stores: list[ScannedStore], findings: Findings, bars: Bars) -> int:
     """Check the partition's log, reading each frame from any store that has it. Return the number of lost frames."""
     if partition >= record.partitions:
         findings.add("misplaced", f"partition {partition}", "the stores hold frames of this partition, which does not exist")
         return 0
     chain, lost = chain_of(partition, stores), 0
-    judge = PartitionChecker(partition, record.partitions, {ALL: 1}, record.log_id, DEFAULT_LIMITS.frame_bytes_max, findings)
+    checker = PartitionChecker(
+        partition, record.partitions, {ANY_STORE: 1}, record.log_id, DEFAULT_LIMITS.frame_bytes_max, findings
+    )
     for index, crc in enumerate(chain, 1):
         frame = next(copies_of(partition, index, crc, stores), None) if crc is not None else None
         if frame is None:
-            judge.unreadable(ALL, "no store has an intact copy")
+            checker.unreadable(ANY_STORE, "no store has an intact copy")
             lost += 1
         else:
-            judge.take(ALL, [frame])
+            checker.take(ANY_STORE, [frame])
         bars.advance(f"partition {partition}", index, len(chain))
-    judge.finish(len(chain))
-    notes += [
+    checker.finish(len(chain))
+    findings.notes += [
         f"{store.name} lacks frames of partition {partition}, such as frame {lacks[0]}: `trilogue up` backfills them"
         for store in stores
         if (lacks := store.held.state.partition(partition).lacks)

@@ -206,7 +206,7 @@ def test_a_lost_ray_head_is_reported_before_ray_stops_the_actors() -> None:
 
 
 def test_a_register_without_a_majority_is_reported_with_the_exact_rescue_command() -> None:
-    said = register_in_words(register(1) | {"gone": {}}, ["session-1", "store-4"], ("--data", "/my data"))
-    assert said is not None
-    assert said.endswith("`trilogue rescue --data '/my data' --lost store-2 --lost store-3 --lost store-4`")
+    printed = register_in_words(register(1) | {"gone": {}}, ["session-1", "store-4"], ("--data", "/my data"))
+    assert printed is not None
+    assert printed.endswith("`trilogue rescue --data '/my data' --lost store-2 --lost store-3 --lost store-4`")
     assert "UNAVAILABLE" not in str(register_in_words(register(2) | {"gone": {}}))

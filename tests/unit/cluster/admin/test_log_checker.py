@@ -55,10 +55,10 @@ def judged(*copies: list[bytes], log_id: int | None = LOG) -> Findings:
     """Check one copy per store, and return the findings."""
     findings = Findings()
     stores = STORES[: len(copies)]
-    judge = PartitionChecker(PARTITION, PARTITIONS, dict.fromkeys(stores, 1), log_id, FRAME_BYTES_MAX, findings)
+    checker = PartitionChecker(PARTITION, PARTITIONS, dict.fromkeys(stores, 1), log_id, FRAME_BYTES_MAX, findings)
     for store, frames in zip(stores, copies, strict=True):
-        judge.take(store, frames)
-    judge.finish(max(map(len, copies)))
+        checker.take(store, frames)
+    checker.finish(max(map(len, copies)))
     return findings
 
 
@@ -80,23 +80,23 @@ def test_three_identical_valid_copies_pass_and_messages_are_counted_once() -> No
 
 def test_the_result_does_not_depend_on_how_frames_are_batched() -> None:
     good, findings = chain(RIGHT), Findings()
-    judge = PartitionChecker(PARTITION, PARTITIONS, dict.fromkeys(STORES, 1), LOG, FRAME_BYTES_MAX, findings)
+    checker = PartitionChecker(PARTITION, PARTITIONS, dict.fromkeys(STORES, 1), LOG, FRAME_BYTES_MAX, findings)
     for start, end in ((0, 1), (1, 4), (4, 5)):
         for store in STORES:
-            assert judge.next_index(store) == start + 1
-            judge.take(store, good[start:end])
-    judge.finish(len(good))
+            assert checker.next_index(store) == start + 1
+            checker.take(store, good[start:end])
+    checker.finish(len(good))
     assert kinds(findings) == []
     assert findings.messages == 9
 
 
 def test_a_store_that_is_being_backfilled_is_checked_from_its_first_frame() -> None:
     good, other, findings = chain(RIGHT), chain([*RIGHT[:-1], [run(4, 8, 3, BOB)]]), Findings()
-    judge = PartitionChecker(PARTITION, PARTITIONS, {"store-1": 1, "store-4": 3}, LOG, FRAME_BYTES_MAX, findings)
-    assert judge.next_index("store-4") == 3
-    judge.take("store-1", good)
-    judge.take("store-4", other[2:])
-    judge.finish(len(good))
+    checker = PartitionChecker(PARTITION, PARTITIONS, {"store-1": 1, "store-4": 3}, LOG, FRAME_BYTES_MAX, findings)
+    assert checker.next_index("store-4") == 3
+    checker.take("store-1", good)
+    checker.take("store-4", other[2:])
+    checker.finish(len(good))
     assert kinds(findings) == ["disagree"]
     assert findings.messages == 9
     assert findings.frames == len(good) + 3
@@ -125,12 +125,12 @@ def test_a_frame_that_no_store_can_read_is_lost_and_leaves_gaps() -> None:
 
 def test_a_frame_that_a_store_reports_as_unreadable_counts_as_damaged() -> None:
     good, findings = chain(RIGHT), Findings()
-    judge = PartitionChecker(PARTITION, PARTITIONS, dict.fromkeys(STORES[:2], 1), LOG, FRAME_BYTES_MAX, findings)
-    judge.take("store-1", good)
-    judge.take("store-2", good[:2])
-    judge.unreadable("store-2", "frame 3 fails its CRC")
-    judge.take("store-2", good[3:])
-    judge.finish(len(good))
+    checker = PartitionChecker(PARTITION, PARTITIONS, dict.fromkeys(STORES[:2], 1), LOG, FRAME_BYTES_MAX, findings)
+    checker.take("store-1", good)
+    checker.take("store-2", good[:2])
+    checker.unreadable("store-2", "frame 3 fails its CRC")
+    checker.take("store-2", good[3:])
+    checker.finish(len(good))
     assert kinds(findings) == ["damaged"]
 
 
@@ -275,12 +275,12 @@ def test_an_invalid_key_or_alias_is_reported(kind: str, records: list[Any]) -> N
 @pytest.mark.guarantee("G8")
 def test_the_trim_for_deleted_messages_may_come_after_the_checked_frames(behind: list[Any], found: list[str]) -> None:
     gone = [GONE, SESSION, ALICE, 1, 1, 1, 3, []]
-    judged_frame, *more = chain([[gone], [run(4, 4)], [behind, run(9, 9)]])
+    checked_frame, *more = chain([[gone], [run(4, 4)], [behind, run(9, 9)]])
     findings = Findings()
-    judge = PartitionChecker(PARTITION, PARTITIONS, {"store-1": 1}, LOG, FRAME_BYTES_MAX, findings)
-    judge.take("store-1", [judged_frame])
-    assert judge.misses_trims
-    judge.take_trims("store-1", more)
-    judge.finish(1)
+    checker = PartitionChecker(PARTITION, PARTITIONS, {"store-1": 1}, LOG, FRAME_BYTES_MAX, findings)
+    checker.take("store-1", [checked_frame])
+    assert checker.misses_trims
+    checker.take_trims("store-1", more)
+    checker.finish(1)
     assert kinds(findings) == found
     assert findings.messages == 0, "later frames are not checked"

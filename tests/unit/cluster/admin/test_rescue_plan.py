@@ -185,14 +185,14 @@ def test_a_compacted_frame_gives_a_rescue_the_same_header_as_the_original() -> N
     ],
 )
 def test_rescue_is_refused_unless_a_current_supervisor_has_also_lost_the_store(
-    supervisor: dict[str, Any], said: str, monkeypatch: pytest.MonkeyPatch
+    supervisor: dict[str, Any], printed: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The command may be partitioned from a store that others can reach, and this machine's list of stores may be stale."""
 
     async def gathered(_: object) -> dict[str, Any]:
-        told = {"stores": ["store-1", "store-2"], "partitions": {0: {}}, "copies": 2, "min_copies": 2, **supervisor}
-        return {"actors": {"supervisor": told} if supervisor else {}, "missing": ["store-2"]}
+        reported = {"stores": ["store-1", "store-2"], "partitions": {0: {}}, "copies": 2, "min_copies": 2, **supervisor}
+        return {"actors": {"supervisor": reported} if supervisor else {}, "missing": ["store-2"]}
 
     monkeypatch.setattr(rescue, "gather", gathered)
-    with pytest.raises(Unavailable, match=said):
+    with pytest.raises(Unavailable, match=printed):
         asyncio.run(rescue.rescue(LocatedSystem([], "", None), ["store-2"], lambda _: True, lambda _: None))

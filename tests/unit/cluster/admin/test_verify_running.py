@@ -48,9 +48,9 @@ def problems(tmp_path: Path, meanwhile: Callable[[Store], Any]) -> tuple[list[st
     connections = {name: Connected(store, lambda s=store: s is first and meanwhile(s)) for name, store in stores.items()}
     findings = Findings()
     firsts = dict.fromkeys(stores, 1)
-    judge = PartitionChecker(0, 1, firsts, LOG_ID, SMALL.frame_bytes_max, findings)
-    asked: Any = connections
-    asyncio.run(verify._read_partition(judge, 0, firsts, asked, 200, findings, [], Quiet()))
+    checker = PartitionChecker(0, 1, firsts, LOG_ID, SMALL.frame_bytes_max, findings)
+    fakes: Any = connections
+    asyncio.run(verify._read_partition(checker, firsts, fakes, 200, findings, Quiet()))
     for store in stores.values():
         store.journal.close()
     return [problem.kind for problem in findings.problems], [index for one in connections.values() for index in one.behind]

@@ -195,9 +195,9 @@ def test_the_command_prints_the_damage_and_advice(
     capsys.readouterr()
     data.hit("store-1", 2)
     assert cli(["verify", "--data", str(data.path)]) == 1
-    said = capsys.readouterr().out
-    assert "damaged: store-1 journal-00000001.trl bytes" in said
-    assert "backfills each store from the others" in said
+    printed = capsys.readouterr().out
+    assert "damaged: store-1 journal-00000001.trl bytes" in printed
+    assert "backfills each store from the others" in printed
 
 
 def repair(data: Data, capsys: pytest.CaptureFixture[str], *flags: str) -> tuple[int, dict[str, Any]]:

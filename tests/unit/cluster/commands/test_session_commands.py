@@ -94,8 +94,8 @@ def test_json_keeps_every_field_and_encodes_binary_bodies_as_base64(capsys: pyte
         (17, "room begins with message 17 now: messages 1 to 16 are gone"),
     ],
 )
-def test_trimmed_messages_are_described_in_one_line(first: int, said: str) -> None:
-    assert sessions.describe_trim("room", first) == said
+def test_trimmed_messages_are_described_in_one_line(first: int, printed: str) -> None:
+    assert sessions.describe_trim("room", first) == printed
 
 
 @pytest.mark.parametrize(
@@ -126,10 +126,10 @@ def test_a_usage_error_is_one_line_that_names_the_cause_and_exits_2(
     arguments: list[str], named: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert cli.run(arguments) == 2
-    said = capsys.readouterr()
-    assert named in said.err
-    assert said.err.startswith("trilogue: ")
-    assert len(said.err.splitlines()) == 1
+    printed = capsys.readouterr()
+    assert named in printed.err
+    assert printed.err.startswith("trilogue: ")
+    assert len(printed.err.splitlines()) == 1
 
 
 COMMANDS = {
@@ -154,20 +154,20 @@ def test_without_a_running_system_each_command_prints_one_error_line_and_only_do
 ) -> None:
     monkeypatch.chdir(tmp_path)
     code = cli.run([command, *COMMANDS[command], "--data", str(tmp_path / "data"), "--json"])
-    said = capsys.readouterr()
+    printed = capsys.readouterr()
     if command == "down":
-        assert (code, json.loads(said.out), said.err) == (0, {"ended": False, "data": None}, "")
+        assert (code, json.loads(printed.out), printed.err) == (0, {"ended": False, "data": None}, "")
         return
-    assert (code, said.out) == (1, "")
-    [line] = said.err.splitlines()
+    assert (code, printed.out) == (1, "")
+    [line] = printed.err.splitlines()
     assert f"start it with `trilogue up --data {tmp_path / 'data'}`" in line
 
 
 @pytest.mark.parametrize("command", ["up", *COMMANDS])
 def test_each_command_refuses_an_unknown_option_with_exit_code_2(command: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert cli.run([command, *COMMANDS.get(command, []), "--json", "--nonsense"]) == 2
-    said = capsys.readouterr()
-    assert (said.out, len(said.err.splitlines())) == ("", 1)
+    printed = capsys.readouterr()
+    assert (printed.out, len(printed.err.splitlines())) == ("", 1)
 
 
 def test_the_version_is_shown(capsys: pytest.CaptureFixture[str]) -> None:
@@ -177,9 +177,9 @@ def test_the_version_is_shown(capsys: pytest.CaptureFixture[str]) -> None:
 
 def test_without_a_command_the_help_is_shown_with_the_commands_of_other_packages(capsys: pytest.CaptureFixture[str]) -> None:
     assert cli.run([]) == 2
-    said = capsys.readouterr().out
+    printed = capsys.readouterr().out
     for command in ("up", "down", "status", "send", "tail", "verify", "bench"):
-        assert f"\n  {command} " in said
+        assert f"\n  {command} " in printed
 
 
 def test_an_interrupted_command_reports_the_interruption_without_a_traceback(
@@ -234,9 +234,9 @@ def test_output_to_a_closed_pipe_does_not_stop_the_command(monkeypatch: pytest.M
     os.close(read_end)
     with open(write_end, "w") as nobody:
         monkeypatch.setattr(sys, "stdout", nobody)
-        paper = OutputConsole()
-        paper.print("the first line")
-        paper.print("the second line")
+        console = OutputConsole()
+        console.print("the first line")
+        console.print("the second line")
         nobody.write("text that Python has buffered")
         nobody.flush()
 
@@ -333,7 +333,7 @@ cli.main()
     ],
 )
 def test_an_interrupted_command_finishes_its_cleanup_and_reports_what_it_was_doing(
-    arguments: tuple[str, ...], said: str, number: signal.Signals
+    arguments: tuple[str, ...], printed: str, number: signal.Signals
 ) -> None:
     """`timeout` sends its signal twice, and people press Ctrl-C twice."""
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
@@ -347,7 +347,7 @@ def test_an_interrupted_command_finishes_its_cleanup_and_reports_what_it_was_doi
     assert (process.returncode, output) == (130, "cleaned up\n"), errors
     [line] = errors.splitlines()
     assert line.startswith("trilogue: interrupted while")
-    assert said in line
+    assert printed in line
 
 
 @pytest.mark.parametrize("path", ["plain", "with space", "two  spaces", "it's", '"$HOME"', "a\nb", "tab\there's", "tea\u2615"])

@@ -30,7 +30,7 @@ async def system(**sizes: int) -> AsyncIterator[FakeSessionActor]:
     """Yield a fake SessionActor with the given number of messages in each session."""
     actor = FakeSessionActor(Cluster())
     for session, size in sizes.items():
-        message_type(actor, session, size)
+        add_messages(actor, session, size)
     await actor.start()
     try:
         yield actor
@@ -38,9 +38,9 @@ async def system(**sizes: int) -> AsyncIterator[FakeSessionActor]:
         await actor.server.close()
 
 
-def message_type(actor: FakeSessionActor, session: str, count: int) -> None:
-    said = actor.cluster.sessions.setdefault(session, [])
-    said += [(f"ann/{'0' * 32}", n, b"%d" % n) for n in range(len(said) + 1, len(said) + count + 1)]
+def add_messages(actor: FakeSessionActor, session: str, count: int) -> None:
+    stored = actor.cluster.sessions.setdefault(session, [])
+    stored += [(f"ann/{'0' * 32}", n, b"%d" % n) for n in range(len(stored) + 1, len(stored) + count + 1)]
 
 
 async def part_of(actor: FakeSessionActor, sessions: list[str] | None = None) -> DatasetPart:
@@ -49,9 +49,9 @@ async def part_of(actor: FakeSessionActor, sessions: list[str] | None = None) ->
     return part
 
 
-async def run(part: DatasetPart, *, is_again: bool = False) -> list[list[tuple[str, int]]]:
+async def run(part: DatasetPart, *, is_retry: bool = False) -> list[list[tuple[str, int]]]:
     """Run the read task in another thread, and return the (session, seq) rows of each block."""
-    tables = await asyncio.to_thread(lambda: list(read(part, ["seq", "session"], is_again=is_again, limits=SMALL)))
+    tables = await asyncio.to_thread(lambda: list(read(part, ["seq", "session"], is_retry=is_retry, limits=SMALL)))
     return [[(row["session"], row["seq"]) for row in table.to_pylist()] for table in tables]
 
 
@@ -69,9 +69,9 @@ async def test_retried_task_yields_the_same_blocks_despite_other_page_sizes_and_
         assert [len(block) for block in once] == [100, 100, 100, 87]
         assert flat(once) == [(name, seq) for name, size in (("a", 250), ("b", 130), ("c", 7)) for seq in range(1, size + 1)]
         actor.page_messages = 70
-        message_type(actor, "a", 50)
-        message_type(actor, "bb", 50)
-        assert await run(part, is_again=True) == once
+        add_messages(actor, "a", 50)
+        add_messages(actor, "bb", 50)
+        assert await run(part, is_retry=True) == once
 
 
 @in_loop
@@ -80,7 +80,7 @@ async def test_messages_trimmed_before_a_dataset_is_created_are_omitted_with_or_
         actor.cluster.trimmed |= {"b": 8, "c": 21}
         part = await part_of(actor, ["a", "b", "c", "none"])
         trim(actor, {"b": 8, "c": 21})
-        [block] = await run(part, is_again=True)
+        [block] = await run(part, is_retry=True)
         assert block == [("a", seq) for seq in range(1, 21)] + [("b", seq) for seq in range(8, 21)]
         assert await run(part._replace(ranges=RANGES.empty_table())) == [[]]
 
@@ -93,7 +93,7 @@ async def test_first_attempt_skips_trimmed_messages_but_a_retry_fails() -> None:
         trim(actor, {"b": 8})
         assert flat(await run(part)) == [("a", seq) for seq in range(1, 21)] + [("b", seq) for seq in range(8, 21)]
         with pytest.raises(TrilogueError, match=r"run again.*session 'b' begins with seq 8 by now.*create the dataset again"):
-            await run(part, is_again=True)
+            await run(part, is_retry=True)
 
 
 def trim(actor: FakeSessionActor, gone: dict[str, int]) -> None:
@@ -117,7 +117,7 @@ async def test_connections_stay_alive_while_a_block_is_being_consumed() -> None:
         actor.page_messages = 50
         part = await part_of(actor)
 
-        them = read(part, ["seq"], is_again=False, limits=SMALL)
+        them = read(part, ["seq"], is_retry=False, limits=SMALL)
         rows = (await asyncio.to_thread(next, them)).num_rows
         await until(lambda: len(actor.received(MessageType.RECORDS)) >= 6, "two blocks more, read while this one is looked at")
         assert rows + await asyncio.to_thread(lambda: sum(block.num_rows for block in them)) == 2000
@@ -130,7 +130,7 @@ async def test_task_closed_early_leaks_no_thread_or_connection() -> None:
         part = await part_of(actor)
 
         def one() -> None:
-            them = read(part, ["seq"], is_again=False, limits=SMALL)
+            them = read(part, ["seq"], is_retry=False, limits=SMALL)
             next(them)
             them.close()  # type: ignore[attr-defined]
 

@@ -72,8 +72,8 @@ async def system(sizes: dict[str, int]) -> AsyncIterator[tuple[LocatedSystem, Fa
 
 
 def say_more(actor: FakeSessionActor, session: str, count: int) -> None:
-    said = actor.cluster.sessions.setdefault(session, [])
-    said += [(f"ann/{'0' * 32}", n, b"%d" % n) for n in range(len(said) + 1, len(said) + count + 1)]
+    stored = actor.cluster.sessions.setdefault(session, [])
+    stored += [(f"ann/{'0' * 32}", n, b"%d" % n) for n in range(len(stored) + 1, len(stored) + count + 1)]
 
 
 def trim(actor: FakeSessionActor, gone: dict[str, int]) -> None:
@@ -139,7 +139,7 @@ def test_other_programs_can_read_the_whole_directory_even_during_an_export(reade
 
 
 def expected(actor: FakeSessionActor) -> list[tuple[str, int, bytes]]:
-    return [(name, n, body) for name, said in sorted(actor.cluster.sessions.items()) for _, n, body in said]
+    return [(name, n, body) for name, stored in sorted(actor.cluster.sessions.items()) for _, n, body in stored]
 
 
 @in_loop
@@ -172,11 +172,11 @@ async def test_export_interrupted_at_any_point_leaves_only_complete_files_and_re
     async with system({f"s{k}": 30 for k in range(6)}) as (known, actor):
         actor.page_messages = 10
         for cut in range(1, 6):
-            said: list[str] = []
+            stored: list[str] = []
 
-            def stop(what: str, said: list[str] = said, cut: int = cut) -> None:
-                said.append(what)
-                if len(said) > 1 and cut < 5:
+            def stop(what: str, stored: list[str] = stored, cut: int = cut) -> None:
+                stored.append(what)
+                if len(stored) > 1 and cut < 5:
                     raise KeyboardInterrupt
 
             try:

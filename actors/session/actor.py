@@ -16,7 +16,6 @@ It connects its components: ``protocol.sequencing.sequencer`` assigns seqs, ``re
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import os
 from collections.abc import Iterable
@@ -29,33 +28,24 @@ from trilogue.actors.net.connection import Refused as RequestRefused
 from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.net.server import Server, listen_preferring, respond_later, respond_with_logs
 from trilogue.actors.protocol.delivery.feeds import FeedResponse, Feeds, WorkerSlot
-from trilogue.actors.protocol.errors import ProtocolError, Unavailable, UsageError
-from trilogue.actors.protocol.format.records import ERASED, ClockJumps, Numbered, Run, Unnumbered, pack_records, unpack_record
+from trilogue.actors.protocol.errors import ProtocolError, Unavailable
+from trilogue.actors.protocol.format.records import ClockJumps, Numbered, Run, Unnumbered, pack_records, unpack_record
 from trilogue.actors.protocol.format.wire_messages import (
     ACKED,
     FEED,
     LARGE_BODIES_SINCE,
     RELAY,
-    SINCE,
     SUBMIT,
     WRITE,
     Code,
     MessageType,
 )
-from trilogue.actors.protocol.ids import check_sender_id, check_session, sender_of
-from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.register.voter_set import voter_set_from
 from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite
 from trilogue.actors.protocol.sequencing.message_cache import LEASE_WAIT_S, Tails
 from trilogue.actors.protocol.sequencing.mutations import (
-    DELETE,
-    LOOK,
-    REPLACE,
     Mutation,
-    MutationOutcome,
-    MutationResult,
     mutation_of,
-    resolve_duplicate,
 )
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.actors.protocol.sequencing.sequencer_events import (
@@ -82,6 +72,7 @@ from trilogue.actors.runtime.process import aligned_delay_s, guarded, settle_pro
 from trilogue.actors.runtime.tasks import Timer
 from trilogue.actors.session.log_time import LogTime
 from trilogue.actors.session.lookups import Lookups
+from trilogue.actors.session.mutation_requests import MutationRequests
 from trilogue.actors.session.readers import Readers
 from trilogue.actors.session.reads import Reads
 from trilogue.actors.session.retention import Retention
@@ -89,7 +80,6 @@ from trilogue.actors.session.retention import Retention
 logger = logging.getLogger(__name__)
 
 SPARE = "it is a spare: it owns no partition"
-_RELAYS_SINCE = SINCE[MessageType.RELAY]  # older stores cannot read mutation records
 _PAGES = int(MessageType.NEWEST), int(MessageType.HISTORY)
 _FEED_TYPES = [[int, int, above, str, str, int, int] for above in (int, type(None))]
 
@@ -122,6 +112,10 @@ class SessionActor:
         self._time = LogTime(self._log, config.limits, self._log_jumps)
         self._lookups = Lookups(self._log, config.limits, self._looked_up, self._time.now_us)
         self._retention = Retention(config, self._old, self._note, self._time)
+        self._mutations = MutationRequests(
+            self._log, self._reads, self._counts, self._page, lambda session: self._sequencer.owns(session),
+            self._submit_mutation, self._originals, lambda: self._lease_ends_s - self._loop.time(),
+        )  # fmt: skip
         self._loop = asyncio.get_running_loop()
         self._changes, self._supervisor = 0, ""  # `changes` of the last PLAN, and the Supervisor's address
         self._open = False
@@ -240,9 +234,7 @@ class SessionActor:
         sequencer = self._sequencer
         effects = sequencer.committed(upto)
         if self._feeds.groups:
-            effects.sort(
-                key=lambda effect: not isinstance(effect, ReadableEffect)
-            )  # notify a commit's readers before its worker
+            effects.sort(key=lambda effect: not isinstance(effect, ReadableEffect))  # notify readers before the worker
             runs = effects[0].runs if effects and isinstance(effects[0], ReadableEffect) else ()
             self._feed(self._feeds.committed(upto, runs, self._now_ms()))
         self._run_effects(effects)
@@ -342,7 +334,7 @@ class SessionActor:
             self._write(connection, *message[1:])
             return
         if message_type == RELAY and self._open and [*map(type, message)] == [int, int, list]:
-            self._on_relay(connection, message[1], mutation_of(message[2], self._limits))
+            self._mutations.serve(connection, message[1], mutation_of(message[2], self._limits))
             return
         if message_type == FEED and self._open and [*map(type, message)] in _FEED_TYPES and message[6] > 0:
             _, request, above, *seat = message
@@ -389,6 +381,11 @@ class SessionActor:
         self._run_effects(self._sequencer.submit(PendingWrite(connection, request, runs), runs, self._time.now_us()))
         self._cut_soon()
         self._counts.lookups += len(runs)
+
+    def _submit_mutation(self, connection: Connection, request: int, relay: Mutation) -> None:
+        self._run_effects(self._sequencer.relay((connection, request), relay, self._time.now_us()))
+        self._cut_soon()
+        self._counts.lookups += 1
 
     def _change(self, plan: list[Any]) -> None:
         match plan:
@@ -464,69 +461,6 @@ class SessionActor:
             self.log_waits(self._log.why_waiting())
         connection.reply(request, None)
 
-    # ------------------------------------------------------------------ mutations
-
-    def _on_relay(self, connection: Connection, request: int, relay: Mutation) -> None:
-        try:
-            check_session(relay.session)
-            if relay.action != LOOK:
-                check_sender_id(relay.sender_id)
-        except UsageError as error:
-            raise ProtocolError(str(error)) from None
-        if not self._sequencer.owns(relay.session):
-            connection.refuse(request, Code.NOT_HERE, f"session {relay.session!r} is not in this partition: look it up again")
-        elif self._log.stores_version < _RELAYS_SINCE:
-            connection.refuse(request, Code.UNAVAILABLE, "the stores are down, or one is too old: upgrade all machines first")
-        else:
-            connection.owes(1)
-            if relay.action == REPLACE:
-                spawn(self._replace(connection, request, relay), "an edit")
-            elif relay.action == DELETE and (wait_s := self._lease_ends_s - self._loop.time()) > 0:
-                self._loop.call_later(wait_s, guarded(self._relay), connection, request, relay)
-            else:
-                self._relay(connection, request, relay)
-
-    def _relay(self, connection: Connection, request: int, relay: Mutation) -> None:
-        self._run_effects(self._sequencer.relay((connection, request), relay, self._time.now_us()))
-        self._cut_soon()
-        self._counts.lookups += 1
-
-    async def _replace(self, connection: Connection, request: int, relay: Mutation) -> None:
-        """Edit or erase a message, after reading it to check its sender and that it still exists."""
-        outcome = MutationOutcome.UNAVAILABLE
-        await self._outlast_lease()
-        with contextlib.suppress(Unavailable, RequestRefused):
-            async with connection.turn():
-                [head] = await self._reads.load([relay.session], lambda heads: heads)
-                page = await self._page(relay.session, relay.seq - 1, 1, 1) if 0 < relay.seq <= head else []
-            run = Run(*page[0]) if isinstance(page, list) and page else None
-            if run is None and not relay.erases_anything:
-                outcome = MutationOutcome.MISSING
-            elif run is not None and not relay.of_anyone and sender_of(run.sender_id) != sender_of(relay.sender_id):
-                outcome = MutationOutcome.NOT_OWN
-            elif run is not None and run.kind == ERASED:
-                outcome = MutationOutcome.DONE if relay.body is None else MutationOutcome.MISSING
-            else:
-                self._relay(connection, request, relay)
-                return
-        self._relayed((connection, request), MutationResult(outcome))
-
-    async def _compare(self, source: tuple[Connection, int], relay: Mutation, duplicate: MutationResult) -> None:
-        self._counts.retries += 1
-        records = await self._originals(source[0], relay.session, relay.sender_id, relay.n, relay.n)
-        require(records != [], f"number {relay.n} of {relay.sender_id!r} was given out but is not in the log")
-        self._relayed(
-            source, resolve_duplicate(relay, duplicate, records[0]) if records else MutationResult(MutationOutcome.UNAVAILABLE)
-        )
-
-    def _relayed(self, source: tuple[Connection, int], answer: MutationResult) -> None:
-        connection, request = source
-        if answer.outcome == MutationOutcome.UNAVAILABLE:
-            connection.refuse(request, Code.UNAVAILABLE, "no store could be asked about the session: ask again")
-        else:
-            connection.reply(request, answer)
-        connection.owes(-1)
-
     # ------------------------------------------------------------------ reading
 
     async def _where(self) -> dict[str, Any]:
@@ -590,10 +524,7 @@ class SessionActor:
             elif isinstance(effect, (AckedEffect, RefusedEffect)):
                 self._answer(effect)
             elif isinstance(effect, MutationDecidedEffect):
-                if effect.answer.outcome == MutationOutcome.DUPLICATE:
-                    spawn(self._compare(*effect), "recall")
-                else:
-                    self._relayed(effect.source, effect.answer)
+                self._mutations.decided(effect)
             elif isinstance(effect, RevisionChangedEffect):
                 self._readers.changed(effect.session)
             elif isinstance(effect, LookupEffect):

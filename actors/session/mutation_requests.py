@@ -1,0 +1,115 @@
+"""Serves mutations (``protocol.sequencing.mutations``), with the checks that need a store and so cannot be pure."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+
+from trilogue.actors.net.connection import Connection, Refused
+from trilogue.actors.protocol.errors import ProtocolError, Unavailable, UsageError
+from trilogue.actors.protocol.format.records import ERASED, Numbered, Run
+from trilogue.actors.protocol.format.wire_messages import (
+    SINCE,
+    Code,
+    MessageType,
+)
+from trilogue.actors.protocol.ids import check_sender_id, check_session, sender_of
+from trilogue.actors.protocol.invariants import require
+from trilogue.actors.protocol.sequencing.mutations import (
+    DELETE,
+    LOOK,
+    REPLACE,
+    Mutation,
+    MutationOutcome,
+    MutationResult,
+    resolve_duplicate,
+)
+from trilogue.actors.protocol.sequencing.sequencer_events import (
+    MutationDecidedEffect,
+)
+from trilogue.actors.replication.replicated_log import ReplicatedLog
+from trilogue.actors.runtime.counters import Counts
+from trilogue.actors.runtime.process import guarded, spawn
+from trilogue.actors.session.readers import Page
+from trilogue.actors.session.reads import Reads
+
+
+@dataclass(slots=True)
+class MutationRequests:
+    """The RELAY requests of one SessionActor."""
+
+    _log: ReplicatedLog
+    _reads: Reads
+    _counts: Counts
+    _page: Page
+    _owns: Callable[[str], bool]
+    _submit: Callable[[Connection, int, Mutation], None]  # passes a mutation to the sequencer, which leads to `decided`
+    _originals: Callable[[Connection, str, str, int, int], Awaitable[list[Numbered] | None]]
+    _lease_left_s: Callable[[], float]  # how long the previous writer may still serve reads from its cache
+
+    def serve(self, connection: Connection, request: int, relay: Mutation) -> None:
+        """Validate a mutation and submit it to the sequencer. Raises `ProtocolError` if its names are invalid."""
+        try:
+            check_session(relay.session)
+            if relay.action != LOOK:
+                check_sender_id(relay.sender_id)
+        except UsageError as error:
+            raise ProtocolError(str(error)) from None
+        if not self._owns(relay.session):
+            connection.refuse(request, Code.NOT_HERE, f"session {relay.session!r} is not in this partition: look it up again")
+        elif self._log.stores_version < SINCE[MessageType.RELAY]:  # older stores cannot read mutation records
+            connection.refuse(request, Code.UNAVAILABLE, "the stores are down, or one is too old: upgrade all machines first")
+        else:
+            connection.owes(1)
+            if relay.action == REPLACE:
+                spawn(self._replace(connection, request, relay), "an edit")
+            elif relay.action == DELETE and (wait_s := self._lease_left_s()) > 0:
+                asyncio.get_running_loop().call_later(wait_s, guarded(self._submit), connection, request, relay)
+            else:
+                self._submit(connection, request, relay)
+
+    async def _replace(self, connection: Connection, request: int, relay: Mutation) -> None:
+        """Edit or erase a message, after reading it to check its sender and that it still exists."""
+        outcome = MutationOutcome.UNAVAILABLE
+        if (wait_s := self._lease_left_s()) > 0:
+            await asyncio.sleep(wait_s)
+        with contextlib.suppress(Unavailable, Refused):
+            async with connection.turn():
+                [head] = await self._reads.load([relay.session], lambda heads: heads)
+                page = await self._page(relay.session, relay.seq - 1, 1, 1) if 0 < relay.seq <= head else []
+            run = Run(*page[0]) if isinstance(page, list) and page else None
+            if run is None and not relay.erases_anything:
+                outcome = MutationOutcome.MISSING
+            elif run is not None and not relay.of_anyone and sender_of(run.sender_id) != sender_of(relay.sender_id):
+                outcome = MutationOutcome.NOT_OWN
+            elif run is not None and run.kind == ERASED:
+                outcome = MutationOutcome.DONE if relay.body is None else MutationOutcome.MISSING
+            else:
+                self._submit(connection, request, relay)
+                return
+        self._respond((connection, request), MutationResult(outcome))
+
+    def decided(self, effect: MutationDecidedEffect) -> None:
+        """Respond with the sequencer's decision. A duplicate is first compared with its original."""
+        if effect.answer.outcome == MutationOutcome.DUPLICATE:
+            spawn(self._compare(*effect), "recall")
+        else:
+            self._respond(effect.source, effect.answer)
+
+    async def _compare(self, source: tuple[Connection, int], relay: Mutation, duplicate: MutationResult) -> None:
+        self._counts.retries += 1
+        records = await self._originals(source[0], relay.session, relay.sender_id, relay.n, relay.n)
+        require(records != [], f"number {relay.n} of {relay.sender_id!r} was assigned but is not in the log")
+        self._respond(
+            source, resolve_duplicate(relay, duplicate, records[0]) if records else MutationResult(MutationOutcome.UNAVAILABLE)
+        )
+
+    def _respond(self, source: tuple[Connection, int], answer: MutationResult) -> None:
+        connection, request = source
+        if answer.outcome == MutationOutcome.UNAVAILABLE:
+            connection.refuse(request, Code.UNAVAILABLE, "no store could be asked about the session: ask again")
+        else:
+            connection.reply(request, answer)
+        connection.owes(-1)

@@ -104,8 +104,7 @@ class SessionConfig:
     __reduce__ = by_name
 
     def ensemble(self, partition: int) -> tuple[str, ...]:
-        """Return a partition's initial replicas, which are unaffected by added stores. Its register record has the current
-        ones."""
+        """Return a partition's initial replicas, which added stores do not change. Its record has the current ones."""
         return preferred_stores(self.first_stores or self.stores, self.copies, partition)
 
 
@@ -124,4 +123,3 @@ class AddressBook(Protocol):
 
     async def address_of(self, name: str) -> str:
         """Return the actor's "host:port". Raises `Unavailable` if the address is currently unknown."""
-        ...

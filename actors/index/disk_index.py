@@ -633,20 +633,16 @@ class DiskIndexWriter:
         self._catalogue.use([segment for segment in self._catalogue.segments if segment not in gone])
 
 
-class _transaction:
-    """`BEGIN` … `COMMIT`, or `ROLLBACK` after an exception."""
-
-    def __init__(self, database: sqlite3.Connection) -> None:
-        self._database = database
-
-    def __enter__(self) -> None:
-        self._database.execute("BEGIN")
-
-    def __exit__(self, kind: object, *_: object) -> None:
-        if kind is None:
-            self._database.execute("COMMIT")
-        elif self._database.in_transaction:
-            self._database.execute("ROLLBACK")
+@contextlib.contextmanager
+def _transaction(database: sqlite3.Connection) -> Iterator[None]:
+    database.execute("BEGIN")
+    try:
+        yield
+    except BaseException:
+        if database.in_transaction:
+            database.execute("ROLLBACK")
+        raise
+    database.execute("COMMIT")
 
 
 def _sorted(names: Iterable[str]) -> Generator[None, None, list[str]]:

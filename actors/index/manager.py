@@ -233,6 +233,3 @@ class IndexManager:
             "rebuilds": self.rebuilds,
             "trouble": self.trouble,
         }
-
-
-__all__ = ["DiskIndexDamaged", "CrcAt", "IndexManager"]

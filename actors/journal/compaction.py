@@ -32,13 +32,20 @@ from trilogue.actors.journal.medium import BLOCK_BYTES, Draft, Identity, Medium,
 from trilogue.actors.journal.summary import record_at, records_in, summary_path
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError
 from trilogue.actors.protocol.format.compacted_frame import FLAG_COMPACTED, encode_at_location, header_of, is_compacted
-from trilogue.actors.protocol.format.frames import ALIGNMENT, HEADER_BYTES, MAGIC, Header, decode_header, payload_of
+from trilogue.actors.protocol.format.frames import (
+    ALIGNMENT,
+    ANY_FRAME_BYTES,
+    HEADER_BYTES,
+    MAGIC,
+    Header,
+    decode_header,
+    payload_of,
+)
 from trilogue.actors.protocol.invariants import require
 
 STEP_BYTES: Final = 256 * 1024
 RECORD_COST_BYTES: Final = 32 * 1024
 """The cost charged per record on top of its size. A record takes at least 0.1 ms, and a step should last only a few ms."""
-_ANY_BYTES: Final = 1 << 33
 _MAGIC_BYTES: Final = MAGIC.to_bytes(4, "little")
 
 LeftOf = Callable[[int, int, Position, bytes], bytes]
@@ -187,7 +194,7 @@ class Compaction:
 
     def _lies_at(self, old: SegmentReader, offset: int) -> bool:
         try:
-            header = decode_header(old.view(offset, HEADER_BYTES), 0, _ANY_BYTES)
+            header = decode_header(old.view(offset, HEADER_BYTES), 0, ANY_FRAME_BYTES)
         except ProtocolError:
             return False
         return header.log_id == self._identity.log_id and self._belongs(offset, header)
@@ -211,9 +218,9 @@ class Compaction:
         return self._encoded(record, at)
 
     def _left(self, place: Position, frame: bytes, at: int) -> bytes:
-        header = header_of(frame, _ANY_BYTES)
+        header = header_of(frame, ANY_FRAME_BYTES)
         left = self._left_of(header.partition, header.index, place, frame)
-        require(header_of(left, _ANY_BYTES) == header, "removing bodies does not change a frame's header")
+        require(header_of(left, ANY_FRAME_BYTES) == header, "removing bodies does not change a frame's header")
         self.moves.add(header.partition, header.index, place.offset, at, len(left))
         return left
 
@@ -228,8 +235,8 @@ class Compaction:
             reached = offset + len(data)
             if header.flags in (0, FLAG_COMPACTED, FLAG_FILL):
                 at = HEADER_BYTES if header.flags == FLAG_FILL else 0
-                size = decode_header(data[at : at + HEADER_BYTES], 0, _ANY_BYTES).frame_bytes
-                found = header_of(bytes(data[at : at + size]), _ANY_BYTES)
+                size = decode_header(data[at : at + HEADER_BYTES], 0, ANY_FRAME_BYTES).frame_bytes
+                found = header_of(bytes(data[at : at + size]), ANY_FRAME_BYTES)
                 index, _, *place = next(said.get(found.partition, iter(())), (0, 0, 0, 0))
                 if [index, *place] != [found.index, offset + at, size]:
                     raise new.damaged(offset + at, "it holds a different frame from the one that was copied there")

@@ -58,15 +58,12 @@ class Source(Protocol):
 
         Raises `Corrupt` (the segment is missing), `JournalBroken` or `Unavailable`.
         """
-        ...
 
     def read(self, segment: int, offset: int, size: int, *, cached: bool = True) -> bytes:
         """Read exactly `size` bytes. Raises `Corrupt` if they are missing, or `Unavailable` if the backend is unreachable."""
-        ...
 
     def damaged(self, segment: int, offset: int, what: str) -> Corrupt:
         """Return a `Corrupt` error with a one-line, actionable message. Segment 0 denotes the store's identity."""
-        ...
 
 
 class Draft(Source, Protocol):
@@ -74,22 +71,18 @@ class Draft(Source, Protocol):
 
     def write(self, data: bytes) -> None:
         """Append `data`. Raises `OSError`."""
-        ...
 
     def finish(self, head: bytes) -> None:
         """Overwrite the start of the draft with `head`, and sync. Raises `OSError`."""
-        ...
 
     def take_place(self) -> None:
         """Atomically replace the segment with this draft.
 
         Raises `OSError` or `Unavailable` if nothing changed, or `JournalBroken` if the outcome is unknown.
         """
-        ...
 
     def discard(self) -> None:
         """Delete the draft."""
-        ...
 
 
 class Medium(Source, Protocol):
@@ -108,46 +101,36 @@ class Medium(Source, Protocol):
 
     def read_identity(self) -> bytes | None:
         """Return the identity stored by `write_identity`, or None for a new store."""
-        ...
 
     def lock(self, known: Identity | None) -> None:
         """Take ownership of the log. `known` is the identity that the caller has read."""
-        ...
 
     def write_identity(self, identity: Identity) -> None:
         """Durably replace the identity. Raises `JournalFull`, `JournalBroken` or `DirectoryUnusable`."""
-        ...
 
     def segments(self) -> list[int]:
         """Return the numbers of the existing segments, in order."""
-        ...
 
     def resume(self, segment: int, end: int, *, cut: bool) -> None:
         """Prepare to append to the last segment at offset `end`. With `cut`, truncate the segment there."""
-        ...
 
     def append(self, segment: int, offset: int, buffers: Sequence[Buffer], total: int, following: int = 0) -> None:
         """Write `total` bytes at `offset`, the end of the log, and sync them.
 
         Offset 0 atomically creates a new segment with room for `following` more bytes.
         """
-        ...
 
     def draft(self, segment: int) -> Draft:
         """Start writing a new version of a closed segment. Raises `OSError`."""
-        ...
 
     def reason_to_end(self, full: bool) -> str:
         """Implement `Journal.reason_to_end`. `full` is True if the last append ran out of space."""
-        ...
 
     def status(self) -> dict[str, Any]:
         """Return the backend's state for status output. `bytes_free` is None if space is unlimited."""
-        ...
 
     def close(self) -> None:
         """Close the backend. Idempotent."""
-        ...
 
 
 class SegmentReader:

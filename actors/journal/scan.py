@@ -69,11 +69,20 @@ from trilogue.actors.journal.replay_batches import ReplayBatch
 from trilogue.actors.journal.summary import FILL, Summary, load_summary
 from trilogue.actors.protocol.errors import Corrupt, DirectoryUnusable, NewerFormat, ProtocolError
 from trilogue.actors.protocol.format.compacted_frame import FLAG_COMPACTED, header_of, inner_of, payload_of_records
-from trilogue.actors.protocol.format.frames import ALIGNMENT, HEADER_BYTES, MAGIC, VERSION, Header, check_payload, decode_header
+from trilogue.actors.protocol.format.frames import (
+    ALIGNMENT,
+    ANY_FRAME_BYTES,
+    HEADER_BYTES,
+    MAGIC,
+    VERSION,
+    Header,
+    check_payload,
+    decode_header,
+    payload_of,
+)
 from trilogue.actors.protocol.storage.partition_state import Fence, PartitionState
 
 _MAGIC_BYTES = MAGIC.to_bytes(4, "little")
-_ANY_BYTES = 1 << 33  # Exceeds any encodable size: frames are bounded by their segment here, not by the current limits.
 _NO_LOSS = (FLAG_COMPACTED, FLAG_FILL, FLAG_CLOSED, FLAG_GAP)  # Losing one of these records does not raise the incarnation.
 _NO_FRAME = Header._make([0] * len(Header._fields))
 _NO_HEADER = ZEROS[:HEADER_BYTES]
@@ -184,7 +193,7 @@ class Scanner:
             return _Segment(number, None, damage=Damage(number, 0, 0, str(error)))
         try:
             found = self._record(file, 0)
-            record = self._decode_head(found[0], _payload(*found), number) if found is not None else None
+            record = self._decode_head(found[0], payload_of(found[1], found[0]), number) if found is not None else None
         except (_UnreadableRecord, ProtocolError):
             record = None
         if not isinstance(record, HeadRecord) or found is None:
@@ -242,13 +251,12 @@ class Scanner:
         return JournalTail(segment.number, end, text, closed=segment.head is None)
 
     def _summarised_segment(self, number: int, head: HeadRecord, summary: Summary) -> None:
-        """Replay a closed segment from its summary."""
         self.incarnation = max(self.incarnation, head.incarnation)
         stretch = ReplayBatch(number, self.partitions)
         for item in summary.items:
             if not isinstance(item, FramesFound) and item[0] == FILL:
                 _, offset, _, inner, size = item
-                header = decode_header(inner, 0, _ANY_BYTES)
+                header = decode_header(inner, 0, ANY_FRAME_BYTES)
                 if not stretch.filled(header, offset + HEADER_BYTES, size):
                     self._take_stretch(stretch)
                     self._take_fill(header, Position(number, offset + HEADER_BYTES, size), _NONE)
@@ -259,7 +267,7 @@ class Scanner:
                     self._take_run(item)
                 elif item[1]:  # Skip the HEAD at offset 0, which has already been read.
                     data = memoryview(item[2])
-                    self._take(number, item[1], decode_header(data, 0, _ANY_BYTES), data)
+                    self._take(number, item[1], decode_header(data, 0, ANY_FRAME_BYTES), data)
             except _UnreadableRecord as unread:
                 self._lose(number, unread.offset, unread.behind, unread.what)
         self._take_stretch(stretch)
@@ -374,7 +382,7 @@ class Scanner:
 
     def _header_at(self, file: SegmentReader, offset: int) -> Header | None:
         try:
-            header = decode_header(file.view(offset, HEADER_BYTES), 0, _ANY_BYTES)
+            header = decode_header(file.view(offset, HEADER_BYTES), 0, ANY_FRAME_BYTES)
         except ProtocolError:
             return None
         return header if header.log_id == self.identity.log_id else None
@@ -387,7 +395,7 @@ class Scanner:
         if head == _NO_HEADER[: len(head)]:
             return None
         try:
-            header = decode_header(head, 0, _ANY_BYTES)
+            header = decode_header(head, 0, ANY_FRAME_BYTES)
         except ProtocolError as error:
             if _is_newer(head):
                 version = head[4]
@@ -407,15 +415,15 @@ class Scanner:
         """Replay an intact record if it belongs here."""
         position = Position(number, offset, header.frame_bytes)
         if header.flags == 0:
-            self._take_frame(offset, header, position, _payload(header, data))
+            self._take_frame(offset, header, position, payload_of(data, header))
             return
         try:
             if header.flags == FLAG_COMPACTED:
                 check_record_location(header, segment=number, offset=offset)
-                payload = _payload(header, data)
+                payload = payload_of(data, header)
                 self._take_frame(offset, inner_of(header, payload), position, payload[HEADER_BYTES:])
                 return
-            record = decode_control(header, _payload(header, data), segment=number, offset=offset)
+            record = decode_control(header, payload_of(data, header), segment=number, offset=offset)
         except ProtocolError as error:
             raise _UnreadableRecord(offset, str(error), header) from None
         match record:
@@ -509,7 +517,7 @@ class Scanner:
 
     def _fill(self, offset: int, header: Header, fill: FillRecord, number: int) -> None:
         try:
-            inner = header_of(fill.frame, _ANY_BYTES)
+            inner = header_of(fill.frame, ANY_FRAME_BYTES)
         except ProtocolError as error:
             raise _UnreadableRecord(offset, str(error), header) from None
         if (inner.log_id, inner.partition, inner.flags) != (self.identity.log_id, fill.partition, 0):
@@ -533,10 +541,6 @@ class Scanner:
         if state is None:
             state = self.partitions[partition] = PartitionState(certain=True)
         return state
-
-
-def _payload(header: Header, data: memoryview) -> memoryview:
-    return data[HEADER_BYTES : HEADER_BYTES + header.payload_bytes]
 
 
 def _whole(file: SegmentReader, offset: int, header: Header) -> bool:

@@ -32,11 +32,10 @@ from trilogue.actors.journal.control_records import FLAG_FILL, FramesFound
 from trilogue.actors.journal.medium import Identity, Medium, SegmentReader
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError
 from trilogue.actors.protocol.format.compacted_frame import FLAG_COMPACTED, header_of, inner_of, records_at
-from trilogue.actors.protocol.format.frames import HEADER_BYTES, Header, check_payload, decode_header
+from trilogue.actors.protocol.format.frames import ANY_FRAME_BYTES, HEADER_BYTES, Header, check_payload, decode_header
 
 FORMAT: Final = 3
 FRAMES, CONTROL, FILL = 0, 1, 2
-_ANY_BYTES: Final = 1 << 33
 _STEP_BYTES: Final = 256 * 1024
 _STEP_RECORDS: Final = 64
 
@@ -86,7 +85,7 @@ class _SummaryBuilder:
             self._close(partition)
         if header.flags == FLAG_FILL:
             frame = data[HEADER_BYTES : HEADER_BYTES + header.payload_bytes]
-            header_of(frame, _ANY_BYTES)
+            header_of(frame, ANY_FRAME_BYTES)
             at = records_at(frame)
             self.items.append([FILL, offset, header.partition, bytes(frame[at - HEADER_BYTES : at]), len(frame)])
         else:
@@ -109,12 +108,6 @@ def summary_path(directory: Path, number: int) -> Path:
     return directory / f"journal-{number:08d}.sum"
 
 
-def remove_summaries(directory: Path) -> None:
-    """Remove all summaries, in preparation for replacing the segments."""
-    for path in directory.glob("journal-*.sum*"):
-        path.unlink(missing_ok=True)
-
-
 def records_in(file: SegmentReader, log_id: int) -> Iterator[tuple[int, Header, memoryview]]:
     """Yield (offset, header, bytes) for each verified record of a closed segment. Raises `Corrupt` on damage."""
     offset = 0
@@ -132,7 +125,7 @@ def record_at(file: SegmentReader, log_id: int, offset: int) -> tuple[Header, me
     if not any(head) and file.first_nonzero(offset) is None:
         return None
     try:
-        header = decode_header(head, 0, _ANY_BYTES)
+        header = decode_header(head, 0, ANY_FRAME_BYTES)
         data = file.view(offset, header.frame_bytes)
         check_payload(header, data, 0)
         if header.log_id != log_id:
@@ -185,7 +178,7 @@ def load_summary(medium: Medium, file: SegmentReader, identity: Identity, head_c
             return None
         last_offset, last_crc, records, items = says[len(known) :]
         try:
-            last = decode_header(medium.read(file.number, last_offset, HEADER_BYTES), 0, _ANY_BYTES)
+            last = decode_header(medium.read(file.number, last_offset, HEADER_BYTES), 0, ANY_FRAME_BYTES)
         except ProtocolError:
             return None
         if last.header_crc == last_crc:

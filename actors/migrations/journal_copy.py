@@ -25,10 +25,8 @@ from trilogue.actors.journal.medium import Identity, Medium
 from trilogue.actors.journal.scan import Scanner
 from trilogue.actors.protocol.errors import DirectoryUnusable
 from trilogue.actors.protocol.format.compacted_frame import header_of, payload_of_records
-from trilogue.actors.protocol.format.frames import Header
+from trilogue.actors.protocol.format.frames import ANY_FRAME_BYTES, Header
 
-ANY_FRAME_BYTES: Final = 1 << 33
-"""More than any header can state: the bounds of an earlier release may have been higher than today's."""
 BATCH_BYTES: Final = 1024 * 1024
 JUMP_BITS: Final = 40
 """If the last incarnation is unknown, the next one is higher by a random number of this size."""

@@ -44,10 +44,10 @@ from trilogue.actors.journal.media.redis_server import (
     Word,
 )
 from trilogue.actors.journal.medium import Identity
-from trilogue.actors.migrations.journal_copy import ANY_FRAME_BYTES, JUMP_BITS, JournalCopy, Progress, StoreLocation
+from trilogue.actors.migrations.journal_copy import JUMP_BITS, JournalCopy, Progress, StoreLocation
 from trilogue.actors.protocol.errors import ProtocolError, ServerUnusable
 from trilogue.actors.protocol.format.compacted_frame import FLAG_COMPACTED, header_of
-from trilogue.actors.protocol.format.frames import HEADER_BYTES, decode_frame, padded, payload_of
+from trilogue.actors.protocol.format.frames import ANY_FRAME_BYTES, HEADER_BYTES, decode_frame, padded, payload_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 
 PAGE_BYTES: Final = 128 * 1024

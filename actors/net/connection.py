@@ -486,8 +486,7 @@ class Connection(asyncio.Protocol):
         return offset
 
     def _unpack_warily(self, payload: memoryview) -> Any:
-        """Unpack untrusted data. msgpack preallocates arrays from their declared length, and map keys can be made to
-        collide."""
+        """Unpack untrusted data. msgpack preallocates arrays by their declared length, and map keys may collide."""
         whole = msgpack.Unpacker(read_size=len(payload) + 1, max_buffer_size=len(payload) + 1)
         whole.feed(payload)
         whole.skip()

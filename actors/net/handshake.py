@@ -107,7 +107,6 @@ class Handshake:
         self._token, self.rights = token, rights
 
     def _on_challenge(self, message: list[Any], send: Send, peer: str) -> None:
-        """Respond to the acceptor's challenge with a proof of the token."""
         match message:
             case [b"TRLG", int(newest), bytes(nonce)] if len(nonce) == NONCE_BYTES and self._peer_nonce in (b"", nonce):
                 self._token = self._token or next(iter(self._trust.tokens()), "")

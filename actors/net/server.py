@@ -85,7 +85,7 @@ class Server:
         guard = {"tls": tls, "tokens": len(self._trust.tokens()), "strangers": self._stranger_count}
         return {"address": self.address, "connections": len(self.connections), **guard, "counts": self.counts.status()}
 
-    # ------------------------------------------------------------------ called by its connections (`wire.Door`)
+    # ------------------------------------------------------------------ called by its connections (`ConnectionAcceptor`)
 
     def came(self, connection: Connection) -> None:
         """Register a new unauthenticated connection, and start or queue its handshake (rule 1)."""

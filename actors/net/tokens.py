@@ -104,8 +104,7 @@ def secret_of(system_token: str, grant: str) -> str:
 
 @lru_cache(maxsize=256)
 def rights_in(grant: str) -> Rights | None:
-    """Parse a grant, or return None if it is empty. Raises `NotAuthorized`, also for unknown fields, which may be
-    restrictions."""
+    """Parse a grant (None if empty). Raises `NotAuthorized`, also for unknown fields, which may be restrictions."""
     try:
         return check_rights(Rights(**json.loads(base64.urlsafe_b64decode(grant + "==")))) if grant else None
     except (ValueError, TypeError, RecursionError, UsageError):

@@ -90,8 +90,7 @@ def sender_of(sender_id: str) -> str:
 
 
 def producer_id_of(sender: str, producer: str, life: int) -> str:
-    """Return the sender_id of a sender's producer in one `life` of a session (``mutations``). This mapping must never
-    change."""
+    """Return the sender_id of a producer in one `life` of a session (``mutations``). This mapping must never change."""
     size = (OUTBOX_ID_HEX_DIGITS - len(RELAYED)) // 2
     return sender_id_of(sender, RELAYED + hashlib.blake2b(f"{life} {producer}".encode(), digest_size=size).hexdigest())
 

@@ -50,8 +50,7 @@ class Rights:
     expires_s: int = field(default=0, compare=False)
 
     def refusal(self, message: list[Any]) -> str:
-        """Return why a message is forbidden, or "" if allowed. `write_refusal` checks submitted runs. Raises
-        `ProtocolError`."""
+        """Return why a message is forbidden, or "". `write_refusal` checks submitted runs. Raises `ProtocolError`."""
         match message:
             case [
                 MessageType.SUBMIT | MessageType.GIVE_UP | MessageType.CREDIT | MessageType.UNSUBSCRIBE | MessageType.PING,

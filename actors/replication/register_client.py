@@ -139,8 +139,7 @@ class RegisterClient:
         await self._bounded("move its keys", self._move_keys(tuple(map(check_key, keys))), timeout_ms)
 
     async def adopt(self, voter_set: VoterSet) -> None:
-        """Adopt a voter set created by a rescue, and send it to all its stores. Raises `Unavailable` if any does not
-        respond."""
+        """Adopt a rescue's voter set, and send it to all its stores. Raises `Unavailable` if any does not respond."""
         told = await self.tell(voter_set, voter_set.acceptors)
         if missing := sorted(set(voter_set.acceptors) - told):
             reasons = ", ".join(f"{name} ({self._problems.get(name, 'not connected')})" for name in missing)
@@ -249,7 +248,6 @@ class RegisterClient:
         return await connection.request(message_type, *items, timeout_ms=self._limits.register_round_ms)
 
     def _wait_s(self, fruitless: int) -> float:
-        """Return the backoff delay after `fruitless` failed rounds."""
         return register_after_s(fruitless - 1, random.random(), self._limits)
 
     async def _until_done(self, once: Callable[[], Awaitable[Done]]) -> Done:
@@ -296,7 +294,7 @@ class RegisterClient:
                     acceptors[name] = acceptor
                     self._voter_sets.learn(voter_set_from(known, members))
                 case _:
-                    self._problems[name] = "its response to CHARTER has an unknown shape"
+                    self._problems[name] = "its response to VOTER_SET has an unknown shape"
                     continue
             if not number:
                 self._numbers[name] = known

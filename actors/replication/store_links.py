@@ -72,7 +72,6 @@ class StoreLinks:
             connection.close(reason)
 
     async def _keep_connected(self, store: str) -> None:
-        """Connect and reconnect to the store for as long as it is in `_wanted`."""
         limits, loop = self._config.limits, asyncio.get_running_loop()
         asking: asyncio.Task[None] | None = None
         asked_s = loop.time()

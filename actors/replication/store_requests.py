@@ -250,8 +250,7 @@ class StoreRequests:
     async def _fetch(
         self, index: int, crc: int, first: int, sources: Iterable[str], fetched: dict[tuple[int, int], bytes], are_small: bool
     ) -> bytes | None:
-        """Return the frame with this CRC from the first source that has it, or None. The rest of its page goes into
-        `fetched`."""
+        """Return the frame with this CRC from the first source with it, or None. `fetched` gets the rest of its page."""
         usual = self._limits.fill_frames_max
         # A page stops at a gap in the source's log and may miss the frame, so each retry requests fewer frames.
         pages = [(SMALL_FRAMES_FACTOR * usual, self._limits.frame_bytes_target)] if are_small else []

@@ -150,8 +150,7 @@ class Readers:
 
     @staticmethod
     def _charge(asker: Any, reading: asyncio.Task[None]) -> None:
-        """Count a page read as a principal's outstanding request. It takes no concurrency slot, as others may share the
-        page."""
+        """Count a page read as a principal's request. It takes no concurrency slot, as others may share the page."""
         if asker.principal is not None:
             asker.owes(1)
             reading.add_done_callback(lambda _: asker.owes(-1))

@@ -191,7 +191,7 @@ class StoreActor:
         except DataError as problem:
             self._settle(problem)
             logger.error("refuses to serve: %s", problem)
-            watched: Watched | None = watch_unusable_store(self._config, problem)
+            watched: Watched | None = watch_unusable_store(self._config)
         else:
             self._serve(journal)
             watched = journal
@@ -382,7 +382,6 @@ class StoreActor:
         elif state.highest_epoch > epoch:
             text = f"it has seen epoch {state.highest_epoch} of partition {partition}"
             link.send([MessageType.NOT_STORED, partition, epoch, int(Code.DEPOSED), text])
-            return
 
     def _note_heard(self, partition: int, link: Connection) -> None:
         """Record that the partition's writer has just sent a message over `link`."""

@@ -37,8 +37,7 @@ _new = tuple.__new__
 
 
 class MovedFrames(NamedTuple):
-    """Frames that move within a segment: their indexes, old and new positions, and new sizes, packed as in
-    `PackedPositions`."""
+    """The indexes, old and new positions, and new sizes of frames that move in a segment, packed as in `PackedPositions`."""
 
     indexes: array[int]
     was: array[int]
@@ -150,9 +149,7 @@ class FramePositions:
         self.base = 1
         self.last_index = 0  # The index of the chain's last frame on disk.
         self._chain = PackedPositions()
-        self._older: list[
-            tuple[int, PackedPositions]
-        ] = []  # (first frame index, positions) for each range below the base, in order
+        self._older: list[tuple[int, PackedPositions]] = []  # (first index, positions) of each range below the base, in order
         self._sums: dict[int, int] = {}  # index -> total bytes of the `_SUMMED_AT_ONCE` frames starting there
         self._lock = Lock()
 

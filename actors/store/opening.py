@@ -24,7 +24,6 @@ from trilogue.actors.journal.media.files import FilesMedium
 from trilogue.actors.journal.media.redis_address import parse_redis_url
 from trilogue.actors.journal.medium import Identity
 from trilogue.actors.protocol.errors import (
-    DataError,
     DirectoryInUse,
     DirectoryUnusable,
     ServerUnusable,
@@ -49,7 +48,6 @@ class Watched(Protocol):
 
     def reason_to_end(self) -> str:
         """Return why the process must exit, or "" if it need not. May block."""
-        ...
 
 
 async def lock_when_free(config: StoreConfig) -> DirectoryLock:
@@ -102,7 +100,7 @@ async def open_journal(
         await asyncio.sleep(LOOK_AGAIN_S)
 
 
-def watch_unusable_store(config: StoreConfig, problem: DataError) -> UnusableStoreWatcher | None:
+def watch_unusable_store(config: StoreConfig) -> UnusableStoreWatcher | None:
     """Return a watcher that detects when unusable Redis data has changed, or None for a file store."""
     if not config.url:
         return None

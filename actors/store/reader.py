@@ -215,7 +215,6 @@ class StoreReader:
         return sorted(due, key=lambda partition: (partition not in asked, self._turns.get(partition, 0)))
 
     def _summarise_again(self, number: int) -> None:
-        """Schedule a new summary for a segment that was compacted."""
         if number <= self._summarised:
             self._summarised, self._summary = number - 1, None
 

@@ -11,13 +11,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 from trilogue.actors.journal.control_records import FrameKey, Position
 from trilogue.actors.journal.journal import Journal
 from trilogue.actors.protocol.errors import Corrupt
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.storage.partition_state import PartitionState
+from trilogue.actors.store.frame_positions import FramePositions
 
 FRAME_COST_BYTES = 48 * 1024
 """The cost of a frame's uncached disk read. At 4 KiB, a log of single messages keeps the reader thread 50% busy."""
@@ -34,38 +35,10 @@ class ScrubTarget(NamedTuple):
     position: Position
 
 
-class CommittedFrames(Protocol):
+class FramesOnDisk:
     """The stored frames that are known to be committed."""
 
-    def partitions(self) -> Sequence[int]:
-        """Return the partitions that have frames in this store."""
-        ...
-
-    def following(self, partition: int, frame_index: int) -> ScrubTarget | None:
-        """Return the partition's next committed frame after `frame_index`, or None."""
-        ...
-
-    def stored(self, partition: int, frame_index: int) -> ScrubTarget | None:
-        """Return the committed frame at `frame_index`, or None."""
-        ...
-
-    def place_of(self, key: FrameKey) -> Position | None:
-        """Return the frame's current position, or None. Thread-safe."""
-        ...
-
-
-class PositionLookup(Protocol):
-    """The positions of one partition's frames."""
-
-    def at(self, index: int) -> Position | None:
-        """Return the position of the frame at `index`, or None if it is not on disk."""
-        ...
-
-
-class FramesOnDisk:
-    """The `CommittedFrames` of a running store."""
-
-    def __init__(self, states: Mapping[int, PartitionState], places: Mapping[int, PositionLookup]) -> None:
+    def __init__(self, states: Mapping[int, PartitionState], places: Mapping[int, FramePositions]) -> None:
         self._states = states
         self._places = places
 
@@ -98,7 +71,7 @@ class FramesOnDisk:
 class Round:
     """Decides which frames are read next, and when. Pure: time is passed in."""
 
-    def __init__(self, frames: CommittedFrames, limits: Limits) -> None:
+    def __init__(self, frames: FramesOnDisk, limits: Limits) -> None:
         self.finished = 0  # The number of completed rounds.
         self._frames = frames
         self._bytes_per_s = limits.scrub_bytes_per_s
@@ -153,7 +126,7 @@ class Scrubber:
     def __init__(
         self,
         journal: Journal,
-        frames: CommittedFrames,
+        frames: FramesOnDisk,
         found_bad: Callable[[int, int, str], None],
         limits: Limits,
         in_thread: InThread = asyncio.to_thread,

@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 import base64
 import gc
+import importlib
 import logging
 import os
 import subprocess
@@ -20,15 +21,33 @@ from types import FunctionType
 
 HERE = Path(__file__).parent
 INSTRUMENTED = {
-    "hello": ("actors.wire", "actors.handshake", "actors.tls"),
-    "principal": ("actors.server", "actors.session", "actors.protocol.r", "actors.protocol.s", "actors.store.reader"),
-    "http": ("cluster.gateway", "client.positions", "actors.protocol.relays"),
-    "payloads": ("actors.protocol.messages", "actors.protocol.comp", "actors.protocol.ranges", "actors.journal.records"),
+    "hello": ("actors.net.connection", "actors.net.framing", "actors.net.handshake", "actors.net.tls"),
+    "principal": (
+        "actors.net.server",
+        "actors.session",
+        "actors.protocol.rights",
+        "actors.protocol.sequencing",
+        "actors.protocol.delivery.fan_out",
+        "actors.protocol.storage.store_state",
+        "actors.store.reader",
+    ),
+    "http": ("cluster.gateway", "client.direct.positions", "actors.protocol.sequencing.mutations"),
+    "payloads": (
+        "actors.protocol.format.records",
+        "actors.protocol.format.compacted_frame",
+        "actors.protocol.replication.partition_record",
+        "actors.journal.control_records",
+    ),
     "journal": ("actors.journal.scan", "actors.journal.journal"),
-    "files": ("cluster.files", "actors.journal.identity", "actors.logs"),
-    "options": ("cluster.settings", "actors.journal.media.redis_place", "actors.trust", "client.discovery"),
+    "files": ("cluster.files", "actors.journal.identity", "actors.runtime.event_log"),
+    "options": (
+        "cluster.config.settings",
+        "actors.journal.media.redis_address",
+        "actors.net.tokens",
+        "client.connection.discovery",
+    ),
 }
-"""For each target, the name prefixes of the modules whose coverage guides the fuzzer."""
+"""For each target, the modules and packages whose coverage guides the fuzzer."""
 BOUNDS = ("-max_len=2048", "-timeout=300", "-rss_limit_mb=1024")
 
 
@@ -57,6 +76,8 @@ def inside(name: str, inputs: str, *flags: str) -> None:
     import targets
 
     prefixes = tuple(f"trilogue.{one}" for one in INSTRUMENTED[name])
+    for module in prefixes:
+        importlib.import_module(module)  # fails if the module was renamed, which would otherwise leave the fuzzer unguided
     for function in [one for one in gc.get_objects() if type(one) is FunctionType]:
         if (function.__module__ or "").startswith(prefixes) and function.__code__.co_filename.endswith(".py"):
             atheris.instrument_func(function)
@@ -76,8 +97,8 @@ def main() -> int:
     parser.add_argument("--keep", action="store_true")
     asked, failed = parser.parse_args(), False
     for name in asked.names:
-        held, said = fuzz(name, seconds=asked.seconds, runs=asked.runs, keep=asked.keep)
-        print(f"{name}: {said.splitlines()[-1] if held else said}", flush=True)
+        held, output = fuzz(name, seconds=asked.seconds, runs=asked.runs, keep=asked.keep)
+        print(f"{name}: {output.splitlines()[-1] if held else output}", flush=True)
         failed |= not held
     return int(failed)
 

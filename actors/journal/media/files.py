@@ -87,7 +87,6 @@ class FilesMedium:
     # ------------------------------------------------------------------ reading
 
     def segments(self) -> list[int]:
-        """Return the numbers of the segment files."""
         return segments_in(self.directory)
 
     def sync(self, segment: int) -> int:
@@ -234,11 +233,9 @@ class FilesMedium:
         return ""
 
     def status(self) -> dict[str, Any]:
-        """Return the disk's free space."""
         return {"bytes_free": shutil.disk_usage(self.directory).free}
 
     def close(self) -> None:
-        """Close all files."""
         self._close_kept()
         self._close_last()
 
@@ -260,11 +257,9 @@ class FileDraft:
         os.fchmod(self._file.fileno(), 0o600)
 
     def write(self, data: bytes) -> None:
-        """Append `data`."""
         self._file.write(data)
 
     def finish(self, head: bytes) -> None:
-        """Overwrite the start of the file with `head`, and sync."""
         self._file.seek(0)
         self._file.write(head)
         self._file.flush()
@@ -295,14 +290,12 @@ class FileDraft:
             raise JournalBroken(f"cannot sync the name of {self._path}: {error.strerror}; the store exits") from error
 
     def discard(self) -> None:
-        """Delete the temporary file."""
         self._file.close()
         self._temporary.unlink(missing_ok=True)
 
 
 @lru_cache(maxsize=1024)  # Called for every record read, and building a path takes twice as long as opening the file.
 def segment_path(directory: Path, segment: int) -> Path:
-    """Return the path of a segment file."""
     return directory / f"journal-{segment:08d}.trl"
 
 
@@ -351,7 +344,6 @@ def _write_all(fd: int, buffers: Sequence[Buffer], left: int, offset: int) -> No
 
 
 def _without_first(buffers: Sequence[Buffer], done: int) -> list[Buffer]:
-    """Return the buffers without their first `done` bytes."""
     for k, buffer in enumerate(buffers):
         if done < len(buffer):
             return [memoryview(buffer)[done:], *buffers[k + 1 :]]

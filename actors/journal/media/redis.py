@@ -262,14 +262,12 @@ class RedisMedium:
         return list(range(1, int(self._reads.ask("HGET", self._key, "segments") or 0) + 1))
 
     def sync(self, segment: int) -> int:
-        """Return the segment's size in bytes."""
         size = int(self._reads.ask("STRLEN", self._segment_key(segment)))
         if not size:
             raise self.damaged(segment, 0, "it is missing")
         return size
 
     def read(self, segment: int, offset: int, size: int, *, cached: bool = True) -> bytes:
-        """Read a byte range of the segment."""
         if not size:
             return b""
         data: bytes = self._reads.ask("GETRANGE", self._segment_key(segment), offset, offset + size - 1)
@@ -278,7 +276,6 @@ class RedisMedium:
         return data
 
     def damaged(self, segment: int, offset: int, what: str) -> Corrupt:
-        """Return a `Corrupt` error that names the segment."""
         where = f"segment {segment}" if segment else "the identity"
         return Corrupt(
             f"{where} of {self._key} on {self.name} is damaged at byte {offset}: {what}; it is backfilled from other stores"
@@ -414,8 +411,7 @@ class RedisMedium:
         return ""
 
     def _keep_alive(self) -> None:
-        """Ping the append connection if idle since the last call, so no server or firewall closes it. Raises
-        `RedisConnectionLost`."""
+        """Ping the append connection if it was idle, so that nothing closes it. Raises `RedisConnectionLost`."""
         with self._appending:
             if self._changes == self._changes_seen and self._stopped is None:
                 self._server.link.ask("PING")
@@ -432,7 +428,6 @@ class RedisMedium:
         }
 
     def close(self) -> None:
-        """Close the connections."""
         self._server.link.close()
         self._reads.close()
 
@@ -459,8 +454,7 @@ class _Reads:
         return answer
 
     def ask_all(self, commands: Sequence[Command]) -> list[Any]:
-        """Send several commands and return their responses. Raises `Unavailable` (nothing was sent) or
-        `RedisConnectionLost`."""
+        """Pipeline the commands. Raises `Unavailable` (nothing was sent) or `RedisConnectionLost`."""
         self.ask("PING")
         with self._asking:
             return self.server.link.ask_all(commands)
@@ -471,7 +465,6 @@ class _Reads:
             self._reached().look()
 
     def close(self) -> None:
-        """Close the connection if it is open."""
         with self._asking:
             if self._open:
                 self.server.link.close()
@@ -531,7 +524,6 @@ class UnusableStoreWatcher:
         return ""
 
     def close(self) -> None:
-        """Close the connection."""
         if self._server is not None:
             self._server.link.close()
             self._server = None

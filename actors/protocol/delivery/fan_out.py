@@ -159,9 +159,7 @@ class PartitionSubscriptions:
         self._all: dict[Source, dict[int, _Subscription]] = {}
         self._counts: dict[Source, int] = {}  # the number of sessions that each source follows
         self._by_session: dict[str, dict[tuple[Source, int], _SubscriptionPosition]] = {}
-        self._pages: dict[
-            tuple[str, int], list[_SubscriptionPosition]
-        ] = {}  # {(session, after): the positions waiting for that page}
+        self._pages: dict[tuple[str, int], list[_SubscriptionPosition]] = {}  # the waiters for each page (session, after)
         self._blocked: set[Source] = set()
         self.empty = True  # True if there are no subscriptions.
 
@@ -302,8 +300,7 @@ class PartitionSubscriptions:
         place.subscription.behind[place.session] = place
 
     def _read_on(self, subscriptions: Iterable[_Subscription]) -> list[Effect]:
-        """Request the next pages for these subscriptions as far as their credit allows. Each page reserves part of the
-        credit."""
+        """Request the subscriptions' next pages as far as their credit allows. Each page reserves some credit."""
         effects: list[Effect] = []
         for subscription in subscriptions:
             if subscription.source in self._blocked:

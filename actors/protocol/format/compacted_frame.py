@@ -21,14 +21,20 @@ import msgpack
 from zlib_ng.zlib_ng import crc32
 
 from trilogue.actors.protocol.errors import ProtocolError
-from trilogue.actors.protocol.format.frames import HEADER_BYTES, Header, decode_frame, decode_header, encode_frame
+from trilogue.actors.protocol.format.frames import (
+    ANY_FRAME_BYTES,
+    HEADER_BYTES,
+    Header,
+    decode_frame,
+    decode_header,
+    encode_frame,
+)
 from trilogue.actors.protocol.format.idempotency_keys import digest_of
 from trilogue.actors.protocol.format.records import EDIT, GONE, KEYED, RUN, keys_of, pack_records, unpack_record
 
 FLAG_COMPACTED: Final = 32
 NO_SENDER: Final = -1
 _FLAGS_AT: Final = 6
-_ANY_BYTES: Final = 1 << 33
 
 
 def is_compacted(frame: bytes | memoryview) -> bool:
@@ -51,7 +57,7 @@ def header_of(frame: bytes | memoryview, frame_bytes_max: int) -> Header:
 
 def inner_of(outer: Header, payload: memoryview) -> Header:
     """Return the original header from a compacted frame's payload. Raises `ProtocolError` if it does not match `outer`."""
-    inner = decode_header(payload[:HEADER_BYTES], 0, _ANY_BYTES)
+    inner = decode_header(payload[:HEADER_BYTES], 0, ANY_FRAME_BYTES)
     if inner.flags or (inner.log_id, inner.partition, inner.epoch) != (outer.log_id, outer.partition, outer.epoch):
         raise ProtocolError("a compacted frame holds another frame's header")
     return inner
@@ -99,7 +105,7 @@ def compact_frame(
     keys_from_us: int,
     erased: Callable[[list[Any]], Collection[int]] = lambda _: (),
 ) -> bytes:
-    """Return the frame without trimmed and erased bodies, or the same frame if nothing is gained. Write it with `placed`.
+    """Return the frame without trimmed and erased bodies, or the same frame if nothing is gained. See `encode_at_location`.
 
     `is_gone` is called with each run, as an array. `erased` is called with each run and edit, and returns the seqs whose bodies
     must be removed from it. Idempotency keys stored since `keys_from_us` are kept.
@@ -138,7 +144,7 @@ def encode_at_location(frame: bytes, segment: int, offset: int) -> bytes:
 
 
 def _encode(header: bytes, payload: bytes, segment: int, offset: int) -> bytes:
-    inner = decode_header(header, 0, _ANY_BYTES)
+    inner = decode_header(header, 0, ANY_FRAME_BYTES)
     data, _ = encode_frame(
         log_id=inner.log_id, partition=inner.partition, epoch=inner.epoch, index=offset, prev_crc=0, count=segment,
         committed_upto=0, payload=payload, flags=FLAG_COMPACTED,

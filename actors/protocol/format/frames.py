@@ -23,6 +23,7 @@ VERSION = 1
 CODEC_MSGPACK = 1
 HEADER_BYTES = 64
 ALIGNMENT = 8
+ANY_FRAME_BYTES = 1 << 33  # Exceeds any encodable size. Stored frames may have been written under higher limits.
 
 _HEADER = struct.Struct("<IBBHQIQQIIIQII")
 _CRC = struct.Struct("<I")

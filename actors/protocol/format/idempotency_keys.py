@@ -32,7 +32,7 @@ NO_MESSAGE = KnownKey(0, 0, b"")
 
 
 def digest_of(body: bytes | str) -> bytes:
-    """Return the digest used to compare bodies. A `str` is the hex digest that remains of an erased body (``messages``)."""
+    """Return the digest used to compare bodies. A `str` is the hex digest that remains of an erased body (``records``)."""
     return bytes.fromhex(body) if isinstance(body, str) else blake2b(body, digest_size=DIGEST_BYTES).digest()
 
 

@@ -69,8 +69,7 @@ class VersionConflict(NamedTuple):
 
 
 class SendPrepareEffect(NamedTuple):
-    """Request a promise from every acceptor in the voter set. Each result returns as `VoteEvent` or `AcceptorFailedEvent` with
-    the same `ask`."""
+    """Request a promise from every acceptor. Each result is a `VoteEvent` or `AcceptorFailedEvent` with the same `ask`."""
 
     ask: int
     voter_set: VoterSet

@@ -26,8 +26,7 @@ from trilogue.actors.protocol.replication.partition_record import PartitionRecor
 
 
 class ReplicationOptions(NamedTuple):
-    """The desired replication: target and minimum number of copies, preferred order of stores, and stores to drain (by
-    name)."""
+    """The target and minimum number of copies, the preferred order of stores, and the names of stores to drain."""
 
     copies: int
     min_copies: int

@@ -144,8 +144,7 @@ class LogWriter:
 
     @property
     def is_at_rest(self) -> bool:
-        """True if all frames are committed and all replicas are connected and complete, so that `WriterTickEvent` may be less
-        frequent."""
+        """True if all frames are committed and all replicas are connected and complete. Ticks may then be rarer."""
         is_settled = self._change is None and self._merge is None and not self._filling
         return self.last_index == self.committed and is_settled and not self.missing
 

@@ -74,8 +74,7 @@ class JoinedEvent(NamedTuple):
 
 
 class RecordWriteResultEvent(NamedTuple):
-    """The compare-and-set has finished: it succeeded with `version` if `text` is empty, and otherwise `text` gives the
-    reason."""
+    """The compare-and-set succeeded with `version`, or failed for the reason in `text` if that is not empty."""
 
     version: int
     text: str = ""
@@ -134,16 +133,14 @@ class SendJoinEffect(NamedTuple):
 
 
 class WriteRecordEffect(NamedTuple):
-    """Write `record` to the register if its current version is `version`. The response is `RecordWriteResultEvent`, with no
-    timeout."""
+    """Write `record` to the register if it is at `version`. The response is `RecordWriteResultEvent`, with no timeout."""
 
     version: int
     record: PartitionRecord
 
 
 class Backfill(NamedTuple):
-    """Copy frames `first` … `last` to the store, newest first, from the first source with them. The response is
-    `BackfillDoneEvent`."""
+    """Copy frames `first` … `last`, newest first, from the first source with them. The response is `BackfillDoneEvent`."""
 
     number: int
     store: str

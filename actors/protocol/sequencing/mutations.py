@@ -29,8 +29,7 @@ EPOCH_MAX: Final = 2**31 - 2
 
 
 class Mutation(NamedTuple):
-    """One mutation of a session. An APPEND or CREATE with `closes` set closes the session, after appending `body` if
-    present."""
+    """One mutation of a session. With `closes`, an APPEND or CREATE closes the session after appending any `body`."""
 
     session: str
     action: int = LOOK

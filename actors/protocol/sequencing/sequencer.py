@@ -461,8 +461,7 @@ class Sequencer:
     # ------------------------------------------------------------------ frames
 
     def is_frame_due(self, frames_in_flight: int) -> bool:
-        """Return whether to cut a frame now. Frames have a high fixed cost, so while one is in flight, only full ones
-        follow."""
+        """Return whether to cut a frame. Frames have a high fixed cost, so only full ones follow a frame in flight."""
         return self.waiting_bytes >= self._limits.frame_bytes_target if frames_in_flight else self.waiting_bytes > 0
 
     def cut_frame(self, index: int) -> list[tuple[Any, ...]]:

@@ -123,8 +123,7 @@ class ReadableEffect(NamedTuple):
 
 
 class LookupEffect(NamedTuple):
-    """Query a store that has the log up to `upto` for session states. Submissions to these sessions wait for
-    `LookupResultEvent`."""
+    """Query a store with the log up to `upto` for session states. Their submissions wait for `LookupResultEvent`."""
 
     upto: int
     asked: list[SessionStateQuery]
@@ -166,7 +165,7 @@ class RecordCommittedEffect(NamedTuple):
 
 
 class MutationDecidedEffect(NamedTuple):
-    """The response to a mutation. A duplicate must still be checked with `compared`."""
+    """The response to a mutation. A duplicate must still be checked with `resolve_duplicate`."""
 
     source: Any
     relay: Mutation

@@ -325,8 +325,7 @@ class SessionStates:
         )
 
     def evict(self, committed_records: int, committed_upto: int) -> None:
-        """Evict states until all counts are 1/16 below their limits, so that evictions and changes of `covers_upto` are
-        rare."""
+        """Evict states until all counts are 1/16 below their limits, so that `covers_upto` rarely changes."""
         limits, hot = self._limits, self.hot
         sessions = limits.sessions_hot_max - limits.sessions_hot_max // 16
         senders = limits.senders_hot_max - limits.senders_hot_max // 16

@@ -89,7 +89,7 @@ class TwoEndedArray(Generic[Item]):
 
     @property
     def last(self) -> Item:
-        """The last item. The row must not be empty."""
+        """The last item. The array must not be empty."""
         return self._back[-1] if self._back else self._front[0]
 
     def put_behind(self, row: TwoEndedArray[Item]) -> None:

@@ -120,7 +120,8 @@ class RespondEffect(NamedTuple):
     after_sync: bool
 
 
-Event = AppendRequestEvent | FenceRequestEvent | JoinRequestEvent | BackfillRequestEvent
+_Request = FenceRequestEvent | JoinRequestEvent | BackfillRequestEvent
+Event = AppendRequestEvent | _Request
 Write = WriteFrame | WriteFence | WriteJoin | WriteFill
 Effect = Write | RespondEffect
 
@@ -239,18 +240,16 @@ class StoreState:
         state = self.partition(partition)
         return [state.base, *(state.lacks or (0, 0))]
 
-    def _deposed(
-        self, event: FenceRequestEvent | JoinRequestEvent | BackfillRequestEvent, state: PartitionState
-    ) -> RespondEffect:
+    def _deposed(self, event: _Request, state: PartitionState) -> RespondEffect:
         text = f"epoch {state.highest_epoch} was seen here: epoch {event.epoch} is too low"
         return self._refusal(event, Code.DEPOSED, text)
 
     @staticmethod
-    def _answer(event: FenceRequestEvent | JoinRequestEvent | BackfillRequestEvent, value: Any) -> RespondEffect:
+    def _answer(event: _Request, value: Any) -> RespondEffect:
         return RespondEffect(event.source, [MessageType.REPLY, event.request_id, 0, value], after_sync=True)
 
     @staticmethod
-    def _refusal(event: FenceRequestEvent | JoinRequestEvent | BackfillRequestEvent, code: Code, text: str) -> RespondEffect:
+    def _refusal(event: _Request, code: Code, text: str) -> RespondEffect:
         return RespondEffect(event.source, [MessageType.REPLY, event.request_id, int(code), text], after_sync=False)
 
     @staticmethod

@@ -19,8 +19,7 @@ DELAYS_WAITED: Final = 3
 
 
 class AwakeTime:
-    """Measures how long this process has been running. It is updated every `look_ms`; a longer gap counts as twice that at
-    most."""
+    """Measures this process's running time. It is updated every `look_ms`; a longer gap counts as at most twice that."""
 
     __slots__ = ("_gap_ms_max", "_now_ms", "_rest_ms", "ms")
 

@@ -94,8 +94,9 @@ async def test_a_read_token_can_do_nothing_else_on_any_port(system: System) -> N
     for address in (system.store_address, *system.known.addresses):
         connection = await dial(address, token_of(read=["*"]))
         for request in (
-            *([message_type] for message_type in others), [MessageType.WHERE, {"store-1": "evil:1"}], [MessageType.TRIM, "room", 1],
-            [MessageType.HISTORY, "$trilogue/commits/a", 0, 1], [MessageType.RECORDS, 0, 1, [["$trilogue/commits/a", 0, 1, True]]],
+            *([message_type] for message_type in others), [MessageType.WHERE, {"store-1": "evil:1"}],
+            [MessageType.TRIM, "room", 1], [MessageType.HISTORY, "$trilogue/commits/a", 0, 1],
+            [MessageType.RECORDS, 0, 1, [["$trilogue/commits/a", 0, 1, True]]],
         ):  # fmt: skip
             with pytest.raises(Forbidden):
                 await connection.request(*request)

@@ -191,8 +191,9 @@ def test_queued_requests_run_in_order_in_one_transaction(one: Opened, databases:
     begun: list[str] = []
     databases[0].set_trace_callback(lambda text: begun.append(text) if text.startswith(("BEGIN", "COMMIT")) else None)
     answers = one.ask(
-        (MessageType.FOUND, 1, VOTER_SET), (MessageType.FOUND, 1, {"a": "b"}), (MessageType.PREPARE, 1, "k", 1, "p"), (MessageType.PREPARE, 1, "k", 2, "q"),
-        (MessageType.ACCEPT, 1, "k", 1, "p", VALUE), (MessageType.PREPARE, 2, "k", 1, "p"),
+        (MessageType.FOUND, 1, VOTER_SET), (MessageType.FOUND, 1, {"a": "b"}), (MessageType.PREPARE, 1, "k", 1, "p"),
+        (MessageType.PREPARE, 1, "k", 2, "q"), (MessageType.ACCEPT, 1, "k", 1, "p", VALUE),
+        (MessageType.PREPARE, 2, "k", 1, "p"),
     )  # fmt: skip
     assert begun == ["BEGIN IMMEDIATE", "COMMIT"]
     assert answers[0] is None
@@ -211,12 +212,14 @@ def test_full_disk_refuses_requests_and_stores_nothing(databases: list[sqlite3.C
 
 
 @pytest.mark.parametrize(
-    ("say", "arguments"),
+    ("message_type", "arguments"),
     [
-        (MessageType.PING, []), (MessageType.VOTER_SET, ["x"]), (MessageType.FOUND, [0, {"a": "b"}]), (MessageType.FOUND, [1, []]), (MessageType.PREPARE, [1, "k", 1]),
-        (MessageType.PREPARE, [1, "", 1, "p"]), (MessageType.PREPARE, [1, "k", -1, "p"]), (MessageType.ACCEPT, [1, "k", 1, "p", None]),
+        (MessageType.PING, []), (MessageType.VOTER_SET, ["x"]), (MessageType.FOUND, [0, {"a": "b"}]),
+        (MessageType.FOUND, [1, []]), (MessageType.PREPARE, [1, "k", 1]), (MessageType.PREPARE, [1, "", 1, "p"]),
+        (MessageType.PREPARE, [1, "k", -1, "p"]), (MessageType.ACCEPT, [1, "k", 1, "p", None]),
         (MessageType.ACCEPT, [1, "k", 1, "p", [1, bytes(DEFAULT_LIMITS.register_data_bytes_max + 1), False]]),
-        (MessageType.PREPARE, [2**64, "k", 1, "p"]), (MessageType.VOTER_SET, [2**64]), (MessageType.PREPARE, [True, "k", 1, "p"]),
+        (MessageType.PREPARE, [2**64, "k", 1, "p"]), (MessageType.VOTER_SET, [2**64]),
+        (MessageType.PREPARE, [True, "k", 1, "p"]),
     ],
 )  # fmt: skip
 def test_malformed_request_is_refused_immediately(founded: Opened, message_type: MessageType, arguments: list[Any]) -> None:

@@ -25,7 +25,7 @@ LIMITS = replace(DEFAULT_LIMITS, scrub_bytes_per_s=100 * KIB, scrub_round_ms=1)
 
 
 class Stored:
-    """A fake `CommittedFrames` with synthetic frames or the frames of a real journal."""
+    """A fake `FramesOnDisk` with synthetic frames or the frames of a real journal."""
 
     def __init__(self, targets: Sequence[ScrubTarget]) -> None:
         self.targets = {(target.key.partition, target.key.frame_index): target for target in targets}

@@ -59,8 +59,8 @@ class Calm:
         copies = len(record.ranges[-1].members) if record is not None else len(desks)
         stores = tuple(desk.member.name for desk in desks)
         self.machine = PartitionWriter(
-            log_id=LOG_ID, partition=PARTITION, writer="w", address="h:1", stores=stores, options=ReplicationOptions(copies, copies, ORDER),
-            limits=LIMITS,
+            log_id=LOG_ID, partition=PARTITION, writer="w", address="h:1", stores=stores,
+            options=ReplicationOptions(copies, copies, ORDER), limits=LIMITS,
         )  # fmt: skip
         self._carry_out(self.machine.begin([StoreUpEvent(desk.member) for desk in desks], lost))
 

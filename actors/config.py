@@ -18,17 +18,17 @@ def by_name(self: Any) -> tuple[Callable[..., Any], tuple[Any, ...]]:
     The receiver may run another release, so fields are pickled by name. Fields with default values are omitted, so that each
     release uses its own `limits`. A new field needs a default, and a name must never change its meaning.
     """
-    said = {one.name: value for one in fields(self) if (value := getattr(self, one.name)) != one.default}
-    return made_of, (type(self), said)
+    values = {one.name: value for one in fields(self) if (value := getattr(self, one.name)) != one.default}
+    return made_of, (type(self), values)
 
 
-def made_of(kind: type[Kind], said: Mapping[str, Any]) -> Kind:
-    """Build a dataclass or NamedTuple from `said`, ignoring unknown fields. Raises `TypeError` if a required field is missing.
+def made_of(kind: type[Kind], values: Mapping[str, Any]) -> Kind:
+    """Build a dataclass or NamedTuple from `values`, ignoring unknown fields. Raises `TypeError` if a required field is missing.
 
     Ray's stored pickles refer to this function by name, so it must not be renamed.
     """
     known: tuple[str, ...] = getattr(kind, "__match_args__", ())
-    return kind(**{name: said[name] for name in known if name in said})
+    return kind(**{name: values[name] for name in known if name in values})
 
 
 @dataclass(frozen=True, slots=True)

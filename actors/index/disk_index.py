@@ -234,14 +234,14 @@ class DiskIndex:
 
     @classmethod
     def _opened(cls, path: Path | None, mark: str) -> DiskIndex:
-        catalogue = cls(path, open_sqlite(path, _KIND, ("INSERT INTO identity VALUES (?)", (mark,))))
+        disk_index = cls(path, open_sqlite(path, _KIND, ("INSERT INTO identity VALUES (?)", (mark,))))
         try:
             if path is not None:
                 os.chmod(path, 0o600)
-            catalogue._load(mark)
-            return catalogue
+            disk_index._load(mark)
+            return disk_index
         except BaseException:
-            catalogue.database.close()
+            disk_index.database.close()
             raise
 
     def _load(self, mark: str) -> None:
@@ -335,9 +335,9 @@ class DiskIndex:
                 part = self._one(_ONE_PART, segment, session, row[3], row[4])
                 if part is None:
                     raise DiskIndexDamaged("a sender's numbers have no part")
-                for place in self._part(session, part).places():
-                    if place.sender == crc and place.first_n <= last_n and place.last_n >= first_n:
-                        yield place
+                for location in self._part(session, part).places():
+                    if location.sender == crc and location.first_n <= last_n and location.last_n >= first_n:
+                        yield location
 
     def trimmed(self, partition: int, session: str) -> int:
         """Return the seq below which the session's messages are trimmed, or 0 if it was never trimmed."""
@@ -396,10 +396,10 @@ class DiskIndex:
 
     def _edits(self, segments: list[int], query: str, *arguments: Any) -> Iterator[tuple[str, EditEntry]]:
         for segment in segments:
-            for _, session, *says, crc in self.database.execute(query, (segment, *arguments)):
-                if crc_of(session, *says) != crc:
+            for _, session, *values, crc in self.database.execute(query, (segment, *arguments)):
+                if crc_of(session, *values) != crc:
                     raise DiskIndexDamaged(f"an edit of session {session!r} fails its CRC")
-                yield session, EditEntry(*says)
+                yield session, EditEntry(*values)
 
     def counted(self) -> bytes | None:
         """Return the compactor's counts stored by `DiskIndexWriter.note_counted`, or None if there are none."""
@@ -443,12 +443,14 @@ class DiskIndex:
         segment = next((one.id for one in self.segments if one.partition == partition and one.upto >= frame_index), None)
         rows = "SELECT session, first_seq, at, last_seq, entries, crc FROM parts WHERE segment = ? AND at >> ? <= ?"
         for session, *row in self.database.execute(rows, (segment, POSITION_BITS, frame_index)).fetchall():
-            places = [place for place in self._part(session, tuple(row)).places() if place.frame_index == frame_index]
-            if not places:
+            locations = [
+                location for location in self._part(session, tuple(row)).places() if location.frame_index == frame_index
+            ]
+            if not locations:
                 continue
             senders = "SELECT DISTINCT sender_id FROM senders WHERE segment = ? AND session = ?"
             for (sender_id,) in self.database.execute(senders, (segment, session)).fetchall():
-                if own := [place for place in places if place.sender == sender_crc(sender_id)]:
+                if own := [location for location in locations if location.sender == sender_crc(sender_id)]:
                     yield session, sender_id, own
 
     def _one(self, query: str, *arguments: Any) -> tuple[Any, ...] | None:
@@ -464,10 +466,10 @@ class DiskIndex:
 
     @staticmethod
     def _last_n(session: str, row: tuple[Any, ...]) -> int:
-        *says, crc = row
-        if crc_of(session, *says) != crc:
+        *values, crc = row
+        if crc_of(session, *values) != crc:
             raise DiskIndexDamaged(f"a sender's numbers in session {session!r} fail their CRC")
-        last_n: int = says[2]
+        last_n: int = values[2]
         return last_n
 
 
@@ -477,15 +479,15 @@ class DiskIndex:
 class DiskIndexWriter:
     """Performs all writes to an on-disk index: adds segments, merges them, and deletes orphaned rows."""
 
-    def __init__(self, catalogue: DiskIndex, limits: Limits) -> None:
-        self._catalogue = catalogue
+    def __init__(self, disk_index: DiskIndex, limits: Limits) -> None:
+        self._disk_index = disk_index
         self._merge_at_once, self._filters_max = limits.index_merge_segments_max, limits.index_filters_max
         self._key_honoured_us = limits.key_honoured_ms * 1000
-        self._database = catalogue.database
+        self._database = disk_index.database
         there = {id for table in _TABLES for id in self._ids_in(table)}
-        self._garbage = there - {segment.id for segment in catalogue.segments}
+        self._garbage = there - {segment.id for segment in disk_index.segments}
         self._has_swept = True  # Rows were deleted, so the file may have free pages.
-        self._next_id = max((0, *there, *(segment.id for segment in catalogue.segments))) + 1
+        self._next_id = max((0, *there, *(segment.id for segment in disk_index.segments))) + 1
 
     def _ids_in(self, table: str) -> Iterator[int]:
         found = 0
@@ -517,17 +519,17 @@ class DiskIndexWriter:
         yield from self._insert("properties", ((segment.id, *row, crc_of(row[0], row[2])) for row in packed))
         edits = ((name, *entry) for name, entries in sorted(recent.edits.items()) for entry in entries)
         yield from self._insert("edits", ((segment.id, *row, crc_of(*row)) for row in edits))
-        before = self._catalogue.newest(partition)
+        before = self._disk_index.newest(partition)
         made = Filter.empty(partition, before.upto if before is not None else 0, segment.upto, len(names))
         for first in range(0, len(names), SORTED_AT_ONCE):
             made.add(names[first : first + SORTED_AT_ONCE])
             yield
         self._register(segment, [])
-        self._catalogue.add_filter(made, self._filters_max)
+        self._disk_index.add_filter(made, self._filters_max)
 
     def merge(self) -> Job | None:
         """Return the job for the next merge, or None if no merge is due."""
-        segments = self._catalogue.segments
+        segments = self._disk_index.segments
         for partition in {segment.partition for segment in segments}:
             for level in range(LEVELS_MAX):
                 same = [one for one in segments if (one.partition, one.level) == (partition, level)]
@@ -579,13 +581,13 @@ class DiskIndexWriter:
 
     def forget(self, partition: int) -> None:
         """Remove all segments of the partition."""
-        gone = [segment for segment in self._catalogue.segments if segment.partition == partition]
+        gone = [segment for segment in self._disk_index.segments if segment.partition == partition]
         self._database.execute("DELETE FROM segments WHERE partition = ?", (partition,))
         self._take_out(gone)
 
-    def note_counted(self, says: bytes) -> None:
+    def note_counted(self, values: bytes) -> None:
         """Replace the stored counts of the compactor."""
-        self._database.execute("REPLACE INTO counted VALUES (1, ?, ?)", (says, crc32(says)))
+        self._database.execute("REPLACE INTO counted VALUES (1, ?, ?)", (values, crc32(values)))
 
     # ------------------------------------------------------------------ statements
 
@@ -619,18 +621,18 @@ class DiskIndexWriter:
         ]
         return min(ends, default=None)
 
-    def _register(self, segment: Segment, instead_of: list[Segment]) -> None:
+    def _register(self, segment: Segment, replaced: list[Segment]) -> None:
         with _transaction(self._database):
-            if instead_of:
-                self._database.execute(f"DELETE FROM segments WHERE id IN ({_list(one.id for one in instead_of)})")
+            if replaced:
+                self._database.execute(f"DELETE FROM segments WHERE id IN ({_list(one.id for one in replaced)})")
             self._database.execute("INSERT INTO segments VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", segment.row)
-        self._take_out(instead_of)
+        self._take_out(replaced)
         self._garbage.discard(segment.id)
-        self._catalogue.use([*self._catalogue.segments, segment])
+        self._disk_index.use([*self._disk_index.segments, segment])
 
     def _take_out(self, gone: list[Segment]) -> None:
         self._garbage.update(segment.id for segment in gone)
-        self._catalogue.use([segment for segment in self._catalogue.segments if segment not in gone])
+        self._disk_index.use([segment for segment in self._disk_index.segments if segment not in gone])
 
 
 @contextlib.contextmanager
@@ -692,9 +694,9 @@ def _key_rows(segment: int, session: str, entry: RecentSession) -> Iterator[tupl
         yield (segment, session, key, seq, stored_at_us, digest, crc_of(session, key, seq, stored_at_us, digest))
 
 
-def crc_of(*says: Any) -> int:
+def crc_of(*values: Any) -> int:
     """Return the CRC of a row with these values."""
-    return crc32(repr(says).encode())
+    return crc32(repr(values).encode())
 
 
 def part_crc(session: str, first_seq: int, at: int, last_seq: int, entries: bytes) -> int:

@@ -30,7 +30,7 @@ class Filter(NamedTuple):
     def add(self, names: Iterable[str]) -> None:
         """Add session names to the filter."""
         words = self.words
-        for at, bits in map(_place, names):
+        for at, bits in map(_word_and_mask, names):
             words[at % len(words)] |= bits
 
 
@@ -43,11 +43,11 @@ class SegmentFilter(NamedTuple):
 
 def candidate_segments(filters: Iterable[SegmentFilter], name: str) -> list[int]:
     """Return the distinct ids of the segments that may contain this session, in filter order."""
-    at, bits = _place(name)
+    at, bits = _word_and_mask(name)
     return [*{segment: None for segment, words in filters if words[at % len(words)] & bits == bits}]
 
 
-def _place(name: str) -> tuple[int, int]:
+def _word_and_mask(name: str) -> tuple[int, int]:
     """Return the name's word selector and its four-bit mask."""
     h = hash(name)
     return h >> 24, 1 << (h & 63) | 1 << (h >> 6 & 63) | 1 << (h >> 12 & 63) | 1 << (h >> 18 & 63)

@@ -34,8 +34,8 @@ logger = logging.getLogger(__name__)
 CrcAt = Callable[[int, int], int | None]
 """(partition, index) -> the CRC of that frame in the journal, or None if the frame is missing."""
 
-TRY_AGAIN_S = 10.0
-WRITE_LITTLE_S = 60.0
+RETRY_S = 10.0
+IDLE_FLUSH_S = 60.0
 """The interval at which an idle store flushes new entries, however few they are."""
 
 
@@ -63,15 +63,15 @@ class IndexManager:
             logger.warning("the index is kept only in memory until the store restarts: %s", error)
             return DiskIndex.open(None, self._mark)
 
-    def begin_with(self, catalogue: DiskIndex) -> None:
+    def begin_with(self, disk_index: DiskIndex) -> None:
         """Switch to this on-disk index and discard all in-memory state."""
-        self.catalogue = catalogue
-        self._segments = DiskIndexWriter(catalogue, self._limits)
+        self.catalogue = disk_index
+        self._segments = DiskIndexWriter(disk_index, self._limits)
         self._writing: PartitionIndex | None = None
         self._flush: Job | None = None
         self._tidying: Job | None = None
-        self._tried_at = -TRY_AGAIN_S
-        self._wrote_at = -WRITE_LITTLE_S
+        self._tried_at = -RETRY_S
+        self._wrote_at = -IDLE_FLUSH_S
         self.indexes.clear()
 
     def close(self) -> None:
@@ -136,7 +136,7 @@ class IndexManager:
             if self._flush is not None or self._is_full() or (rest and self._is_worth_writing()):
                 if not self._write_a_little(deadline):
                     return False
-            elif not self._merge_a_little():
+            elif not self._merge_step():
                 return False
         return True
 
@@ -150,11 +150,11 @@ class IndexManager:
     def _is_worth_writing(self) -> bool:
         """Return True if an idle store should flush now. Small flushes matter: they preserve a lost frame's numbering."""
         size = self._recent_bytes()
-        is_due = size > 0 and self._clock() >= self._wrote_at + WRITE_LITTLE_S
+        is_due = size > 0 and self._clock() >= self._wrote_at + IDLE_FLUSH_S
         return (is_due or size >= self._limits.index_resting_bytes_max) and self._may_write()
 
     def _may_write(self) -> bool:
-        return self._flush is not None or self._clock() >= self._tried_at + TRY_AGAIN_S
+        return self._flush is not None or self._clock() >= self._tried_at + RETRY_S
 
     def _write_a_little(self, deadline: float) -> bool:
         """Continue the current flush, or start flushing the largest partition. Return False if the disk is full."""
@@ -172,11 +172,11 @@ class IndexManager:
                     self.trouble = self.trouble if self.catalogue.path is None else ""
                     break
         except sqlite3.OperationalError as error:
-            self._not_written(error)
+            self._on_write_error(error)
             return False
         return True
 
-    def _merge_a_little(self) -> bool:
+    def _merge_step(self) -> bool:
         """Do one step of merging or deleting old rows. Return False if there is nothing to do."""
         try:
             if self._tidying is None:
@@ -187,11 +187,11 @@ class IndexManager:
                 self._tidying = None
         except sqlite3.OperationalError as error:
             self._tidying = None
-            self._not_written(error)
+            self._on_write_error(error)
             return False
         return True
 
-    def _not_written(self, error: sqlite3.OperationalError) -> None:
+    def _on_write_error(self, error: sqlite3.OperationalError) -> None:
         if not self.trouble:
             logger.warning("the index cannot be written: %s; will retry", error)
         self.trouble, self._flush, self._tried_at = str(error), None, self._clock()
@@ -202,18 +202,18 @@ class IndexManager:
         """Save the compactor's counts, unless the disk is full. `counted` maps each partition to the (frame index, low
         watermark) up to which trims were counted. `gone_bytes` maps each journal segment to its reclaimable bytes."""
         rows = [(partition, upto, self._crc_at(partition, upto) or 0, floor) for partition, (upto, floor) in counted.items()]
-        says: bytes = msgpack.packb([rows, list(gone_bytes.items())])
+        values: bytes = msgpack.packb([rows, list(gone_bytes.items())])
         with contextlib.suppress(sqlite3.OperationalError):
-            self._segments.note_counted(says)
+            self._segments.note_counted(values)
 
     def counted(self) -> tuple[dict[int, tuple[int, int]], dict[int, int]]:
         """Return the counts saved by `note_counted` that are still valid (rule 5)."""
         try:
-            says = self.catalogue.counted()
+            values = self.catalogue.counted()
         except (DiskIndexDamaged, sqlite3.Error) as damage:
             self.discard(damage)
-            says = None
-        rows, gone_bytes = msgpack.unpackb(says) if says is not None else ([], [])
+            values = None
+        rows, gone_bytes = msgpack.unpackb(values) if values is not None else ([], [])
         counted = {}
         for partition, upto, crc, floor in rows:
             newest = self.catalogue.newest(partition)

@@ -67,17 +67,17 @@ ReadFrame = Callable[[int], bytes]
 ReadRecord = Callable[[str, RecordLocation], bytes]
 """Reads the bytes of one record of a session."""
 
-GoesOn = Callable[[int], bool]
+MayContinue = Callable[[int], bool]
 """Returns True if a response of the given size may grow further."""
 
 
 class PartitionIndex:
     """Locates the messages of one partition's sessions."""
 
-    def __init__(self, partition: int, catalogue: DiskIndex) -> None:
+    def __init__(self, partition: int, disk_index: DiskIndex) -> None:
         self.partition = partition
-        self._catalogue = catalogue
-        newest = catalogue.newest(partition)
+        self._disk_index = disk_index
+        newest = disk_index.newest(partition)
         self.recent = (
             Recent(newest.upto, newest.last_stored_at_us, newest.floor, newest.jumps) if newest is not None else Recent(0, 0)
         )
@@ -104,7 +104,7 @@ class PartitionIndex:
         assert self.leaving is None
         self.leaving = self.recent
         self.recent = Recent(self.leaving.upto, self.leaving.last_stored_at_us, self.leaving.floor, self.leaving.jumps)
-        self.recent.news, self.leaving.news = self.leaving.news, []  # Pending trim notifications are not flushed.
+        self.recent.changes, self.leaving.changes = self.leaving.changes, []  # Pending trim notifications are not flushed.
         return self.leaving
 
     def left(self) -> None:
@@ -119,7 +119,7 @@ class PartitionIndex:
     def _last_seq(self, session: str) -> int:
         for entry in reversed(self._in_memory(session)):
             return entry.last_seq
-        return self._catalogue.last_seq(self._catalogue.segments_with(self.partition, session), session)
+        return self._disk_index.last_seq(self._disk_index.segments_with(self.partition, session), session)
 
     # ------------------------------------------------------------------ states
 
@@ -137,22 +137,22 @@ class PartitionIndex:
         return [self.recent.last_stored_at_us, self.upto, found, self.recent.jumps]
 
     def _state(self, session: str, asked: list[str], keys: list[str], senders_max: int) -> list[Any]:
-        catalogue, memory = self._catalogue, self._in_memory(session)
-        segments = catalogue.segments_with(self.partition, session)
-        last_n = catalogue.senders(segments, session, senders_max + 1)
+        disk_index, memory = self._disk_index, self._in_memory(session)
+        segments = disk_index.segments_with(self.partition, session)
+        last_n = disk_index.senders(segments, session, senders_max + 1)
         for entry in memory:
             last_n.update((sender_id, entry.last_n(sender_id)) for sender_id in entry.senders)
         whole = len(last_n) <= senders_max
         if not whole:
             last_n = {sender_id: n for sender_id in asked if (n := self._last_n(segments, memory, session, sender_id))}
-        last_seq = catalogue.last_seq(segments, session)
+        last_seq = disk_index.last_seq(segments, session)
         for entry in memory:
             if entry.part.first_seq != last_seq + 1:
                 raise DiskIndexDamaged(f"session {session!r} has a hole after seq {last_seq}")
             last_seq = entry.last_seq
         state = [last_seq, last_n, whole, *self._keys(segments, memory, session, keys)]
         properties = self.recent.properties.get(session) or (self.leaving.properties.get(session) if self.leaving else None)
-        properties = properties or catalogue.properties(self.partition, segments, session)
+        properties = properties or disk_index.properties(self.partition, segments, session)
         return [*state, properties] if properties.revision else state
 
     def _keys(
@@ -164,10 +164,10 @@ class PartitionIndex:
         """
         if not asked:
             return {}, False
-        found, whole = self._catalogue.keys(segments, session, KEYS_WHOLE)
+        found, whole = self._disk_index.keys(segments, session, KEYS_WHOLE)
         whole = whole and len(found) + sum(len(entry.keys or ()) for entry in memory) <= KEYS_WHOLE
         if not whole:
-            there = ((key, self._catalogue.key(segments, session, key)) for key in asked)
+            there = ((key, self._disk_index.key(segments, session, key)) for key in asked)
             found = {key: known for key, known in there if known is not None}
         for entry in memory:
             known_keys = entry.keys or {}
@@ -178,19 +178,19 @@ class PartitionIndex:
         for entry in reversed(memory):
             if sender_id in entry.senders:
                 return entry.last_n(sender_id)
-        return self._catalogue.last_n(segments, session, sender_id)
+        return self._disk_index.last_n(segments, session, sender_id)
 
     # ------------------------------------------------------------------ all sessions
 
-    def sessions(self, above: str, count: int, goes_on: GoesOn) -> list[Any]:
+    def sessions(self, above: str, count: int, may_continue: MayContinue) -> list[Any]:
         """Build the SESSIONS response: up to `count` sessions with names after `above`, and the next request's `above`."""
-        names = set(self._catalogue.names(self.partition, above, count + 1))
+        names = set(self._disk_index.names(self.partition, above, count + 1))
         for memory in (self.leaving, self.recent):
             if memory is not None:
                 names.update(nsmallest(count + 1, (name for name in memory.sessions if name > above)))
         found: list[list[Any]] = []
-        for looked_at, name in enumerate(sorted(names)):
-            if looked_at == count or (looked_at and not goes_on(looked_at)):
+        for examined, name in enumerate(sorted(names)):
+            if examined == count or (examined and not may_continue(examined)):
                 return [found, above]
             above = name
             if last_seq := self._last_seq(name):
@@ -209,57 +209,59 @@ class PartitionIndex:
         if next_seq < self._trimmed(session):
             return self.first_available(session)
         last_edited = self._last_edited(session)
-        for place in self._places_from(session, next_seq):
+        for location in self._locations_from(session, next_seq):
             if limit <= 0 or size >= bytes_max:
                 break
-            if place.frame_index <= self.recent.floor:
+            if location.frame_index <= self.recent.floor:
                 return self.first_available(session)
-            run = unpack_record(msgpack.unpackb(read(session, place), raw=False))
+            run = unpack_record(msgpack.unpackb(read(session, location), raw=False))
             if isinstance(run, TrimmedRun):  # The run was lost, or trimmed after the requested frame.
                 return found or run.first_seq + run.messages
-            if not isinstance(run, Run) or (run.session, run.first_seq) != (session, place.first_seq):
-                raise DiskIndexDamaged(f"another record is where seq {place.first_seq} of session {session!r} should be")
+            if not isinstance(run, Run) or (run.session, run.first_seq) != (session, location.first_seq):
+                raise DiskIndexDamaged(f"another record is where seq {location.first_seq} of session {session!r} should be")
             count = min(limit, run.first_seq + len(run.bodies) - next_seq)
             if next_seq <= last_edited and (edits := self._in_force(session, next_seq, count)):
-                runs, count, more = self._edited(part_of(run, next_seq, count), edits, bytes_max - size - place.size, read)
+                runs, count, more = self._edited(part_of(run, next_seq, count), edits, bytes_max - size - location.size, read)
                 found += runs
                 size += more
             else:
                 found.append(part_of(run, next_seq, count))
             next_seq += count
             limit -= count
-            size += place.size
+            size += location.size
         return found
 
-    def records(self, asked: Iterable[HistoryRange], goes_on: GoesOn, read: ReadRecord) -> list[Any]:
+    def records(self, asked: Iterable[HistoryRange], may_continue: MayContinue, read: ReadRecord) -> list[Any]:
         """Build the RECORDS response: packed runs as stored, consecutive within each range, and at least one if any exists. If
         the next run is trimmed, include its session's first available seq."""
         found: list[bytes] = []
         size = 0
         for number, (session, after, last, inside) in enumerate(asked):
-            if number >= PIECES_AT_LEAST and not goes_on(size):
+            if number >= PIECES_AT_LEAST and not may_continue(size):
                 break
             trimmed, floor = self._trimmed(session), self.recent.floor
             heads, gone = (_heads_of(session, RUN, 8), _heads_of(session, KEYED, 9)), _heads_of(session, GONE, 8)
             last_edited = self._last_edited(session)
-            for place in self._places_from(session, after + 1):
-                if place.first_seq <= after and not inside:
+            for location in self._locations_from(session, after + 1):
+                if location.first_seq <= after and not inside:
                     continue
-                if place.first_seq > last:
+                if location.first_seq > last:
                     break
-                if found and not goes_on(size):
+                if found and not may_continue(size):
                     return [b"".join(found), None]
-                if max(place.first_seq, after + 1) < trimmed or place.frame_index <= floor:
+                if max(location.first_seq, after + 1) < trimmed or location.frame_index <= floor:
                     return [b"".join(found), [session, self.first_available(session)]]
-                record = read(session, place)
+                record = read(session, location)
                 if record.startswith(gone):  # See the `TrimmedRun` case in `runs`.
-                    return [b"".join(found), [session, place.first_seq + place.messages]]
+                    return [b"".join(found), [session, location.first_seq + location.messages]]
                 if not record.startswith(heads):
-                    raise DiskIndexDamaged(f"another record is where seq {place.first_seq} of session {session!r} should be")
-                if place.first_seq <= last_edited and (edits := self._in_force(session, place.first_seq, place.messages)):
-                    first, end = max(place.first_seq, after + 1), place.first_seq + place.messages
+                    raise DiskIndexDamaged(f"another record is where seq {location.first_seq} of session {session!r} should be")
+                if location.first_seq <= last_edited and (
+                    edits := self._in_force(session, location.first_seq, location.messages)
+                ):
+                    first, end = max(location.first_seq, after + 1), location.first_seq + location.messages
                     run = part_of(Run(RUN, *msgpack.unpackb(record)[1:8]), first, end - first)
-                    runs, count, _ = self._edited(run, edits, DEFAULT_LIMITS.history_bytes_max - size - place.size, read)
+                    runs, count, _ = self._edited(run, edits, DEFAULT_LIMITS.history_bytes_max - size - location.size, read)
                     record = b"".join(map(msgpack.packb, runs))
                     if first + count < end:
                         return [b"".join([*found, record]), None]
@@ -267,32 +269,32 @@ class PartitionIndex:
                 size += len(record)
         return [b"".join(found), None]
 
-    def _places_from(self, session: str, seq: int) -> Iterator[RecordLocation]:
+    def _locations_from(self, session: str, seq: int) -> Iterator[RecordLocation]:
         """Yield the locations of the session's runs, from the one containing `seq`. Raises `DiskIndexDamaged` on a gap."""
         for part in self._parts_from(session, seq):
             if part.last_seq < seq:
                 continue
             for k in range(part.from_seq(seq), len(part)):
-                place = part.place(k)
-                if not place.messages or place.first_seq + place.messages <= seq:
+                location = part.place(k)
+                if not location.messages or location.first_seq + location.messages <= seq:
                     continue
-                if place.first_seq > seq:
+                if location.first_seq > seq:
                     raise DiskIndexDamaged(f"session {session!r} has a hole at seq {seq}")
-                yield place
-                seq = place.first_seq + place.messages
+                yield location
+                seq = location.first_seq + location.messages
 
     def _parts_from(self, session: str, seq: int) -> Iterator[IndexPart]:
         memory = self._in_memory(session)
         if not memory or seq < memory[0].part.first_seq:
-            segments = self._catalogue.segments_with(self.partition, session)
-            yield from self._catalogue.parts(segments, session, seq)
+            segments = self._disk_index.segments_with(self.partition, session)
+            yield from self._disk_index.parts(segments, session, seq)
         for entry in memory:
             yield entry.part
 
     # ------------------------------------------------------------------ edited messages
 
     def _edit_below(self, session: str, bound: tuple[int, ...]) -> EditEntry | None:
-        found = self._catalogue.edits_below(self.partition, session, bound)
+        found = self._disk_index.edits_below(self.partition, session, bound)
         for memory in (self.leaving, self.recent):
             if memory is not None and session in memory.edits and (entry := memory.edit_below(session, bound)):
                 found.append(entry)
@@ -342,18 +344,18 @@ class PartitionIndex:
 
     def edits_behind(self, after: tuple[str, int], above: int = 0, last: str = ABOVE_ALL_NAMES) -> list[tuple[str, EditEntry]]:
         """Return the next edits after `after`, ordered by (session, revision). Edits in frames up to `above` may be omitted."""
-        found = self._catalogue.edits_behind(self.partition, above, after, last, EDITS_AT_ONCE)
+        found = self._disk_index.edits_behind(self.partition, above, after, last, EDITS_AT_ONCE)
         for memory in filter(None, (self.leaving, self.recent)):
             names = [last] if after[0] == last else memory.edits
             found += ((name, one) for name in names for one in memory.edits.get(name, ()) if (name, one.revision) > after)
         return nsmallest(EDITS_AT_ONCE, found, key=lambda one: (one[0], one[1].revision))
 
-    def edits(self, after: tuple[str, int], above: int | None, goes_on: GoesOn, read: ReadRecord) -> list[Any]:
+    def edits(self, after: tuple[str, int], above: int | None, may_continue: MayContinue, read: ReadRecord) -> list[Any]:
         """Build the EDITS response. For trimmed messages, only erasures are included."""
         entries = self.edits_behind(after, 0, after[0]) if above is None else self.edits_behind(after, above)
         found, size = list[Edit](), 0
         for session, entry in entries:
-            if found and not goes_on(size):
+            if found and not may_continue(size):
                 return [found, after]
             after, seq = (session, entry.revision), entry.seq
             counts = entry.revision > 0 and entry.frame_index > (above or 0) and self._in_force(session, seq, 1)[seq] == entry
@@ -369,11 +371,11 @@ class PartitionIndex:
             return [first]
         return [seq for seq, entry in self._in_force(item[1], first, count).items() if entry.erases]
 
-    def places_to_erase(self, session: str, seq: int) -> Iterable[RecordLocation]:
+    def locations_to_erase(self, session: str, seq: int) -> Iterable[RecordLocation]:
         """Return the locations of all bodies that an erased message has ever had, or nothing if it is not erased."""
         if not any(one.erases for one in self._in_force(session, seq, 1).values()):
             return ()
-        return chain([*islice(self._places_from(session, seq), 1)], self.replacements(session, seq, seq + 1))
+        return chain([*islice(self._locations_from(session, seq), 1)], self.replacements(session, seq, seq + 1))
 
     # ------------------------------------------------------------------ lost frames
 
@@ -389,8 +391,8 @@ class PartitionIndex:
             for session, entry in memory.sessions.items() if memory is not None else ():
                 for sender_id, own in entry.senders.items():
                     found += _records_without_bodies(frame_index, session, sender_id, map(entry.part.place, own))
-        for session, sender_id, places in self._catalogue.written_in(self.partition, frame_index):
-            found += _records_without_bodies(frame_index, session, sender_id, places)
+        for session, sender_id, locations in self._disk_index.written_in(self.partition, frame_index):
+            found += _records_without_bodies(frame_index, session, sender_id, locations)
         return [record for _, record in sorted(found)]
 
     # ------------------------------------------------------------------ trimmed messages
@@ -398,7 +400,7 @@ class PartitionIndex:
     def _trimmed(self, session: str) -> int:
         """Return the seq below which the session's messages are trimmed."""
         memory = (recent.trims.get(session, 0) for recent in (self.leaving, self.recent) if recent is not None)
-        return max(self._catalogue.trimmed(self.partition, session), *memory)
+        return max(self._disk_index.trimmed(self.partition, session), *memory)
 
     def first_available(self, session: str) -> int:
         """Return the session's lowest untrimmed seq, or its next seq if all messages are trimmed."""
@@ -406,14 +408,14 @@ class PartitionIndex:
         if not floor:
             return trimmed
         at = (floor + 1 << POSITION_BITS) - 1  # The last log location covered by the low watermark.
-        segments = [one.id for one in self._catalogue.segments if one.partition == self.partition and one.upto > floor]
+        segments = [one.id for one in self._disk_index.segments if one.partition == self.partition and one.upto > floor]
         for part in chain(
-            self._catalogue.parts_behind(segments, session, at), (entry.part for entry in self._in_memory(session))
+            self._disk_index.parts_behind(segments, session, at), (entry.part for entry in self._in_memory(session))
         ):
             first = bisect_right(range(len(part)), at, key=lambda k: part.place(k).at)
-            for place in map(part.place, range(first, len(part))):
-                if place.messages:
-                    return max(trimmed, place.first_seq)
+            for location in map(part.place, range(first, len(part))):
+                if location.messages:
+                    return max(trimmed, location.first_seq)
         return max(trimmed, self._last_seq(session) + 1)
 
     def gone(self) -> Callable[[int, list[Any]], bool]:
@@ -432,27 +434,27 @@ class PartitionIndex:
 
         return is_gone
 
-    def take_news(self) -> list[TrimOrEdit]:
+    def take_changes(self) -> list[TrimOrEdit]:
         """Return and clear the trims and edits indexed since the last call."""
-        news, self.recent.news = self.recent.news, []
-        return news
+        changes, self.recent.changes = self.recent.changes, []
+        return changes
 
     def trimmed_sessions(self, after: str, count: int) -> list[tuple[str, int]]:
         """Return (session, trim seq) for up to `count` trimmed sessions after `after` in the on-disk index, sorted by name."""
-        return self._catalogue.trimmed_sessions(self.partition, after, count)
+        return self._disk_index.trimmed_sessions(self.partition, after, count)
 
     def gone_records(self, session: str, first: int, before: int, count: int) -> tuple[list[tuple[int, int]], int]:
         """Return (frame index, uncompacted size) for up to `count` records from seq `first` that end below `before`, and the
         `first` for the next call, or 0 if none remain."""
         found: list[tuple[int, int]] = []
-        places = list(islice(self._places_from(session, first), count))
-        for place in places:
-            first = place.first_seq + place.messages
+        locations = list(islice(self._locations_from(session, first), count))
+        for location in locations:
+            first = location.first_seq + location.messages
             if first > before:
                 return found, 0
-            if place.frame_index > self.recent.floor:
-                found.append((place.frame_index, place.size))
-        return found, first if len(places) == count and first < before else 0
+            if location.frame_index > self.recent.floor:
+                found.append((location.frame_index, location.size))
+        return found, first if len(locations) == count and first < before else 0
 
     # ------------------------------------------------------------------ retries
 
@@ -460,14 +462,14 @@ class PartitionIndex:
         self, session: str, sender_id: str, first_n: int, last_n: int, read: ReadRecord, bytes_max: float = inf
     ) -> list[Numbered]:
         """Return the records with the sender's numbers from `first_n` to `last_n`, until their bodies reach `bytes_max`."""
-        segments = self._catalogue.segments_with(self.partition, session)
-        places = chain(
-            self._catalogue.numbers(segments, session, sender_id, first_n, last_n),
+        segments = self._disk_index.segments_with(self.partition, session)
+        locations = chain(
+            self._disk_index.numbers(segments, session, sender_id, first_n, last_n),
             *(entry.numbers(sender_id, first_n, last_n) for entry in self._in_memory(session)),
         )
         found: list[Numbered] = []
-        for place in places:
-            record = unpack_record(msgpack.unpackb(read(session, place), raw=False))
+        for location in locations:
+            record = unpack_record(msgpack.unpackb(read(session, location), raw=False))
             if isinstance(record, Unnumbered):
                 raise DiskIndexDamaged(f"an unnumbered record is where a message of session {session!r} should be")
             if (record.session, record.sender_id) == (session, sender_id):
@@ -484,15 +486,18 @@ class PartitionIndex:
 
 
 def _records_without_bodies(
-    frame_index: int, session: str, sender_id: str, places: Iterable[RecordLocation]
+    frame_index: int, session: str, sender_id: str, locations: Iterable[RecordLocation]
 ) -> Iterator[tuple[int, list[Any]]]:
     """Yield (original offset, record without bodies) for a sender's records in a lost frame."""
-    for place in places:
-        if place.frame_index == frame_index:
-            if place.messages:
-                yield place.offset, [GONE, session, sender_id, place.first_n, place.first_seq, 0, place.messages, []]
+    for location in locations:
+        if location.frame_index == frame_index:
+            if location.messages:
+                yield (
+                    location.offset,
+                    [GONE, session, sender_id, location.first_n, location.first_seq, 0, location.messages, []],
+                )
             else:
-                yield place.offset, [SKIP, session, sender_id, place.first_n, 0]
+                yield location.offset, [SKIP, session, sender_id, location.first_n, 0]
 
 
 def _heads_of(session: str, kind: int, items: int) -> bytes:

@@ -97,7 +97,7 @@ class RecentSession:
         own, part = self.senders.get(sender_id, ()), self.part
         start = max(0, bisect_right(own, first_n, key=lambda k: part.place(k).first_n) - 1)
         end = bisect_left(own, last_n + 1, key=lambda k: part.place(k).first_n)
-        return (place for place in map(part.place, own[start:end]) if place.last_n >= first_n)
+        return (location for location in map(part.place, own[start:end]) if location.last_n >= first_n)
 
 
 class Recent:
@@ -106,12 +106,12 @@ class Recent:
     __slots__ = (
         "_is_first",
         "_sender_crcs",
+        "changes",
         "edits",
         "floor",
         "frame_crc",
         "jumps",
         "last_stored_at_us",
-        "news",
         "properties",
         "sessions",
         "size_bytes",
@@ -130,7 +130,7 @@ class Recent:
         self.properties: dict[str, Properties] = {}
         self.edits: dict[str, list[EditEntry]] = {}  # Each list is sorted.
         self.floor = floor  # Low watermark: messages in frames up to this index are trimmed.
-        self.news: list[TrimOrEdit] = []  # Trims and edits that the compactor has not consumed yet.
+        self.changes: list[TrimOrEdit] = []  # Trims and edits that the compactor has not consumed yet.
         self.size_bytes = 0
         self._sender_crcs: dict[str, tuple[str, int]] = {}  # sender_id -> (shared copy of the string, CRC)
 
@@ -213,7 +213,7 @@ class Recent:
             self.properties[record.session] = record.properties
             return EDIT_BYTES + 2 * len(record.session)
         if isinstance(record, Edit):
-            self.news.append(TrimOrEdit(frame_index, record.session, record.seq, 0))
+            self.changes.append(TrimOrEdit(frame_index, record.session, record.seq, 0))
             entry = EditEntry(record.seq, int(record.body is None), record.revision, frame_index, *where)
             return self._take_edit(record.session, entry)
         if isinstance(record, ClockJumps):
@@ -226,7 +226,7 @@ class Recent:
         first = max(1, trimmed_before(session))
         if first >= before:
             return 0
-        self.news.append(TrimOrEdit(frame_index, session, first, before))
+        self.changes.append(TrimOrEdit(frame_index, session, first, before))
         is_new = session not in self.trims
         self.trims[session] = before
         return TRIM_BYTES + 2 * len(session) if is_new else 0

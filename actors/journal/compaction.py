@@ -186,13 +186,13 @@ class Compaction:
             at = block.find(_MAGIC_BYTES)
             while 0 <= at < BLOCK_BYTES:
                 start = offset + at
-                if start % ALIGNMENT == 0 and self._lies_at(old, start):
+                if start % ALIGNMENT == 0 and self._is_record_at(old, start):
                     return start
                 at = block.find(_MAGIC_BYTES, at + 1)
             offset += BLOCK_BYTES
         return old.size
 
-    def _lies_at(self, old: SegmentReader, offset: int) -> bool:
+    def _is_record_at(self, old: SegmentReader, offset: int) -> bool:
         try:
             header = decode_header(old.view(offset, HEADER_BYTES), 0, ANY_FRAME_BYTES)
         except ProtocolError:
@@ -229,7 +229,7 @@ class Compaction:
 
     def _read_back(self, new: SegmentReader, end: int) -> Iterator[None]:
         """Read the new segment back. Raises `Corrupt` unless it contains exactly the frames that were copied."""
-        said = {partition: self.moves.of(partition) for partition in self.moves.partitions}
+        expected = {partition: self.moves.of(partition) for partition in self.moves.partitions}
         since = reached = 0
         for offset, header, data in records_in(new, self._identity.log_id):
             reached = offset + len(data)
@@ -237,13 +237,13 @@ class Compaction:
                 at = HEADER_BYTES if header.flags == FLAG_FILL else 0
                 size = decode_header(data[at : at + HEADER_BYTES], 0, ANY_FRAME_BYTES).frame_bytes
                 found = header_of(bytes(data[at : at + size]), ANY_FRAME_BYTES)
-                index, _, *place = next(said.get(found.partition, iter(())), (0, 0, 0, 0))
+                index, _, *place = next(expected.get(found.partition, iter(())), (0, 0, 0, 0))
                 if [index, *place] != [found.index, offset + at, size]:
                     raise new.damaged(offset + at, "it holds a different frame from the one that was copied there")
             since += len(data) + RECORD_COST_BYTES
             if since >= STEP_BYTES:
                 since = 0
                 yield
-        missing = [row for rows in said.values() for row in rows]
+        missing = [row for rows in expected.values() for row in rows]
         if missing or reached != end:
             raise new.damaged(reached, f"it ends here, and {len(missing)} frames are missing")

@@ -95,10 +95,10 @@ def read_identity(medium: Medium, *, cluster: str, log_id: int) -> Identity | No
 
     Read-only. Raises `WrongCluster`, `NewerFormat`, `DirectoryUnusable` (older format), or `Corrupt` if no head is readable.
     """
-    said = medium.read_identity()
-    if said is None and not medium.segments():
+    encoded = medium.read_identity()
+    if encoded is None and not medium.segments():
         return None
-    identity = _decode(medium, said) if said is not None else None
+    identity = _decode(medium, encoded) if encoded is not None else None
     if identity is None:
         return _named_in_log(medium, cluster, log_id)
     if (identity.cluster, identity.log_id) != (cluster, log_id):
@@ -146,9 +146,9 @@ def _crc_of(fields: dict[str, Any]) -> int:
     return crc32(json.dumps({key: fields[key] for key in sorted(fields) if key != "crc32"}).encode())
 
 
-def _decode(medium: Medium, said: bytes) -> Identity | None:
+def _decode(medium: Medium, encoded: bytes) -> Identity | None:
     """Return the decoded identity, or None if it is damaged."""
-    version, identity = parse_identity(said) or (FORMAT, None)
+    version, identity = parse_identity(encoded) or (FORMAT, None)
     if version > FORMAT:
         raise NewerFormat(f"{medium.name} has format {version}; this program knows format {FORMAT}: upgrade it")
     if version < FORMAT:
@@ -168,8 +168,8 @@ def unusable(directory: Path, error: OSError) -> DirectoryUnusable:
     """Return the error for a directory that is not writable."""
     if error.errno in _FULL:
         return no_space(str(directory))
-    why = error.strerror
-    return DirectoryUnusable(f"{directory} cannot be written ({why}): make it writable, or give another directory")
+    reason = error.strerror
+    return DirectoryUnusable(f"{directory} cannot be written ({reason}): make it writable, or give another directory")
 
 
 def _try_to_write(directory: Path) -> None:

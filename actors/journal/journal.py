@@ -181,8 +181,8 @@ class Journal:
             positions = [_inside(position, entry) for position, entry in zip(positions, entries, strict=True)]
         try:
             self._medium.append(number, self._offset, buffers, total)
-        except (JournalFull, JournalBroken) as trouble:
-            self._note(trouble)
+        except (JournalFull, JournalBroken) as failure:
+            self._note(failure)
             raise
         self.fdatasyncs += 1
         self._offset += total
@@ -238,8 +238,8 @@ class Journal:
                 if not self._must_roll:  # Remove the CLOSED record, or the next `open` would report a missing segment.
                     self._medium.resume(self._number, self._offset, cut=True)
                 raise
-        except (JournalFull, JournalBroken) as trouble:
-            self._note(trouble)
+        except (JournalFull, JournalBroken) as failure:
+            self._note(failure)
             raise
         self._must_roll = False
         self._older_bytes += end
@@ -257,10 +257,10 @@ class Journal:
             with contextlib.suppress(JournalFull):
                 self.append(())
 
-    def _note(self, trouble: JournalFull | JournalBroken) -> None:
-        self.full = isinstance(trouble, JournalFull)
-        if trouble.final:
-            self._stopped = trouble
+    def _note(self, failure: JournalFull | JournalBroken) -> None:
+        self.full = isinstance(failure, JournalFull)
+        if failure.final:
+            self._stopped = failure
 
     # ------------------------------------------------------------------ reading
 

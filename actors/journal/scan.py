@@ -252,16 +252,16 @@ class Scanner:
 
     def _summarised_segment(self, number: int, head: HeadRecord, summary: Summary) -> None:
         self.incarnation = max(self.incarnation, head.incarnation)
-        stretch = ReplayBatch(number, self.partitions)
+        batch = ReplayBatch(number, self.partitions)
         for item in summary.items:
             if not isinstance(item, FramesFound) and item[0] == FILL:
                 _, offset, _, inner, size = item
                 header = decode_header(inner, 0, ANY_FRAME_BYTES)
-                if not stretch.filled(header, offset + HEADER_BYTES, size):
-                    self._take_stretch(stretch)
+                if not batch.filled(header, offset + HEADER_BYTES, size):
+                    self._take_batch(batch)
                     self._take_fill(header, Position(number, offset + HEADER_BYTES, size), _NONE)
                 continue
-            self._take_stretch(stretch)
+            self._take_batch(batch)
             try:
                 if isinstance(item, FramesFound):
                     self._take_run(item)
@@ -270,7 +270,7 @@ class Scanner:
                     self._take(number, item[1], decode_header(data, 0, ANY_FRAME_BYTES), data)
             except _UnreadableRecord as unread:
                 self._lose(number, unread.offset, unread.behind, unread.what)
-        self._take_stretch(stretch)
+        self._take_batch(batch)
         self.older_bytes += summary.end
 
     def _walk(self, segment: _Segment, end: int, *, last: bool) -> tuple[int, str]:
@@ -278,11 +278,11 @@ class Scanner:
         file = segment.file
         assert file is not None
         offset = 0 if segment.head is not None else self._next_record(file, _UnreadableRecord(0, ""), end)
-        stretch = ReplayBatch(file.number, self.partitions)
+        batch = ReplayBatch(file.number, self.partitions)
         while offset < end:
             if self.summaries:
-                offset = stretch.read(file, self.identity.log_id, offset, end)
-                self._take_stretch(stretch)
+                offset = batch.read(file, self.identity.log_id, offset, end)
+                self._take_batch(batch)
                 if offset >= end:
                     break
             try:
@@ -298,7 +298,7 @@ class Scanner:
                 if last and not self._was_on_disk(file, unread):
                     return offset, unread.what
                 behind = self._next_record(file, unread, end)
-                self._leave_out(file, unread, behind)
+                self._skip_damage(file, unread, behind)
                 offset = behind
         return offset, ""
 
@@ -308,13 +308,13 @@ class Scanner:
         """Record damage that may have destroyed any kind of record (rule 2)."""
         self.damage.append(Damage(segment, start, end, what))
         self.lost = self.lost or f"segment {segment} of {self.medium.name} is damaged at byte {start}: {what}"
-        self._let_break()
+        self._allow_chain_break()
 
-    def _let_break(self) -> None:
+    def _allow_chain_break(self) -> None:
         self._may_break = True
         self._settled.clear()
 
-    def _leave_out(self, file: SegmentReader, unread: _UnreadableRecord, behind: int) -> None:
+    def _skip_damage(self, file: SegmentReader, unread: _UnreadableRecord, behind: int) -> None:
         """Record a hole, using the damaged record's header, if intact, to identify what was lost (rule 3)."""
         offset, header = unread.offset, unread.header
         if header is not None and not unread.is_stray:
@@ -326,7 +326,7 @@ class Scanner:
                     return
             if header.flags in _NO_LOSS:
                 self.damage.append(Damage(file.number, offset, behind, unread.what))
-                self._let_break()
+                self._allow_chain_break()
                 return
         self._lose(file.number, offset, behind, unread.what)
 
@@ -445,7 +445,7 @@ class Scanner:
             case SegmentClosed():
                 self._is_closed = True
             case Gap():
-                self._let_break()
+                self._allow_chain_break()
             case _:
                 raise _UnreadableRecord(offset, "a HEAD record inside a segment", header)
 
@@ -475,8 +475,8 @@ class Scanner:
             self._unread.append((partition, index))
             self.replay(FrameUnreadable(header, position))
 
-    def _take_stretch(self, stretch: ReplayBatch) -> None:
-        for entry in stretch.take():
+    def _take_batch(self, batch: ReplayBatch) -> None:
+        for entry in batch.take():
             if isinstance(entry, FramesFound):
                 self._take_run(entry)
             else:

@@ -158,8 +158,8 @@ def summarise(medium: Medium, number: int, identity: Identity) -> Iterator[None]
         if step >= _STEP_RECORDS:
             step = 0
             yield
-    head_says = [FORMAT, identity.store, identity.log_id, number, head_crc, file.size, end, last_offset, last_crc]
-    packed = msgpack.packb([*head_says, making.records, making.done()], use_bin_type=True)
+    head_fields = [FORMAT, identity.store, identity.log_id, number, head_crc, file.size, end, last_offset, last_crc]
+    packed = msgpack.packb([*head_fields, making.records, making.done()], use_bin_type=True)
     path = summary_path(medium.directory, number)
     temporary = path.with_name(path.name + ".tmp")
     temporary.write_bytes(crc32(packed).to_bytes(4, "little") + packed)
@@ -172,11 +172,11 @@ def load_summary(medium: Medium, file: SegmentReader, identity: Identity, head_c
         data = summary_path(medium.directory, file.number).read_bytes()
         if crc32(data[4:]) != int.from_bytes(data[:4], "little"):
             return None
-        says = msgpack.unpackb(memoryview(data)[4:], use_list=True, raw=False)
+        values = msgpack.unpackb(memoryview(data)[4:], use_list=True, raw=False)
         known = [FORMAT, identity.store, identity.log_id, file.number, head_crc, file.size, end]
-        if says[: len(known)] != known:
+        if values[: len(known)] != known:
             return None
-        last_offset, last_crc, records, items = says[len(known) :]
+        last_offset, last_crc, records, items = values[len(known) :]
         try:
             last = decode_header(medium.read(file.number, last_offset, HEADER_BYTES), 0, ANY_FRAME_BYTES)
         except ProtocolError:

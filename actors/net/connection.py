@@ -79,9 +79,9 @@ class ConnectionAcceptor(Protocol):
 
     counts: Counts
 
-    def came(self, connection: Connection) -> None: ...
-    def why_not(self, connection: Connection) -> str: ...
-    def let_in(self, connection: Connection) -> OnMessage: ...
+    def accepted(self, connection: Connection) -> None: ...
+    def refusal_reason(self, connection: Connection) -> str: ...
+    def admit(self, connection: Connection) -> OnMessage: ...
 
 
 class Connection(asyncio.Protocol):
@@ -89,11 +89,10 @@ class Connection(asyncio.Protocol):
 
     # Without slots, Python 3.11 uses dictionary lookups for objects with more than 30 attributes.
     __slots__ = (
-        "_aside",
+        "_acceptor",
         "_buffer",
         "_bytes_max",
         "_counts",
-        "_door",
         "_drained",
         "_early_bytes",
         "_gathered",
@@ -106,6 +105,7 @@ class Connection(asyncio.Protocol):
         "_late",
         "_limits",
         "_loop",
+        "_must_yield",
         "_on_closed",
         "_on_message",
         "_owed",
@@ -113,9 +113,9 @@ class Connection(asyncio.Protocol):
         "_requests",
         "_timer",
         "_tls",
+        "_tls_executor",
         "_transport",
         "_trust",
-        "_turn_is_over",
         "_unread",
         "_was_concurrent",
         "_write",
@@ -137,7 +137,7 @@ class Connection(asyncio.Protocol):
         on_closed: OnClosed,
         limits: Limits,
         info: dict[str, Any] | None = None,
-        door: ConnectionAcceptor | None = None,
+        acceptor: ConnectionAcceptor | None = None,
         token: str = "",
     ) -> None:
         self._loop = asyncio.get_running_loop()
@@ -150,9 +150,9 @@ class Connection(asyncio.Protocol):
         self.authenticated: asyncio.Future[None] = self._loop.create_future()
         self.principal: Principal | None = None  # None if the peer has all rights
         self.answers_max = sys.maxsize  # limit on outstanding requests, at which frames are held back
-        self._trust, self._door = Trust.of(trust), door
+        self._trust, self._acceptor = Trust.of(trust), acceptor
         self._handshake = Handshake(self._trust, info, token=token)
-        self._counts = door.counts if door is not None else Counts()
+        self._counts = acceptor.counts if acceptor is not None else Counts()
         self._tls: Tls | None = None
         self._write: Callable[[bytes], object] | None = None  # None before the connection is made and after it closes
         self._early_bytes = 0  # bytes received before authentication
@@ -166,18 +166,18 @@ class Connection(asyncio.Protocol):
         self._gathered = bytearray()  # frames batched for the next write (rule 8)
         self._was_concurrent = False  # whether the last request overlapped another; if so, the next one is batched too
         self._has_more = False  # whether more data follows the frame being handled
-        self._turn_is_over = False
+        self._must_yield = False
         self._is_behind = False  # buffered frames are waiting for the next loop iteration
         self._is_held = False  # buffered frames are held back (rule 7)
         self._is_paused = False  # between `pause_reading` and `resume_reading`
         self._requests: dict[int, tuple[asyncio.Future[Any], MessageType, float]] = {}  # by request id: future, type, deadline
         self._late = Timer(self._fail_late_requests)
-        self._unread: bytearray | None = None  # data received before `greet`, or while `_aside` is working
-        self._aside: Executor | None = None
+        self._unread: bytearray | None = None  # data received before `greet`, or while `_tls_executor` is working
+        self._tls_executor: Executor | None = None
         self._ids = itertools.count(1)
         self._drained: asyncio.Future[None] | None = None
         self._reason = ""
-        self._timer = self._loop.call_later(limits.handshake_timeout_ms / 1000, self._handshake_is_late)
+        self._timer = self._loop.call_later(limits.handshake_timeout_ms / 1000, self._on_handshake_timeout)
 
     @property
     def machine(self) -> str:
@@ -240,7 +240,7 @@ class Connection(asyncio.Protocol):
         """Add `answers`, which may be negative, to the count of the peer's outstanding requests (rule 7)."""
         self._owed += answers
         if self._is_held and answers < 0 and self._owed == self.answers_max - 1:
-            self._loop.call_soon(self._go_on)
+            self._loop.call_soon(self._resume_frames)
 
     async def request(self, message_type: MessageType, *items: Any, timeout_ms: int | None = None) -> Any:
         """Send a request and return its response.
@@ -288,21 +288,21 @@ class Connection(asyncio.Protocol):
                 self._drained = self._loop.create_future()
             await asyncio.shield(self._drained)
 
-    def end_turn(self) -> None:
+    def yield_to_loop(self) -> None:
         """Defer the peer's remaining messages to the next loop iteration. Call it after an expensive message."""
-        self._turn_is_over = True
+        self._must_yield = True
 
     def pause_reading(self) -> None:
         """Stop reading until `resume_reading`. The socket buffers then fill up, which blocks the peer."""
         self._is_paused = True
-        self._read_or_not()
+        self._update_reading()
 
     def resume_reading(self) -> None:
         """Resume reading after `pause_reading`."""
         self._is_paused = False
-        self._read_or_not()
+        self._update_reading()
 
-    def _read_or_not(self) -> None:
+    def _update_reading(self) -> None:
         transport = self._transport
         if transport is None or self.closed:
             return
@@ -337,11 +337,11 @@ class Connection(asyncio.Protocol):
             transport.close()
             return
         self._unread = bytearray()
-        self.greet() if self._door is None else self._door.came(self)
+        self.greet() if self._acceptor is None else self._acceptor.accepted(self)
 
-    def greet(self, aside: Executor | None = None) -> None:
-        """Start the handshake. If `aside` is given, the TLS handshake runs there instead of blocking the loop for 5 ms."""
-        self._aside = aside
+    def greet(self, tls_executor: Executor | None = None) -> None:
+        """Start the handshake. If `tls_executor` is given, the TLS handshake runs there instead of blocking the loop for 5 ms."""
+        self._tls_executor = tls_executor
         transport, unread, self._unread = self._transport, self._unread, None
         assert transport is not None
         self._write, trust, accepts = transport.write, self._trust, self._handshake.accepting
@@ -379,7 +379,7 @@ class Connection(asyncio.Protocol):
             if used < len(data) and not self.closed:
                 self._buffer += data[used:]
         if self._is_behind:
-            self._read_or_not()
+            self._update_reading()
 
     def _prepared(self, _: object) -> None:
         unread, self._unread = self._unread, None
@@ -393,9 +393,9 @@ class Connection(asyncio.Protocol):
                 self._early_bytes += len(data)
                 if self._early_bytes > self._limits.stranger_bytes_max:
                     raise ProtocolError("the handshake has too many bytes")
-                if self._aside is not None and data and tls.shakes_hands:
+                if self._tls_executor is not None and data and tls.is_handshaking:
                     self._unread = bytearray()
-                    work = self._loop.run_in_executor(self._aside, tls.prepare, data)
+                    work = self._loop.run_in_executor(self._tls_executor, tls.prepare, data)
                     work.add_done_callback(self._prepared)
                     self.authenticated.add_done_callback(lambda _: work.cancel())
                     return b""
@@ -413,12 +413,12 @@ class Connection(asyncio.Protocol):
         if self.closed or used:  # copy instead of resizing, since an exception or a profiler may still hold a view
             self._buffer = bytearray() if self.closed else self._buffer[used:]
 
-    def _go_on(self) -> None:
+    def _resume_frames(self) -> None:
         """Handle the frames left over from the previous loop iteration."""
         self._is_behind = self._is_held = False
         if not self.closed:
             self._take_buffered()
-            self._read_or_not()
+            self._update_reading()
 
     def connection_lost(self, error: Exception | None) -> None:
         self._end(self._reason or (f"lost: {error}" if error else "the peer closed it"))
@@ -430,14 +430,14 @@ class Connection(asyncio.Protocol):
         self.writable = True
         self._wake_writers()
         if self._is_held:
-            self._loop.call_soon(self._go_on)
+            self._loop.call_soon(self._resume_frames)
 
     # ------------------------------------------------------------------ receiving frames
 
     def _take(self, view: memoryview) -> int:
         """Handle the complete frames in `view`, within the limits of one loop iteration, and return the bytes consumed."""
         offset, size = 0, len(view)
-        self._turn_is_over = False
+        self._must_yield = False
         frames_left, turn_bytes = self._limits.turn_frames_max, self._limits.turn_bytes
         try:
             while size - offset >= PREFIX_BYTES and not self.closed:
@@ -448,12 +448,12 @@ class Connection(asyncio.Protocol):
                     raise ProtocolError(f"a frame of {length} bytes: {self._bytes_max} at most")
                 start = offset + PREFIX_BYTES
                 end = start + length
-                # After `end_turn`, even a partial frame pauses reading. Otherwise uvloop would read up to 8 MB more.
-                if size < end and not self._turn_is_over:
+                # After `yield_to_loop`, even a partial frame pauses reading. Otherwise uvloop would read up to 8 MB more.
+                if size < end and not self._must_yield:
                     break
-                if offset >= turn_bytes or not frames_left or self._turn_is_over:
+                if offset >= turn_bytes or not frames_left or self._must_yield:
                     self._is_behind = True
-                    self._loop.call_soon(self._go_on)
+                    self._loop.call_soon(self._resume_frames)
                     break
                 if (self._owed or not self.writable or self.principal is not None) and self._holds_back():
                     break
@@ -463,8 +463,8 @@ class Connection(asyncio.Protocol):
                     raise ProtocolError("a frame fails its CRC")
                 offset = end
                 try:
-                    is_believed = self.version and self.principal is None
-                    message = _unpack(payload, strict_map_key=False) if is_believed else self._unpack_warily(payload)
+                    is_trusted = self.version and self.principal is None
+                    message = _unpack(payload, strict_map_key=False) if is_trusted else self._unpack_untrusted(payload)
                 except (ValueError, TypeError, msgpack.exceptions.UnpackException) as error:
                     raise ProtocolError(f"a frame is not msgpack: {type(error).__name__}: {error}") from None
                 if type(message) is not list or not message or (type(message[0]) is not int and message[0] != b"TRLG"):
@@ -485,7 +485,7 @@ class Connection(asyncio.Protocol):
             self._flush()
         return offset
 
-    def _unpack_warily(self, payload: memoryview) -> Any:
+    def _unpack_untrusted(self, payload: memoryview) -> Any:
         """Unpack untrusted data. msgpack preallocates arrays by their declared length, and map keys may collide."""
         whole = msgpack.Unpacker(read_size=len(payload) + 1, max_buffer_size=len(payload) + 1)
         whole.feed(payload)
@@ -495,15 +495,15 @@ class Connection(asyncio.Protocol):
     def _holds_back(self) -> bool:
         """Return whether the next frame must be held back (rule 7), and if so, record that it is."""
         loop = self._loop
-        if self._door is None:
+        if self._acceptor is None:
             return False
         if self.writable and self._owed < self.answers_max:
             if self.principal is None:
                 return False
             if not (wait_s := self.principal.budget.wait_s(loop.time())):
-                self._turn_is_over = True  # charge the budget for this frame before handling the next
+                self._must_yield = True  # charge the budget for this frame before handling the next
                 return False
-            loop.call_later(wait_s + 0.001, self._go_on)
+            loop.call_later(wait_s + 0.001, self._resume_frames)
         self._is_behind = self._is_held = True
         self._counts.held_back += 1
         return True
@@ -548,11 +548,13 @@ class Connection(asyncio.Protocol):
     # ------------------------------------------------------------------ the handshake
 
     def _shake_hands(self, message: list[Any]) -> None:
-        handshake, door, limits = self._handshake, self._door, self._limits
+        handshake, acceptor, limits = self._handshake, self._acceptor, self._limits
         try:
             if self.version:
-                handshake.take_again(message, self.send, self.peer)
-            elif not handshake.take(message, self.send, self.peer, lambda: door.why_not(self) if door is not None else ""):
+                handshake.reauthenticate(message, self.send, self.peer)
+            elif not handshake.take(
+                message, self.send, self.peer, lambda: acceptor.refusal_reason(self) if acceptor is not None else ""
+            ):
                 return
         except (NotAuthorized, Unavailable) as error:
             self._fail_authentication(error)
@@ -567,24 +569,24 @@ class Connection(asyncio.Protocol):
         )
         if not self.authenticated.done():  # the waiter may have cancelled it
             self.authenticated.set_result(None)
-        if door is not None:
-            self._on_message = door.let_in(self)
-            self._turn_is_over = self.principal is not None
+        if acceptor is not None:
+            self._on_message = acceptor.admit(self)
+            self._must_yield = self.principal is not None
 
     def check_token(self, tokens: list[str]) -> None:
         """Challenge the peer again if its token has expired or been retired. `tokens` are the current system tokens."""
         if self._timer.cancelled() and self._handshake.has_ended(tokens):
-            self._timer = self._loop.call_later(self._limits.handshake_timeout_ms / 1000, self._handshake_is_late)
+            self._timer = self._loop.call_later(self._limits.handshake_timeout_ms / 1000, self._on_handshake_timeout)
             self.send(self._handshake.challenge())
 
     def _fail(self, error: TrilogueError) -> None:
         # A refused connector raises the error, so it need not log it as well.
-        if self._door is not None or isinstance(error, ProtocolError):
+        if self._acceptor is not None or isinstance(error, ProtocolError):
             logger.warning("connection with %s ended: %s", self.peer, error)
         self._fail_authentication(type(error)(*error.args))  # drop the traceback, which keeps all buffers alive
         self.close(str(error))
 
-    def _handshake_is_late(self) -> None:
+    def _on_handshake_timeout(self) -> None:
         self._fail_authentication(Unavailable(f"{self.peer} did not finish the handshake: is it a trilogue actor?"))
         self.close("the handshake took too long")
 

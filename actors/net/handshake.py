@@ -70,10 +70,10 @@ class Handshake:
         """Return the acceptor's first message."""
         return [b"TRLG", self.version, self._nonce]
 
-    def take(self, message: list[Any], send: Send, peer: str, why_not: Callable[[], str] = str) -> bool:
+    def take(self, message: list[Any], send: Send, peer: str, refusal_reason: Callable[[], str] = str) -> bool:
         """Handle the next message from `peer` and send the response. Return True once the peer is authenticated.
 
-        Before its verdict, an acceptor calls `why_not`, which may return a reason to reject an authenticated peer. Raises
+        Before its verdict, an acceptor calls `refusal_reason`, which may return a reason to reject an authenticated peer. Raises
         `ProtocolError`, `NotAuthorized`, `VersionMismatch` (on the connector), or `Unavailable` if a side rejects the
         connection.
         """
@@ -83,7 +83,7 @@ class Handshake:
             case [MessageType.GOODBYE, str(text)]:
                 raise Unavailable(f"{peer} does not take this connection: {text}")
         if self.accepting:
-            self._on_answer(message, send, peer, why_not)
+            self._on_answer(message, send, peer, refusal_reason)
             return True
         if self._peer_nonce:
             self._on_verdict(message)
@@ -95,7 +95,7 @@ class Handshake:
         """Return whether the peer's token has expired or derives from none of `tokens`. For the acceptor only."""
         return self._token not in tokens or _has_expired(self.rights)
 
-    def take_again(self, message: list[Any], send: Send, peer: str) -> None:
+    def reauthenticate(self, message: list[Any], send: Send, peer: str) -> None:
         """Handle a reauthentication message (rule 6). Raises `NotAuthorized` or `ProtocolError`."""
         if not self.accepting:
             self._token = ""
@@ -120,7 +120,7 @@ class Handshake:
             case _:
                 raise ProtocolError("the peer's first frame is not a trilogue challenge")
 
-    def _on_answer(self, message: list[Any], send: Send, peer: str, why_not: Callable[[], str]) -> None:
+    def _on_answer(self, message: list[Any], send: Send, peer: str, refusal_reason: Callable[[], str]) -> None:
         """Verify the connector's proof and send the acceptor's own."""
         try:
             self._token, self.rights, own_proof = self._proved(message)
@@ -129,7 +129,7 @@ class Handshake:
         except NotAuthorized as error:
             send([1, str(error)])
             raise ProtocolError("a connection with a wrong token" if str(error) == WRONG_TOKEN else str(error)) from None
-        if reason := why_not():
+        if reason := refusal_reason():
             raise ProtocolError(reason)
         self.version = min(message[1], self.version)
         send([0, own_proof, self._info])

@@ -1,6 +1,6 @@
 """Listens on an address and admits only authenticated peers. Rules:
 
-1. Unauthenticated connections (`_strangers`) never displace others: above their limit, the oldest one from the host with the
+1. Unauthenticated connections (`_unauthenticated`) never displace others: above their limit, the oldest one from the host with the
    most is closed. TLS handshakes are expensive, so a host whose handshakes fail repeatedly is *suspect*: its new handshakes
    start one every `suspect_gap_ms`, in a thread. If authenticated peers share its address, a connection waits behind at most
    `suspects_max` others.
@@ -47,17 +47,17 @@ class Server:
         self.address = ""
         self.connections: set[Connection] = set()
         self.counts = Counts()
-        self._strangers: dict[str, dict[Connection, None]] = {}  # unauthenticated connections by host, oldest first
-        self._stranger_count = 0
+        self._unauthenticated: dict[str, dict[Connection, None]] = {}  # unauthenticated connections by host, oldest first
+        self._unauthenticated_count = 0
         self._failed_upto_s: dict[str, float] = {}  # end of each host's penalty; a failure adds `failure_ms`
         self._suspects: dict[Connection, None] = {}  # connections from suspect hosts that await their handshake
-        self._aside = ThreadPoolExecutor(1, thread_name_prefix="trilogue-handshakes")
+        self._tls_executor = ThreadPoolExecutor(1, thread_name_prefix="trilogue-handshakes")
         self._greeting = Timer(self._greet_suspect)
         self._principals: dict[str, Principal] = {}
         self._trust, self._info, self._limits = Trust.of(trust), info, limits
         self._on_message, self._on_opened, self._on_closed = on_message, on_opened, on_closed
         self._server: asyncio.Server | None = None
-        self._timer = Timer(self._look_at_tokens)
+        self._timer = Timer(self._check_tokens)
 
     async def listen(self, address: str) -> None:
         """Bind to "host:port" (port 0 selects a free port). Raises `OSError` if the port is in use."""
@@ -76,35 +76,35 @@ class Server:
         self._greeting.stop()
         if self._server is not None:
             self._server.close()
-        for connection in [*self.connections, *(one for some in self._strangers.values() for one in some)]:
+        for connection in [*self.connections, *(one for some in self._unauthenticated.values() for one in some)]:
             connection.close("this actor is shutting down")
 
     def status(self) -> dict[str, Any]:
         """Return the server's fields of the actor's status."""
         tls = "mutual" if self._trust.tls and self._trust.mutual else "on" if self._trust.tls else "off"
-        guard = {"tls": tls, "tokens": len(self._trust.tokens()), "strangers": self._stranger_count}
+        guard = {"tls": tls, "tokens": len(self._trust.tokens()), "strangers": self._unauthenticated_count}
         return {"address": self.address, "connections": len(self.connections), **guard, "counts": self.counts.status()}
 
     # ------------------------------------------------------------------ called by its connections (`ConnectionAcceptor`)
 
-    def came(self, connection: Connection) -> None:
+    def accepted(self, connection: Connection) -> None:
         """Register a new unauthenticated connection, and start or queue its handshake (rule 1)."""
         limits = self._limits
-        self._strangers.setdefault(connection.machine, {})[connection] = None
-        self._stranger_count += 1
+        self._unauthenticated.setdefault(connection.machine, {})[connection] = None
+        self._unauthenticated_count += 1
         failed_s = self._failed_upto_s.get(connection.machine, 0.0) - asyncio.get_running_loop().time()
         if not self._trust.tls or failed_s <= limits.suspect_ms / 1000:
             connection.greet()
         elif len(self._suspects) >= limits.suspects_max and any(one.machine == connection.machine for one in self.connections):
-            connection.greet(self._aside)
+            connection.greet(self._tls_executor)
         else:
             self._suspects[connection] = None
             self._greeting.after(limits.suspect_gap_ms / 1000)
-        if self._stranger_count > limits.strangers_max:
-            most = max(self._strangers.values(), key=len)
+        if self._unauthenticated_count > limits.strangers_max:
+            most = max(self._unauthenticated.values(), key=len)
             next(iter(most)).close("too many connections have not proved a token")
 
-    def why_not(self, connection: Connection) -> str:
+    def refusal_reason(self, connection: Connection) -> str:
         """Return the connection limit that this authenticated peer would exceed, as a message, or "" if there is none."""
         rights, most = connection.rights, self._limits.connections_max
         if rights is not None:
@@ -114,9 +114,9 @@ class Server:
                 return f"{rights.name} has its {rights.connections_max} connections here: close some, or share one client"
         return f"over {most} connections here" if len(self.connections) >= most else ""
 
-    def let_in(self, connection: Connection) -> OnMessage:
+    def admit(self, connection: Connection) -> OnMessage:
         """Admit an authenticated connection and return its message handler."""
-        self._forget_stranger(connection)
+        self._forget_unauthenticated(connection)
         self.connections.add(connection)
         if (rights := connection.rights) is not None:
             new = Principal(Budget(self._limits), set(), asyncio.Semaphore(self._limits.principal_turns_max))
@@ -134,8 +134,8 @@ class Server:
             if connection.principal is not None:
                 connection.principal.connections.discard(connection)
             self._on_closed(connection, reason)
-        elif connection in self._strangers.get(connection.machine, ()):
-            self._forget_stranger(connection)
+        elif connection in self._unauthenticated.get(connection.machine, ()):
+            self._forget_unauthenticated(connection)
             self._suspects.pop(connection, None)
             self._count_failure(connection.machine)
 
@@ -151,13 +151,13 @@ class Server:
         if self._suspects:
             del self._suspects[connection := next(iter(self._suspects))]
             self._greeting.after(self._limits.suspect_gap_ms / 1000)
-            connection.greet(self._aside)
+            connection.greet(self._tls_executor)
 
-    def _forget_stranger(self, connection: Connection) -> None:
-        del self._strangers[connection.machine][connection]
-        self._stranger_count -= 1
-        if not self._strangers[connection.machine]:
-            del self._strangers[connection.machine]
+    def _forget_unauthenticated(self, connection: Connection) -> None:
+        del self._unauthenticated[connection.machine][connection]
+        self._unauthenticated_count -= 1
+        if not self._unauthenticated[connection.machine]:
+            del self._unauthenticated[connection.machine]
 
     # ------------------------------------------------------------------ rights and tokens
 
@@ -176,7 +176,7 @@ class Server:
         else:
             raise ProtocolError(refusal)
 
-    def _look_at_tokens(self) -> None:
+    def _check_tokens(self) -> None:
         tokens, now_s = self._trust.tokens(), asyncio.get_running_loop().time()
         for connection in [*self.connections]:
             connection.check_token(tokens)

@@ -62,7 +62,7 @@ class Tls:
             self._write(self._out.read())
 
     @property
-    def shakes_hands(self) -> bool:
+    def is_handshaking(self) -> bool:
         """Whether the TLS handshake is still in progress."""
         return self._early is not None
 

@@ -84,8 +84,8 @@ def new_token(system_token: str, rights: Rights) -> str:
     trust = Trust(system_token)
     trust.need_all_rights("make tokens")
     rights = check_rights(rights)
-    said = {one.name: value for one in fields(rights) if (value := getattr(rights, one.name)) != one.default}
-    grant = base64.urlsafe_b64encode(json.dumps(said, separators=(",", ":")).encode()).decode().rstrip("=")
+    values = {one.name: value for one in fields(rights) if (value := getattr(rights, one.name)) != one.default}
+    grant = base64.urlsafe_b64encode(json.dumps(values, separators=(",", ":")).encode()).decode().rstrip("=")
     if len(grant) > GRANT_BYTES_MAX:
         raise UsageError(f"these rights take {len(grant)} bytes, {GRANT_BYTES_MAX} at most: use patterns, such as room-*")
     return f"{PREFIX}{grant}.{secret_of(trust.tokens()[0], grant)}"

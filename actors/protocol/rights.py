@@ -68,8 +68,8 @@ class Rights:
             case [MessageType.WRITE, _, [*runs]]:
                 return next(filter(None, map(self.run_refusal, runs)), "")
             case [MessageType.RELAY, _, item]:
-                relay = mutation_of(item, DEFAULT_LIMITS)
-                return self.relay_refusal(relay, sender_of(relay.sender_id))
+                mutation = mutation_of(item, DEFAULT_LIMITS)
+                return self.relay_refusal(mutation, sender_of(mutation.sender_id))
             case [MessageType.HOLDERS, *_]:
                 return "" if self.read else self._may_not("read", "--read")
             case [MessageType.SESSIONS, *_] | [MessageType.EDITS, _, _, _, _, _, int()]:
@@ -92,14 +92,14 @@ class Rights:
         """Return why the principal may not write to `session` as `sender`, or "" if it may."""
         return self._refusal("write", [session]) or self._sender_refusal(sender)
 
-    def relay_refusal(self, relay: Mutation, sender: str) -> str:
+    def relay_refusal(self, mutation: Mutation, sender: str) -> str:
         """Return why the mutation is forbidden, or "" if allowed. The SessionActor checks who owns a replaced message."""
-        session = relay.session
-        if relay.action == LOOK:
+        session = mutation.session
+        if mutation.action == LOOK:
             return self._refusal("read", [session])
-        if relay.action == DELETE or (relay.action == REPLACE and relay.of_anyone):
+        if mutation.action == DELETE or (mutation.action == REPLACE and mutation.of_anyone):
             return self._refusal("trim", [session]) or self._sender_refusal(sender)
-        return self.write_refusal(session, sender) or (self._refusal("trim", [session]) if relay.closes else "")
+        return self.write_refusal(session, sender) or (self._refusal("trim", [session]) if mutation.closes else "")
 
     def may(self, what: str) -> Callable[[str], object]:
         """Return a predicate that tests whether the principal may "read", "write" or "trim" (`what`) a given session."""

@@ -140,8 +140,8 @@ class RegisterClient:
 
     async def adopt(self, voter_set: VoterSet) -> None:
         """Adopt a rescue's voter set, and send it to all its stores. Raises `Unavailable` if any does not respond."""
-        told = await self.tell(voter_set, voter_set.acceptors)
-        if missing := sorted(set(voter_set.acceptors) - told):
+        responses = await self.tell(voter_set, voter_set.acceptors)
+        if missing := sorted(set(voter_set.acceptors) - responses):
             reasons = ", ".join(f"{name} ({self._problems.get(name, 'not connected')})" for name in missing)
             raise Unavailable(f"the new voter set could not be sent to {reasons}: run it again")
         self._voter_sets.learn(voter_set)
@@ -283,9 +283,9 @@ class RegisterClient:
 
     async def _learn(self, names: Iterable[str], number: int) -> dict[str, str]:
         """Request and cache voter set `number` (0 for the newest) from these stores. Return acceptor ids by store name."""
-        told = await self._of_each(names, MessageType.VOTER_SET, *([number] if number else []))
+        responses = await self._of_each(names, MessageType.VOTER_SET, *([number] if number else []))
         acceptors: dict[str, str] = {}
-        for name, answer in told.items():
+        for name, answer in responses.items():
             match answer:
                 case [str(acceptor), 0, {}] if acceptor:
                     acceptors[name] = acceptor
@@ -305,15 +305,15 @@ class RegisterClient:
         connections = {name: c for name in names if (c := self._connection_of(name)) is not None and not c.closed}
         work = (self._request(connection, message_type, *items) for connection in connections.values())
         answers = await asyncio.gather(*work, return_exceptions=True)
-        told: dict[str, Any] = {}
+        responses: dict[str, Any] = {}
         for name, answer in zip(connections, answers, strict=True):
             if isinstance(answer, Unavailable | Refused):
                 self._problems[name] = str(answer)
             elif isinstance(answer, BaseException):
                 raise answer
             else:
-                told[name] = answer
-        return told
+                responses[name] = answer
+        return responses
 
     async def _find_or_found(self) -> VoterSet:
         """Try once to discover a voter set or to create voter set 1 (rule 3). Raises `Unavailable`."""
@@ -346,7 +346,7 @@ class RegisterClient:
         if isinstance(outcome, VersionConflict):
             assert outcome.data is not None
             chosen = decode_voter_set(outcome.data)
-        await self._tell(present, chosen)
+        await self._announce(present, chosen)
         self._voter_sets.learn(chosen)
         await self._move_keys(keys)
         return chosen
@@ -362,7 +362,7 @@ class RegisterClient:
 
         return await self._until_done(once)
 
-    async def _tell(self, present: VoterSet, chosen: VoterSet) -> None:
+    async def _announce(self, present: VoterSet, chosen: VoterSet) -> None:
         """Notify the acceptors of both voter sets until a majority of the new set confirms. The rest learn it by rule 4."""
         names = list(dict.fromkeys([*chosen.acceptors, *present.acceptors]))
 

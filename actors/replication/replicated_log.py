@@ -90,7 +90,7 @@ class ReplicatedLog:
         self._requests: StoreRequests | None = None
         self._log: LogWriter | None = None
         self._logged: object = None  # the partition record that was last logged
-        self._refilling: set[str] = set()  # stores whose corrupt frames are being backfilled
+        self._backfilling: set[str] = set()  # stores whose corrupt frames are being backfilled
         self._resting: asyncio.Future[None] | None = None  # completing it wakes an idle log
         self._awake = AwakeTime(_now_ms(), config.limits.writer_ping_ms)
         self._began_ms = self._awake.ms
@@ -186,11 +186,11 @@ class ReplicatedLog:
         return self._log.spares if self._log is not None else []
 
     @property
-    def troubles(self) -> dict[str, str]:
+    def problems(self) -> dict[str, str]:
         """A description of each store's current problem, by store name."""
         names = {member.key: member.name for member in self._links.members}
-        troubles = self._log.troubles if self._log is not None else {}
-        return {names.get(key, key): text for key, text in troubles.items()}
+        problems = self._log.problems if self._log is not None else {}
+        return {names.get(key, key): text for key, text in problems.items()}
 
     @property
     def ranges(self) -> list[tuple[int, list[str]]]:
@@ -338,9 +338,9 @@ class ReplicatedLog:
         if self._log is not None:
             self.machines = self._log.machines
             if self._log.record is not self._logged:
-                self._log_members(self._log)
+                self._log_replicas(self._log)
 
-    def _log_members(self, log: LogWriter) -> None:
+    def _log_replicas(self, log: LogWriter) -> None:
         self._logged = log.record
         about.update(partition=self.partition, epoch=self.epoch)
         filling = "; older frames are being copied" if len(log.record.ranges) > 1 else ""
@@ -358,7 +358,7 @@ class ReplicatedLog:
         limits = self._limits
         due, last_index = 0.0, 0
         while attempt is self._attempt:
-            self._tell_time(attempt)
+            self._send_tick(attempt)
             self._note()
             log, now = self._log, time.monotonic()
             if log is None:
@@ -373,7 +373,7 @@ class ReplicatedLog:
             if not rests or not await self._rest(aligned_delay_s(limits.writer_rest_ping_ms / 1000)):
                 await asyncio.sleep(limits.tick_ms / 1000)
 
-    def _tell_time(self, attempt: PartitionWriter) -> None:
+    def _send_tick(self, attempt: PartitionWriter) -> None:
         self._awake.pass_to(_now_ms())
         self.answered(attempt, WriterTickEvent(self._awake.ms - self._began_ms))
 
@@ -389,14 +389,14 @@ class ReplicatedLog:
         resting, self._resting = self._resting, None
         if resting is not None and self._attempt is not None:
             resting.set_result(None)
-            self._tell_time(self._attempt)
+            self._send_tick(self._attempt)
 
     def _send_heartbeats(self, log: LogWriter) -> None:
-        warm = self._kept_ready(log)
+        warm = self._warm_stores(log)
         for key, connection in self._links.by_key.items():
             connection.send([HEARTBEAT, self.partition, log.epoch, self.writer, key in warm])
 
-    def _kept_ready(self, log: LogWriter) -> list[str]:
+    def _warm_stores(self, log: LogWriter) -> list[str]:
         """Return the stores that keep their index up to date for the next writer, whose `ask` queries the first one. They are
         on two machines, because one machine may be lost together with this writer."""
         links, first_on = self._links.by_key, dict[str, str]()
@@ -405,14 +405,14 @@ class ReplicatedLog:
                 first_on.setdefault(links[key].machine, key)
         return [*first_on.values()][:2]
 
-    async def _refill(self, store: str) -> None:
+    async def _backfill_damage(self, store: str) -> None:
         """Backfill a store's corrupt frames from the other stores."""
         requests, log = self._requests, self._log
         if requests is not None and log is not None:
             with contextlib.suppress(Unavailable, Refused, KeyError):
                 await requests.refill(store, 1, [key for key in self._links.by_key if key != store])
         await asyncio.sleep(self._limits.refill_again_ms / 1000)
-        self._refilling.discard(store)
+        self._backfilling.discard(store)
 
     # ------------------------------------------------------------------ frames
 
@@ -442,9 +442,9 @@ class ReplicatedLog:
                 if code == Code.FULL:
                     self._links.drop(store, text)
             case [MessageType.BAD_FRAMES, int()]:
-                if store not in self._refilling:
-                    self._refilling.add(store)
-                    spawn(self._refill(store), "backfill of corrupt frames")
+                if store not in self._backfilling:
+                    self._backfilling.add(store)
+                    spawn(self._backfill_damage(store), "backfill of corrupt frames")
             case _:
                 raise ProtocolError(f"{store} sent a message of unknown shape")
 

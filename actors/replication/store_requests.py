@@ -112,34 +112,34 @@ class StoreRequests:
                 work = self._ask_store(effect)
         spawn(work, type(effect).__name__)
 
-    def _goes_on(self) -> bool:
+    def _is_current(self) -> bool:
         return self._owner.is_current(self._attempt)
 
-    def _tell(self, event: Any) -> None:
+    def _notify(self, event: Any) -> None:
         self._owner.answered(self._attempt, event)
 
     # ------------------------------------------------------------------ requests to the register
 
     async def _read_record(self) -> None:
         key = record_key(self._order.partition)
-        if (found := await self._answer_of_register(lambda: self._register.read(key))) is not None:
+        if (found := await self._register_response(lambda: self._register.read(key))) is not None:
             self._owner.reached("record")
             record = decode_record(found.data) if found.data is not None else None
-            self._tell(RecordReadEvent(found.version, record))
+            self._notify(RecordReadEvent(found.version, record))
 
     async def _compare_and_set(self, wanted: WriteRecordEffect) -> None:
         key, data = record_key(self._order.partition), encode_record(wanted.record)
-        outcome = await self._answer_of_register(lambda: self._register.compare_and_set(key, wanted.version, data))
+        outcome = await self._register_response(lambda: self._register.compare_and_set(key, wanted.version, data))
         if outcome is not None:
             self._owner.reached("claimed")
             other = "" if isinstance(outcome, ValueWritten) else "another writer has changed the partition record"
-            self._tell(RecordWriteResultEvent(outcome.version, other))
+            self._notify(RecordWriteResultEvent(outcome.version, other))
 
-    async def _answer_of_register(self, ask: Callable[[], Awaitable[Answer]]) -> Answer | None:
+    async def _register_response(self, ask: Callable[[], Awaitable[Answer]]) -> Answer | None:
         """Retry `ask` until it gets a response (rule 2). Return None if this attempt is no longer active."""
 
         async def once() -> Answer | None:
-            return await ask() if self._goes_on() else None
+            return await ask() if self._is_current() else None
 
         return await retry_until(math.inf, once, lambda error: self._owner.waits(str(error)))
 
@@ -151,7 +151,7 @@ class StoreRequests:
         event: Any = None
         try:
             if connection is not None:
-                event = await self._asked(effect, key, connection)
+                event = await self._send_request(effect, key, connection)
         except Refused as refusal:
             event = (
                 FenceRefusedEvent(key, refusal.text)
@@ -168,9 +168,9 @@ class StoreRequests:
         if event is None and isinstance(effect, Fetch):
             event = FramesFetchedEvent([])
         if event is not None:
-            self._tell(event)
+            self._notify(event)
 
-    async def _asked(self, effect: Any, key: str, connection: Connection) -> Any:
+    async def _send_request(self, effect: Any, key: str, connection: Connection) -> Any:
         partition = self._order.partition
         match effect:
             case Inspect():
@@ -199,7 +199,7 @@ class StoreRequests:
             logger.warning("partition %d: frames cannot be copied to %s: %s", self._order.partition, order.store, error)
         if base > order.first:
             await asyncio.sleep(self._limits.store_again_ms / 1000)
-        self._tell(BackfillDoneEvent(order.number, order.store, base))
+        self._notify(BackfillDoneEvent(order.number, order.store, base))
 
     async def refill(self, store: str, first: int, sources: Iterable[str]) -> int:
         """Copy the store's missing frames from `first` on, and return the index from which its log is complete.
@@ -210,14 +210,14 @@ class StoreRequests:
         sources = list(sources)
         base, index, crc = await target.request(MessageType.LACKS, partition)
         clock, limits, are_small = asyncio.get_running_loop().time, self._limits, False
-        while index >= first > 0 and self._goes_on():
+        while index >= first > 0 and self._is_current():
             began_s, committed = clock(), self._committed()
             frame = fetched.pop((index, crc), None) or await self._fetch(index, crc, first, sources, fetched, are_small)
             frame = frame or await self._replaced(index, crc, store)
             if frame is None:
                 break
             self.stuck = ""
-            lacked, frames = (index, crc), self._with_those_below(frame, fetched)
+            lacked, frames = (index, crc), self._with_predecessors(frame, fetched)
             writer = self._attempt.epoch, self._order.writer
             base, index, crc = await target.request(MessageType.FILL, partition, *writer, frames)
             if (index, crc) == lacked:
@@ -237,7 +237,7 @@ class StoreRequests:
         log = self._attempt.log
         return log is not None and log.committed > committed_before and bool(log.whole)
 
-    def _with_those_below(self, frame: bytes, fetched: dict[tuple[int, int], bytes]) -> list[bytes]:
+    def _with_predecessors(self, frame: bytes, fetched: dict[tuple[int, int], bytes]) -> list[bytes]:
         """Return `frame` and as many fetched predecessors as fit in one write, since each write costs the store a sync."""
         frames, room = [frame], self._limits.frame_bytes_target - len(frame)
         while True:

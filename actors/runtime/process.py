@@ -28,7 +28,7 @@ THREAD_SWITCH_S = 0.0005
 NEW_OBJECTS_MAX = 50_000  # allocations between garbage collections
 BUSY_NEW_OBJECTS_MAX = 500_000  # allocations between garbage collections while the process is busy
 BUSY_CORES = 0.1  # CPU use, in cores, above which a process is busy
-BUSY_LOOK_S = 5.0  # interval over which CPU use is averaged
+BUSY_WINDOW_S = 5.0  # interval over which CPU use is averaged
 REUSED_BUFFER_BYTES_MAX = 8 * 1024 * 1024
 FREE_HEAP_BYTES_MAX = 16 * 1024 * 1024  # Free memory at the top of a heap beyond this is returned to the kernel.
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # These parameters are defined in glibc's malloc.h.
@@ -102,6 +102,6 @@ async def defer_collections() -> None:
     """
     while True:
         used_s = time.process_time()
-        await asyncio.sleep(aligned_delay_s(BUSY_LOOK_S))
-        is_busy = time.process_time() - used_s > BUSY_CORES * BUSY_LOOK_S
+        await asyncio.sleep(aligned_delay_s(BUSY_WINDOW_S))
+        is_busy = time.process_time() - used_s > BUSY_CORES * BUSY_WINDOW_S
         gc.set_threshold(BUSY_NEW_OBJECTS_MAX if is_busy else NEW_OBJECTS_MAX)

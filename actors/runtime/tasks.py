@@ -68,12 +68,12 @@ class Tasks:
 
 
 class Timer:
-    """Calls `ring` once, at the earliest time set since the timer last fired."""
+    """Calls `callback` once, at the earliest time set since the timer last fired."""
 
-    __slots__ = ("_handle", "_ring", "_when")
+    __slots__ = ("_callback", "_handle", "_when")
 
-    def __init__(self, ring: Callable[[], object]) -> None:
-        self._ring, self._when = ring, 0.0
+    def __init__(self, callback: Callable[[], object]) -> None:
+        self._callback, self._when = callback, 0.0
         self._handle: asyncio.TimerHandle | None = None
 
     def at(self, when: float) -> None:
@@ -81,7 +81,7 @@ class Timer:
         if self._handle is None or when < self._when:
             self.stop()
             self._when = when
-            self._handle = asyncio.get_running_loop().call_at(when, self._go)
+            self._handle = asyncio.get_running_loop().call_at(when, self._fire)
 
     def after(self, seconds: float) -> None:
         """Fire in `seconds`, unless the timer is already set to an earlier time."""
@@ -98,6 +98,6 @@ class Timer:
         """Whether the timer is pending."""
         return self._handle is not None
 
-    def _go(self) -> None:
+    def _fire(self) -> None:
         self._handle = None
-        self._ring()
+        self._callback()

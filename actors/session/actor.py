@@ -121,7 +121,7 @@ class SessionActor:
         self._open = False
         self._lease_ends_s = 0.0  # Until this loop time, the previous writer may still serve reads from its cache.
         self._waiting_text = SPARE
-        self._why_not_taken = ""  # why the last takeover failed
+        self._takeover_failure = ""  # why the last takeover failed
         self._paused = False
         self._cut = guarded(self._cut_now)
         self._cut_is_due = False
@@ -152,14 +152,14 @@ class SessionActor:
             "niceness": os.nice(0),
             **self._server.status(),
             "state": self._state(),
-            "gave_up": self._why_not_taken,
+            "gave_up": self._takeover_failure,
             "partition": self._partition if self._partition >= 0 else None,
             "epoch": self._log.epoch,
             "copies": self._log.copies,
             "members": self._log.members,
             "spares": self._log.spares,
             "ranges": self._log.ranges,
-            "troubles": self._log.troubles,
+            "troubles": self._log.problems,
             "took_ms": self._log.took_ms,
             "committed": self._log.committed,
             "hot_sessions": self._sequencer.hot_sessions,
@@ -211,7 +211,7 @@ class SessionActor:
 
     def log_given_up(self, reason: str) -> None:
         """Record the failed takeover and become a spare again."""
-        self._why_not_taken = reason
+        self._takeover_failure = reason
         self.log_waits(SPARE)
 
     def log_waits(self, reason: str) -> None:
@@ -319,7 +319,7 @@ class SessionActor:
             if effects := submit(connection, runs, self._time.now_us()):
                 self._run_effects(effects)
             if sequencer.parked_bytes > parked_bytes:  # new senders cost ten times as much as known ones
-                connection.end_turn()
+                connection.yield_to_loop()
             if self._log.is_idle:  # no frame is in flight, so send one now
                 self._cut_now()
             elif not self._cut_is_due:  # `_schedule_cut` inlined; the call would cost 0.1 µs, or 0.3 µs with cold caches
@@ -364,16 +364,16 @@ class SessionActor:
         """Return the runs or GIVE_UP items that the peer's rights allow, and send refusals for the rest."""
         if (rights := connection.rights) is None:
             return items
-        judged = [(item, rights.run_refusal(item)) for item in items]
+        checked = [(item, rights.run_refusal(item)) for item in items]
         refusals = [
             RunRefusal(session, sender_id, n, len(more[0]) if more else 1, Code.FORBIDDEN, text, n)
-            for (session, sender_id, n, *more), text in judged
+            for (session, sender_id, n, *more), text in checked
             if text
         ]
         if refusals:
             logger.warning("%s is refused: %s", connection.peer, refusals[0].text)
             self._run_effects([RefusedEffect(connection, refusals)])
-        return [item for item, text in judged if not text]
+        return [item for item, text in checked if not text]
 
     def _write(self, connection: Connection, request: int, runs: list[Any]) -> None:
         if check_runs(runs, self._limits):
@@ -382,17 +382,17 @@ class SessionActor:
         self._cut_soon()
         self._counts.lookups += len(runs)
 
-    def _submit_mutation(self, connection: Connection, request: int, relay: Mutation) -> None:
-        self._run_effects(self._sequencer.relay((connection, request), relay, self._time.now_us()))
+    def _submit_mutation(self, connection: Connection, request: int, mutation: Mutation) -> None:
+        self._run_effects(self._sequencer.relay((connection, request), mutation, self._time.now_us()))
         self._cut_soon()
         self._counts.lookups += 1
 
     def _change(self, plan: list[Any]) -> None:
         match plan:
-            case [[*stores], [*leaving], int(copies), int(least), int(keep_s), int(keep_bytes)]:
+            case [[*stores], [*leaving], int(copies), int(min_copies), int(keep_s), int(keep_bytes)]:
                 self._config = replace(
                     self._config, stores=tuple(map(str, stores)), leaving=tuple(map(str, leaving)), copies=copies,
-                    min_copies=least, keep_s=keep_s, keep_bytes=keep_bytes,
+                    min_copies=min_copies, keep_s=keep_s, keep_bytes=keep_bytes,
                 )  # fmt: skip
             case _:
                 raise ProtocolError("a plan has an unknown shape")

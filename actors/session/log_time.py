@@ -19,9 +19,9 @@ from trilogue.actors.runtime.clocks import boot_us
 class LogTime:
     """The log-time clock. Call `begin` once the end of the log is known, then `run`."""
 
-    def __init__(self, log: ReplicatedLog, limits: Limits, tell: Callable[[ClockJumps], None]) -> None:
-        """`tell` must append its record to the log ahead of any later submission."""
-        self._log, self._limits, self._tell = log, limits, tell
+    def __init__(self, log: ReplicatedLog, limits: Limits, notify: Callable[[ClockJumps], None]) -> None:
+        """`notify` must append its record to the log ahead of any later submission."""
+        self._log, self._limits, self._notify = log, limits, notify
         self._clock = LogClock(0, (), ClockReading(0), boot_us(), limits)
 
     def now_us(self) -> int:
@@ -49,7 +49,7 @@ class LogTime:
     def look(self, clock_us: int) -> None:
         """Adjust to the stores' time `clock_us`, and log a clock jump if there was one."""
         if (jumps := self._clock.look(clock_us, boot_us())) is not None:
-            self._tell(jumps)
+            self._notify(jumps)
 
     async def run(self) -> None:
         """Poll the stores' clocks. Never returns."""

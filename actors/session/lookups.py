@@ -36,12 +36,12 @@ from trilogue.actors.runtime.process import end_process, spawn
 
 
 class Lookups:
-    """Performs one writer's session lookups and passes each result to `tell`. `now_us` returns the log time."""
+    """Performs one writer's session lookups and passes each result to `notify`. `now_us` returns the log time."""
 
     def __init__(
-        self, log: ReplicatedLog, limits: Limits, tell: Callable[[LookupResultEvent], None], now_us: Callable[[], int]
+        self, log: ReplicatedLog, limits: Limits, notify: Callable[[LookupResultEvent], None], now_us: Callable[[], int]
     ) -> None:
-        self._log, self._tell, self._now_us = log, tell, now_us
+        self._log, self._notify, self._now_us = log, notify, now_us
         self._turn_states_max, self._wait_s = limits.turn_states_max, limits.states_wait_ms / 1000
         self._last: asyncio.Task[None] | None = None
 
@@ -65,22 +65,22 @@ class Lookups:
         answered = [one for one in order.asked if one.session in found]
         for first in range(0, len(answered), self._turn_states_max):
             part = answered[first : first + self._turn_states_max]
-            self._tell(LookupResultEvent(part, [found[one.session] for one in part], self._now_us()))
+            self._notify(LookupResultEvent(part, [found[one.session] for one in part], self._now_us()))
             await asyncio.sleep(0)
         if len(answered) < len(order.asked):
-            self._tell(LookupResultEvent([one for one in order.asked if one.session not in found], None, self._now_us()))
+            self._notify(LookupResultEvent([one for one in order.asked if one.session not in found], None, self._now_us()))
 
     async def _ask_for_all(self, upto: int, asked: list[SessionStateQuery]) -> dict[str, StoredSessionState]:
         """Return the states of these sessions. The result is partial if the stores stop responding."""
         found, clock = dict[str, StoredSessionState](), asyncio.get_running_loop().time
         with contextlib.suppress(Unavailable):
             while asked:
-                _, covered, told, _ = await retry_until(clock() + self._wait_s, partial(self._ask, upto, asked))
+                _, covered, states, _ = await retry_until(clock() + self._wait_s, partial(self._ask, upto, asked))
                 if covered > self._log.committed:
                     _end(covered)
-                require(covered >= upto and 0 < len(told) <= len(asked), "a store returns the requested states")
-                found.update(zip((one.session for one in asked), told, strict=False))
-                asked = asked[len(told) :]
+                require(covered >= upto and 0 < len(states) <= len(asked), "a store returns the requested states")
+                found.update(zip((one.session for one in asked), states, strict=False))
+                asked = asked[len(states) :]
         return found
 
     async def _ask(self, upto: int, asked: list[SessionStateQuery]) -> tuple[int, int, list[StoredSessionState], Times]:

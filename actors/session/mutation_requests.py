@@ -49,45 +49,47 @@ class MutationRequests:
     _originals: Callable[[Connection, str, str, int, int], Awaitable[list[Numbered] | None]]
     _lease_left_s: Callable[[], float]  # how long the previous writer may still serve reads from its cache
 
-    def serve(self, connection: Connection, request: int, relay: Mutation) -> None:
+    def serve(self, connection: Connection, request: int, mutation: Mutation) -> None:
         """Validate a mutation and submit it to the sequencer. Raises `ProtocolError` if its names are invalid."""
         try:
-            check_session(relay.session)
-            if relay.action != LOOK:
-                check_sender_id(relay.sender_id)
+            check_session(mutation.session)
+            if mutation.action != LOOK:
+                check_sender_id(mutation.sender_id)
         except UsageError as error:
             raise ProtocolError(str(error)) from None
-        if not self._owns(relay.session):
-            connection.refuse(request, Code.NOT_HERE, f"session {relay.session!r} is not in this partition: look it up again")
+        if not self._owns(mutation.session):
+            connection.refuse(
+                request, Code.NOT_HERE, f"session {mutation.session!r} is not in this partition: look it up again"
+            )
         elif self._log.stores_version < SINCE[MessageType.RELAY]:  # older stores cannot read mutation records
             connection.refuse(request, Code.UNAVAILABLE, "the stores are down, or one is too old: upgrade all machines first")
         else:
             connection.owes(1)
-            if relay.action == REPLACE:
-                spawn(self._replace(connection, request, relay), "an edit")
-            elif relay.action == DELETE and (wait_s := self._lease_left_s()) > 0:
-                asyncio.get_running_loop().call_later(wait_s, guarded(self._submit), connection, request, relay)
+            if mutation.action == REPLACE:
+                spawn(self._replace(connection, request, mutation), "an edit")
+            elif mutation.action == DELETE and (wait_s := self._lease_left_s()) > 0:
+                asyncio.get_running_loop().call_later(wait_s, guarded(self._submit), connection, request, mutation)
             else:
-                self._submit(connection, request, relay)
+                self._submit(connection, request, mutation)
 
-    async def _replace(self, connection: Connection, request: int, relay: Mutation) -> None:
+    async def _replace(self, connection: Connection, request: int, mutation: Mutation) -> None:
         """Edit or erase a message, after reading it to check its sender and that it still exists."""
         outcome = MutationOutcome.UNAVAILABLE
         if (wait_s := self._lease_left_s()) > 0:
             await asyncio.sleep(wait_s)
         with contextlib.suppress(Unavailable, Refused):
             async with connection.turn():
-                [head] = await self._reads.load([relay.session], lambda heads: heads)
-                page = await self._page(relay.session, relay.seq - 1, 1, 1) if 0 < relay.seq <= head else []
+                [head] = await self._reads.load([mutation.session], lambda heads: heads)
+                page = await self._page(mutation.session, mutation.seq - 1, 1, 1) if 0 < mutation.seq <= head else []
             run = Run(*page[0]) if isinstance(page, list) and page else None
-            if run is None and not relay.erases_anything:
+            if run is None and not mutation.erases_anything:
                 outcome = MutationOutcome.MISSING
-            elif run is not None and not relay.of_anyone and sender_of(run.sender_id) != sender_of(relay.sender_id):
+            elif run is not None and not mutation.of_anyone and sender_of(run.sender_id) != sender_of(mutation.sender_id):
                 outcome = MutationOutcome.NOT_OWN
             elif run is not None and run.kind == ERASED:
-                outcome = MutationOutcome.DONE if relay.body is None else MutationOutcome.MISSING
+                outcome = MutationOutcome.DONE if mutation.body is None else MutationOutcome.MISSING
             else:
-                self._submit(connection, request, relay)
+                self._submit(connection, request, mutation)
                 return
         self._respond((connection, request), MutationResult(outcome))
 
@@ -98,12 +100,13 @@ class MutationRequests:
         else:
             self._respond(effect.source, effect.answer)
 
-    async def _compare(self, source: tuple[Connection, int], relay: Mutation, duplicate: MutationResult) -> None:
+    async def _compare(self, source: tuple[Connection, int], mutation: Mutation, duplicate: MutationResult) -> None:
         self._counts.retries += 1
-        records = await self._originals(source[0], relay.session, relay.sender_id, relay.n, relay.n)
-        require(records != [], f"number {relay.n} of {relay.sender_id!r} was assigned but is not in the log")
+        records = await self._originals(source[0], mutation.session, mutation.sender_id, mutation.n, mutation.n)
+        require(records != [], f"number {mutation.n} of {mutation.sender_id!r} was assigned but is not in the log")
         self._respond(
-            source, resolve_duplicate(relay, duplicate, records[0]) if records else MutationResult(MutationOutcome.UNAVAILABLE)
+            source,
+            resolve_duplicate(mutation, duplicate, records[0]) if records else MutationResult(MutationOutcome.UNAVAILABLE),
         )
 
     def _respond(self, source: tuple[Connection, int], answer: MutationResult) -> None:

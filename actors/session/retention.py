@@ -26,7 +26,7 @@ class Retention:
     def __init__(self, config: SessionConfig, old: Callable[[int, int], Awaitable[int]], note: Note, time: LogTime) -> None:
         """`old(before_us, bytes)` queries a store for the last frame that is outside the age or size limit."""
         self.change(config)
-        self._look_s = config.limits.retention_look_ms / 1000
+        self._interval_s = config.limits.retention_look_ms / 1000
         self._old, self._note = old, note
         self._time = time
         self.floor = 0
@@ -43,7 +43,7 @@ class Retention:
     async def run(self) -> None:
         """Enforce retention periodically. Never returns."""
         while True:
-            await asyncio.sleep(self._look_s)
+            await asyncio.sleep(self._interval_s)
             if not self.keeps_all:
                 await self.look()
 

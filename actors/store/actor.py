@@ -78,7 +78,7 @@ from trilogue.actors.store.scrubber import FramesOnDisk, Scrubber
 logger = logging.getLogger(__name__)
 
 CHECK_S = 1.0
-BAD_TOLD_MAX = 64
+BAD_REPORTED_MAX = 64
 EPOCH_END = 1 << 63
 _APPEND_TYPES = [int, int, int, str, list]
 _HEARTBEAT_TYPES = [int, int, int, str, bool]
@@ -154,8 +154,8 @@ class StoreActor:
             "scrubber": self._scrubber.status() if self._scrubber is not None else None,
             "segments_to_erase": len(self._reader.compactor.to_erase()) if self._reader is not None else 0,
             "frames_filled": self._held.frames_filled,
-            "frames_bad": self._held.bad_frames()[:BAD_TOLD_MAX],
-            "damage": [damage._asdict() for damage in journal.damage[:BAD_TOLD_MAX]] if journal is not None else [],
+            "frames_bad": self._held.bad_frames()[:BAD_REPORTED_MAX],
+            "damage": [damage._asdict() for damage in journal.damage[:BAD_REPORTED_MAX]] if journal is not None else [],
             "clock_jump_s": round(self._clock.jump_us / 1_000_000, 1),
             "disk_bytes_free": journal.status()["bytes_free"] if journal is not None else None,
             "partitions": {
@@ -333,7 +333,7 @@ class StoreActor:
             connection.reply(request, list(self._held.state.view(arguments[0])))
         elif message_type == MessageType.HEARD and len(arguments) == 1 and arguments[0] in range(self._partitions):
             # Wait two loop iterations, so that messages the writer sent while this store was busy are read first.
-            self._loop.call_soon(self._loop.call_soon, self._tell_heard, connection, request, arguments[0])
+            self._loop.call_soon(self._loop.call_soon, self._report_heartbeat, connection, request, arguments[0])
         elif message_type == MessageType.LACKS and len(arguments) == 1 and arguments[0] in range(self._partitions):
             connection.reply(request, self._held.state.lacks(arguments[0]))
         elif message_type in READS and (reader := self._reader) is not None:
@@ -393,7 +393,7 @@ class StoreActor:
             limits = self._limits
             self._heard[partition] = link, FailureDetector(limits.writer_silent_ms, limits.writer_rest_ping_ms, limits, now_ms)
 
-    def _tell_heard(self, connection: Connection, request: int, partition: int) -> None:
+    def _report_heartbeat(self, connection: Connection, request: int, partition: int) -> None:
         """Respond to HEARD with [epoch, ms since the writer's last message, heartbeat timeout in ms]. The elapsed time is -1 if
         the writer is disconnected or has never connected."""
         epoch = self._held.state.partition(partition).fence.epoch
@@ -450,7 +450,7 @@ class StoreActor:
     def _flush_now(self) -> None:
         """Write all pending entries with one write and one `fdatasync`, then send the responses."""
         self._flush_is_due = False
-        buffers, writes, tells = self._buffers, self._writes, self._tells
+        buffers, writes, responses = self._buffers, self._writes, self._tells
         self._buffers, self._writes, self._tells = [], [], []
         journal = self._journal
         assert journal is not None
@@ -459,23 +459,23 @@ class StoreActor:
             try:
                 positions = journal.append(buffers)
             except JournalFull:
-                self._on_full(tells)
+                self._on_full(responses)
                 return
         else:
             positions = []
         took_s = monotonic() - began_s
-        for source, message, _ in tells:
+        for source, message, _ in responses:
             source.send(message)
         if buffers:
             self._server.counts.waited(took_s)
         # Done last, so that responses wait only for the disk. No read can intervene within one loop iteration.
         self._held.stored(writes, positions)
 
-    def _on_full(self, tells: list[RespondEffect]) -> None:
+    def _on_full(self, responses: list[RespondEffect]) -> None:
         """Handle a batch that did not fit: close the connections that await its responses, and refuse all further writes."""
         self._full = True
         logger.error("is %s", self._state_text())
-        for source, _, _ in tells:
+        for source, _, _ in responses:
             source.close(f"{self._config.name} is full: the pending writes were not stored")
 
 

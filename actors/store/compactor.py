@@ -67,7 +67,7 @@ class Compactor:
         """The segments that contain unreadable data. Any thread may add to this set."""
         # partition -> (frame index, low watermark) up to which trims were counted; segment -> estimated reclaimable bytes
         self._counted, self._gone_bytes = indexes.counted()
-        self._put_off: dict[int, int] = {}  # Reclaimable bytes of segments whose compaction failed; retried after a restart.
+        self._postponed: dict[int, int] = {}  # Reclaimable bytes of segments whose compaction failed; retried after a restart.
         self._counting: dict[int, Iterator[None]] = {}  # The count in progress for each partition.
         self._jobs_done = 0
         self._noted: tuple[int, int] | None = None  # (jobs done, newest index segment) when the counts were last saved
@@ -82,13 +82,13 @@ class Compactor:
 
     def to_erase(self) -> set[int]:
         """Return the segments that still contain erased bodies, according to the indexes. Thread-safe."""
-        counts = [*self._gone_bytes.copy().items(), *self._put_off.copy().items()]
+        counts = [*self._gone_bytes.copy().items(), *self._postponed.copy().items()]
         return self._erasing | {segment for segment, gone in counts if gone & HAS_ERASED}
 
     def work(self, deadline: float) -> bool:
         """Work until the deadline, and return True if more work remains."""
         while monotonic() < deadline:
-            if self._job is None and not self._count_a_little():
+            if self._job is None and not self._count_step():
                 segment = self._due()
                 if segment is None:
                     self._note_counted()
@@ -99,7 +99,7 @@ class Compactor:
                 self._jobs_done += 1
         return True
 
-    def start_again(self) -> None:
+    def reset(self) -> None:
         """Reset after the indexes were discarded: clear all counts and cancel the running job, which uses the old indexes."""
         if self._job is not None:
             self._job.close()
@@ -107,30 +107,30 @@ class Compactor:
         self._counted.clear()
         self._counting.clear()
         self._gone_bytes.clear()
-        self._put_off.clear()
+        self._postponed.clear()
         self._noted = None
 
     # ------------------------------------------------------------------ counting reclaimable bytes
 
-    def _count_a_little(self) -> bool:
+    def _count_step(self) -> bool:
         """Do one step of counting. Return False if there was nothing to count."""
         for partition, index in list(self._indexes.indexes.items()):
             if partition not in self._counting and partition in self._held.filled and self._held.is_whole(partition):
                 self._counting[partition] = self._count_erasures(index, self._held.filled.pop(partition))
             if partition not in self._counting:
                 upto, counted = self._counted.get(partition, (0, -1))
-                floor, news = index.recent.floor, [one for one in index.take_news() if one.frame_index > upto]
+                floor, changes = index.recent.floor, [one for one in index.take_changes() if one.frame_index > upto]
                 self._counted[partition] = max(upto, index.upto), max(counted, floor)
-                if floor <= counted and not news:
+                if floor <= counted and not changes:
                     continue
-                self._counting[partition] = self._count(index, counted, floor, news)
+                self._counting[partition] = self._count(index, counted, floor, changes)
             if next(self._counting[partition], self) is self:
                 del self._counting[partition]
             return True
         return False
 
-    def _count(self, index: PartitionIndex, counted: int, floor: int, news: list[TrimOrEdit]) -> Iterator[None]:
-        """Count the frames from `counted + 1` to `floor` and the trims in `news`. If `counted` is -1, count all trims."""
+    def _count(self, index: PartitionIndex, counted: int, floor: int, changes: list[TrimOrEdit]) -> Iterator[None]:
+        """Count the frames from `counted + 1` to `floor` and the trims in `changes`. If `counted` is -1, count all trims."""
         for frame_index in range(max(counted, 0) + 1, floor + 1):
             position = self._places[index.partition].at(frame_index)
             if position is not None:
@@ -145,7 +145,7 @@ class Compactor:
             yield
         if counted < 0:
             yield from self._count_erasures(index, ALL_SEGMENTS)
-        for _, session, first, before in news:
+        for _, session, first, before in changes:
             yield from self._count_session(index, session, first, before) if before else self._count_edit(index, session, first)
 
     def _count_erasures(self, index: PartitionIndex, segments: Container[int]) -> Iterator[None]:
@@ -161,8 +161,8 @@ class Compactor:
         self, index: PartitionIndex, session: str, seq: int, segments: Container[int] = ALL_SEGMENTS
     ) -> Iterator[None]:
         """If the message is erased, flag each of `segments` that still contains one of its bodies."""
-        for place in index.places_to_erase(session, seq):
-            position = self._places[index.partition].at(place.frame_index)
+        for location in index.locations_to_erase(session, seq):
+            position = self._places[index.partition].at(location.frame_index)
             if position is not None and position.segment in segments:
                 gone = self._gone_bytes.get(position.segment, 0)
                 if not gone & HAS_ERASED and self._may_have_erased(index, position):
@@ -178,9 +178,9 @@ class Compactor:
         return not is_compacted(frame) or _has_erased(index, frame)
 
     def _count_session(self, index: PartitionIndex, session: str, first: int, before: int) -> Iterator[None]:
-        for place in index.replacements(session, first, before):
-            if (position := self._places[index.partition].at(place.frame_index)) is not None:
-                self._note(position, min(place.size, position.size))
+        for location in index.replacements(session, first, before):
+            if (position := self._places[index.partition].at(location.frame_index)) is not None:
+                self._note(position, min(location.size, position.size))
             yield
         while first:
             records, first = index.gone_records(session, first, before, STEP_FRAMES)
@@ -198,7 +198,7 @@ class Compactor:
         """Save the counts. Call this only when all trims are counted and no compaction is running."""
         now = self._jobs_done, max((segment.id for segment in self._indexes.catalogue.segments), default=0)
         if now != self._noted and self._counted:
-            counts = self._gone_bytes | self._put_off
+            counts = self._gone_bytes | self._postponed
             flagged = {segment: counts.get(segment, 0) | HAS_ERASED for segment in self.to_erase()}
             self._indexes.note_counted(self._counted, counts | flagged)
             self._noted = now
@@ -220,19 +220,19 @@ class Compactor:
     # ------------------------------------------------------------------ one segment
 
     def _compact(self, segment: int) -> Generator[None]:
-        gone_bytes = self._gone_bytes.pop(segment, 0) | (self._put_off.pop(segment, 0) & HAS_ERASED)
-        yield from self._write_again(segment, gone_bytes)
+        gone_bytes = self._gone_bytes.pop(segment, 0) | (self._postponed.pop(segment, 0) & HAS_ERASED)
+        yield from self._rewrite(segment, gone_bytes)
         self._erasing = self._erasing - {segment}
 
-    def _write_again(self, segment: int, gone_bytes: int) -> Generator[None]:
+    def _rewrite(self, segment: int, gone_bytes: int) -> Generator[None]:
         journal, erases = self._journal, bool(gone_bytes & HAS_ERASED)
-        compaction = journal.compaction(segment, self._left_of(erases), self._lies_at)
+        compaction = journal.compaction(segment, self._left_of(erases), self._is_record_at)
         moves = compaction.moves
         try:
             yield from compaction.write()
             if compaction.gaps and self._lacks(segment, moves):
                 compaction.give_up()
-                self._put_off[segment] = gone_bytes
+                self._postponed[segment] = gone_bytes
                 return
             if compaction.freed_bytes < self._gain_bytes // 2 and not compaction.gaps and not erases:
                 compaction.give_up()
@@ -247,7 +247,7 @@ class Compactor:
             compaction.take_place()
         except (Corrupt, OSError, Unavailable) as error:
             compaction.give_up()
-            self._put_off[segment] = gone_bytes
+            self._postponed[segment] = gone_bytes
             self.damaged.discard(segment)
             logger.warning("segment %d of the journal is not compacted: %s", segment, error)
             return
@@ -263,9 +263,9 @@ class Compactor:
         done = "erased messages are gone from it" if erases else f"{compaction.freed_bytes} bytes were freed"
         logger.info("segment %d of the journal is compacted: %s", segment, done)
 
-    def _lies_at(self, partition: int, frame_index: int, place: Position) -> bool:
+    def _is_record_at(self, partition: int, frame_index: int, location: Position) -> bool:
         places = self._places.get(partition)
-        return places is not None and places.at(frame_index) == place
+        return places is not None and places.at(frame_index) == location
 
     def _lacks(self, segment: int, moves: Moves) -> bool:
         """Return True if the store still needs unreadable frames of this segment, and report them for backfill."""
@@ -283,13 +283,13 @@ class Compactor:
         frames that have moved or been superseded."""
         gone: dict[int, Callable[[int, list[Any]], bool]] = {}
 
-        def left_of(partition: int, frame_index: int, place: Position, frame: bytes) -> bytes:
-            index, is_held = self._indexes.indexes.get(partition), self._lies_at(partition, frame_index, place)
+        def left_of(partition: int, frame_index: int, location: Position, frame: bytes) -> bytes:
+            index, is_held = self._indexes.indexes.get(partition), self._is_record_at(partition, frame_index, location)
             if index is None or not (is_held or erases):
                 return frame
             if frame_index > min(index.upto, self._held.committed_upto(partition)):
                 if frame_index <= index.upto and _has_erased(index, frame):
-                    self._put_off[place.segment] = HAS_ERASED
+                    self._postponed[location.segment] = HAS_ERASED
                 return frame
             if partition not in gone:
                 gone[partition] = index.gone()

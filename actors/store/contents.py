@@ -70,13 +70,13 @@ class StoreContents:
         """Record the positions of writes that have reached the disk."""
         for write, position in zip(writes, positions, strict=True):
             if isinstance(write, WriteFrame):
-                places = self.places.get(write.partition) or self._places_of(write.partition)
+                places = self.places.get(write.partition) or self._positions_of(write.partition)
                 places.take(write.frame_index, position)
             elif isinstance(write, WriteFill):
                 self._fill(write.partition, write.frame_index, position, write.base)
                 self.frames_filled += 1
             elif isinstance(write, WriteJoin) and write.kept is not None:
-                self._places_of(write.partition).join(write.first, write.kept, write.base)
+                self._positions_of(write.partition).join(write.first, write.kept, write.base)
 
     def replay(self, entry: Entry) -> None:
         """Apply the next replayed journal entry."""
@@ -84,13 +84,13 @@ class StoreContents:
         if isinstance(entry, FrameFound | FrameUnreadable):
             partition = entry.header.partition
             state.replay_frame(entry.header)
-            self._places_of(partition).take(entry.header.index, entry.position)
+            self._positions_of(partition).take(entry.header.index, entry.position)
             if isinstance(entry, FrameUnreadable):
                 state.partition(partition).bad.add(entry.header.index)
         elif isinstance(entry, FramesFound):
             partition, first = entry.partition, entry.first
             state.partition(partition).take_run(first, entry.prev_crc, entry.committed_upto, entry.epochs, entry.crcs)
-            self._places_of(partition).take_run(first, entry.segment, entry.offsets, entry.sizes)
+            self._positions_of(partition).take_run(first, entry.segment, entry.offsets, entry.sizes)
         elif isinstance(entry, FrameFilled):
             partition = entry.header.partition
             state.replay_fill(entry.header)
@@ -98,7 +98,7 @@ class StoreContents:
         elif isinstance(entry, FramesFilled):
             run, held = entry.frames, state.partition(entry.frames.partition)
             held.fill_run(run.first, run.prev_crc, run.committed_upto, run.epochs, run.crcs)
-            self._places_of(run.partition).fill_run(run.segment, run.offsets, run.sizes, held.base)
+            self._positions_of(run.partition).fill_run(run.segment, run.offsets, run.sizes, held.base)
             self._note_filled(run.partition, run.segment)
         elif isinstance(entry, FenceRecord):
             state.replay_fence(entry.partition, Fence(entry.epoch, entry.writer, entry.address))
@@ -106,22 +106,22 @@ class StoreContents:
             partition, fence = entry.partition, Fence(entry.epoch, entry.writer, entry.address)
             kept = state.replay_join(partition, fence, entry.number, entry.first, entry.prev_crc, entry.intervals)
             if kept is not None:
-                self._places_of(partition).join(entry.first, kept, state.partition(partition).base)
+                self._positions_of(partition).join(entry.first, kept, state.partition(partition).base)
         elif isinstance(entry, ChainBroken):
             kept = state.partition(entry.partition).pass_over(entry.first, entry.prev_crc)
-            self._places_of(entry.partition).join(entry.first, kept, state.partition(entry.partition).base)
+            self._positions_of(entry.partition).join(entry.first, kept, state.partition(entry.partition).base)
         else:
             state.replay_incarnation()
 
     def _fill(self, partition: int, index: int, position: Position, base: int) -> None:
-        self._places_of(partition).fill(index, position, base)
+        self._positions_of(partition).fill(index, position, base)
         self._note_filled(partition, position.segment)
 
     def _note_filled(self, partition: int, segment: int) -> None:
         if segment not in (segments := self.filled.get(partition, set())):
             self.filled[partition] = segments | {segment}  # Copy the set, because another thread may have taken it.
 
-    def _places_of(self, partition: int) -> FramePositions:
+    def _positions_of(self, partition: int) -> FramePositions:
         places = self.places.get(partition)
         if places is None:
             places = self.places[partition] = FramePositions()

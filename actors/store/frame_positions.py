@@ -231,12 +231,12 @@ class FramePositions:
             found.append(position)
         return found
 
-    def before_last(self, upto: int, floor: int, bytes_max: int, goes_on: Callable[[], bool] = lambda: True) -> int:
+    def before_last(self, upto: int, floor: int, bytes_max: int, may_continue: Callable[[], bool] = lambda: True) -> int:
         """Return the lowest index, not below `floor`, after which the frames up to `upto` total at most `bytes_max` bytes.
 
-        Return `floor` if `goes_on` returns False first. Partial sums are cached, so the next call gets further.
+        Return `floor` if `may_continue` returns False first. Partial sums are cached, so the next call gets further.
         """
-        while upto > floor and goes_on():
+        while upto > floor and may_continue():
             first = max(floor + 1, upto & -_SUMMED_AT_ONCE)
             is_whole = upto + 1 - first == _SUMMED_AT_ONCE
             size = self._sums.get(first) if is_whole else None

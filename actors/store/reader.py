@@ -76,7 +76,7 @@ QUIET_S = 0.25
 REST_S = 3.0
 """The time without writes after which a store flushes its indexes to disk."""
 LOOK_AGAIN_S = 0.1
-LOOK_AT_REST_S = 1.0
+IDLE_POLL_S = 1.0
 """The polling interval for background work once a store has been idle for `REST_S`."""
 
 
@@ -98,14 +98,14 @@ class StoreReader:
         self._limits = limits
         self._indexes = indexes
         self._warm: set[int] = set()  # Partitions whose next writer would query this store first.
-        self._asked_for: set[int] = set()  # Partitions whose lagging index has delayed a request.
+        self._awaited: set[int] = set()  # Partitions whose lagging index has delayed a request.
         self._turn = count(1)
         self._turns: dict[int, int] = {}  # A sequence number of each partition's last indexing slice, for round robin.
         self._ahead: dict[int, ReadAhead] = {}
         self._expired: dict[int, RetentionSearch] = {}
         self._summary: Iterator[None] | None = None  # The job that is summarising segment `_summarised`.
         self._summarised = 0  # All segments before this one have a summary.
-        self.compactor = Compactor(journal, held, indexes, limits, self._summarise_again, found_bad)
+        self.compactor = Compactor(journal, held, indexes, limits, self._invalidate_summary, found_bad)
         self._pages = asyncio.Semaphore(limits.records_pages_at_once_max)
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="trilogue-read")
 
@@ -179,13 +179,13 @@ class StoreReader:
                 syncs, wrote_at = self._journal.fdatasyncs, clock()
             quiet_s = clock() - wrote_at
             busy = quiet_s < QUIET_S
-            done = await self.answer(partial(self.work_a_little, busy=busy, rest=quiet_s >= REST_S))
-            rest_s = pacing.rest_s(done, clock(), busy=busy, asked=bool(self._asked_for))
+            done = await self.answer(partial(self.work_slice, busy=busy, rest=quiet_s >= REST_S))
+            rest_s = pacing.rest_s(done, clock(), busy=busy, asked=bool(self._awaited))
             if not done.more:
-                rest_s = LOOK_AGAIN_S if quiet_s < REST_S else aligned_delay_s(LOOK_AT_REST_S)
+                rest_s = LOOK_AGAIN_S if quiet_s < REST_S else aligned_delay_s(IDLE_POLL_S)
             await asyncio.sleep(rest_s)
 
-    def work_a_little(self, *, busy: bool, rest: bool) -> Slice:
+    def work_slice(self, *, busy: bool, rest: bool) -> Slice:
         """Do one slice of background work in the reader thread.
 
         `busy` is True if the store wrote recently, and `rest` if it has been idle long enough to flush its indexes.
@@ -193,13 +193,13 @@ class StoreReader:
         began = monotonic()
         lacking: dict[int, int] = {}
         try:
-            for partition in self._in_turn(busy=busy):
+            for partition in self._indexing_order(busy=busy):
                 if monotonic() < began + SLICE_S:
                     self._turns[partition] = next(self._turn)
                 lacking[partition] = self._catch_up(partition, began + SLICE_S)
             more = any(lacking.values())
             more = self._indexes.tidy(monotonic() + SLICE_S, rest=rest and not more) or more
-            if not self._asked_for:
+            if not self._awaited:
                 more = self._summarise(monotonic() + SLICE_S) or more
             more = more or self.compactor.work(monotonic() + SLICE_S)
         except (DiskIndexDamaged, sqlite3.Error) as damage:
@@ -208,13 +208,13 @@ class StoreReader:
         warm_frames = sum(frames for partition, frames in lacking.items() if partition in self._warm)
         return Slice(monotonic() - began, more, warm_frames, sum(lacking.values()) - warm_frames)
 
-    def _in_turn(self, *, busy: bool) -> list[int]:
+    def _indexing_order(self, *, busy: bool) -> list[int]:
         """Return the partitions to index: first those that a request is waiting for, then the least recently indexed."""
-        asked, warm = self._asked_for, self._warm
+        asked, warm = self._awaited, self._warm
         due = [p for p in list(self._places) if not busy or p in warm or p in asked or self._lags(p)]
         return sorted(due, key=lambda partition: (partition not in asked, self._turns.get(partition, 0)))
 
-    def _summarise_again(self, number: int) -> None:
+    def _invalidate_summary(self, number: int) -> None:
         if number <= self._summarised:
             self._summarised, self._summary = number - 1, None
 
@@ -248,7 +248,7 @@ class StoreReader:
         with contextlib.suppress(Corrupt, Unavailable):  # A frame is damaged, or the base has moved.
             if self._held.is_whole(partition) and not self._advance(partition, upto, deadline):
                 return upto - self._indexes.of(partition).upto
-        self._asked_for.discard(partition)
+        self._awaited.discard(partition)
         return 0
 
     def _ask(self, partition: int, upto: int, query: Callable[[PartitionIndex, ReadRecord], Any]) -> Any:
@@ -260,7 +260,7 @@ class StoreReader:
             raise Unavailable(f"this store does not hold frame {upto} of partition {partition} yet: ask again")
         try:
             if not self._advance(partition, upto, monotonic() + ASKED_SLICE_S):
-                self._asked_for.add(partition)
+                self._awaited.add(partition)
                 done = self._indexes.of(partition).upto
                 raise Unavailable(f"this store has indexed {done} of {upto} frames of partition {partition}: ask again")
             return query(self._indexes.of(partition), partial(self._record, partition))
@@ -279,7 +279,7 @@ class StoreReader:
 
     def _discard(self, damage: Exception) -> None:
         self._indexes.discard(damage)
-        self.compactor.start_again()
+        self.compactor.reset()
         self._ahead.clear()
 
     def _frame(self, partition: int, index: int) -> bytes:

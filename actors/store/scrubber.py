@@ -63,7 +63,7 @@ class FramesOnDisk:
             return None
         return ScrubTarget(FrameKey(partition, frame_index, crc), position)
 
-    def place_of(self, key: FrameKey) -> Position | None:
+    def position_of(self, key: FrameKey) -> Position | None:
         """Return the frame's current position, or None. Thread-safe."""
         return self._places[key.partition].at(key.frame_index)
 
@@ -161,7 +161,7 @@ class Scrubber:
     def _read(self, batch: Sequence[ScrubTarget]) -> list[tuple[ScrubTarget, str]]:
         problems: list[tuple[ScrubTarget, str]] = []
         for target in batch:
-            if self._frames.place_of(target.key) != target.position:
+            if self._frames.position_of(target.key) != target.position:
                 continue
             try:
                 self._journal.check_frame(target.position, target.key)

@@ -171,18 +171,18 @@ class FilesMedium:
 
     def _fail(self, error: OSError, what: str, end: int) -> None:
         """Raise `JournalFull` or `JournalBroken`. If space ran out, first truncate the partial write."""
-        trouble = disk_error(error, what)
-        if isinstance(trouble, JournalFull):
+        failure = disk_error(error, what)
+        if isinstance(failure, JournalFull):
             self._cut(end)
-        raise trouble from error
+        raise failure from error
 
     def _fdatasync(self) -> None:
         try:
             os.fdatasync(self._fd)
         except OSError as error:
-            trouble = disk_error(error, f"cannot sync {self._path}")
-            trouble.final = True  # Even after ENOSPC, pages that are not on disk may be marked clean.
-            raise trouble from error
+            failure = disk_error(error, f"cannot sync {self._path}")
+            failure.final = True  # Even after ENOSPC, pages that are not on disk may be marked clean.
+            raise failure from error
 
     def _cut(self, end: int) -> None:
         """Truncate the file at `end`. The next append starts a new file."""

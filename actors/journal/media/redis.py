@@ -130,15 +130,15 @@ def read_witness(directory: Path) -> Witness | None:
         line, _, crc = (directory / WITNESS).read_bytes().rpartition(b"\n")
         if int(crc, 16) != crc32(line):
             return None
-        said = json.loads(line)
-        if said.get("format", 1) != WITNESS_FORMAT:
+        stored = json.loads(line)
+        if stored.get("format", 1) != WITNESS_FORMAT:
             return None
         return Witness(
-            str(said["store"]),
-            int(said["incarnation"]),
-            tuple(map(str, said["owners"])),
-            int(said["changes"]),
-            tuple(RedisClusterNode(str(name), str(host), int(port)) for name, host, port in said["nodes"]),
+            str(stored["store"]),
+            int(stored["incarnation"]),
+            tuple(map(str, stored["owners"])),
+            int(stored["changes"]),
+            tuple(RedisClusterNode(str(name), str(host), int(port)) for name, host, port in stored["nodes"]),
         )
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
         return None
@@ -163,7 +163,7 @@ class RedisMedium:
 
     def __init__(
         self,
-        place: RedisAddress,
+        address: RedisAddress,
         credentials: Credentials,
         directory: Path,
         cluster: str,
@@ -178,12 +178,12 @@ class RedisMedium:
         `owner` is a UUID for this process. `jump` is a random number that is added to the next incarnation if the earlier ones
         are unknown. Read-only use needs neither.
         """
-        self.name = place.shown
+        self.name = address.shown
         self.directory = directory
         self.segment_bytes = limits.redis_segment_bytes
         self.capacity = 0
         self.next_incarnation = 0
-        self._place, self._timeout_ms = place, limits.redis_timeout_ms
+        self._address, self._timeout_ms = address, limits.redis_timeout_ms
         self._owner, self._jump = owner, jump
         self._key = store_key(cluster, name)
         self._identity: Identity | None = None  # Also None while a possible data loss has not yet been recorded.
@@ -195,7 +195,7 @@ class RedisMedium:
         self._stopped: JournalBroken | None = None
         self._changes_seen = 0
         known = self._witness.nodes if self._witness is not None else ()
-        reach = place, credentials, self._key.encode(), limits.redis_timeout_ms
+        reach = address, credentials, self._key.encode(), limits.redis_timeout_ms
         self._server = CheckedRedisServer.reach(*reach, known=known, opening=bool(owner))
         self._reads = _Reads(self._server, reach)
 
@@ -203,10 +203,10 @@ class RedisMedium:
 
     def read_identity(self) -> bytes | None:
         """Return the `identity` field of the store's hash."""
-        said: bytes | None = self._reads.ask("HGET", self._key, "identity")
+        stored: bytes | None = self._reads.ask("HGET", self._key, "identity")
         with contextlib.suppress(ValueError, TypeError, KeyError):
-            self._store = str(json.loads(said or b"{}")["store"])
-        return said
+            self._store = str(json.loads(stored or b"{}")["store"])
+        return stored
 
     def lock(self, known: Identity | None) -> None:
         """Take ownership. Raises `ServerUnusable` if another process races for it, or if there is no space for a new store."""
@@ -216,11 +216,11 @@ class RedisMedium:
         elif not self._server.promise.has_room:
             raise ServerUnusable(str(self._full()))
         try:
-            answer = self._ask_all(CLAIM, "", owner)[0]
+            response = self._ask_all(CLAIM, "", owner)[0]
         except RedisConnectionLost as lost:
             raise ServerUnusable(str(lost)) from None
-        if answer != 1:
-            raise ServerUnusable(f"{self.name}: {_text(answer)}: wait, or stop the other process")
+        if response != 1:
+            raise ServerUnusable(f"{self.name}: {_text(response)}: wait, or stop the other process")
         changes, segments = self._reads.ask("HMGET", self._key, "changes", "segments")
         self._changes, self._segment = int(changes), int(segments)
         self._identity = known if not self.next_incarnation else None
@@ -311,13 +311,13 @@ class RedisMedium:
         if self._stopped is not None:
             raise JournalBroken(*self._stopped.args)
         try:
-            answer, *proofs = self._ask_all(script, segment_key, *arguments)
+            response, *proofs = self._ask_all(script, segment_key, *arguments)
         except RedisConnectionLost as lost:
             raise self._stop(str(lost)) from None
-        if isinstance(answer, RedisErrorReply) and answer.code == "OOM":
+        if isinstance(response, RedisErrorReply) and response.code == "OOM":
             raise self._full()
-        if answer != 1:
-            raise self._stop(f"{self.name}: {_text(answer)}")
+        if response != 1:
+            raise self._stop(f"{self.name}: {_text(response)}")
         if problem := self._unconfirmed(proofs):
             raise self._stop(problem)
 
@@ -332,28 +332,28 @@ class RedisMedium:
         keys = (self._key, segment_key) if segment_key else (self._key,)
         commands: list[Command] = [("EVAL", script, len(keys), *keys, self._owner, *arguments), GET_SYNC_SETTINGS]
         if self._server.promise.waits:
-            commands.append(("WAITAOF", 1, self._place.replicas, self._timeout_ms * 3 // 4))
+            commands.append(("WAITAOF", 1, self._address.replicas, self._timeout_ms * 3 // 4))
         return commands
 
     def _unconfirmed(self, responses: Sequence[Any]) -> str:
         """Check the responses that follow a script's. Return why the write may not be durable, or "" if it is."""
         settings, *waited = responses
         if problem := sync_problem(settings):
-            return not_durable_message(self._place, problem)
-        for answer in waited:
-            if isinstance(answer, RedisErrorReply):
-                return f"{self.name}: {answer.text}"
-            if answer[0] < 1 or answer[1] < self._place.replicas:
-                return f"{self.name}: its disk or its replicas' have not confirmed in time: {answer}"
+            return not_durable_message(self._address, problem)
+        for response in waited:
+            if isinstance(response, RedisErrorReply):
+                return f"{self.name}: {response.text}"
+            if response[0] < 1 or response[1] < self._address.replicas:
+                return f"{self.name}: its disk or its replicas' have not confirmed in time: {response}"
         return ""
 
     def _full(self) -> JournalFull:
         return JournalFull(f"{self.name} is out of memory: give it more (maxmemory), then start the store again")
 
-    def _stop(self, why: str) -> JournalBroken:
+    def _stop(self, reason: str) -> JournalBroken:
         """Stop writing permanently and save the witness. Thread-safe: waits for an append in flight and includes it."""
         with self._appending:
-            stopped = self._stopped = self._stopped or JournalBroken(f"{why}; {_ENDS}")
+            stopped = self._stopped = self._stopped or JournalBroken(f"{reason}; {_ENDS}")
             if self._identity is not None:
                 try:
                     with self._witnessing:
@@ -369,11 +369,11 @@ class RedisMedium:
     def _replace(self, segment: int, data: bytearray) -> None:
         commands = self._commands(REPLACE, self._segment_key(segment), segment, bytes(data))
         try:
-            answer, *proofs = self._reads.ask_all(commands)
+            response, *proofs = self._reads.ask_all(commands)
         except RedisConnectionLost as lost:
             raise self._stop(str(lost)) from None
-        if answer != 1:
-            raise Unavailable(f"{self.name}: {_text(answer)}: it will be retried")
+        if response != 1:
+            raise Unavailable(f"{self.name}: {_text(response)}: it will be retried")
         if problem := self._unconfirmed(proofs):
             raise self._stop(problem)
 
@@ -421,9 +421,9 @@ class RedisMedium:
         """Return the server's state as of the last check."""
         promise = self._reads.server.promise
         return {
-            "url": self._place.url,
+            "url": self._address.url,
             "server": promise.version,
-            "waits_for": f"WAITAOF 1 {self._place.replicas}" if promise.waits else "appendfsync always",
+            "waits_for": f"WAITAOF 1 {self._address.replicas}" if promise.waits else "appendfsync always",
             "bytes_free": promise.bytes_free,
         }
 
@@ -446,12 +446,12 @@ class _Reads:
         """Send one command and return its response. Raises `Unavailable`."""
         with self._asking:
             try:
-                answer = self._reached().link.ask(*command)
+                response = self._reached().link.ask(*command)
             except RedisConnectionLost as lost:
                 raise Unavailable(f"{lost}: try again") from None
-        if isinstance(answer, RedisErrorReply):
-            raise Unavailable(f"{self._reach[0].shown}: {answer.text}: try again")
-        return answer
+        if isinstance(response, RedisErrorReply):
+            raise Unavailable(f"{self._reach[0].shown}: {response.text}: try again")
+        return response
 
     def ask_all(self, commands: Sequence[Command]) -> list[Any]:
         """Pipeline the commands. Raises `Unavailable` (nothing was sent) or `RedisConnectionLost`."""
@@ -480,10 +480,10 @@ class _Reads:
         return self.server
 
 
-def _text(answer: object) -> str:
-    if isinstance(answer, RedisErrorReply):
-        return answer.text
-    return answer.decode(errors="replace") if isinstance(answer, bytes) else str(answer)
+def _text(response: object) -> str:
+    if isinstance(response, RedisErrorReply):
+        return response.text
+    return response.decode(errors="replace") if isinstance(response, bytes) else str(response)
 
 
 # ---------------------------------------------------------------------- without opening a log
@@ -496,12 +496,12 @@ class UnusableStoreWatcher:
     """
 
     def __init__(
-        self, place: RedisAddress, credentials: Credentials, directory: Path, cluster: str, name: str, limits: Limits
+        self, address: RedisAddress, credentials: Credentials, directory: Path, cluster: str, name: str, limits: Limits
     ) -> None:
         witness = read_witness(directory)
         self._known = witness.nodes if witness is not None else ()
         self._key, self._name = store_key(cluster, name), name
-        self._reach = place, credentials, self._key.encode(), limits.redis_timeout_ms
+        self._reach = address, credentials, self._key.encode(), limits.redis_timeout_ms
         self._server: CheckedRedisServer | None = None
         self._seen: Any = None
 
@@ -529,27 +529,27 @@ class UnusableStoreWatcher:
             self._server = None
 
 
-def check_server(place: RedisAddress, credentials: Credentials, cluster: str, name: str) -> None:
+def check_server(address: RedisAddress, credentials: Credentials, cluster: str, name: str) -> None:
     """Raise `ServerUnusable` unless the server for the store `name` is reachable and configured for durability."""
     CheckedRedisServer.reach(
-        place, credentials, store_key(cluster, name).encode(), DEFAULT_LIMITS.redis_timeout_ms
+        address, credentials, store_key(cluster, name).encode(), DEFAULT_LIMITS.redis_timeout_ms
     ).link.close()
 
 
-def remove_store(place: RedisAddress, credentials: Credentials, cluster: str, name: str) -> int:
+def remove_store(address: RedisAddress, credentials: Credentials, cluster: str, name: str) -> int:
     """Permanently remove all keys of the store `name` and return their count. Raises `ServerUnusable`.
 
     Only for benchmarks and tests.
     """
     key = store_key(cluster, name)
-    link = CheckedRedisServer.reach(place, credentials, key.encode(), DEFAULT_LIMITS.redis_timeout_ms).link
+    link = CheckedRedisServer.reach(address, credentials, key.encode(), DEFAULT_LIMITS.redis_timeout_ms).link
     removed, cursor = 0, b"0"
     try:
         while True:
-            answer = link.ask("SCAN", cursor, "MATCH", f"{key}*", "COUNT", KEYS_AT_ONCE)
-            if isinstance(answer, RedisErrorReply):
-                raise ServerUnusable(f"{place.shown}: {answer.text}")
-            cursor, keys = answer
+            response = link.ask("SCAN", cursor, "MATCH", f"{key}*", "COUNT", KEYS_AT_ONCE)
+            if isinstance(response, RedisErrorReply):
+                raise ServerUnusable(f"{address.shown}: {response.text}")
+            cursor, keys = response
             link.ask_all([("UNLINK", key) for key in keys])
             removed += len(keys)
             if int(cursor) == 0:

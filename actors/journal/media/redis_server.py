@@ -93,12 +93,12 @@ class RedisConnection:
             for command in commands:
                 packed += connection.pack_command(*command)
             connection.send_packed_command(packed, check_health=False)
-            return [self._answer() for _ in commands]
+            return [self._read_response() for _ in commands]
         except (exceptions.RedisError, OSError) as error:
             self.close()
             raise RedisConnectionLost(f"{self.place.shown} {self._without_secrets(_describe_redis_error(error))}") from None
 
-    def _answer(self) -> Any:
+    def _read_response(self) -> Any:
         try:
             return self._connection.read_response()
         except exceptions.ConnectionError as error:
@@ -230,10 +230,10 @@ def _slots(link: RedisConnection) -> list[tuple[int, int, list[RedisClusterNode]
     """Return (first slot, last slot, [master, *replicas]) for each slot range, or [] for a standalone server."""
     if _info(link.place, link.ask("INFO")).get("cluster_enabled") != "1":
         return []
-    answer = link.ask("CLUSTER", "SLOTS")
-    if isinstance(answer, RedisErrorReply) or not answer:
-        why = answer.text if isinstance(answer, RedisErrorReply) else "no node has any slot"
-        raise ServerUnusable(f"{link.place.shown} is a Redis Cluster that does not work ({why}): finish setting it up")
+    response = link.ask("CLUSTER", "SLOTS")
+    if isinstance(response, RedisErrorReply) or not response:
+        reason = response.text if isinstance(response, RedisErrorReply) else "no node has any slot"
+        raise ServerUnusable(f"{link.place.shown} is a Redis Cluster that does not work ({reason}): finish setting it up")
     return [
         (
             int(start),
@@ -243,7 +243,7 @@ def _slots(link: RedisConnection) -> list[tuple[int, int, list[RedisClusterNode]
                 for host, port, name, *_ in nodes
             ],
         )
-        for start, end, *nodes in answer
+        for start, end, *nodes in response
     ]
 
 
@@ -283,10 +283,10 @@ def inspect_redis_server(link: RedisConnection, *, opening: bool = False) -> Red
     """
     place = link.place
     try:
-        said, known, settings = link.ask_all([("INFO",), ("COMMAND", "INFO", "WAITAOF"), GET_SYNC_SETTINGS])
+        report, known, settings = link.ask_all([("INFO",), ("COMMAND", "INFO", "WAITAOF"), GET_SYNC_SETTINGS])
     except RedisConnectionLost as lost:
         raise ServerUnusable(str(lost)) from None
-    info = _info(place, said)
+    info = _info(place, report)
     waits = isinstance(known, list) and any(isinstance(one, list) and one for one in known)
     for problem in _problems(info, place.replicas, waits, settings):
         raise ServerUnusable(not_durable_message(place, problem))
@@ -304,10 +304,10 @@ def inspect_redis_server(link: RedisConnection, *, opening: bool = False) -> Red
     )
 
 
-def _info(place: RedisAddress, said: object) -> dict[str, str]:
-    if isinstance(said, RedisErrorReply):
-        raise ServerUnusable(f"{place.shown} refuses to report its state ({said.text}): allow this user INFO")
-    info = _fields(said)
+def _info(place: RedisAddress, report: object) -> dict[str, str]:
+    if isinstance(report, RedisErrorReply):
+        raise ServerUnusable(f"{place.shown} refuses to report its state ({report.text}): allow this user INFO")
+    info = _fields(report)
     if info.get("loading") == "1":
         raise ServerUnusable(f"{place.shown} is still loading its data: wait until it has")
     return info
@@ -382,6 +382,6 @@ def _version(info: dict[str, str]) -> str:
     return f"Valkey {info['valkey_version']}" if "valkey_version" in info else f"Redis {info.get('redis_version', '?')}"
 
 
-def _fields(said: object) -> dict[str, str]:
-    text = said.decode(errors="replace") if isinstance(said, bytes) else str(said)
+def _fields(report: object) -> dict[str, str]:
+    text = report.decode(errors="replace") if isinstance(report, bytes) else str(report)
     return dict(line.split(":", 1) for line in text.splitlines() if ":" in line and not line.startswith("#"))

@@ -140,13 +140,13 @@ class _SubscriptionPosition:
 
 
 class _Subscription:
-    __slots__ = ("behind", "messages", "number", "pages", "places", "size_bytes", "source")
+    __slots__ = ("behind", "messages", "number", "pages", "positions", "size_bytes", "source")
 
     def __init__(self, source: Source, number: int) -> None:
         self.source, self.number = source, number
         self.messages = self.size_bytes = 0  # the remaining credit
         self.pages = 0  # the number of page reads in flight
-        self.places: dict[str, _SubscriptionPosition] = {}
+        self.positions: dict[str, _SubscriptionPosition] = {}
         self.behind: dict[str, _SubscriptionPosition] = {}  # sessions that need a page, in FIFO order
 
 
@@ -171,7 +171,10 @@ class PartitionSubscriptions:
         """Yield (session, last seq sent) for each session in which a subscription is lagging."""
         waiting = (one.behind.values() for own in self._all.values() for one in own.values())
         return (
-            (place.session, place.at) for places in chain(self._pages.values(), waiting) for place in places if not place.over
+            (position.session, position.at)
+            for positions in chain(self._pages.values(), waiting)
+            for position in positions
+            if not position.over
         )
 
     def has(self, source: Source, number: int) -> bool:
@@ -181,7 +184,7 @@ class PartitionSubscriptions:
     def is_in(self, source: Source, number: int, session: str) -> bool:
         """Return whether the given subscription follows the session."""
         subscription = self._all.get(source, {}).get(number)
-        return subscription is not None and session in subscription.places
+        return subscription is not None and session in subscription.positions
 
     def follows(self, session: str) -> bool:
         """Return whether any subscription follows the session."""
@@ -197,7 +200,7 @@ class PartitionSubscriptions:
 
     def awaits(self, session: str, after: int) -> bool:
         """Return whether any subscription still waits for the page of `session` after seq `after`."""
-        return any(not place.over for place in self._pages.get((session, after), ()))
+        return any(not position.over for position in self._pages.get((session, after), ()))
 
     def handle(self, event: Event) -> list[Effect]:
         """Process one event and return the resulting effects."""
@@ -212,8 +215,8 @@ class PartitionSubscriptions:
                 subscription = self._all.get(source, {}).get(number)
                 if subscription is None:
                     return []
-                self._give(subscription, messages, size_bytes)
-                return self._read_on([subscription])
+                self._add_credit(subscription, messages, size_bytes)
+                return self._request_pages([subscription])
             case SubscribedEvent():
                 return self._on_subscribed(event)
             case SourceBlockedEvent(source):
@@ -221,16 +224,16 @@ class PartitionSubscriptions:
                 return []
             case SourceUnblockedEvent(source):
                 self._blocked.discard(source)
-                return self._read_on(self._all.get(source, {}).values())
+                return self._request_pages(self._all.get(source, {}).values())
 
     def forget(self, source: Source, number: int | None = None) -> None:
         """Remove the subscription `number` of `source`, or all of the source's subscriptions if `number` is None."""
         own = self._all.get(source, {})
         numbers = list(own) if number is None else [number] if number in own else []
         for subscription in [own.pop(number) for number in numbers]:
-            self._counts[source] -= len(subscription.places)
-            for session, place in subscription.places.items():
-                place.over = True
+            self._counts[source] -= len(subscription.positions)
+            for session, position in subscription.positions.items():
+                position.over = True
                 of_session = self._by_session[session]
                 del of_session[(source, subscription.number)]
                 if not of_session:
@@ -245,7 +248,7 @@ class PartitionSubscriptions:
     def refused(self, source: Source, number: int) -> None:
         """Handle a refused SUBSCRIBE request: remove the subscription if it follows no sessions."""
         subscription = self._all.get(source, {}).get(number)
-        if subscription is not None and not subscription.places:
+        if subscription is not None and not subscription.positions:
             self.forget(source, number)
 
     def _on_subscribed(self, event: SubscribedEvent) -> list[Effect]:
@@ -255,15 +258,15 @@ class PartitionSubscriptions:
         if subscription is None:
             subscription = own[number] = _Subscription(source, number)
             self.empty = False
-        self._give(subscription, event.messages, event.size_bytes)
+        self._add_credit(subscription, event.messages, event.size_bytes)
         for session, after, head in event.sessions:
-            require(session not in subscription.places, "a session is followed once by a subscription")
-            place = subscription.places[session] = _SubscriptionPosition(subscription, session, after)
-            self._by_session.setdefault(session, {})[(source, number)] = place
+            require(session not in subscription.positions, "a session is followed once by a subscription")
+            position = subscription.positions[session] = _SubscriptionPosition(subscription, session, after)
+            self._by_session.setdefault(session, {})[(source, number)] = position
             if after < head:
-                self._fall_behind(place)
+                self._fall_behind(position)
         self._counts[source] = self._counts.get(source, 0) + len(event.sessions)
-        return self._read_on([subscription])
+        return self._request_pages([subscription])
 
     def _on_committed(self, runs: list[Run]) -> list[Effect]:
         """Deliver new runs live. This is the hot path for fan-out, at 0.2 µs per reader."""
@@ -272,34 +275,34 @@ class PartitionSubscriptions:
         count, size, blocked = last_seq - first_seq + 1, sum(map(cost_bytes, runs)), self._blocked
         groups: dict[Source, list[int]] = {}
         slow: list[_Subscription] = []
-        for place in self._by_session.get(runs[0].session, {}).values():
-            if place.waits:
+        for position in self._by_session.get(runs[0].session, {}).values():
+            if position.waits:
                 continue  # The subscription will get these runs in a page.
-            subscription = place.subscription
+            subscription = position.subscription
             enough = subscription.messages >= count and subscription.size_bytes >= size
-            if enough and place.at == first_seq - 1 and subscription.source not in blocked:
-                place.at = last_seq
+            if enough and position.at == first_seq - 1 and subscription.source not in blocked:
+                position.at = last_seq
                 subscription.messages -= count
                 subscription.size_bytes -= size
                 group = groups.get(subscription.source)
                 if group is None:
                     group = groups[subscription.source] = []
                 group.append(subscription.number)
-            elif place.at < last_seq:
-                self._fall_behind(place)
+            elif position.at < last_seq:
+                self._fall_behind(position)
                 slow.append(subscription)
         effects: list[Effect] = [Deliver(source, numbers, runs) for source, numbers in groups.items()]
-        return effects + self._read_on(slow) if slow else effects
+        return effects + self._request_pages(slow) if slow else effects
 
-    def _give(self, subscription: _Subscription, messages: int, size_bytes: int) -> None:
+    def _add_credit(self, subscription: _Subscription, messages: int, size_bytes: int) -> None:
         subscription.messages += messages
         subscription.size_bytes = min(subscription.size_bytes + size_bytes, self._credit_bytes_max)
 
-    def _fall_behind(self, place: _SubscriptionPosition) -> None:
-        place.waits = True
-        place.subscription.behind[place.session] = place
+    def _fall_behind(self, position: _SubscriptionPosition) -> None:
+        position.waits = True
+        position.subscription.behind[position.session] = position
 
-    def _read_on(self, subscriptions: Iterable[_Subscription]) -> list[Effect]:
+    def _request_pages(self, subscriptions: Iterable[_Subscription]) -> list[Effect]:
         """Request the subscriptions' next pages as far as their credit allows. Each page reserves some credit."""
         effects: list[Effect] = []
         for subscription in subscriptions:
@@ -309,18 +312,18 @@ class PartitionSubscriptions:
                 if subscription.messages <= 0 or subscription.size_bytes <= 0:
                     break
                 session = next(iter(subscription.behind))
-                place = subscription.behind.pop(session)
-                place.reserved_messages = min(subscription.messages, self._page_messages_max)
-                place.reserved_bytes = min(subscription.size_bytes, self._page_bytes_max)
-                subscription.messages -= place.reserved_messages
-                subscription.size_bytes -= place.reserved_bytes
+                position = subscription.behind.pop(session)
+                position.reserved_messages = min(subscription.messages, self._page_messages_max)
+                position.reserved_bytes = min(subscription.size_bytes, self._page_bytes_max)
+                subscription.messages -= position.reserved_messages
+                subscription.size_bytes -= position.reserved_bytes
                 subscription.pages += 1
-                waiting = self._pages.get((session, place.at))
+                waiting = self._pages.get((session, position.at))
                 if waiting is None:
-                    self._pages[(session, place.at)] = [place]
-                    effects.append(ReadPage(session, place.at, place.reserved_messages, place.reserved_bytes))
+                    self._pages[(session, position.at)] = [position]
+                    effects.append(ReadPage(session, position.at, position.reserved_messages, position.reserved_bytes))
                 else:
-                    waiting.append(place)
+                    waiting.append(position)
         return effects
 
     def _on_page(self, event: PageReadEvent) -> list[Effect]:
@@ -329,29 +332,29 @@ class PartitionSubscriptions:
             require(run.first_seq == at + 1, "a page of history leaves a hole")
             at += len(run.bodies)
         groups: dict[tuple[Source, int], tuple[list[int], list[Run]]] = {}
-        waiting = [place for place in self._pages.pop((event.session, event.after), []) if not place.over]
-        for place in waiting:
-            subscription = place.subscription
-            subscription.messages += place.reserved_messages
-            subscription.size_bytes += place.reserved_bytes
+        waiting = [position for position in self._pages.pop((event.session, event.after), []) if not position.over]
+        for position in waiting:
+            subscription = position.subscription
+            subscription.messages += position.reserved_messages
+            subscription.size_bytes += position.reserved_bytes
             subscription.pages -= 1
             runs, count, size = _fitting(event.runs, subscription.messages, subscription.size_bytes)
             if count:
-                place.at += count
+                position.at += count
                 subscription.messages -= count
                 subscription.size_bytes -= size
-                groups.setdefault((subscription.source, place.at), ([], runs))[0].append(subscription.number)
-            place.waits = False
-            if place.at < event.head:
-                self._fall_behind(place)
+                groups.setdefault((subscription.source, position.at), ([], runs))[0].append(subscription.number)
+            position.waits = False
+            if position.at < event.head:
+                self._fall_behind(position)
         effects: list[Effect] = [Deliver(source, numbers, runs) for (source, _), (numbers, runs) in groups.items()]
-        return effects + self._read_on([place.subscription for place in waiting])
+        return effects + self._request_pages([position.subscription for position in waiting])
 
     def _on_gone(self, session: str, after: int, first_available: int) -> list[Effect]:
         ends: list[Effect] = []
-        for place in self._pages.pop((session, after), []):
-            if not place.over:
-                subscription = place.subscription
+        for position in self._pages.pop((session, after), []):
+            if not position.over:
+                subscription = position.subscription
                 ends.append(EndSubscriptionEffect(subscription.source, subscription.number, session, first_available))
                 self.forget(subscription.source, subscription.number)
         return ends

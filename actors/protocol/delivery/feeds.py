@@ -60,7 +60,7 @@ class FeedResponse(NamedTuple):
 @dataclass(slots=True)
 class _Follower:
     source: Hashable
-    seat: WorkerSlot
+    slot: WorkerSlot
     came_at: int  # the last committed frame when the worker connected
     since_ms: int = 0  # the time of its last request or response
     request: int | None = None
@@ -86,21 +86,21 @@ class Feeds:
         self._dropped = self._committed = 0  # the last frame evicted from memory, and the last committed frame
 
     def ask(
-        self, source: Hashable, request: int, seat: WorkerSlot, above: int | None, committed: int, now_ms: int
+        self, source: Hashable, request: int, slot: WorkerSlot, above: int | None, committed: int, now_ms: int
     ) -> list[FeedResponse]:
         """Handle a worker's request for the runs after frame `above`. With None, the worker only waits for ownership."""
         self._committed = committed
-        followers = self.groups.setdefault(seat.group, {})
-        one = followers.get(source) or followers.setdefault(source, _Follower(source, seat, committed))
+        followers = self.groups.setdefault(slot.group, {})
+        one = followers.get(source) or followers.setdefault(source, _Follower(source, slot, committed))
         one.request, one.above, one.since_ms = request, above, now_ms
         return self._answers(followers, now_ms)
 
     def committed(self, upto: int, runs: Iterable[Sequence[Any]], now_ms: int) -> list[FeedResponse]:
         """Add newly committed runs from the frames up to `upto`. Call this only while `groups` is not empty."""
         self._committed = upto
-        if not (news := in_feed(runs)):
+        if not (new_runs := in_feed(runs)):
             return []
-        page = pack_records(news)
+        page = pack_records(new_runs)
         self._pages.append((upto, page))
         self._bytes += len(page) + PAGE_OVERHEAD_BYTES
         while self._bytes > self._limits.feed_bytes_max:
@@ -132,7 +132,7 @@ class Feeds:
     def workers(self) -> dict[str, dict[str, bool]]:
         """{group: {worker: whether it owns the partition}}, for status output."""
         return {
-            group: {one.seat.worker: one.is_on and not one.has_lost for one in followers.values()}
+            group: {one.slot.worker: one.is_on and not one.has_lost for one in followers.values()}
             for group, followers in self.groups.items()
         }
 
@@ -145,8 +145,8 @@ class Feeds:
                 continue
             is_on = one is first and not one.has_lost and not one.ends
             upto, pages = self._above(one) if is_on else (0, [])
-            has_news = is_on and (one.above is None or pages != [])
-            if has_news or is_on != one.is_on or one.ends or now_ms - one.since_ms >= self._limits.feed_wait_ms:
+            has_update = is_on and (one.above is None or pages != [])
+            if has_update or is_on != one.is_on or one.ends or now_ms - one.since_ms >= self._limits.feed_wait_ms:
                 turn = FeedOwnership.ON if is_on else FeedOwnership.END if one.ends else FeedOwnership.OFF
                 answers.append(FeedResponse(one.source, one.request, turn, upto, pages))
                 one.request, one.since_ms, one.is_on, one.has_lost = None, now_ms, is_on, False
@@ -156,13 +156,13 @@ class Feeds:
         """Return the worker that should own the partition (rules 1 and 2)."""
         silent_ms, partition = now_ms - self._limits.feed_silent_ms, self._partition
         ranks = [
-            (one.ends or (one.request is None and one.since_ms <= silent_ms), (one.seat.place - partition) % one.seat.places)
+            (one.ends or (one.request is None and one.since_ms <= silent_ms), (one.slot.place - partition) % one.slot.places)
             for one in followers
         ]
         best = min(ranks)
         if ranks.count(best) == 1:
             return followers[ranks.index(best)]
-        equal = sorted((one for one, rank in zip(followers, ranks, strict=True) if rank == best), key=lambda one: one.seat)
+        equal = sorted((one for one, rank in zip(followers, ranks, strict=True) if rank == best), key=lambda one: one.slot)
         return equal[partition % len(equal)]
 
     def _above(self, one: _Follower) -> tuple[int, list[bytes] | None]:

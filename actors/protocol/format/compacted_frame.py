@@ -8,7 +8,7 @@
 4. Stores keep compacted frames and use them to backfill other stores. A writer never sends one in an APPEND.
 5. A frame that is lost on every store is replaced by a compacted frame without bodies, rebuilt from an index (`lost_frame`).
 
-A compacted frame has the normal frame layout with `FLAG_COMPACTED` set. Like the journal's own records (``journal.control_records``),
+A compacted frame has the normal frame layout with `FLAG_COMPACTED` set. Like the journal's control records,
 it states its own location. Its payload is the original 64-byte header followed by the records.
 """
 

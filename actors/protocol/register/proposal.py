@@ -170,7 +170,7 @@ class Proposal:
         self._voter_set = voter_set
         self._phase = _ProposalPhase.LOOK if self._looks else _ProposalPhase.PREPARE
         self._ballot = NO_BALLOT if self._looks else self._ballots.draw()
-        return [SendPrepareEffect(self._new_ask(), voter_set, self._key, self._ballot)]
+        return [SendPrepareEffect(self._new_request(), voter_set, self._key, self._ballot)]
 
     def handle(self, event: Event) -> list[Effect]:
         """Process one acceptor's response and return the resulting effects."""
@@ -202,7 +202,7 @@ class Proposal:
         self._here = number
         self._looks = isinstance(self._operation, RegisterRead) or number < self._goal
 
-    def _new_ask(self) -> int:
+    def _new_request(self) -> int:
         self._ask += 1
         self._votes, self._failed, self._conflict = {}, set(), False
         return self._ask
@@ -258,7 +258,7 @@ class Proposal:
             return self.start()
         self._tried = self._tried or isinstance(then, ValueWritten)
         self._phase = _ProposalPhase.ACCEPT
-        return [SendAcceptEffect(self._new_ask(), self._voter_set, self._key, self._ballot, new)]
+        return [SendAcceptEffect(self._new_request(), self._voter_set, self._key, self._ballot, new)]
 
     def _conclude(self) -> list[Effect]:
         """Finish, or continue under the next voter set, now that `_value` is decided."""

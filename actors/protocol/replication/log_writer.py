@@ -100,7 +100,7 @@ class LogWriter:
         self._log_id, self._partition, self._limits, self._options = log_id, partition, limits, options
         self._last_crc = tail[-1].crc if tail else committed_crc
         self._committed_crc = committed_crc
-        self._told_upto = UNKNOWN  # the last `committed_upto` sent; starting at UNKNOWN makes each epoch send a frame
+        self._announced_upto = UNKNOWN  # the last `committed_upto` sent; starting at UNKNOWN makes each epoch send a frame
         self._frames: deque[Frame] = deque(tail)
         self._votes = {member.key: UNKNOWN for member in self.members}  # the last confirmed frame of each store in the quorum
         self._joining: dict[str, int] = {}  # the last confirmed frame of joined stores that commits do not wait for yet
@@ -161,7 +161,7 @@ class LogWriter:
         return [m.key for m in self.members if m.key in self.connected and self._bases.get(m.key) == 1]
 
     @property
-    def troubles(self) -> dict[str, str]:
+    def problems(self) -> dict[str, str]:
         """{store key: description} for connected stores that are slow or unusable."""
         return {**dict.fromkeys(self._pace.slow, "it is slower than the others"), **self._bad}
 
@@ -228,7 +228,7 @@ class LogWriter:
             violated("a frame of {} bytes was made", len(frame))
         self.last_index = index
         self._last_crc = crc
-        self._told_upto = self.committed
+        self._announced_upto = self.committed
         self._frames.append(_new(Frame, (index, crc, frame)))
         self.has_room = index - self.committed < self._limits.frames_in_flight_max
         return frame
@@ -273,10 +273,10 @@ class LogWriter:
         return [FramesCommittedEffect(self._commit(upto))] if upto > self.committed and upto >= self.open_at else []
 
     def _on_idle(self) -> list[Effect]:
-        if self.last_index != self.committed or self.committed == self._told_upto:
+        if self.last_index != self.committed or self.committed == self._announced_upto:
             return []
         effect = SendFrames(self.connected, [self.propose(pack_records([]), 0)])
-        self._told_upto = self.last_index  # The empty frame does not need an announcement of its own.
+        self._announced_upto = self.last_index  # The empty frame does not need an announcement of its own.
         return [effect]
 
     # ------------------------------------------------------------------ store connections

@@ -136,10 +136,10 @@ class PartitionWriter:
         for effect in stage.handle(event):  # A stage ignores responses meant for the previous stage.
             match effect:
                 case NoRecordEffect():
-                    effects += self._go_over_to(self._founding)
+                    effects += self._enter_stage(self._founding)
                 case TookOverEffect(writer, answers):
                     self.log = writer
-                    effects += self._go_over_to(writer)
+                    effects += self._enter_stage(writer)
                     for store, answer in answers.items():
                         effects += self.handle(FencedEvent(store, answer))
                     writer.note_lost(self._lost)
@@ -159,7 +159,7 @@ class PartitionWriter:
         self.recovered = True
         return [RecoveredEffect(writer.committed)]
 
-    def _go_over_to(self, stage: PartitionCreation | LogWriter) -> list[Effect]:
+    def _enter_stage(self, stage: PartitionCreation | LogWriter) -> list[Effect]:
         self._stage = stage
         effects: list[Effect] = []
         for event in (*self._options_changed, *self._up.values()):

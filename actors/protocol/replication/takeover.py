@@ -232,18 +232,18 @@ class Takeover:
         return [WriterStoppedEffect(text)]
 
     def _on_up(self, member: Replica) -> list[Effect]:
-        if self._phase is _TakeoverPhase.LISTEN and self._is_last_member(member):
+        if self._phase is _TakeoverPhase.LISTEN and self._is_last_replica(member):
             return [QueryHeartbeatEffect(member.key)]
-        if self._phase is _TakeoverPhase.FENCE and self._is_last_member(member):
+        if self._phase is _TakeoverPhase.FENCE and self._is_last_replica(member):
             return [SendFenceEffect(member.key, self.epoch)]
         return []
 
-    def _is_last_member(self, member: Replica) -> bool:
+    def _is_last_replica(self, member: Replica) -> bool:
         """Return whether the store is a replica of the last range, under any incarnation."""
         return any(member.store == one.store for one in self._members)
 
     def _reachable(self) -> list[Replica]:
-        return [member for member in self._up.values() if self._is_last_member(member)]
+        return [member for member in self._up.values() if self._is_last_replica(member)]
 
     # ------------------------------------------------------------------ checking that the writer is dead
 
@@ -260,17 +260,17 @@ class Takeover:
     def _on_tick(self, now_ms: int) -> list[Effect]:
         self._now_ms = now_ms
         if self._phase is _TakeoverPhase.LISTEN:
-            if now_ms - self._since_ms > 2 * self._limits.writer_silent_ms and any(map(self._hears, self._heard.values())):
+            if now_ms - self._since_ms > 2 * self._limits.writer_silent_ms and any(map(self._is_recent, self._heard.values())):
                 return self._end("its writer is alive")
-            return [*self._claim_if_silent(), *self._ask_again()]
+            return [*self._claim_if_silent(), *self._query_heartbeats()]
         return self._decide_if_enough()
 
-    def _ask_again(self) -> list[Effect]:
+    def _query_heartbeats(self) -> list[Effect]:
         if self._phase is not _TakeoverPhase.LISTEN:
             return []
         return [QueryHeartbeatEffect(member.key) for member in self._reachable()]
 
-    def _hears(self, heard: HeartbeatReportEvent) -> bool:
+    def _is_recent(self, heard: HeartbeatReportEvent) -> bool:
         return 0 <= heard.silent_ms < max(self._limits.writer_silent_ms, heard.patience_ms) and heard.epoch > 0
 
     def _claim_if_silent(self) -> list[Effect]:
@@ -280,7 +280,7 @@ class Takeover:
             return []
         reachable = [member.key for member in self._reachable()]
         heard = [self._heard[key] for key in reachable if key in self._heard]
-        if not heard or any(map(self._hears, heard)):
+        if not heard or any(map(self._is_recent, heard)):
             return []
         silent, since_ms = [key for key in reachable if key not in self._heard], self._since_ms
         machine = self._record.address.rpartition(":")[0].strip("[]")
@@ -317,7 +317,7 @@ class Takeover:
             answered = {self._up[store].store for store in self._answers if store in self._up}
             if any(member.store not in answered for member in self._members):
                 return []
-            if fills := self._fill_each_other():
+            if fills := self._backfill_tails():
                 return fills
             sure = self._answers
         waited = self._now_ms - self._since_ms >= self._limits.fence_wait_ms
@@ -325,7 +325,7 @@ class Takeover:
             return []
         return self._decide(sure)
 
-    def _fill_each_other(self) -> list[Effect]:
+    def _backfill_tails(self) -> list[Effect]:
         """Backfill each store's missing frames after the last committed frame. Each such store is fenced again afterwards."""
         committed = max(answer.committed_upto for answer in self._answers.values())
         lacking = {store: one.base for store, one in self._answers.items() if one.base > committed + 1 and store in self._up}

@@ -43,8 +43,8 @@ def resolve_retry(retry: Retry, records: list[Numbered] | None) -> list[Effect]:
         require(n in originals, f"number {n} of {sender_id!r} in {session!r} was assigned but is not in the log")
         seq, stored = originals[n]
         duplicate = REPEATED_KEY if n in aliases else True
-        said = digest_of(body) if n in aliases and body is not None else body
-        if stored is not None and said is not None and said != stored:
+        submitted = digest_of(body) if n in aliases and body is not None else body
+        if stored is not None and submitted is not None and submitted != stored:
             text = f"number {n} of this outbox was used for another message, because the outbox was copied or restored: "
             text += "this message was not stored; send it again, and it is sent under a new id"
             refusals.append(RunRefusal(session, sender_id, n, 1, Code.CONFLICTING_RETRY, text, n))

@@ -101,27 +101,27 @@ _N_MAX: Final = (EPOCH_MAX + 1) * EPOCH_NUMBERS
 def mutation_of(item: Any, limits: Limits) -> Mutation:
     """Parse a mutation from an array, without validating its names. Raises `ProtocolError`."""
     if type(item) is list and [*map(type, item)] in _SHAPES:
-        relay = Mutation._make(item)
-        if relay.action == LOOK:
-            return Mutation(relay.session)
+        mutation = Mutation._make(item)
+        if mutation.action == LOOK:
+            return Mutation(mutation.session)
         if (
-            LOOK < relay.action <= REPLACE and has_epochs(relay.sender_id) and 0 < relay.n <= _N_MAX
-            and 0 <= relay.sent_at_us < TIME_END_US and len(relay.body or b"") <= limits.body_bytes_max
-            and len(kind := relay.content_type) <= CONTENT_TYPE_BYTES_MAX and kind.isascii() and kind.isprintable()
+            LOOK < mutation.action <= REPLACE and has_epochs(mutation.sender_id) and 0 < mutation.n <= _N_MAX
+            and 0 <= mutation.sent_at_us < TIME_END_US and len(mutation.body or b"") <= limits.body_bytes_max
+            and len(kind := mutation.content_type) <= CONTENT_TYPE_BYTES_MAX and kind.isascii() and kind.isprintable()
         ):  # fmt: skip
-            return relay
+            return mutation
     raise ProtocolError("a mutation has an unknown shape")
 
 
 def decide(
-    relay: Mutation, head: int, last_n: int, properties: Properties, now_us: int
+    mutation: Mutation, head: int, last_n: int, properties: Properties, now_us: int
 ) -> tuple[MutationResult, list[tuple[Any, ...]]]:
     """Apply a mutation to a session's state. Return the response and the records to log."""
     before = MutationResult(0, 0, head, last_n, properties)
-    session, action, sender_id, n, sent_at_us, body = relay[:6]
+    session, action, sender_id, n, sent_at_us, body = mutation[:6]
     if action == LOOK:
         return before, []
-    if outcome := _refusal(relay, before):
+    if outcome := _refusal(mutation, before):
         return before._replace(outcome=outcome), []
     records: list[tuple[Any, ...]] = [(SKIP, session, sender_id, n, now_us)]
     seq, revision = 0, properties.revision + 1
@@ -130,40 +130,42 @@ def decide(
         records.append((TRIM, session, head + 1, now_us))
     elif action == REPLACE:
         properties = properties._replace(revision=revision)
-        records.append((EDIT, session, relay.seq, revision, now_us, body))
+        records.append((EDIT, session, mutation.seq, revision, now_us, body))
     else:
         if body is not None:
             seq = head = head + 1
             records = [(RUN, session, sender_id, n, seq, now_us, [sent_at_us], [body])]
-        if action == CREATE or relay.closes:
-            content_type = relay.content_type if action == CREATE else properties.content_type
-            properties = properties._replace(content_type=content_type, closed=relay.closes, revision=revision)
+        if action == CREATE or mutation.closes:
+            content_type = mutation.content_type if action == CREATE else properties.content_type
+            properties = properties._replace(content_type=content_type, closed=mutation.closes, revision=revision)
     if properties.revision == revision:
         records.append((REVISED, session, properties, now_us))
     return MutationResult(0, seq, head, n, properties), records
 
 
-def _refusal(relay: Mutation, now: MutationResult) -> MutationOutcome | None:
-    action, properties = relay.action, now.properties
-    if relay.life not in (ANY, properties.life):
+def _refusal(mutation: Mutation, now: MutationResult) -> MutationOutcome | None:
+    action, properties = mutation.action, now.properties
+    if mutation.life not in (ANY, properties.life):
         return MutationOutcome.OTHER_LIFE
-    if relay.n <= now.last_n:
-        return MutationOutcome.STALE if split_number(relay.n)[0] < split_number(now.last_n)[0] else MutationOutcome.DUPLICATE
+    if mutation.n <= now.last_n:
+        return MutationOutcome.STALE if split_number(mutation.n)[0] < split_number(now.last_n)[0] else MutationOutcome.DUPLICATE
     if action == CREATE:
         if properties.content_type or properties.closed:
             return MutationOutcome.EXISTS
     elif action == REPLACE:
-        if not (0 if relay.erases_anything else properties.after) < relay.seq <= now.head or relay.session.startswith(HIDDEN):
+        if not (0 if mutation.erases_anything else properties.after) < mutation.seq <= now.head or mutation.session.startswith(
+            HIDDEN
+        ):
             return MutationOutcome.MISSING
-    elif not now.exists and (action != APPEND or relay.content_type or relay.closes):
+    elif not now.exists and (action != APPEND or mutation.content_type or mutation.closes):
         return MutationOutcome.MISSING
-    if properties.closed and (action == APPEND or (action == REPLACE and relay.body is not None)):
+    if properties.closed and (action == APPEND or (action == REPLACE and mutation.body is not None)):
         return MutationOutcome.CLOSED
-    if relay.content_type and properties.content_type and not types_match(relay.content_type, properties.content_type):
+    if mutation.content_type and properties.content_type and not types_match(mutation.content_type, properties.content_type):
         return MutationOutcome.OTHER_TYPE
-    if not follows(relay.sender_id, now.last_n, relay.n):
+    if not follows(mutation.sender_id, now.last_n, mutation.n):
         return MutationOutcome.GAP
-    return MutationOutcome.OVERTAKEN if relay.if_head not in (ANY, now.head) else None
+    return MutationOutcome.OVERTAKEN if mutation.if_head not in (ANY, now.head) else None
 
 
 def types_match(one: str, other: str) -> bool:
@@ -171,19 +173,19 @@ def types_match(one: str, other: str) -> bool:
     return one == other or one == other.partition(";")[0] or other == one.partition(";")[0]
 
 
-def resolve_duplicate(relay: Mutation, duplicate: MutationResult, original: Numbered) -> MutationResult:
+def resolve_duplicate(mutation: Mutation, duplicate: MutationResult, original: Numbered) -> MutationResult:
     """Return the response to a duplicate by comparing it with the logged original. A removed body counts as equal.
 
     If the send time matches too, this is a retry of the same request whose response was lost, so the outcome is DONE.
     """
-    has_message = relay.body is not None and relay.action in (APPEND, CREATE)
+    has_message = mutation.body is not None and mutation.action in (APPEND, CREATE)
     if isinstance(original, Alias) or has_message != isinstance(original, Run | TrimmedRun):
         return duplicate._replace(outcome=MutationOutcome.OTHER_BODY)
     if isinstance(original, TrimmedRun):
-        return duplicate._replace(seq=original.first_seq + relay.n - original.first_n)
+        return duplicate._replace(seq=original.first_seq + mutation.n - original.first_n)
     if not isinstance(original, Run):
         return duplicate
-    if original.bodies != [relay.body]:
+    if original.bodies != [mutation.body]:
         return duplicate._replace(outcome=MutationOutcome.OTHER_BODY)
-    outcome = MutationOutcome.DONE if original.sent_at_us == [relay.sent_at_us] else MutationOutcome.DUPLICATE
+    outcome = MutationOutcome.DONE if original.sent_at_us == [mutation.sent_at_us] else MutationOutcome.DUPLICATE
     return duplicate._replace(outcome=outcome, seq=original.first_seq)

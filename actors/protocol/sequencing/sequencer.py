@@ -85,7 +85,7 @@ MESSAGE_OVERHEAD_BYTES = 16
 RUN_ITEMS = 5
 """The length of a submitted run without keys. A run with keys has more items, and an abandoned number has fewer."""
 
-_RELAY = object()  # the source of a mutation's records, which get no acks
+_MUTATION = object()  # the source of a mutation's records, which get no acks
 _new = tuple.__new__
 
 
@@ -306,30 +306,30 @@ class Sequencer:
             refusals.append(gap_or_closed_refusal(session, sender_id, first_n + at, len(bodies) - at, expected))
         return [*effects, RefusedEffect(source, refusals)] if refusals else effects
 
-    def relay(self, source: Source, relay: Mutation, now_us: int) -> list[Effect]:
+    def relay(self, source: Source, mutation: Mutation, now_us: int) -> list[Effect]:
         """Apply or refuse a mutation whose names have already been validated."""
-        states, session, sender_id = self._states, relay.session, relay.sender_id
-        state, size = states.hot.get(session), len(relay.body or b"") + 3 * RECORD_OVERHEAD_BYTES
+        states, session, sender_id = self._states, mutation.session, mutation.sender_id
+        state, size = states.hot.get(session), len(mutation.body or b"") + 3 * RECORD_OVERHEAD_BYTES
         if state is None or session in states.awaited or (sender_id and not state.whole and sender_id not in state.last_n):
-            states.park(session, sender_id, source, relay, size)
+            states.park(session, sender_id, source, mutation, size)
             return [*states.ask()]
         now_us = self._last_stored_at_us = max(now_us, self._last_stored_at_us)
-        answer, records = decide(relay, state.last_seq, state.last_n.get(sender_id, 0), state.properties, now_us)
-        if records and len(relay.body or b"") > self.body_bytes_max:
+        answer, records = decide(mutation, state.last_seq, state.last_n.get(sender_id, 0), state.properties, now_us)
+        if records and len(mutation.body or b"") > self.body_bytes_max:
             answer, records = MutationResult(MutationOutcome.TOO_LARGE, 0, state.last_seq, properties=state.properties), []
         if records:
             if sender_id not in state.last_n:
                 states.add_sender(session, sender_id)
-            state.last_seq, state.last_n[sender_id], state.properties = answer.head, relay.n, answer.properties
+            state.last_seq, state.last_n[sender_id], state.properties = answer.head, mutation.n, answer.properties
             self._waiting += records
-            self._waiting_from += [_RELAY] * len(records)
+            self._waiting_from += [_MUTATION] * len(records)
             self._waiting_sizes += [0] * (len(records) - 1) + [size]  # Zero sizes keep the records in one frame.
             self.waiting_bytes += size
             state.last_record = self._cut_records + len(self._waiting)
         states.hot.move_to_end(session)
         if state.last_record <= self._committed_records:
-            return [MutationDecidedEffect(source, relay, answer)]
-        self._decided.append((state.last_record, MutationDecidedEffect(source, relay, answer)))
+            return [MutationDecidedEffect(source, mutation, answer)]
+        self._decided.append((state.last_record, MutationDecidedEffect(source, mutation, answer)))
         return []
 
     def _put_keys(self, state: SessionState, keys: list[str | None]) -> int:
@@ -422,12 +422,13 @@ class Sequencer:
         states = self._states
         effects: list[Effect] = []
         if event.told is None:
-            parked, failed = states.not_told(event.asked)
+            parked, failed = states.lookup_failed(event.asked)
             effects += failed
             for source, kind, items in _group_parked(parked):
                 if kind is Mutation:
                     effects += [
-                        MutationDecidedEffect(source, relay, MutationResult(MutationOutcome.UNAVAILABLE)) for relay in items
+                        MutationDecidedEffect(source, mutation, MutationResult(MutationOutcome.UNAVAILABLE))
+                        for mutation in items
                     ]
                     continue
                 refused = [
@@ -438,14 +439,14 @@ class Sequencer:
         parked, ready = states.told(event.asked, event.told)
         for source, kind, items in _group_parked(parked):
             if kind is Mutation:
-                effects += [effect for relay in items for effect in self.relay(source, relay, event.now_us)]
+                effects += [effect for mutation in items for effect in self.relay(source, mutation, event.now_us)]
             else:
                 effects += (self.submit_any if kind is SubmittedEvent else self._give_up)(source, items, event.now_us)
         effects += states.loaded(ready)
-        self._let_go()
+        self._evict()
         return [*effects, *states.ask()]
 
-    def _let_go(self) -> None:
+    def _evict(self) -> None:
         """Evict senders, keys and sessions that exceed the cache limits."""
         states = self._states
         if crowded := states.crowded:
@@ -506,9 +507,9 @@ class Sequencer:
                     sessions[session].committed_seq = first_seq + count - 1
                     ack = (session, sender_id, first_n, count, first_seq, False)
                     readable.append(record)  # type: ignore[arg-type]  # a plain tuple shaped like a Run saves 0.3 µs
-                    if source is _RELAY:
+                    if source is _MUTATION:
                         continue
-                elif source is _RELAY:
+                elif source is _MUTATION:
                     if record[0] == REVISED:  # Every edit and deletion has a REVISED record in its frame.
                         self._tails.drop(record[1])
                         effects.append(RevisionChangedEffect(record[1]))
@@ -542,7 +543,7 @@ class Sequencer:
             due = [key for key, (records_due, _) in self._retries.items() if records_due <= self._committed_records]
             effects += [RecallEffect(self._retries.pop(key)[1]) for key in due]
         if self._states.too_many or self._states.crowded or self._states.full_of_keys:
-            self._let_go()
+            self._evict()
         return effects
 
     def _noted(self, record: tuple[Any, ...]) -> None:

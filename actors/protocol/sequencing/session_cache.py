@@ -168,23 +168,23 @@ class SessionStates:
         parked: list[tuple[Source, Any]] = []
         ready: list[_Waiter] = []
         for (session, senders, keys), answer in zip(asked, told, strict=True):
-            last_seq, last_n, whole, told_keys, keys_whole, properties = answer
+            last_seq, last_n, whole, stored_keys, keys_whole, properties = answer
             awaited = self._answered(session)
             state = self.hot.get(session)
             if state is None:
                 state = self.hot[session] = SessionState(last_seq, dict(last_n), whole, keys_whole)
                 state.properties = properties
                 self._senders += len(last_n)
-                for key, known in told_keys.items():
+                for key, known in stored_keys.items():
                     self.note_key(session, state, key, known)
             elif keys_whole and not state.keys_whole:  # All newer keys are cached, since none is evicted during a lookup.
                 state.keys_whole = True
-                for key, known in told_keys.items():
+                for key, known in stored_keys.items():
                     if key not in (state.keys or ()):
                         self.note_key(session, state, key, known)
             for key in keys:
                 if state.keys is None or key not in state.keys:
-                    self.note_key(session, state, key, told_keys.get(key, NO_MESSAGE))
+                    self.note_key(session, state, key, stored_keys.get(key, NO_MESSAGE))
             for sender_id in senders:
                 if sender_id not in state.last_n:
                     state.last_n[sender_id] = last_n.get(sender_id, 0)
@@ -201,7 +201,7 @@ class SessionStates:
                         ready.append(one)
         return parked, ready
 
-    def not_told(self, asked: list[SessionStateQuery]) -> tuple[list[tuple[Source, Any]], list[HeadsLoadedEffect]]:
+    def lookup_failed(self, asked: list[SessionStateQuery]) -> tuple[list[tuple[Source, Any]], list[HeadsLoadedEffect]]:
         """Handle a failed lookup. Return the parked submissions, and failure results for the waiters."""
         parked: list[tuple[Source, Any]] = []
         failed: list[HeadsLoadedEffect] = []
@@ -267,8 +267,8 @@ class SessionStates:
                 continue
             if session in self.awaited:
                 continue
-            may_go = (key for key, one in known.items() if one.record <= committed_records)
-            for key in [*islice(may_go, max(0, len(known) - (most + 1) // 2))]:
+            evictable = (key for key, one in known.items() if one.record <= committed_records)
+            for key in [*islice(evictable, max(0, len(known) - (most + 1) // 2))]:
                 one = known.pop(key)
                 self._keys -= 1
                 if one.seq and one.stored_at_us > over_us:

@@ -277,9 +277,9 @@ class PartitionState:
             return f"frame {index} vouches for itself"
         if at and header.epoch < chain.epochs[at - 1]:
             return f"frame {index} of epoch {header.epoch}: its epoch goes back"
-        return self._why_not_instead(header, at) if at < length else ""
+        return self._supersede_problem(header, at) if at < length else ""
 
-    def _why_not_instead(self, header: Header, at: int) -> str:
+    def _supersede_problem(self, header: Header, at: int) -> str:
         index = header.index
         if header.header_crc == self.chain.crcs[at]:
             return f"frame {index} is already stored"

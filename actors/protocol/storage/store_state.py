@@ -133,7 +133,7 @@ class StoreState:
         self.partitions: dict[int, PartitionState] = {}
         self._log_id = log_id
         self._limits = limits
-        self._doubts = False
+        self._is_uncertain = False
 
     def handle(self, event: Event) -> list[Effect]:
         """Process one request and return its effects. A malformed frame raises `ProtocolError` and changes nothing."""
@@ -147,7 +147,7 @@ class StoreState:
         """Return the partition's state, creating it on first use."""
         state = self.partitions.get(partition)
         if state is None:
-            state = self.partitions[partition] = PartitionState(certain=not self._doubts)
+            state = self.partitions[partition] = PartitionState(certain=not self._is_uncertain)
         return state
 
     def view(self, partition: int) -> StoreView:
@@ -283,7 +283,7 @@ class StoreState:
 
     def replay_incarnation(self) -> None:
         """Replay a data loss: from this point on, the store is uncertain of what it held of any partition."""
-        self._doubts = True
+        self._is_uncertain = True
         for state in self.partitions.values():
             state.doubt()
 

@@ -68,26 +68,28 @@ class SteadyClock:
         self._unset_before_us = limits.clock_unset_before_ms * 1000
         self._offset_us = wall_us - boot_us
         self._accepted_jump = 0, 0
-        self._jumped: tuple[int, int] | None = None  # a jump that is not accepted yet: (new offset, `boot_us` when first seen)
+        self._pending_jump: tuple[int, int] | None = (
+            None  # a jump that is not accepted yet: (new offset, `boot_us` when first seen)
+        )
 
     @property
     def jump_us(self) -> int:
         """The size of a wall clock jump that has not been accepted yet, or 0 if there is none."""
-        return self._jumped[0] - self._offset_us if self._jumped is not None else 0
+        return self._pending_jump[0] - self._offset_us if self._pending_jump is not None else 0
 
     def read(self, wall_us: int, boot_us: int) -> ClockReading:
         """Return the current reading. Call this often: a jump is accepted only if every reading since its start shows it."""
         offset_us = wall_us - boot_us
         if abs(offset_us - self._offset_us) <= self._tolerance_us:
-            self._jumped = None
+            self._pending_jump = None
         elif boot_us + self._offset_us < self._unset_before_us:  # The clock is being set for the first time.
-            self._offset_us, self._jumped = offset_us, None
-        elif self._jumped is None or abs(offset_us - self._jumped[0]) > self._tolerance_us:
-            self._jumped = offset_us, boot_us
-        elif boot_us - self._jumped[1] >= self._stands_us:
+            self._offset_us, self._pending_jump = offset_us, None
+        elif self._pending_jump is None or abs(offset_us - self._pending_jump[0]) > self._tolerance_us:
+            self._pending_jump = offset_us, boot_us
+        elif boot_us - self._pending_jump[1] >= self._stands_us:
             if self.jump_us > 0:
                 self._accepted_jump = boot_us + self._offset_us, boot_us + offset_us
-            self._offset_us, self._jumped = offset_us, None
+            self._offset_us, self._pending_jump = offset_us, None
         return ClockReading(boot_us + self._offset_us, *self._accepted_jump)
 
 
@@ -101,7 +103,7 @@ class LogClock:
         self._unset_before_us = limits.clock_unset_before_ms * 1000
         self._jumps_max = limits.clock_leaps_max
         self._jumps = [(from_us, to_us) for from_us, to_us in jumps]
-        self._news = False  # True if there are clock jumps that `look` has not returned yet.
+        self._has_new_jumps = False  # True if there are clock jumps that `look` has not returned yet.
         if last_us < to_us <= clock_us:  # No writer has logged this clock jump.
             self._add_jump(max(last_us, from_us), to_us)
         if clock_us < self._unset_before_us:
@@ -130,9 +132,9 @@ class LogClock:
             if clock_us > now_us:
                 self._add_jump(now_us, clock_us)
             self._follow(max(now_us, clock_us), clock_us, boot_us)
-        if not self._news:
+        if not self._has_new_jumps:
             return None
-        self._news = False
+        self._has_new_jumps = False
         return ClockJumps(JUMPS, tuple(self._jumps), self.now_us(boot_us))
 
     def _follow(self, log_us: int, clock_us: int, boot_us: int) -> None:
@@ -147,4 +149,4 @@ class LogClock:
         self._jumps = [jump for jump in self._jumps if jump[1] <= from_us] + [(from_us, to_us)]
         while len(self._jumps) > self._jumps_max:  # Merge the oldest two, as if no time had passed between them.
             self._jumps[:2] = [(self._jumps[0][0], self._jumps[1][1])]
-        self._news = True
+        self._has_new_jumps = True

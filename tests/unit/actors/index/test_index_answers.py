@@ -126,7 +126,7 @@ def test_session_list_has_every_non_empty_session_sorted_by_name(
     index = index_of(log, cuts)
     found, above = list[list[Any]](), ""
     while True:
-        page, next_above = index.sessions(above, count, lambda looked_at: in_time)
+        page, next_above = index.sessions(above, count, lambda examined: in_time)
         assert len(page) <= count
         found += page
         if not next_above:

@@ -152,7 +152,7 @@ def test_an_unreadable_sector_is_a_hole_and_never_the_end_of_the_log(
     [
         (scan, "check_payload", lambda header, data, offset: None),
         (scan.Scanner, "_was_on_disk", lambda self, file, unread: False),
-        (scan.Scanner, "_lose", lambda self, *damage: self._let_break()),
+        (scan.Scanner, "_lose", lambda self, *damage: self._allow_chain_break()),
         (PartitionState, "problem", lambda self, header: ""),
     ],
     ids=["believes any payload", "cuts what was committed", "says nothing", "follows no chain"],

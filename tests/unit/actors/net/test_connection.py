@@ -211,7 +211,7 @@ def test_buffered_frames_are_handled_in_order_in_bounded_batches_while_reading_i
 
 def test_end_turn_pauses_reading_even_if_the_next_frame_is_incomplete() -> None:
     async def check() -> None:
-        acceptor, connector = End({"name": "session-0"}, on_message=Connection.end_turn), End(None)
+        acceptor, connector = End({"name": "session-0"}, on_message=Connection.yield_to_loop), End(None)
         flow(acceptor, connector)
         acceptor.feed(pack([MessageType.PING, 1]) + pack([MessageType.PING, 2])[:-1])
         assert not acceptor.pipe.reading

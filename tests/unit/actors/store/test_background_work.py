@@ -62,7 +62,7 @@ def test_closed_files_are_summarised_while_the_index_is_behind(tmp_path: Path, m
     monkeypatch.setattr(store.indexes, "_clock", reader_module.monotonic)
     reader = StoreReader(store.journal, store.held, store.indexes, store.found_bad, SMALL)
     reader.keep_warm(0, True)
-    slices = [reader.work_a_little(busy=True, rest=False) for _ in range(10)]
+    slices = [reader.work_slice(busy=True, rest=False) for _ in range(10)]
     assert 0 < slices[-1].warm_frames < slices[0].warm_frames
     assert len([*tmp_path.glob("*.sum")]) == len(store.journal.closed_segments()) > 2
     store.close()

@@ -115,7 +115,7 @@ def test_an_index_rebuilt_from_compacted_frames_gives_the_same_results(store: St
     was = [store.runs(session, after) for session in "st" for after in (0, 100, 300, 399)]
     numbers = [store.originals(session, 1, 400) for session in "st"]
     store.indexes.discard("as a test wants it")
-    store.compactor.start_again()
+    store.compactor.reset()
     store.catch_up()
     assert [store.runs(session, after) for session in "st" for after in (0, 100, 300, 399)] == was
     assert [store.originals(session, 1, 400) for session in "st"] == numbers
@@ -243,7 +243,7 @@ def test_index_segments_may_be_merged_and_swept_while_trims_are_counted(tmp_path
         if segment == SMALL.index_merge_segments_max - 1:
             store.append((TRIM, "s", 300 * segment + 301, 9))
             store.catch_up()
-            assert store.compactor._count_a_little()
+            assert store.compactor._count_step()
         store.catch_up()
         store.write_index()
     store.indexes.tidy(FOR_EVER, rest=False)
@@ -261,7 +261,7 @@ def test_discarding_an_index_cancels_the_job_that_uses_it(store: Store) -> None:
     while not list(store.directory.glob("*.trl.tmp")):
         assert one_step(store)
     store.indexes.discard("as a test wants it")
-    store.compactor.start_again()
+    store.compactor.reset()
     assert not list(store.directory.glob("*.trl.tmp"))
     store.thin()
     assert store.compactor.segments_compacted >= 2

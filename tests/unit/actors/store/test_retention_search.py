@@ -86,7 +86,7 @@ def test_position_lookup_is_not_blocked_while_a_long_log_is_searched() -> None:
     places = places_of([80] * FRAMES)
     looked = 0
 
-    def goes_on() -> bool:
+    def may_continue() -> bool:
         nonlocal looked
         looked += 1
         other = Thread(target=places.at, args=(1,), daemon=True)
@@ -94,7 +94,7 @@ def test_position_lookup_is_not_blocked_while_a_long_log_is_searched() -> None:
         other.join(DEADLINE_S)
         return not other.is_alive()
 
-    assert places.before_last(FRAMES, 0, KEEP_ALL, goes_on) == 0
+    assert places.before_last(FRAMES, 0, KEEP_ALL, may_continue) == 0
     assert looked >= FRAMES // _SUMMED_AT_ONCE
 
 

@@ -40,7 +40,7 @@ class Stored:
     def stored(self, partition: int, frame_index: int) -> ScrubTarget | None:
         return self.targets.get((partition, frame_index))
 
-    def place_of(self, key: FrameKey) -> Position | None:
+    def position_of(self, key: FrameKey) -> Position | None:
         return self.targets[key.partition, key.frame_index].position
 
 

@@ -23,7 +23,7 @@ def by_name(self: Any) -> tuple[Callable[..., Any], tuple[Any, ...]]:
 
 
 def made_of(kind: type[Kind], values: Mapping[str, Any]) -> Kind:
-    """Build a dataclass or NamedTuple from `values`, ignoring unknown fields. Raises `TypeError` if a required field is missing.
+    """Build a dataclass or NamedTuple from `values`, ignoring unknown fields. Raises `TypeError` if a required one is missing.
 
     Ray's stored pickles refer to this function by name, so it must not be renamed.
     """

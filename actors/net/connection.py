@@ -340,7 +340,7 @@ class Connection(asyncio.Protocol):
         self.greet() if self._acceptor is None else self._acceptor.accepted(self)
 
     def greet(self, tls_executor: Executor | None = None) -> None:
-        """Start the handshake. If `tls_executor` is given, the TLS handshake runs there instead of blocking the loop for 5 ms."""
+        """Start the handshake. If `tls_executor` is given, its TLS part runs there instead of blocking the loop for 5 ms."""
         self._tls_executor = tls_executor
         transport, unread, self._unread = self._transport, self._unread, None
         assert transport is not None

@@ -12,12 +12,7 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 
 
 async def connect(
-    address: str,
-    trust: Trust | str,
-    *,
-    on_message: OnMessage,
-    on_closed: OnClosed,
-    limits: Limits = DEFAULT_LIMITS,
+    address: str, trust: Trust | str, *, on_message: OnMessage, on_closed: OnClosed, limits: Limits = DEFAULT_LIMITS
 ) -> Connection:
     """Connect to `address` and complete the handshake. Raises `Unavailable`, `NotAuthorized` or `ProtocolError`.
 

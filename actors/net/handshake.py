@@ -73,9 +73,8 @@ class Handshake:
     def take(self, message: list[Any], send: Send, peer: str, refusal_reason: Callable[[], str] = str) -> bool:
         """Handle the next message from `peer` and send the response. Return True once the peer is authenticated.
 
-        Before its verdict, an acceptor calls `refusal_reason`, which may return a reason to reject an authenticated peer. Raises
-        `ProtocolError`, `NotAuthorized`, `VersionMismatch` (on the connector), or `Unavailable` if a side rejects the
-        connection.
+        Before its verdict, an acceptor calls `refusal_reason`, which may give a reason to reject an authenticated peer. Raises
+        `ProtocolError`, `NotAuthorized`, `VersionMismatch` (on the connector), or `Unavailable` if a side rejects the other.
         """
         match message:
             case [MessageType.GOODBYE, text] if text == TLS_ONLY:

@@ -1,9 +1,8 @@
 """Listens on an address and admits only authenticated peers. Rules:
 
-1. Unauthenticated connections (`_unauthenticated`) never displace others: above their limit, the oldest one from the host with the
-   most is closed. TLS handshakes are expensive, so a host whose handshakes fail repeatedly is *suspect*: its new handshakes
-   start one every `suspect_gap_ms`, in a thread. If authenticated peers share its address, a connection waits behind at most
-   `suspects_max` others.
+1. Unauthenticated connections never displace others: above their limit, the oldest one from the host with the most is closed.
+   TLS handshakes are expensive, so a host whose handshakes fail repeatedly is *suspect*: its new handshakes start one every
+   `suspect_gap_ms`, in a thread. If authenticated peers share its address, a connection waits behind at most `suspects_max`.
 2. Every message from a principal is authorized here, on every port (``protocol.rights``), and is read only as fast as its rate
    limits allow. A quarter of all connections is reserved for the system token.
 3. When a peer's token expires or is retired, the peer must prove another one with the same rights or be disconnected.

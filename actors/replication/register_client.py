@@ -140,8 +140,8 @@ class RegisterClient:
 
     async def adopt(self, voter_set: VoterSet) -> None:
         """Adopt a rescue's voter set, and send it to all its stores. Raises `Unavailable` if any does not respond."""
-        responses = await self.tell(voter_set, voter_set.acceptors)
-        if missing := sorted(set(voter_set.acceptors) - responses):
+        confirmed = await self.tell(voter_set, voter_set.acceptors)
+        if missing := sorted(set(voter_set.acceptors) - confirmed):
             reasons = ", ".join(f"{name} ({self._problems.get(name, 'not connected')})" for name in missing)
             raise Unavailable(f"the new voter set could not be sent to {reasons}: run it again")
         self._voter_sets.learn(voter_set)

@@ -67,14 +67,14 @@ def open_sqlite(
 
 def _is_new(database: sqlite3.Connection, kind: FileKind, path: Path | str | None) -> bool:
     """Return whether the database is empty. Raises `OtherFile` or `NewerFormat`."""
-    said = [database.execute(f"PRAGMA {name}").fetchone()[0] for name in ("application_id", "user_version")]
+    found = [database.execute(f"PRAGMA {name}").fetchone()[0] for name in ("application_id", "user_version")]
     (tables,) = database.execute("SELECT count(*) FROM sqlite_master").fetchone()
-    if not tables and said == [0, 0]:
+    if not tables and found == [0, 0]:
         return True
-    if said[0] != kind.application_id:
+    if found[0] != kind.application_id:
         raise OtherFile("it is a database of another program")
-    if said[1] > kind.format:
-        raise NewerFormat(f"{path} has format {said[1]}; this program knows formats up to {kind.format}: upgrade it")
-    if said[1] < kind.format:
-        raise OlderFormat(f"it has format {said[1]}, and this program reads {kind.format}: use the version that wrote it")
+    if found[1] > kind.format:
+        raise NewerFormat(f"{path} has format {found[1]}; this program knows formats up to {kind.format}: upgrade it")
+    if found[1] < kind.format:
+        raise OlderFormat(f"it has format {found[1]}, and this program reads {kind.format}: use the version that wrote it")
     return False

@@ -43,10 +43,7 @@ from trilogue.actors.protocol.format.wire_messages import (
 from trilogue.actors.protocol.register.voter_set import voter_set_from
 from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite
 from trilogue.actors.protocol.sequencing.message_cache import LEASE_WAIT_S, Tails
-from trilogue.actors.protocol.sequencing.mutations import (
-    Mutation,
-    mutation_of,
-)
+from trilogue.actors.protocol.sequencing.mutations import Mutation, mutation_of
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.actors.protocol.sequencing.sequencer_events import (
     AckedEffect,

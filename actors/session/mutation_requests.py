@@ -10,11 +10,7 @@ from dataclasses import dataclass
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable, UsageError
 from trilogue.actors.protocol.format.records import ERASED, Numbered, Run
-from trilogue.actors.protocol.format.wire_messages import (
-    SINCE,
-    Code,
-    MessageType,
-)
+from trilogue.actors.protocol.format.wire_messages import SINCE, Code, MessageType
 from trilogue.actors.protocol.ids import check_sender_id, check_session, sender_of
 from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.sequencing.mutations import (
@@ -26,9 +22,7 @@ from trilogue.actors.protocol.sequencing.mutations import (
     MutationResult,
     resolve_duplicate,
 )
-from trilogue.actors.protocol.sequencing.sequencer_events import (
-    MutationDecidedEffect,
-)
+from trilogue.actors.protocol.sequencing.sequencer_events import MutationDecidedEffect
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.runtime.counters import Counts
 from trilogue.actors.runtime.process import guarded, spawn

@@ -41,14 +41,7 @@ from trilogue.actors.journal.medium import JournalFull
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.net.server import Server, listen_preferring, respond_later, respond_with_logs
-from trilogue.actors.protocol.errors import (
-    Corrupt,
-    DataError,
-    DirectoryInUse,
-    ProtocolError,
-    ServerUnusable,
-    Unavailable,
-)
+from trilogue.actors.protocol.errors import Corrupt, DataError, DirectoryInUse, ProtocolError, ServerUnusable, Unavailable
 from trilogue.actors.protocol.format.wire_messages import APPEND, HEARTBEAT, Code, MessageType
 from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.protocol.storage.partition_state import Interval
@@ -112,12 +105,7 @@ class StoreActor:
         self._clock = SteadyClock(wall_us(), boot_us(), config.limits)
         self._loop = asyncio.get_running_loop()
         self._settled: asyncio.Future[None] = self._loop.create_future()
-        self._info: dict[str, Any] = {
-            "role": "store",
-            "name": config.name,
-            "cluster": config.cluster_id,
-            "pid": os.getpid(),
-        }
+        self._info: dict[str, Any] = {"role": "store", "name": config.name, "cluster": config.cluster_id, "pid": os.getpid()}
         self._server = Server(
             trust_of(config), self._info, guarded(self._on_message), lambda _: None, lambda *_: None, config.limits
         )

@@ -23,12 +23,7 @@ from trilogue.actors.journal.journal import Journal
 from trilogue.actors.journal.media.files import FilesMedium
 from trilogue.actors.journal.media.redis_address import parse_redis_url
 from trilogue.actors.journal.medium import Identity
-from trilogue.actors.protocol.errors import (
-    DirectoryInUse,
-    DirectoryUnusable,
-    ServerUnusable,
-    Unavailable,
-)
+from trilogue.actors.protocol.errors import DirectoryInUse, DirectoryUnusable, ServerUnusable, Unavailable
 from trilogue.actors.runtime.locks import DirectoryLock
 from trilogue.actors.runtime.platforms import platform_problem
 from trilogue.actors.store.contents import StoreContents
@@ -74,11 +69,7 @@ def check_identity(config: StoreConfig) -> Identity | None:
 
 def _identity(config: StoreConfig, medium: FilesMedium | RedisMedium) -> Identity:
     return open_identity(
-        medium,
-        cluster=config.cluster_id,
-        log_id=config.log_id,
-        fresh_store=uuid.uuid4().hex,
-        jump=secrets.randbits(JUMP_BITS),
+        medium, cluster=config.cluster_id, log_id=config.log_id, fresh_store=uuid.uuid4().hex, jump=secrets.randbits(JUMP_BITS)
     )
 
 

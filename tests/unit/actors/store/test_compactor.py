@@ -353,7 +353,7 @@ def test_a_completely_lost_segment_is_recreated(store: Store, left: int) -> None
 def test_a_segment_that_became_readable_again_is_checked_once_and_left_unchanged(store: Store) -> None:
     store.found_bad(0, 3, "the disk did not answer")
     assert store.fill(store.frame(3)) == [1, 0, 0]
-    assert not all(one_step(store) for _ in range(1000)), "it goes on for ever"
+    assert not all(one_step(store) for _ in range(1000)), "it never finishes"
     assert store.compactor.segments_compacted == 0
 
 
@@ -364,7 +364,7 @@ def test_a_frame_backfilled_during_compaction_of_its_segment_keeps_its_new_posit
     store.catch_up()
     while not list(store.directory.glob("*.trl.tmp")):
         assert one_step(store)
-    store.found_bad(0, 30, "a test says so")
+    store.found_bad(0, 30, "marked by the test")
     assert store.fill(whole) == [1, 0, 0]
     place = store.places.at(30)
     store.thin()

@@ -73,9 +73,9 @@ def test_spares_are_chosen_in_the_configured_order_not_in_connection_order() -> 
 
 
 def test_store_missing_from_the_configured_order_is_chosen_last() -> None:
-    stranger = Replica("store-x", "uuid-x", 1)
-    assert wanted(ABC, up=(stranger, B, E, A), failed=[C]) == {A, B, E}
-    assert wanted(ABC, up=(stranger, B, A), failed=[C]) == {A, B, stranger}
+    unlisted = Replica("store-x", "uuid-x", 1)
+    assert wanted(ABC, up=(unlisted, B, E, A), failed=[C]) == {A, B, E}
+    assert wanted(ABC, up=(unlisted, B, A), failed=[C]) == {A, B, unlisted}
 
 
 def test_replica_that_truncated_a_damaged_tail_is_preferred_over_other_spares() -> None:
@@ -110,7 +110,7 @@ def test_failed_replica_is_replaced_before_a_slow_replica() -> None:
     assert wanted(ABC, up=(A, B, D), failed=[C], slow=[B]) == {A, B, D}
 
 
-@pytest.mark.parametrize("wish", [STRICT, REDUCED], ids=["strict", "reduced"])
+@pytest.mark.parametrize("options", [STRICT, REDUCED], ids=["strict", "reduced"])
 @pytest.mark.guarantee("G1")
 def test_single_spare_replaces_only_one_of_two_slow_replicas(options: ReplicationOptions) -> None:
     found = wanted(ABC, up=(A, B, C, D), slow=[B, C], options=options)
@@ -144,8 +144,8 @@ def test_full_replicas_count_as_reachable() -> None:
 
 @pytest.mark.guarantee("G11")
 def test_ensemble_is_declared_again_after_all_replicas_lost_their_data() -> None:
-    anew = (damaged(A), damaged(B), damaged(C))
-    assert wanted(ABC, up=anew, failed=ABC) == set(anew)
+    restarted = (damaged(A), damaged(B), damaged(C))
+    assert wanted(ABC, up=restarted, failed=ABC) == set(restarted)
 
 
 def test_store_counts_as_replaced_when_another_store_has_its_name() -> None:
@@ -277,7 +277,7 @@ def situations(draw: Any) -> dict[str, Any]:
         "up": up,
         "failed": draw(some),
         "slow": draw(some),
-        "wish": ReplicationOptions(copies, min_copies, ORDER, frozenset(draw(st.lists(st.sampled_from(ORDER), max_size=2)))),
+        "options": ReplicationOptions(copies, min_copies, ORDER, frozenset(draw(st.lists(st.sampled_from(ORDER), max_size=2)))),
     }
 
 
@@ -285,7 +285,7 @@ def situations(draw: Any) -> dict[str, Any]:
 @given(situations())
 def test_every_choice_of_replicas_obeys_all_rules(it: dict[str, Any]) -> None:
     members, up, failed = set(it["members"]), set(it["up"]), set(it["failed"])
-    leaving = {member for member in (*members, *up) if member.name in it["wish"].leaving}
+    leaving = {member for member in (*members, *up) if member.name in it["options"].leaving}
     slow = set(it["slow"]) | leaving
     found = wanted(**it)
     if found is None:
@@ -294,12 +294,12 @@ def test_every_choice_of_replicas_obeys_all_rules(it: dict[str, Any]) -> None:
     assert found <= up, "all chosen stores are connected"
     assert not found & failed
     assert not (found - members) & leaving
-    assert it["wish"].min_copies <= len(found) <= it["wish"].copies
+    assert it["options"].min_copies <= len(found) <= it["options"].copies
     assert len({member.store for member in found}) == len({member.name for member in found}) == len(found)
     assert found != members
     assert len(members - up - replaced) <= unreachable_replicas_max(len(members)), "an isolated writer changes nothing"
     gone_slow = (members - found) - failed
-    if len(members) > it["wish"].copies:
+    if len(members) > it["options"].copies:
         useful = members - failed - slow & up
         assert useful <= found or found <= useful, "the least useful replicas are removed"
         return
@@ -307,7 +307,7 @@ def test_every_choice_of_replicas_obeys_all_rules(it: dict[str, Any]) -> None:
     if gone_slow:
         assert len(found) >= len(members), "a slow replica must not reduce the copies"
         assert not (found - members) & slow, "a slow store must not replace a slow replica"
-    if len(found) < it["wish"].copies:
+    if len(found) < it["options"].copies:
         assert up - failed - members - leaving <= found, "every usable store was chosen"
 
 

@@ -531,10 +531,12 @@ def test_replica_that_never_connected_is_replaced_after_a_grace_period() -> None
     assert asks_join(driver.tick(LATE_MS)) == [(D.key, 1)]
 
 
-@pytest.mark.parametrize("anew", [damaged(C), emptied(C)], ids=["damaged", "emptied"])
-def test_store_with_a_new_identity_is_not_the_replica_but_may_replace_it_immediately(driver: Driver, anew: Replica) -> None:
+@pytest.mark.parametrize("restarted", [damaged(C), emptied(C)], ids=["damaged", "emptied"])
+def test_store_with_a_new_identity_is_not_the_replica_but_may_replace_it_immediately(
+    driver: Driver, restarted: Replica
+) -> None:
     driver.lost(C)
-    assert driver.up(anew) == [SendJoinEffect(anew.key, 1, 11, LAST_CRC, [])]
+    assert driver.up(restarted) == [SendJoinEffect(restarted.key, 1, 11, LAST_CRC, [])]
 
 
 def test_full_replica_is_replaced_and_a_refusal_for_an_earlier_epoch_is_ignored(driver: Driver) -> None:
@@ -676,14 +678,14 @@ def test_smaller_ensemble_grows_back_when_a_store_becomes_available() -> None:
 
 @pytest.mark.guarantee("G2", "G11")
 def test_ensemble_that_lost_all_its_data_is_declared_again_from_the_writers_tail() -> None:
-    anew = [damaged(member) for member in ABC]
+    restarted = [damaged(member) for member in ABC]
     driver = Driver(fenced=False, tail=TAIL)
-    effects = [effect for member in anew for effect in driver.up(member)]
-    assert asks_join(effects) == [(member.key, 1) for member in anew]
-    for member in anew:
+    effects = [effect for member in restarted for effect in driver.up(member)]
+    assert asks_join(effects) == [(member.key, 1) for member in restarted]
+    for member in restarted:
         driver.joined(member, 1, HISTORY, base=1)
-    assert driver.everybody_stored(OWN, *anew[:2]) == []
-    assert range_of(driver.everybody_stored(OWN, anew[2])) == Range(11, tuple(anew))
+    assert driver.everybody_stored(OWN, *restarted[:2]) == []
+    assert range_of(driver.everybody_stored(OWN, restarted[2])) == Range(11, tuple(restarted))
     assert driver.settled()[0] == FramesCommittedEffect(14)
 
 

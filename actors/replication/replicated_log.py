@@ -27,7 +27,7 @@ from typing import Any, Protocol
 from trilogue.actors.config import AddressBook, SessionConfig
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.net.framing import pack
-from trilogue.actors.net.requests import first_response
+from trilogue.actors.net.request_strategies import first_response
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
 from trilogue.actors.protocol.format.wire_messages import APPEND, HEARTBEAT, STORED, Code, MessageType
 from trilogue.actors.protocol.register.voter_set import VoterSet, founders_of

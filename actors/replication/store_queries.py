@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 
 from trilogue.actors.net.connection import Connection
-from trilogue.actors.net.requests import responses_within
+from trilogue.actors.net.request_strategies import responses_within
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import Limits

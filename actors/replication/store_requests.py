@@ -22,7 +22,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from trilogue.actors.net.connection import Connection, Refused
-from trilogue.actors.net.requests import retry_until
+from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import header_of, lost_frame
 from trilogue.actors.protocol.format.records import GONE

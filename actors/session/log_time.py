@@ -7,7 +7,7 @@ import contextlib
 import math
 from collections.abc import Callable
 
-from trilogue.actors.net.requests import retry_until
+from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.records import ClockJumps
 from trilogue.actors.protocol.limits import Limits

@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from trilogue.actors.net.requests import first_response
+from trilogue.actors.net.request_strategies import first_response
 from trilogue.actors.net.tokens import Trust, read_token
 from trilogue.actors.protocol.errors import NotAuthorized, Unavailable
 from trilogue.actors.protocol.limits import RAY_ANSWER_S, RAY_HEDGE_S

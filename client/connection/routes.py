@@ -26,7 +26,7 @@ from typing import Any, NamedTuple
 
 from trilogue.actors.net.connection import Connection, OnClosed, OnMessage, Refused
 from trilogue.actors.net.dialling import connect
-from trilogue.actors.net.requests import first_response
+from trilogue.actors.net.request_strategies import first_response
 from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.wire_messages import MessageType

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequen
 from contextlib import aclosing
 from typing import Any, TypeVar
 
-from trilogue.actors.net.requests import retry_until
+from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.delivery.feeds import in_feed
 from trilogue.actors.protocol.errors import ConflictingRetry, NumberTooHigh, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import is_compacted, payload_of_records

@@ -12,7 +12,7 @@ from fnmatch import fnmatchcase
 from time import time_ns
 from typing import Any, Final, Literal
 
-from trilogue.actors.net.requests import retry_until
+from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import HistoryTrimmed, SessionParked, Unavailable, UsageError
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import HIDDEN, check_session, partition_of

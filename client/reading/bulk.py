@@ -30,7 +30,7 @@ from typing import Any, NamedTuple
 import msgpack
 
 from trilogue.actors.net.connection import Refused
-from trilogue.actors.net.requests import first_response, retry_until
+from trilogue.actors.net.request_strategies import first_response, retry_until
 from trilogue.actors.protocol.errors import HistoryTrimmed, ProtocolError, Unavailable
 from trilogue.actors.protocol.format.records import Run, part_of, unpack_record
 from trilogue.actors.protocol.format.wire_messages import Code, HistoryRange, MessageType, error_of, is_final

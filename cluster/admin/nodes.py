@@ -7,7 +7,7 @@ from collections import defaultdict
 from typing import Any
 
 from trilogue.actors.net.connection import Refused
-from trilogue.actors.net.requests import retry_until
+from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import Unavailable, counted
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS

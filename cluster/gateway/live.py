@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from functools import partial
 from itertools import cycle
 
-from trilogue.actors.net.requests import retry_until
+from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.delivery.fan_out import MESSAGE_COST_BYTES
 from trilogue.actors.protocol.errors import HistoryTrimmed, TrilogueError
 from trilogue.actors.protocol.limits import Limits

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import Final
 
 from trilogue.actors.protocol.limits.fields import LimitFields
-from trilogue.actors.protocol.limits.retries import RETRY_MS
+from trilogue.actors.protocol.limits.retry_delays import RETRY_MS
 from trilogue.actors.protocol.limits.units import KIB, MIB
 
 CONSTRAINTS: Final[tuple[tuple[str, Callable[[LimitFields], bool]], ...]] = (

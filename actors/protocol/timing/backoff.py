@@ -16,7 +16,7 @@ from the system resets the delays. A network outage of D seconds therefore costs
 from __future__ import annotations
 
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.limits.retries import RECONNECT_JITTER, RECONNECT_MS, REGISTER_JITTER, RETRY_JITTER, RETRY_MS
+from trilogue.actors.protocol.limits.retry_delays import RECONNECT_JITTER, RECONNECT_MS, REGISTER_JITTER, RETRY_JITTER, RETRY_MS
 
 
 def retry_after_s(tries: int, jitter: float = 0.0) -> float:

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from trilogue.actors.net.connection import Refused
-from trilogue.actors.net.requests import Ask, first_response
+from trilogue.actors.net.request_strategies import Ask, first_response
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.wire_messages import Code
 

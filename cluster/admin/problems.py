@@ -14,6 +14,12 @@ from trilogue.cluster.terminal import shell_command_line
 CLOCK_SHOWN_S: Final = 5
 
 
+def warnings_in_words(found: dict[str, Any]) -> list[str]:
+    """Return the warnings that `trilogue status` prints below its tables."""
+    warnings = [*clocks_in_words(found), niceness_in_words(found["actors"]), head_in_words(found), missing_in_words(found)]
+    return [*filter(None, warnings)]
+
+
 def problems_in_words(found: dict[str, Any]) -> list[str]:
     """Describe all current problems, the most severe first."""
     register, problems = found["register"], list[str]()
@@ -71,15 +77,11 @@ def register_in_words(register: dict[str, Any], missing: Sequence[str] = (), nam
     """
     if not register["charter"]:
         return None
-    gone = register["gone"]
-    absent = [
-        f"{name} ({gone[name]})" if name in gone else name for name in register["stores"] if name not in register["answering"]
-    ]
+    gone, voting = register["gone"], register["answering"]
+    absent = [f"{name} ({gone[name]})" if name in gone else name for name in register["stores"] if name not in voting]
     text = f"formed by {', '.join(register['stores'])}" + (f"; missing: {', '.join(absent)}" if absent else "")
     if register["may_lose"] < 0:
-        unresponsive = {*register["stores"], *filter(lambda name: name.startswith("store-"), missing)} - {
-            *register["answering"]
-        }
+        unresponsive = {*register["stores"], *(name for name in missing if name.startswith("store-"))} - {*voting}
         rescue = shell_command_line("rescue", *named, *(word for name in sorted(unresponsive) for word in ("--lost", name)))
         text += f": UNAVAILABLE until a majority returns with its data; if the stores are permanently lost: `{rescue}`"
     return text

@@ -22,13 +22,7 @@ from trilogue.cluster.commands import data, deployment, lifecycle, monitoring, s
 from trilogue.cluster.commands.options import flag
 from trilogue.cluster.commands.output import FAILURE, SUCCESS, USAGE_ERROR
 from trilogue.cluster.config.quantities import UnitWarning
-from trilogue.cluster.terminal import (
-    INTERRUPTED,
-    Interrupted,
-    prepare_streams,
-    silence,
-    stop_once,
-)
+from trilogue.cluster.terminal import INTERRUPTED, Interrupted, prepare_streams, silence, stop_once
 
 PLUGINS: Final = "trilogue.commands"
 
@@ -75,10 +69,8 @@ def run(arguments: list[str]) -> int:
         return _print_error("interrupted", INTERRUPTED) if code == INTERRUPTED else int(code or SUCCESS)
     except Interrupted as stopped:
         return _print_error(stopped, INTERRUPTED)
-    except UsageError as error:
-        return _print_error(error, USAGE_ERROR)
     except TrilogueError as error:
-        return _print_error(error, FAILURE)
+        return _print_error(error, USAGE_ERROR if isinstance(error, UsageError) else FAILURE)
     except (KeyboardInterrupt, typer.Abort):
         return _print_error("interrupted", INTERRUPTED)
     except BrokenPipeError:

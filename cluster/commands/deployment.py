@@ -11,11 +11,7 @@ import typer
 from trilogue.actors.protocol.errors import counted
 from trilogue.cluster.admin.nodes import drain_machine, machines_of
 from trilogue.cluster.commands.options import Address, Data, Json, flag, named_by, named_path, option
-from trilogue.cluster.commands.output import (
-    end_with,
-    print_table,
-    step_progress,
-)
+from trilogue.cluster.commands.output import end_with, print_table, step_progress
 from trilogue.cluster.commands.quantity_options import days_option, seconds_option
 from trilogue.cluster.locate import locate
 from trilogue.cluster.status import gather
@@ -34,11 +30,8 @@ def certs(
     from trilogue.cluster.admin.certs import issue
 
     made = issue(directory.absolute(), client, days)
-    use = (
-        f"TRILOGUE_TLS_DIR={made}"
-        if client
-        else f"copy it to each machine, then start with `{shell_command_line('up', '--tls', made)}`"
-    )
+    up = shell_command_line("up", "--tls", made)
+    use = f"TRILOGUE_TLS_DIR={made}" if client else f"copy it to each machine, then start with `{up}`"
     summary = f"{made} is valid for {counted(days, 'day')}: {use}"
     end_with({"directory": str(made), "days": days}, json, summary)
 
@@ -54,12 +47,8 @@ def nodes(address: Address = None, data: Data = None, json: Json = False) -> Non
 def _machine_row(one: dict[str, Any]) -> tuple[bool, Sequence[object]]:
     counts = (len(one["partitions"]), "partition"), (one["copies"], "partition"), (one["votes"], "vote")
     actors = " ".join(one["actors"]) + (f"; missing: {' '.join(one['missing'])}" if one["missing"] else "")
-    return one["state"] == "in use", (
-        one["machine"],
-        one["state"],
-        *(counted(n, noun) if n else "" for n, noun in counts),
-        actors,
-    )
+    cells = [counted(count, noun) if count else "" for count, noun in counts]
+    return one["state"] == "in use", (one["machine"], one["state"], *cells, actors)
 
 
 @app.command(help="Move everything off a machine while the system runs, and wait until done. Exit code 1: not empty yet.")

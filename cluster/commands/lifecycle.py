@@ -139,15 +139,12 @@ def up(
 
 def _print_started(result: UpResult) -> None:
     """Print what is running, where, and which commands to try next."""
-    system, data = result.run, ("--data", result.run.data)
+    system, data, changes = result.run, ("--data", result.run.data), result.changed.items()
     stores, sessions = (sum(name.startswith(prefix) for name in system.actors) for prefix in ("store-", "session-"))
     print_lines(
         f"trilogue {'is already running' if result.was_running else 'is up'}: "
         f"{counted(stores, 'store')}, {counted(sessions, 'SessionActor')}",
-        *(
-            f"  changed  {option_text(name, now)} (before: {option_text(name, was)})"
-            for name, (was, now) in result.changed.items()
-        ),
+        *(f"  changed  {option_text(key, now)} (before: {option_text(key, was)})" for key, (was, now) in changes),
         f"  address  {next(iter(system.addresses), '')}   (token: {system.token_file})",
         *[f"  TLS      {system.tls}"] * bool(system.tls),
         *[f"  HTTP     {result.http}   (open this URL for the chat page)"] * bool(result.http),
@@ -191,11 +188,9 @@ def gateway(
 def down(address: Address = None, data: Data = None, json: Json = False) -> None:
     from trilogue.cluster.admin import up_down
 
-    with (
-        reporting_interruption("stopping the system", "parts may still be running: repeat the command"),
-        step_progress() as progress,
-    ):
-        ended = up_down.down(address, data, progress)
-    summary = f"stopped; the data is kept in {ended.data}" if ended is not None else "nothing was running"
-    report = {"ended": ended is not None, "data": ended.data if ended is not None else None}
-    end_with(report, json, summary)
+    state = "parts may still be running: repeat the command"
+    with reporting_interruption("stopping the system", state), step_progress() as progress:
+        stopped = up_down.down(address, data, progress)
+    if stopped is None:
+        end_with({"ended": False, "data": None}, json, "nothing was running")
+    end_with({"ended": True, "data": stopped.data}, json, f"stopped; the data is kept in {stopped.data}")

@@ -12,21 +12,11 @@ import typer
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.limits import LOG_EVENTS_MAX
-from trilogue.cluster.admin.problems import (
-    clocks_in_words,
-    head_in_words,
-    margins_in_words,
-    missing_in_words,
-    niceness_in_words,
-    register_in_words,
-)
+from trilogue.actors.runtime.event_log import LEVELS, line_of
+from trilogue.cluster.admin.merged_logs import recent_events
+from trilogue.cluster.admin.problems import margins_in_words, register_in_words, warnings_in_words
 from trilogue.cluster.commands.options import Address, Data, Json, flag, named_by, named_path, option
-from trilogue.cluster.commands.output import (
-    console,
-    end_with,
-    print_lines,
-    print_table,
-)
+from trilogue.cluster.commands.output import console, end_with, print_lines, print_table
 from trilogue.cluster.commands.quantity_options import seconds_option
 from trilogue.cluster.config.descriptions import describe_retention
 from trilogue.cluster.config.settings import split_listen
@@ -39,7 +29,6 @@ app = typer.Typer()
 
 @app.command(help="Show the state of every partition and store. Exit code 1 unless all are open and every actor responds.")
 def status(address: Address = None, data: Data = None, json: Json = False) -> None:
-
     with reporting_interruption("querying the actors' status"):
         found = run(gather(locate(address, data)))
     end_with(found, json, lambda _: _print_status(found, named_by(address, data)), healthy(found))
@@ -71,8 +60,7 @@ def _print_status(found: dict[str, Any], named: Sequence[object]) -> None:
         print_lines("")
         print_table(("gateway", *keys), ((one["state"] == "open", [one[key] for key in ("name", *keys)]) for one in gateways))
     console().print(f"\nspare SessionActors: {', '.join(found['spare_sessions']) or 'none'}", markup=False)
-    warnings = [*clocks_in_words(found), niceness_in_words(found["actors"]), head_in_words(found), missing_in_words(found)]
-    for text in filter(None, warnings):
+    for text in warnings_in_words(found):
         console().print(f"\n{text}", style="yellow", markup=False)
 
 
@@ -135,9 +123,6 @@ def logs(
     address: Address = None,
     data: Data = None,
 ) -> None:
-    from trilogue.actors.runtime.event_log import LEVELS, line_of
-    from trilogue.cluster.admin.merged_logs import recent_events
-
     if level.upper() not in LEVELS:
         raise UsageError(f"--level {level}: use info, warning or error")
     text_of: Callable[[Any], str] = json_text if json else line_of

@@ -55,9 +55,8 @@ def print_table(headers: Sequence[str], rows: Iterable[tuple[bool, Sequence[obje
 
     table = Table(*headers, box=None, pad_edge=False)
     for is_healthy, cells in rows:
-        table.add_row(
-            *(Text("-" if cell in (None, "") else str(cell)) for cell in cells), style=None if is_healthy else "yellow"
-        )
+        texts = (Text("-" if cell in (None, "") else str(cell)) for cell in cells)
+        table.add_row(*texts, style=None if is_healthy else "yellow")
     console().print(table)
 
 

@@ -16,9 +16,7 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import Message
 from trilogue.cluster.admin import messages
 from trilogue.cluster.commands.options import Address, Data, Json, Session, flag, named_path, option
-from trilogue.cluster.commands.output import (
-    end_with,
-)
+from trilogue.cluster.commands.output import end_with
 from trilogue.cluster.commands.quantity_options import seconds_option
 from trilogue.cluster.locate import locate
 from trilogue.cluster.terminal import json_text, reporting_interruption, run
@@ -40,7 +38,6 @@ def send(
     data: Data = None,
     json: Json = False,
 ) -> None:
-
     system = locate(address, data)
     with reporting_interruption("reading standard input", "nothing was sent"):
         body = _read_standard_input() if text == "-" else text
@@ -83,7 +80,6 @@ def trim(
     address: Address = None,
     data: Data = None,
 ) -> None:
-
     with reporting_interruption("waiting for the response", "the trim may have been applied, and is safe to repeat"):
         first = run(messages.trim(locate(address, data), session, before))
     report = {"session": session, "before": before, "first_available": first}
@@ -98,7 +94,6 @@ def erase(
     address: Address = None,
     data: Data = None,
 ) -> None:
-
     state = "the message may have been erased, and the command is safe to repeat"
     with reporting_interruption("waiting for the response", state):
         run(messages.erase(locate(address, data), session, seq))

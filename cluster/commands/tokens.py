@@ -67,10 +67,8 @@ def new(
 @app.command(help="Give the running system a new system token. The old one stays valid until `retire`.")
 def rotate(address: Address = None, data: Data = None, json: Json = False) -> None:
     then = shell_command_line("tokens", "retire", *named_by(address, data))
-    summary = (
-        f"two tokens are valid. Redistribute the token file and recreate all tokens with limited rights, then run `{then}`"
-    )
-    _rotate(address, data, json, summary, is_new=True)
+    advice = f"Redistribute the token file and recreate all tokens with limited rights, then run `{then}`"
+    _rotate(address, data, json, f"two tokens are valid. {advice}", is_new=True)
 
 
 @app.command(help="Revoke the older system token and all tokens derived from it, even on open connections.")

@@ -20,8 +20,7 @@ import typer
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.ids import PARTITIONS_MAX
 from trilogue.bench import limits
-from trilogue.cluster.commands.options import named_path
-from trilogue.cluster.commands.quantity_options import bytes_option, seconds_option
+from trilogue.cluster.commands.options import bytes_option, named_path, seconds_option
 from trilogue.cluster.terminal import reporting_interruption
 
 DEFAULT_SEED = 1

@@ -10,9 +10,18 @@ import typer
 
 from trilogue.actors.protocol.errors import counted
 from trilogue.cluster.admin.nodes import drain_machine, machines_of
-from trilogue.cluster.commands.options import Address, Data, Json, flag, named_by, named_path, option
+from trilogue.cluster.commands.options import (
+    Address,
+    Data,
+    Json,
+    days_option,
+    flag,
+    named_by,
+    named_path,
+    option,
+    seconds_option,
+)
 from trilogue.cluster.commands.output import end_with, print_table, step_progress
-from trilogue.cluster.commands.quantity_options import days_option, seconds_option
 from trilogue.cluster.locate import locate
 from trilogue.cluster.status import gather
 from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line

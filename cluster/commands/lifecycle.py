@@ -10,9 +10,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from trilogue.actors.protocol.errors import UsageError, counted
-from trilogue.cluster.commands.options import Address, Data, Json, flag, named_path, option, warn_deprecated
+from trilogue.cluster.commands.options import Address, Data, Json, flag, named_path, option, seconds_option, warn_deprecated
 from trilogue.cluster.commands.output import end_with, print_lines, step_progress
-from trilogue.cluster.commands.quantity_options import seconds_option
 from trilogue.cluster.config.settings import option_text, settings_of
 from trilogue.cluster.config.spread import spread_advice
 from trilogue.cluster.files import data_run_file

@@ -15,9 +15,8 @@ from trilogue.actors.protocol.errors import UsageError, counted
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import Message
 from trilogue.cluster.admin import messages
-from trilogue.cluster.commands.options import Address, Data, Json, Session, flag, named_path, option
+from trilogue.cluster.commands.options import Address, Data, Json, Session, flag, named_path, option, seconds_option
 from trilogue.cluster.commands.output import end_with
-from trilogue.cluster.commands.quantity_options import seconds_option
 from trilogue.cluster.locate import locate
 from trilogue.cluster.terminal import json_text, reporting_interruption, run
 

@@ -167,7 +167,7 @@ class _ExportRun:
         try:
             async for runs in self._tables.runs(stores, spans, passes_over_gone=True):
                 file.take(runs)
-                if file.has_part:
+                if file.has_full_row_group:
                     await file.write_part()
                     if file.is_full:
                         await self._publish(replace(await file.close(), upto=upto))
@@ -259,7 +259,6 @@ class _ExportRun:
                 yield SeqRange(session, after, heads[session])
 
     async def _publish(self, file: DataFile) -> None:
-        """Add the file to the manifest, which makes it part of the export."""
         await asyncio.to_thread(self._add_to_manifest, file)
         self.messages += file.rows
         self.files += 1
@@ -300,13 +299,11 @@ class _FileWriter:
         self.body_bytes += cut.body.nbytes
 
     @property
-    def has_part(self) -> bool:
-        """Whether the buffered runs fill a row group."""
+    def has_full_row_group(self) -> bool:
         return self._part_rows >= self._limits.part_rows_max or self._part_bytes >= self._limits.part_bytes
 
     @property
     def is_full(self) -> bool:
-        """Whether the file has reached a size limit."""
         return (
             self.rows >= self._limits.export_file_rows_max
             or self.body_bytes >= self._limits.export_file_bytes
@@ -353,7 +350,6 @@ class _FileWriter:
         )  # fmt: skip
 
     async def discard(self, error: BaseException) -> None:
-        """Discard the partly written file."""
         with contextlib.suppress(Exception):
             await self._written()
         with contextlib.suppress(Exception):

@@ -229,9 +229,7 @@ class _Comparison:
         for session, first, last in rows_of(ranges):
             while present is not None and present.session < session:
                 present = await anext(listed, None)
-            lowest, highest = (
-                (present.first_seq, present.last_seq) if present is not None and present.session == session else (1, 0)
-            )
+            _, lowest, highest = present if present is not None and present.session == session else (session, 1, 0)
             if lowest > first or highest < last:
                 bounds[session] = Bounds(lowest, highest, last)
         await listed.aclose()

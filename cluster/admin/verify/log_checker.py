@@ -117,7 +117,7 @@ class PartitionChecker:
         self._copies = {store: _Copy(first, first - 1, broken=first > 1) for store, first in firsts.items()}
         self._log_id = log_id
         self._frame_bytes_max = frame_bytes_max
-        self._findings = findings
+        self.findings = findings
         self._waiting: dict[int, dict[str, int | None]] = {}
         self._read_upto = 0
         self._last_seq: dict[str, int] = {}
@@ -138,7 +138,7 @@ class PartitionChecker:
     def unreadable(self, store: str, why: str) -> None:
         """Record that the next frame of `store` is damaged and cannot be read."""
         index = self.next_index(store)
-        self._findings.add("damaged", self._where(store, index), why)
+        self.findings.add("damaged", self._where(store, index), why)
         self._step(store, index, None)
 
     @property
@@ -162,19 +162,19 @@ class PartitionChecker:
         for store, copy in self._copies.items():
             if copy.index < end:
                 text = f"the log ends here; other stores continue to frame {end}"
-                self._findings.add("missing", self._where(store, copy.index + 1), text)
-        self._findings.sessions += len(self._last_seq)
-        self._findings.senders += len(self._last_n)
+                self.findings.add("missing", self._where(store, copy.index + 1), text)
+        self.findings.sessions += len(self._last_seq)
+        self.findings.senders += len(self._last_n)
         self._trims.finish()
 
     def _take_one(self, store: str, frame: bytes) -> None:
         index = self.next_index(store)
-        self._findings.frames += 1
-        self._findings.bytes += len(frame)
+        self.findings.frames += 1
+        self.findings.bytes += len(frame)
         try:
             header = header_of(frame, self._frame_bytes_max)
         except ProtocolError as error:
-            self._findings.add("damaged", self._where(store, index), str(error))
+            self.findings.add("damaged", self._where(store, index), str(error))
             self._step(store, index, None)
             return
         self._check_header(store, index, header)
@@ -188,14 +188,14 @@ class PartitionChecker:
             self._log_id = header.log_id
         if (header.log_id, header.partition, header.index) != (self._log_id, self.partition, index):
             text = f"it is frame {header.index} of partition {header.partition} in log {header.log_id}"
-            self._findings.add("misplaced", where, text)
+            self.findings.add("misplaced", where, text)
         if not copy.broken and header.prev_crc != copy.crc:
-            self._findings.add("chain", where, f"it follows a frame with CRC {header.prev_crc:#010x}, not {copy.crc:#010x}")
+            self.findings.add("chain", where, f"it follows a frame with CRC {header.prev_crc:#010x}, not {copy.crc:#010x}")
         if header.epoch < copy.epoch:
-            self._findings.add("epoch", where, f"epoch {header.epoch} comes after epoch {copy.epoch}")
+            self.findings.add("epoch", where, f"epoch {header.epoch} comes after epoch {copy.epoch}")
         if header.committed_upto >= index:
             text = f"it marks frame {header.committed_upto} as committed, which is not an earlier frame"
-            self._findings.add("committed", where, text)
+            self.findings.add("committed", where, text)
 
     def _step(self, store: str, index: int, header: Header | None) -> None:
         """Advance to the store's next frame, and compare the stores once all of them have delivered frame `index`."""
@@ -212,10 +212,10 @@ class PartitionChecker:
         where = f"partition {self.partition} frame {index}"
         if len({crc for crc in crcs.values() if crc is not None}) > 1:
             shown = ", ".join(f"{name} {crc:#010x}" for name, crc in crcs.items() if crc is not None)
-            self._findings.add("disagree", where, f"the stores hold different frames: {shown}")
+            self.findings.add("disagree", where, f"the stores hold different frames: {shown}")
         if self._read_upto < index:
             # No copy was readable, so skip the frame. The gaps in later numbers show what it contained.
-            self._findings.add("lost", where, "no store holds a readable copy")
+            self.findings.add("lost", where, "no store holds a readable copy")
             self._read_upto = index
 
     def _read(self, store: str, index: int, frame: bytes, header: Header) -> bool:
@@ -224,10 +224,10 @@ class PartitionChecker:
             items = unpack_items(payload_of_records(frame))
             records = list(map(unpack_record, items))
         except ProtocolError as error:
-            self._findings.add("record", where, str(error))
+            self.findings.add("record", where, str(error))
             return False
         if len(records) != header.count:
-            self._findings.add("record", where, f"{len(records)} records where the header counts {header.count}")
+            self.findings.add("record", where, f"{len(records)} records where the header counts {header.count}")
         for record, item in zip(records, items, strict=True):
             self._check_record(where, index, record)
             if isinstance(record, Run) and (keys := keys_of(item)):
@@ -247,7 +247,7 @@ class PartitionChecker:
             return
         session = record.session
         if (partition := partition_of(session, self._partitions)) != self.partition:
-            self._findings.add("misplaced", where, f"session {session!r} belongs to partition {partition}")
+            self.findings.add("misplaced", where, f"session {session!r} belongs to partition {partition}")
         if isinstance(record, Revised | Edit):
             self._check_revision(where, record)
             return
@@ -255,7 +255,7 @@ class PartitionChecker:
             last_seq = self._last_seq.get(session, 0)
             if record.before > last_seq + 1:
                 text = f"session {session!r} is trimmed below {record.before}, but its last seq is {last_seq}"
-                self._findings.add("trim", where, text)
+                self.findings.add("trim", where, text)
             self._trims.trim(record)
             return
         if isinstance(record, Run | TrimmedRun):
@@ -263,26 +263,26 @@ class PartitionChecker:
             last_seq = self._last_seq.get(session, 0)
             if record.first_seq != last_seq + 1:
                 kind = "gap" if record.first_seq > last_seq else "duplicate"
-                self._findings.add(f"seq-{kind}", where, f"session {session!r}: seq {record.first_seq} after {last_seq}")
+                self.findings.add(f"seq-{kind}", where, f"session {session!r}: seq {record.first_seq} after {last_seq}")
             self._last_seq[session] = max(last_seq, record.first_seq + count - 1)
             if self._properties.get(session, NO_PROPERTIES).closed:
-                self._findings.add("closed", where, f"session {session!r}: seq {record.first_seq} after it was closed")
+                self.findings.add("closed", where, f"session {session!r}: seq {record.first_seq} after it was closed")
             if isinstance(record, TrimmedRun):
                 self._trims.gone(where, index, record)
             else:
-                self._findings.messages += count
+                self.findings.messages += count
         else:
             count, first_n = 1, record.n
             self._last_seq.setdefault(session, 0)
             if isinstance(record, Alias):
-                self._findings.aliases += 1
+                self.findings.aliases += 1
             else:
-                self._findings.skips += 1
+                self.findings.skips += 1
         key = (session, record.sender_id)
         last_n = self._last_n.get(key, 0)
         if not follows(record.sender_id, last_n, first_n):
             kind = "gap" if first_n > last_n else "duplicate"
-            self._findings.add(f"n-{kind}", where, f"sender {record.sender_id!r} in {session!r}: n {first_n} after {last_n}")
+            self.findings.add(f"n-{kind}", where, f"sender {record.sender_id!r} in {session!r}: n {first_n} after {last_n}")
         self._last_n[key] = max(last_n, first_n + count - 1)
 
     def _check_revision(self, where: str, record: Revised | Edit) -> None:
@@ -290,9 +290,9 @@ class PartitionChecker:
         if isinstance(record, Revised):
             self._properties[session] = record.properties
         elif record.seq > self._last_seq.get(session, 0):
-            self._findings.add("revision", where, f"session {session!r}: seq {record.seq} is edited before it exists")
+            self.findings.add("revision", where, f"session {session!r}: seq {record.seq} is edited before it exists")
         if (revision := record.properties.revision if isinstance(record, Revised) else record.revision) != before + 1:
-            self._findings.add("revision", where, f"session {session!r}: revision {revision} after {before}")
+            self.findings.add("revision", where, f"session {session!r}: revision {revision} after {before}")
 
     def _where(self, store: str, index: int) -> str:
         return f"{store} partition {self.partition} frame {index}"
@@ -305,7 +305,7 @@ class TrimChecker:
     """
 
     def __init__(self, findings: Findings) -> None:
-        self._findings = findings
+        self.findings = findings
         self._low_watermark = 0
         self._before: dict[str, int] = {}  # session -> seq below which its messages were trimmed
         self._gone: dict[str, tuple[str, int, int]] = {}  # session -> its last deleted run: (location, frame, last seq)
@@ -313,7 +313,7 @@ class TrimChecker:
     def retention_trim(self, where: str, index: int, record: LowWatermark) -> None:
         """Record a retention trim of all messages in the frames up to `record.upto`."""
         if record.upto >= index:
-            self._findings.add("trim", where, f"it trims up to frame {record.upto}, which is not an earlier frame")
+            self.findings.add("trim", where, f"it trims up to frame {record.upto}, which is not an earlier frame")
         self._low_watermark = max(self._low_watermark, record.upto)
 
     def trim(self, record: TrimRecord) -> None:
@@ -339,14 +339,14 @@ class TrimChecker:
     def finish(self) -> None:
         """Report the deleted messages that no trim covers."""
         for session, where, last_seq in self.uncovered():
-            self._findings.add("gone", where, f"session {session!r}: seq {last_seq} was deleted, but no trim covers it")
+            self.findings.add("gone", where, f"session {session!r}: seq {last_seq} was deleted, but no trim covers it")
 
 
 class KeyChecker:
     """Checks one partition's idempotency keys in log order, and forgets each key when it expires."""
 
     def __init__(self, findings: Findings) -> None:
-        self._findings, self._lifetime_us = findings, DEFAULT_LIMITS.key_honoured_ms * 1000
+        self.findings, self._lifetime_us = findings, DEFAULT_LIMITS.key_honoured_ms * 1000
         self._jumps: Times = ()  # the most recently recorded clock jumps of the log
         self._unsure_until_us = 0  # Until this time, an alias may refer to a key dropped before the jumps were known.
         self._seqs: dict[tuple[str, str], int] = {}  # (session, key) -> the seq of its newest message
@@ -362,7 +362,7 @@ class KeyChecker:
             seq, name = run.first_seq + k, (run.session, key)
             if name in self._seqs:
                 text = f"session {run.session!r}: key {key!r} is at seq {self._seqs[name]}, and again at {seq}"
-                self._findings.add("key-duplicate", where, text)
+                self.findings.add("key-duplicate", where, text)
             self._seqs[name] = seq
             self._keyed[run.session, seq] = key, run.stored_at_us, digest_of(run.bodies[k])
 
@@ -387,7 +387,7 @@ class KeyChecker:
         if known is None or known[2] != alias.digest:
             why = "has no unexpired key" if known is None else "has a different body"
             text = f"sender {alias.sender_id!r} in {alias.session!r}: n {alias.n} refers to seq {alias.seq}, which {why}"
-            self._findings.add("alias", where, text)
+            self.findings.add("alias", where, text)
 
     def _forget(self, now_us: int) -> None:
         expired_us = ago(self._jumps, now_us, self._lifetime_us)

@@ -64,7 +64,7 @@ async def verify(system: LocatedSystem, bars: Bars) -> dict[str, Any]:
             firsts = {name: _first_index(status["actors"][name], partition) for name in stores}
             checker = PartitionChecker(partition, partitions, firsts, log_id, DEFAULT_LIMITS.frame_bytes_max, findings)
             try:
-                await _read_partition(checker, firsts, connections, int(about["committed"] or 0), findings, bars)
+                await _read_partition(checker, firsts, connections, int(about["committed"] or 0), bars)
             except (TrilogueError, Refused) as error:
                 findings.add("unreachable", f"partition {partition}", f"{error}: it was not read completely")
     counts = {key: getattr(findings, key) for key in ("frames", "bytes", "messages", "skips", "aliases", "sessions", "senders")}
@@ -73,15 +73,10 @@ async def verify(system: LocatedSystem, bars: Bars) -> dict[str, Any]:
 
 
 async def _read_partition(
-    checker: PartitionChecker,
-    firsts: dict[str, int],
-    connections: dict[str, Connection],
-    committed: int,
-    findings: Findings,
-    bars: Bars,
+    checker: PartitionChecker, firsts: dict[str, int], connections: dict[str, Connection], committed: int, bars: Bars
 ) -> None:
     """Read the partition from all its stores, up to the last frame that all have. Each must have `committed` frames or more."""
-    partition = checker.partition
+    partition, findings = checker.partition, checker.findings
     copies = [
         StoreCopy(store, connections[store], first, (await connections[store].request(MessageType.INSPECT, partition))[1])
         for store, first in firsts.items()

@@ -50,7 +50,7 @@ def problems(tmp_path: Path, meanwhile: Callable[[Store], Any]) -> tuple[list[st
     firsts = dict.fromkeys(stores, 1)
     checker = PartitionChecker(0, 1, firsts, LOG_ID, SMALL.frame_bytes_max, findings)
     fakes: Any = connections
-    asyncio.run(verify._read_partition(checker, firsts, fakes, 200, findings, Quiet()))
+    asyncio.run(verify._read_partition(checker, firsts, fakes, 200, Quiet()))
     for store in stores.values():
         store.journal.close()
     return [problem.kind for problem in findings.problems], [index for one in connections.values() for index in one.behind]

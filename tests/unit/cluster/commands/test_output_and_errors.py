@@ -170,6 +170,12 @@ def test_each_command_refuses_an_unknown_option_with_exit_code_2(command: str, c
     assert (printed.out, len(printed.err.splitlines())) == ("", 1)
 
 
+def test_the_command_line_starts_without_its_slow_libraries() -> None:
+    program = "import sys, trilogue.cluster.commands.cli; print(*{name.partition('.')[0] for name in sys.modules})"
+    loaded = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout.split()
+    assert {"ray", "pyarrow", "numpy", "rich", "cryptography", "prometheus_client"} & set(loaded) == set()
+
+
 def test_the_version_is_shown(capsys: pytest.CaptureFixture[str]) -> None:
     assert cli.run(["--version"]) == 0
     assert capsys.readouterr().out.startswith("trilogue ")

@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from types import TracebackType
-from typing import Any, Literal, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
 from trilogue.actors.protocol.errors import InvalidRange, UsageError
 from trilogue.actors.protocol.limits import WORKERS_MAX
@@ -23,6 +23,9 @@ from trilogue.client.sync import with_client
 from trilogue.cluster.local_workers import replace_older_code
 from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.on_ray.launcher import join_system
+
+if TYPE_CHECKING:
+    from trilogue.cluster.on_ray.workers import WorkerActor
 
 Handler = TypeVar("Handler", bound=Function)
 
@@ -109,20 +112,10 @@ class App:
         return read(client) if isinstance(client, Client) else with_client(client, read)
 
 
-class Running(Protocol):
-    """One worker: a thread, or a Ray actor."""
-
-    def stop(self) -> None:
-        """Request the worker to exit after its pending commits, without waiting."""
-
-    def wait(self) -> None:
-        """Wait until the worker has exited permanently."""
-
-
 class Workers:
     """The workers started by `App.start`. As a context manager, it stops them on exit."""
 
-    def __init__(self, running: Sequence[Running]) -> None:
+    def __init__(self, running: Sequence[WorkerThread | WorkerActor]) -> None:
         self._running = running
 
     def stop(self) -> None:

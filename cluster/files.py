@@ -220,10 +220,10 @@ def record_of(fields: Mapping[str, Any]) -> ClusterRecord | None:
 
 def _record_of(fields: Mapping[str, Any]) -> ClusterRecord:
     """Build a record, or raise `KeyError` or `TypeError`. Ray stores pickles that name this function: do not rename it."""
-    said = {name: tuple(value) if isinstance(value, list) else value for name, value in fields.items()}
+    values = {name: tuple(value) if isinstance(value, list) else value for name, value in fields.items()}
     places = made_of(Places, {**fields["places"]}) if fields["places"] is not None else None
     later = {name: value for name, value in fields.items() if name not in ClusterRecord._fields}
-    return made_of(ClusterRecord, {**said, "places": places, "later": later})
+    return made_of(ClusterRecord, {**values, "places": places, "later": later})
 
 
 def fields_of(record: ClusterRecord) -> dict[str, Any]:

@@ -141,9 +141,6 @@ def on_each(
     return results
 
 
-# ---------------------------------------------------------------------- record and token
-
-
 def adopt(data: Path, nodes: Sequence[RayNode]) -> None:
     """Copy the newest record and token of any machine to this machine, if its own are older or missing. Raises `SettingsDiffer`
     if two machines have different systems in `data`."""
@@ -197,9 +194,6 @@ def check_tls(record: ClusterRecord) -> None:
 def note(known: RunFile) -> None:
     """Write the run file on this machine, so that commands here find the system."""
     known.write(data_run_file(Path(known.data)))
-
-
-# ---------------------------------------------------------------------- store locations
 
 
 def find_stores(record: ClusterRecord, data: Path, nodes: Iterable[RayNode]) -> dict[str, str]:

@@ -11,13 +11,13 @@ from trilogue.cluster.config.settings import LOOPBACK
 
 def protection(hosts: Mapping[str, str], copies: int, servers: Mapping[str, str] = MappingProxyType({})) -> str:
     """Return a one-line description of the losses that the copies survive. `servers` maps Redis stores to their URLs."""
-    there = {name: parse_redis_url(url) for name, url in servers.items()}
+    addresses = {name: parse_redis_url(url) for name, url in servers.items()}
     # A Redis server on loopback runs on the same machine as its store.
-    data_hosts = {**hosts, **{name: place.host for name, place in there.items() if place.host not in LOOPBACK}}
+    data_hosts = {**hosts, **{name: server.host for name, server in addresses.items() if server.host not in LOOPBACK}}
     text = _protection(data_hosts, copies)
     if servers:
         text += f"; {', '.join(f'{name} is on {url}' for name, url in sorted(servers.items()))}"
-    shared = len({place[:2] for place in there.values()}) < len(servers)
+    shared = len({server[:2] for server in addresses.values()}) < len(servers)
     return text + (": they share a server, which is lost as one" if shared else "")
 
 

@@ -102,8 +102,8 @@ def spread_over(number: int, nodes: Iterable[RayNode], others: Sequence[str] = (
     """Return the id of the node for SessionActor `number`, or None if there are no nodes. Prefers the machine with the fewest
     `others`, and breaks ties round-robin. Ray's SPREAD would put zero-CPU actors together."""
     order = sorted(nodes)
-    turned = order[number % len(order) :] + order[: number % len(order)] if order else []
-    return min(turned, key=lambda node: others.count(node.host)).node_id if turned else None
+    rotated = order[number % len(order) :] + order[: number % len(order)] if order else []
+    return min(rotated, key=lambda node: others.count(node.host)).node_id if rotated else None
 
 
 def session_actor_to_rebalance(at: Mapping[str, str], machines: Collection[str], spares: Collection[str]) -> list[str]:
@@ -141,8 +141,8 @@ def drained(record: ClusterRecord, machine: str, stores: Mapping[str, str], leav
     left = [host for host in stores.values() if host not in (machine, *record.drained, *leaving)]
     homes = record.places.hosts if record.places is not None else {}  # includes machines that are down
     if machine not in (*stores.values(), *homes.values(), *record.drained):
-        there = ", ".join(sorted(set(stores.values())))
-        raise UsageError(f"nothing of this system is on {machine}: name one of {there}")
+        in_use = ", ".join(sorted(set(stores.values())))
+        raise UsageError(f"nothing of this system is on {machine}: name one of {in_use}")
     if len(left) < record.min_copies:
         raise UsageError(
             f"without {machine} only {counted(len(left), 'disk')} would be left, and each message needs {record.min_copies}: "

@@ -16,10 +16,10 @@ PORTS: Final = range(20_000, 32_000)
 PORT_TRIES: Final = 200
 
 
-def listening(asked: str | None, machines: int) -> tuple[str, int]:
+def listening(listen: str | None, machines: int) -> tuple[str, int]:
     """Return the (host, first port) for the actors to listen on. With several machines the host must be a wildcard. Raises
     `LaunchError` if stores on several machines would share an address."""
-    host, port = split_listen(asked or (f"{LOOPBACK[0]}:0" if machines == 1 else f"{ANY_HOST[0]}:0"))
+    host, port = split_listen(listen or (f"{LOOPBACK[0]}:0" if machines == 1 else f"{ANY_HOST[0]}:0"))
     if machines > 1 and host not in ANY_HOST:
         raise LaunchError(
             f"the stores are on {machines} machines and cannot share the address {host}: leave --listen out, or write "

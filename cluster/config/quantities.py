@@ -63,9 +63,6 @@ class UnitWarning(UserWarning):
     """A number without a unit is so small that a larger unit was probably meant."""
 
 
-# ---------------------------------------------------------------------- parsing
-
-
 def parse_duration(text: str) -> Fraction:
     """Return the seconds in `30d`, `30 days`, `1.5h`, `1h30m` or `PT90M`. Raises `ValueError` with the cause."""
     if iso := _ISO_8601.fullmatch(text.strip()):
@@ -110,64 +107,61 @@ def _terms(text: str) -> list[tuple[Fraction, str]]:
     return terms
 
 
-# ---------------------------------------------------------------------- settings
-
-
-def seconds_of(asked: KeepFor, option: str = "--keep-for") -> int:
+def seconds_of(value: KeepFor, option: str = "--keep-for") -> int:
     """Return the seconds, rounded up, of a text, a `timedelta` or a number; 0 for `forever`. Raises `InvalidSettings`."""
     seconds: Fraction | float = math.nan
-    cause, is_number = "", isinstance(asked, int | float) and not isinstance(asked, bool)
-    if isinstance(asked, str):
-        if asked.strip().lower() == FOREVER:
+    cause, is_number = "", isinstance(value, int | float) and not isinstance(value, bool)
+    if isinstance(value, str):
+        if value.strip().lower() == FOREVER:
             return 0
         try:
-            seconds = parse_duration(asked)
+            seconds = parse_duration(value)
         except ValueError as error:
             cause = f" ({error})"
-    elif isinstance(asked, timedelta):
-        seconds = asked.total_seconds()
+    elif isinstance(value, timedelta):
+        seconds = value.total_seconds()
     elif is_number:
-        seconds = asked
+        seconds = value
     if not 1 <= seconds <= KEEP_S_MAX:
         advice = f"write how long, as in 30d, 12h, 90m or 45s (1s to {KEEP_S_MAX // 86_400}d), or {FOREVER}"
-        raise InvalidSettings(f"{option} {_shown(asked)}: {advice}{cause}")
+        raise InvalidSettings(f"{option} {_shown(value)}: {advice}{cause}")
     if is_number and seconds < PLAUSIBLE_KEEP_S_MIN:
-        _warn(f"{option} {asked} has no unit, so it means {asked} seconds: write {asked}d for days, or {asked}s to confirm")
+        _warn(f"{option} {value} has no unit, so it means {value} seconds: write {value}d for days, or {value}s to confirm")
     return math.ceil(seconds)
 
 
-def bytes_of(asked: KeepBytes) -> int:
+def bytes_of(value: KeepBytes) -> int:
     """Parse a `--keep-bytes` value into bytes, or 0 for `all`. Raises `InvalidSettings`."""
-    if isinstance(asked, str) and asked.strip().lower() == ALL:
+    if isinstance(value, str) and value.strip().lower() == ALL:
         return 0
     effect = ", and nearly all messages will be deleted"
-    return size_of("--keep-bytes", asked, f", or {ALL}", warn_below_bytes=PLAUSIBLE_CAPACITY_BYTES_MIN, effect=effect)
+    return size_of("--keep-bytes", value, f", or {ALL}", warn_below_bytes=PLAUSIBLE_CAPACITY_BYTES_MIN, effect=effect)
 
 
 def size_of(
-    option: str, asked: str | int, or_else: str = "", *, warn_below_bytes: int = PLAUSIBLE_SIZE_BYTES_MIN, effect: str = ""
+    option: str, value: str | int, or_else: str = "", *, warn_below_bytes: int = PLAUSIBLE_SIZE_BYTES_MIN, effect: str = ""
 ) -> int:
     """Return the bytes, rounded down, of a text or a whole number. Raises `InvalidSettings`. A value without a unit below
     `warn_below_bytes` gets a `UnitWarning`, which includes `effect`."""
     size: Fraction | float = 0
     cause = ""
-    if isinstance(asked, str):
+    if isinstance(value, str):
         try:
-            size = parse_size(asked)
+            size = parse_size(value)
         except ValueError as error:
             cause = f" ({error})"
-    elif isinstance(asked, int | float) and not isinstance(asked, bool) and asked % 1 == 0:
-        size = asked
+    elif isinstance(value, int | float) and not isinstance(value, bool) and value % 1 == 0:
+        size = value
     if not 1 <= size <= KEEP_BYTES_MAX:
-        raise InvalidSettings(f"{option} {_shown(asked)}: write how much, as in 50GiB, 500MB or 1000000{or_else}{cause}")
-    if size < warn_below_bytes and (number := str(asked).strip())[-1].isdecimal():
+        raise InvalidSettings(f"{option} {_shown(value)}: write how much, as in 50GiB, 500MB or 1000000{or_else}{cause}")
+    if size < warn_below_bytes and (number := str(value).strip())[-1].isdecimal():
         advice = f"write {number}MB or {number}GB for more, or {number}B to confirm"
         _warn(f"{option} {number} has no unit, so it means {int(size)} bytes{effect}: {advice}")
     return int(size)
 
 
-def _shown(asked: object) -> str:
-    text = str(asked)
+def _shown(value: object) -> str:
+    text = str(value)
     return text if text.isprintable() and text else repr(text)
 
 
@@ -178,9 +172,6 @@ def _warn(message: str) -> None:
     while frame is not None and str(frame.f_globals.get("__name__")).startswith("trilogue."):
         frame, level = frame.f_back, level + 1
     warnings.warn(message, UnitWarning, stacklevel=level)
-
-
-# ---------------------------------------------------------------------- formatting
 
 
 def time_text(seconds: int) -> str:

@@ -42,15 +42,7 @@ from trilogue.cluster.config.quantities import (
     time_text,
 )
 from trilogue.cluster.config.spread import apply_spread
-from trilogue.cluster.files import (
-    ClusterRecord,
-    data_home,
-    make_directory,
-    read_record,
-    store_name,
-    write_record,
-    write_whole,
-)
+from trilogue.cluster.files import ClusterRecord, data_home, make_directory, read_record, store_name, write_record, write_whole
 
 PARTITIONS_DEFAULT: Final = 4
 PARTITIONS_PER_MACHINE: Final = 2
@@ -67,7 +59,7 @@ BOUNDS: Final = {
     "min_copies": (1, COPIES_MAX),
     "spare_sessions": (0, 64),
 }
-AT_A_START: Final = ("cpus", "memory", "tls", "mutual")
+CHANGEABLE_AT_RESTART: Final = ("cpus", "memory", "tls", "mutual")
 """Settings that can change only at a restart."""
 CHANGEABLE: Final = ("copies", "stores", "min_copies", "spare_sessions", "keep_s", "keep_bytes", "on")
 """Settings that can change while the system runs."""
@@ -141,7 +133,7 @@ def settings_of(
         data=directory, partitions=partitions, copies=copies, stores=stores, min_copies=min_copies,
         spare_sessions=spare_sessions, keep_s=seconds_of(keep_for) if keep_for is not None else None,
         keep_bytes=bytes_of(keep_bytes) if keep_bytes is not None else None,
-        urls=urls, listen=listen, allow_tmpfs=allow_tmpfs, name=name, on=_what_nodes_need(on) if on else None,
+        urls=urls, listen=listen, allow_tmpfs=allow_tmpfs, name=name, on=_parse_on(on) if on else None,
         cpus=cpus, spread=spread, mutual=bool(mutual) if tls == OFF else mutual,
         memory=None if memory is None else size_of("--memory", memory, warn_below_bytes=PLAUSIBLE_CAPACITY_BYTES_MIN),
         tls=None if tls is None else "" if tls == OFF else str(absolute_data_path(tls)),
@@ -160,13 +152,13 @@ def settings_of(
     return settings
 
 
-def _what_nodes_need(on: str | Sequence[str]) -> tuple[str, ...]:
+def _parse_on(on: str | Sequence[str]) -> tuple[str, ...]:
     """Parse `--on` into sorted, unique labels and resources, or () for `ANY`. Raises `InvalidSettings`."""
-    asked = {on} if isinstance(on, str) else {*on}
-    for one in asked:
-        if not re.fullmatch(r"[^\s=]+(=[^\s=]*)?", one) or (one == ANY and len(asked) > 1):
+    requested = {on} if isinstance(on, str) else {*on}
+    for one in requested:
+        if not re.fullmatch(r"[^\s=]+(=[^\s=]*)?", one) or (one == ANY and len(requested) > 1):
             raise InvalidSettings(f"--on {one!r}: write KEY=VALUE for a label, NAME for a resource, or only `--on {ANY}`")
-    return tuple(sorted(asked - {ANY}))
+    return tuple(sorted(requested - {ANY}))
 
 
 def split_listen(listen: str, option: str = "--listen") -> tuple[str, int]:
@@ -211,10 +203,8 @@ def open_data(settings: Settings, nodes: int | None = None) -> tuple[ClusterReco
     Raises `DirectoryUnusable`, `NewerFormat`, `InvalidSettings`, or `SettingsDiffer` if an immutable setting differs.
     """
     make_directory(settings.data)
-    record = read_record(settings.data)
-    if record is None:
-        record = _create(settings)
-    record = _as_asked(settings, record, 1 if nodes is None or settings.spread is False else nodes)
+    record = read_record(settings.data) or _create(settings)
+    record = _apply(settings, record, 1 if nodes is None or settings.spread is False else nodes)
     if nodes is not None:
         record = apply_spread(record, settings.spread, nodes)
     return record, _token(settings.data)
@@ -229,8 +219,7 @@ def system_name(settings: Settings) -> str:
 
 
 def _create(settings: Settings) -> ClusterRecord:
-    orphan = next((path for path in settings.data.glob("store*/store.json")), None)
-    if orphan is not None:
+    if (orphan := next(settings.data.glob("store*/store.json"), None)) is not None:
         raise DirectoryUnusable(
             f"{settings.data} holds stores ({orphan.parent.name}) but no cluster.json: restore it, or use another --data"
         )
@@ -249,7 +238,7 @@ def _create(settings: Settings) -> ClusterRecord:
         urls=settings.urls if settings.urls and any(settings.urls) else (),
         name=system_name(settings),
     )
-    _as_asked(settings, record, 1)
+    _apply(settings, record, 1)
     write_record(settings.data, record)
     return record
 
@@ -269,12 +258,12 @@ def _token(data: Path) -> str:
     return token
 
 
-def _as_asked(settings: Settings, record: ClusterRecord, nodes: int) -> ClusterRecord:
+def _apply(settings: Settings, record: ClusterRecord, nodes: int) -> ClusterRecord:
     for name, change in (("partitions", "re-partitioning"), ("name", "another name")):
-        asked, have = getattr(settings, name), getattr(record, name)
-        if asked is not None and asked != have:
+        requested, current = getattr(settings, name), getattr(record, name)
+        if requested is not None and requested != current:
             raise SettingsDiffer(
-                f"{settings.data} was created with --{name} {have!r}, not {asked}: {change} does not exist yet; "
+                f"{settings.data} was created with --{name} {current!r}, not {requested}: {change} does not exist yet; "
                 "leave it out, or use another --data"
             )
     copies = settings.copies or record.copies
@@ -285,7 +274,7 @@ def _as_asked(settings: Settings, record: ClusterRecord, nodes: int) -> ClusterR
         )
     if settings.urls is not None and record.places is None:
         record = record._replace(stores=0, first_stores=0, urls=())  # The first start failed before creating any store.
-    urls = _urls_as_asked(settings, record)
+    urls = _apply_urls(settings, record)
     machines = record.places.machines if record.places is not None else nodes
     enough = stores_for(copies, machines) if copies > record.copies or not record.stores else 0
     stores = settings.stores or max(record.stores, enough)
@@ -296,7 +285,7 @@ def _as_asked(settings: Settings, record: ClusterRecord, nodes: int) -> ClusterR
         )
     if stores < copies:
         raise InvalidSettings(f"{copies} copies need as many stores: --stores {copies} at least")
-    may_change = {name: getattr(settings, name) for name in {*AT_A_START, *CHANGEABLE} - {"stores"}}
+    may_change = {name: getattr(settings, name) for name in {*CHANGEABLE_AT_RESTART, *CHANGEABLE} - {"stores"}}
     changed: dict[str, Any] = {"min_copies": min(record.min_copies, copies)}
     changed |= {name: value for name, value in may_change.items() if value is not None}
     if record.places is None and nodes > 1:  # Enough spares for all partitions of a lost node, even soon after another loss.
@@ -313,12 +302,14 @@ def _as_asked(settings: Settings, record: ClusterRecord, nodes: int) -> ClusterR
     return record
 
 
-def changed(record: ClusterRecord, asked: Mapping[Any, Any]) -> ClusterRecord:
-    """Return a running system's record with the `asked` settings applied. Raises `UsageError` or `SettingsDiffer`."""
-    asked = {name: tuple(map(str, value)) if isinstance(value, list | tuple) else value for name, value in asked.items()}
-    if not all(name in CHANGEABLE and type(value) is (tuple if name == "on" else int) for name, value in asked.items()):
+def changed(record: ClusterRecord, requested: Mapping[Any, Any]) -> ClusterRecord:
+    """Return a running system's record with the `requested` settings applied. Raises `UsageError` or `SettingsDiffer`."""
+    requested = {
+        name: tuple(map(str, value)) if isinstance(value, list | tuple) else value for name, value in requested.items()
+    }
+    if not all(name in CHANGEABLE and type(value) is (tuple if name == "on" else int) for name, value in requested.items()):
         raise UsageError(f"only {', '.join(CHANGEABLE)} of a running system can be changed")
-    return _as_asked(Settings(Path("the data"), **asked), record, 1)
+    return _apply(Settings(Path("the data"), **requested), record, 1)
 
 
 def partitions_for(machines: int, cores: int) -> int:
@@ -338,16 +329,16 @@ def stores_for(copies: int, nodes: int) -> int:
     return min(nodes * math.ceil(copies / (nodes - 1)), STORES_MAX)
 
 
-def _urls_as_asked(settings: Settings, record: ClusterRecord) -> tuple[str, ...]:
+def _apply_urls(settings: Settings, record: ClusterRecord) -> tuple[str, ...]:
     """Return the URLs of all stores, old and new. Raises `SettingsDiffer` if the settings move or omit an existing store."""
     if settings.urls is None:
         return record.urls
     known = [*record.urls, *[""] * (record.stores - len(record.urls))]
-    for number, (was, asked) in enumerate(zip(known, settings.urls, strict=False), 1):
-        if was != asked:
+    for number, (was, wanted) in enumerate(zip(known, settings.urls, strict=False), 1):
+        if was != wanted:
             default = f"{FILE}{settings.data / store_name(number)}"
             raise SettingsDiffer(
-                f"{store_name(number)} of {settings.data} is at {was or default}, not at {asked or default}: moving a store "
+                f"{store_name(number)} of {settings.data} is at {was or default}, not at {wanted or default}: moving a store "
                 "does not exist yet; name the stores in the order in which they were made"
             )
     if len(settings.urls) < len(known):
@@ -358,24 +349,21 @@ def _urls_as_asked(settings: Settings, record: ClusterRecord) -> tuple[str, ...]
     return settings.urls if any(settings.urls) else ()
 
 
-def check_running(settings: Settings, record: ClusterRecord, address: str, end_first: str = "end it first") -> None:
+def check_running(settings: Settings, record: ClusterRecord, address: str, stop_advice: str = "end it first") -> None:
     """Raise `SettingsDiffer` if the settings conflict with the running system, which has `record` and whose first actor is at
-    `address`. `end_first` is the advice on how to stop it."""
-    if len(_urls_as_asked(settings, record)) > record.stores:
-        raise SettingsDiffer(f"{len(settings.urls or ())} places for {record.stores} stores: {end_first}, then start it so")
+    `address`. `stop_advice` is the advice on how to stop it."""
+    if len(_apply_urls(settings, record)) > record.stores:
+        raise SettingsDiffer(f"{len(settings.urls or ())} places for {record.stores} stores: {stop_advice}, then start it so")
     for name in (*BOUNDS, "name"):
-        asked, have = getattr(settings, name), getattr(record, name)
-        if asked is not None and (asked < have if name == "stores" else asked != have and name not in CHANGEABLE):
-            raise SettingsDiffer(
-                f"the system runs with {name}={have!r}, not {asked}: leave it out, or use another data directory"
-            )
-    for name in AT_A_START:
-        asked, have = getattr(settings, name), getattr(record, name)
-        if asked not in (None, have):
-            raise SettingsDiffer(
-                f"the system runs with {option_text(name, have)}: leave it out, or {end_first}, then start it so"
-            )
-    _check_address(settings, address, end_first)
+        wanted, current = getattr(settings, name), getattr(record, name)
+        if wanted is not None and (wanted < current if name == "stores" else wanted != current and name not in CHANGEABLE):
+            advice = "leave it out, or use another data directory"
+            raise SettingsDiffer(f"the system runs with {name}={current!r}, not {wanted}: {advice}")
+    for name in CHANGEABLE_AT_RESTART:
+        if getattr(settings, name) not in (None, current := getattr(record, name)):
+            option = option_text(name, current)
+            raise SettingsDiffer(f"the system runs with {option}: leave it out, or {stop_advice}, then start it so")
+    _check_address(settings, address, stop_advice)
 
 
 def changes(settings: Settings) -> dict[str, Any]:
@@ -397,14 +385,14 @@ def option_text(name: str, value: Any) -> str:
     return texts[name]() if name in texts else f"--{name.replace('_', '-')} {value}"
 
 
-def _check_address(settings: Settings, address: str, end_first: str) -> None:
+def _check_address(settings: Settings, address: str, stop_advice: str) -> None:
     if settings.listen is None:
         return
     host, port = split_listen(settings.listen)
-    at, _, its_port = address.rpartition(":")
-    is_there = at.strip("[]") == host or (host in ANY_HOST and at.strip("[]") not in LOOPBACK)
-    if not is_there or (port and its_port != str(port)):
-        raise SettingsDiffer(f"the system runs already and listens at {address}, not at {settings.listen}: {end_first}")
+    at, _, current_port = address.rpartition(":")
+    is_same_host = at.strip("[]") == host or (host in ANY_HOST and at.strip("[]") not in LOOPBACK)
+    if not is_same_host or (port and current_port != str(port)):
+        raise SettingsDiffer(f"the system runs already and listens at {address}, not at {settings.listen}: {stop_advice}")
 
 
 # ---------------------------------------------------------------------- store URLs

@@ -20,6 +20,7 @@ next writer that needs the register, or by the next Supervisor.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import MappingProxyType
@@ -142,11 +143,9 @@ class RegisterKeeper:
         self._wake_up = asyncio.Event()
         self._moves = 0
         self._problem = ""
-        self.leads = True
-        """Whether to poll the stores. True only in the leading Supervisor."""
+        self.leads = True  # Only the leading Supervisor polls the stores.
         self.has_polled = False
-        self.settled = 0
-        """The number of the latest voter set whose stores have received all keys."""
+        self.settled = 0  # the number of the latest voter set whose stores have received all keys
         spawn(self._run(), "the register's keeper")
 
     def change(self, stores: Sequence[str], leaving: frozenset[str]) -> None:
@@ -190,11 +189,9 @@ class RegisterKeeper:
                 self._problem = ""
             except (Unavailable, ProtocolError) as error:
                 self._problem = str(error)
-            try:
+            with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(aligned_delay_s(self._limits.register_look_ms / 1000)):
                     await self._wake_up.wait()
-            except TimeoutError:
-                continue
 
     async def _poll(self) -> None:
         voter_set, acceptors, behind = await self._register.survey()

@@ -51,12 +51,10 @@ class LiveReader:
                         await self.wait()
 
     def wake(self) -> None:
-        """Complete the pending `wait`, if any."""
         if self._woken is not None and not self._woken.done():
             self._woken.set_result(None)
 
     def end(self, *_: object) -> None:
-        """Mark the reader as finished, and wake it."""
         self.is_over = True
         self.wake()
 
@@ -73,26 +71,25 @@ class FollowedSession:
         self._edited_upto = state.head
         self._events: dict[str, tuple[tuple[int, ...], bytes]] = {}  # view -> (cache key, last encoded event)
 
-    def learn(self, state: MutationResult) -> None:
+    def merge(self, state: MutationResult) -> None:
         """Merge a reported session state, which may be older than the cached one."""
         known, head = self.state, max(state.head, self.state.head)
         if state.properties.revision > known.properties.revision:
-            self.forget()
+            self.clear_cache()
             self._edited_upto = head
-            self._become(state._replace(head=head))
+            self._set_state(state._replace(head=head))
         elif head > known.head:
-            self._become(known._replace(head=head))
+            self._set_state(known._replace(head=head))
 
     def add(self, messages: list[Message]) -> None:
         """Cache newly received consecutive messages."""
         if self._bytes > self._bytes_max or (self._newest and self._newest[-1].seq + 1 != messages[0].seq):
-            self.forget()
+            self.clear_cache()
         self._newest += [one for one in messages if one.seq > self._edited_upto]
         self._bytes += sum([len(one.body) + MESSAGE_COST_BYTES for one in messages])
-        self.learn(self.state._replace(head=messages[-1].seq))
+        self.merge(self.state._replace(head=messages[-1].seq))
 
-    def forget(self) -> None:
-        """Drop all cached messages."""
+    def clear_cache(self) -> None:
         self._newest, self._bytes, self._events = [], 0, {}
 
     def has_news(self, page: StreamPage) -> bool:
@@ -111,7 +108,7 @@ class FollowedSession:
             self._events[view] = key, data_event(page, view)
         return self._events[view][1]
 
-    def _become(self, state: MutationResult) -> None:
+    def _set_state(self, state: MutationResult) -> None:
         self.state = state
         for reader in self.readers:
             reader.wake()
@@ -120,16 +117,16 @@ class FollowedSession:
 class Live:
     """All followed sessions of one gateway."""
 
-    def __init__(self, client: Client, relays: MutationSender, tasks: Tasks, limits: Limits) -> None:
-        self._client, self._relays, self._tasks, self._limits = client, relays, tasks, limits
+    def __init__(self, client: Client, mutations: MutationSender, tasks: Tasks, limits: Limits) -> None:
+        self._client, self._mutations, self._tasks, self._limits = client, mutations, tasks, limits
         self._sessions: dict[str, tuple[FollowedSession, asyncio.Task[None]]] = {}
-        self._turns = [set[LiveReader]() for _ in range(math.ceil(limits.sse_comment_ms / 1000))]
-        self._next_turn = cycle(self._turns)
+        self._batches = [set[LiveReader]() for _ in range(math.ceil(limits.sse_comment_ms / 1000))]
+        self._next_batch = cycle(self._batches)
 
     @property
     def counts(self) -> dict[str, int]:
         """The numbers of live readers and followed sessions, for status reports."""
-        return {"readers": sum(map(len, self._turns)), "sessions": len(self._sessions)}
+        return {"readers": sum(map(len, self._batches)), "sessions": len(self._sessions)}
 
     @contextlib.contextmanager
     def reading(self, session: str, state: MutationResult, reader: LiveReader) -> Iterator[FollowedSession]:
@@ -137,63 +134,63 @@ class Live:
         if session not in self._sessions or self._sessions[session][1].done():
             followed = FollowedSession(state, self._limits.live_bytes_max)
             self._sessions[session] = followed, self._tasks.spawn(self._follow(session, followed), "a followed session")
-        followed, turn = self._sessions[session][0], next(self._next_turn)
-        followed.learn(state)
+        followed, batch = self._sessions[session][0], next(self._next_batch)
+        followed.merge(state)
         followed.readers.add(reader)
-        turn.add(reader)
+        batch.add(reader)
         try:
             yield followed
         finally:
             followed.readers.discard(reader)
             followed.was_used = True
-            turn.discard(reader)
+            batch.discard(reader)
 
     def end_readers(self) -> None:
         """End all readers. Their clients reconnect, possibly to another gateway."""
-        for turn in self._turns:
-            for reader in turn:
+        for batch in self._batches:
+            for reader in batch:
                 reader.end()
 
-    async def round(self) -> None:
+    async def wake_and_expire(self) -> None:
         """Wake each reader once (rule 3), then drop unused subscriptions and cached messages."""
-        for turn in self._turns:
-            await asyncio.sleep(self._limits.sse_comment_ms / 1000 / len(self._turns))
-            for reader in turn:
+        for batch in self._batches:
+            await asyncio.sleep(self._limits.sse_comment_ms / 1000 / len(self._batches))
+            for reader in batch:
                 reader.wake()
         for session, (followed, task) in [*self._sessions.items()]:
             if not followed.readers and not followed.was_used:
                 del self._sessions[session]
                 task.cancel()
             followed.was_used = False
-            followed.forget()
+            followed.clear_cache()
 
     async def _follow(self, session: str, followed: FollowedSession) -> None:
-        looking: asyncio.Task[None] | None = None
-        is_unsure = False
+        refreshing: asyncio.Task[None] | None = None
+        is_stale = False
 
-        async def look() -> None:
-            nonlocal is_unsure, looking
-            while is_unsure:
-                is_unsure = False
-                followed.learn(await retry_until(math.inf, partial(self._relays.look, session)))
-            looking = None
+        async def refresh() -> None:
+            nonlocal is_stale, refreshing
+            while is_stale:
+                is_stale = False
+                followed.merge(await retry_until(math.inf, partial(self._mutations.look, session)))
+            refreshing = None
 
         def changed(_: str) -> None:
-            nonlocal is_unsure, looking
-            is_unsure, looking = True, looking or self._tasks.spawn(look(), "a look at a session")
+            nonlocal is_stale, refreshing
+            is_stale, refreshing = True, refreshing or self._tasks.spawn(refresh(), "a session's state")
 
         try:
             while True:
                 try:
-                    async with self._client.subscribe(session, followed.state.head, on_change=changed) as news:
-                        while messages := await news.batch():
+                    async with self._client.subscribe(session, followed.state.head, on_change=changed) as subscription:
+                        while messages := await subscription.batch():
                             await asyncio.sleep(0)  # Let a pending `changed` callback run first.
-                            if looking is not None:  # The messages may belong to a recreated session.
-                                await looking
+                            if refreshing is not None:  # The messages may belong to a recreated session.
+                                await refreshing
                             followed.add(messages)
                             del messages
                 except HistoryTrimmed:
-                    followed.learn(await self._relays.look(session))
+                    followed.merge(await self._mutations.look(session))
         except TrilogueError:
             for reader in followed.readers:
                 reader.end()

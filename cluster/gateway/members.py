@@ -65,17 +65,17 @@ class Members:
         self.has_keys = bool(key_files)
         self._policy.check(self.has_keys)
         self._polled_s = -math.inf
-        self._of_token = lru_cache(limits.http_tokens_kept_max)(self._verified)
-        self._of_name = lru_cache(limits.http_tokens_kept_max)(_unverified_rights)
+        self._rights_of_token = lru_cache(limits.http_tokens_kept_max)(self._verified)
+        self._rights_of_name = lru_cache(limits.http_tokens_kept_max)(_unverified_rights)
 
     def rights_of(self, headers: dict[bytes, bytes], unix_s: float) -> Rights:
         """Return the rights of the request with these headers. Raises `BadRequest` or `UsageError`."""
         if not self.has_keys:
-            return self._of_name(headers.get(b"trilogue-sender", b"anonymous"))
+            return self._rights_of_name(headers.get(b"trilogue-sender", b"anonymous"))
         if abs(unix_s - self._polled_s) >= self._limits.http_keys_poll_ms / 1000:
             self._polled_s = unix_s
             self._reload()
-        rights = self._of_token(headers.get(b"authorization", b""))
+        rights = self._rights_of_token(headers.get(b"authorization", b""))
         if unix_s >= rights.expires_s:
             raise BadRequest(401, "the token has expired: ask the application for a new one", _BEARER)
         if b"trilogue-sender" in headers and unquote_to_bytes(headers[b"trilogue-sender"]) != rights.name.encode():
@@ -84,7 +84,7 @@ class Members:
 
     def _reload(self) -> None:
         if self._files.reload():
-            self._of_token.cache_clear()
+            self._rights_of_token.cache_clear()
 
     def _verified(self, authorization: bytes) -> Rights:
         scheme, _, token = authorization.partition(b" ")
@@ -117,22 +117,20 @@ class Members:
         return claims
 
     def _rights_in(self, claims: dict[str, Any]) -> Rights:
-        said, limits = claims["trilogue"], self._limits
-        if not isinstance(said, dict) or said.keys() - CLAIMS:
+        granted, limits = claims["trilogue"], self._limits
+        if not isinstance(granted, dict) or granted.keys() - CLAIMS:
             raise UsageError(f'its claim "trilogue" is an object with some of {", ".join(CLAIMS)}')
         fields: dict[str, Any] = {
             "requests_per_s": limits.http_requests_per_s, "connections_max": limits.http_open_max,
-            "bytes_per_s": limits.http_bytes_per_s, **said,
+            "bytes_per_s": limits.http_bytes_per_s, **granted,
         }  # fmt: skip
         expires_s = int(claims["exp"]) + math.ceil(self._policy.leeway_s or 0)
         return check_rights(Rights(claims["sub"], expires_s=expires_s, **fields))
 
 
 def _unverified_rights(name: bytes) -> Rights:
-    sender, endless = check_sender(unquote_to_bytes(name).decode(errors="replace")), 1 << 60
-    return Rights(
-        sender, ALL, ALL, ALL, connections_max=endless, requests_per_s=endless, bytes_per_s=endless, expires_s=endless
-    )
+    sender, huge = check_sender(unquote_to_bytes(name).decode(errors="replace")), 1 << 60
+    return Rights(sender, ALL, ALL, ALL, connections_max=huge, requests_per_s=huge, bytes_per_s=huge, expires_s=huge)
 
 
 # ---------------------------------------------------------------------- limits
@@ -183,7 +181,7 @@ class Account:
     budget: Budget
     open: int = 0
     queued: int = 0
-    turn: Capacity = field(default_factory=Capacity)  # held by the one request that is waiting for the rate budget
+    rate_wait: Capacity = field(default_factory=Capacity)  # held by the one request that is waiting for the rate budget
     requests: Capacity = field(default_factory=Capacity)
     live_reads: Capacity = field(default_factory=Capacity)
     bodies: Capacity = field(default_factory=Capacity)
@@ -223,7 +221,7 @@ class Admission:
         steps = (
             (account.live_reads if is_live else account.requests, 1, rights.connections_max),
             (account.bodies, body_bytes, share_bytes),
-            (account.turn, 1, 1),
+            (account.rate_wait, 1, 1),
             (self._bodies, body_bytes, limits.http_bodies_bytes_max),  # Last, so a throttled member holds no shared memory.
         )
         was_delayed = False
@@ -234,8 +232,8 @@ class Admission:
                     async with self._queued(account, rights):
                         await capacity.acquire(amount, maximum)
                 ticket.held[capacity] = amount
-                if capacity is account.turn:
-                    was_delayed |= await self._pay(account, rights)
+                if capacity is account.rate_wait:
+                    was_delayed |= await self._charge(account, rights)
                     ticket.reduce(capacity)
         except BaseException:
             self.leave(ticket)
@@ -244,7 +242,7 @@ class Admission:
             self.delayed += was_delayed
         return ticket
 
-    async def _pay(self, account: Account, rights: Rights) -> bool:
+    async def _charge(self, account: Account, rights: Rights) -> bool:
         """Wait until the member is within its rate limits, then charge one request. Return whether it had to wait."""
         if wait_s := account.budget.wait_s(self._loop.time()):
             async with self._queued(account, rights):
@@ -289,7 +287,7 @@ class Admission:
             if not wait.expired():
                 wait.reschedule(self._loop.time())
 
-    def tidy(self) -> None:
+    def drop_idle_accounts(self) -> None:
         """Drop the accounts that have no open requests and no rate debt."""
         now_s = self._loop.time()
         self._accounts = {name: one for name, one in self._accounts.items() if one.open or one.budget.owed_s(now_s)}

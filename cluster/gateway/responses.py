@@ -33,11 +33,11 @@ class HttpResponse(NamedTuple):
 
 
 class BadRequest(Exception):
-    """A client error that changed nothing. `answer` is the response to send."""
+    """A client error that changed nothing. `response` is the response to send."""
 
     def __init__(self, status: int, detail: str, *headers: Header) -> None:
         super().__init__(detail)
-        self.answer = problem(status, detail, *headers)
+        self.response = problem(status, detail, *headers)
 
 
 def problem(status: int, detail: str, *headers: Header) -> HttpResponse:
@@ -46,7 +46,7 @@ def problem(status: int, detail: str, *headers: Header) -> HttpResponse:
     return HttpResponse(status, [(b"content-type", b"application/problem+json"), NO_STORE, *headers], body + b"\n")
 
 
-def json_http_response(value: Any, status: int = 200) -> HttpResponse:
+def json_response(value: Any, status: int = 200) -> HttpResponse:
     """Return an uncacheable JSON response."""
     return HttpResponse(status, [(b"content-type", JSON.encode()), NO_STORE], json_of(value))
 

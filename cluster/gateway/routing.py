@@ -46,22 +46,10 @@ from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import Client
 from trilogue.client.client import parts_of
 from trilogue.cluster.config.settings import LOOPBACK
-from trilogue.cluster.gateway import streams
+from trilogue.cluster.gateway import responses, streams
 from trilogue.cluster.gateway.live import FollowedSession, Live, LiveReader
 from trilogue.cluster.gateway.members import Account, Admission, Members, TokenPolicy
-from trilogue.cluster.gateway.responses import (
-    RETRY_SOON,
-    BadRequest,
-    Header,
-    HttpResponse,
-    Request,
-    decoded,
-    encoding_of,
-    json_http_response,
-    problem,
-    too_large,
-    value_of,
-)
+from trilogue.cluster.gateway.responses import RETRY_SOON, BadRequest, Header, HttpResponse, Request, json_response, problem
 from trilogue.cluster.gateway.streams import FIRST, NOW, StreamPage, StreamReadQuery
 from trilogue.cluster.metrics.gateway_reports import STOPPED, Reporter
 
@@ -71,13 +59,13 @@ Scope = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[MutableMapping[str, Any]]]
 Send = Callable[[MutableMapping[str, Any]], Awaitable[None]]
 
-ALWAYS: Final = ((b"x-content-type-options", b"nosniff"),)
+NO_SNIFF: Final = b"x-content-type-options", b"nosniff"
 PREFLIGHT: Final = (
     (b"access-control-allow-methods", b"GET, HEAD, POST, PUT, DELETE"),
     (b"access-control-allow-headers", b"*, authorization"),
     (b"access-control-max-age", b"7200"),
 )
-OF_PAGE: Final = (
+PAGE_HEADERS: Final = (
     (b"content-security-policy", b"default-src 'self'; frame-ancestors 'none'; base-uri 'none'"),
     (b"cache-control", b"no-cache"),
 )
@@ -153,17 +141,17 @@ class Gateway:
         limits = self._limits
         self._members, self._admission = Members(self._keys, limits, self._policy), Admission(limits)
         self._client = await self._make_client(limits=replace(limits, request_timeout_ms=limits.http_answer_ms // 3)).open()
-        self._history, self._relays, self._positions, self._bulk = parts_of(self._client)
+        self._history, self._mutations, self._positions, self._bulk = parts_of(self._client)
         try:
             self._history.links.routes.trust.need_all_rights("be a gateway")
         except NotAuthorized:
             await self._client.close()
             raise
         self._tasks = Tasks(lambda name, error: logger.error("%s has ended", name, exc_info=error))
-        self._live = Live(self._client, self._relays, self._tasks, limits)
+        self._live = Live(self._client, self._mutations, self._tasks, limits)
         self._loop = self._open_in = asyncio.get_running_loop()
         self._reporter = Reporter(self._history.links.routes, limits, partial(self._status, url))
-        self._tasks.spawn(self._go_round(), "the gateway's rounds")
+        self._tasks.spawn(self._maintain(), "the gateway's maintenance")
         self._tasks.spawn(self._reporter.run(), "the gateway's reports")
 
     def end_streams(self) -> None:
@@ -215,10 +203,10 @@ class Gateway:
             self.end_streams()
             await asyncio.sleep(1)
 
-    async def _go_round(self) -> None:
+    async def _maintain(self) -> None:
         while True:
-            await self._live.round()
-            self._admission.tidy()
+            await self._live.wake_and_expire()
+            self._admission.drop_idle_accounts()
             self._gaps.clear()
 
     def _status(self, url: str) -> dict[str, Any]:
@@ -237,17 +225,18 @@ class Gateway:
             headers[b"content-encoding"] = b",".join(text for name, text in scope["headers"] if name == b"content-encoding")
         self._counts["requests"] += 1
         try:
-            answer = await self._answer(scope, headers, receive, send)
+            response = await self._dispatch(scope, headers, receive, send)
         except BadRequest as bad:
-            answer = bad.answer
+            response = bad.response
         except TrilogueError as error:
-            answer = _answer_of(error)
-        if answer is not None:
-            status, own, body = streams.for_producer(answer) if b"producer-id" in headers else answer
+            response = _error_response(error)
+        if response is not None:
+            status, own, body = streams.for_producer(response) if b"producer-id" in headers else response
             if status >= 400:
                 self._counts["refused" if status < 500 else "failed"] += 1
             size = [] if status in (204, 304) or scope["method"] == "HEAD" else [(b"content-length", b"%d" % len(body))]
-            await send({"type": "http.response.start", "status": status, "headers": [*own, *size, *self._for(headers)]})
+            all_headers = [*own, *size, *self._added_headers(headers)]
+            await send({"type": "http.response.start", "status": status, "headers": all_headers})
             await send({"type": "http.response.body", "body": body if size else b""})
 
     async def _lifespan(self, receive: Receive, send: Send) -> None:
@@ -262,13 +251,14 @@ class Gateway:
         await self.close()
         await send({"type": "lifespan.shutdown.complete"})
 
-    def _for(self, headers: dict[bytes, bytes]) -> Sequence[Header]:
+    def _added_headers(self, headers: dict[bytes, bytes]) -> Sequence[Header]:
         """Return the headers added to every response, including CORS headers if the request's origin is allowed."""
         if not self._origins or not self._origins & {b"*", origin := headers.get(b"origin", b"*")}:
-            return ALWAYS
-        return *ALWAYS, (b"access-control-allow-origin", origin), (b"access-control-expose-headers", b"*"), (b"vary", b"origin")
+            return (NO_SNIFF,)
+        cors = (b"access-control-allow-origin", origin), (b"access-control-expose-headers", b"*"), (b"vary", b"origin")
+        return NO_SNIFF, *cors
 
-    async def _answer(self, scope: Scope, headers: dict[bytes, bytes], receive: Receive, send: Send) -> HttpResponse | None:
+    async def _dispatch(self, scope: Scope, headers: dict[bytes, bytes], receive: Receive, send: Send) -> HttpResponse | None:
         method, path = scope["method"], scope["path"].removeprefix(scope.get("root_path", "").rstrip("/"))
         if method == "OPTIONS":
             return HttpResponse(204, PREFLIGHT)
@@ -281,7 +271,7 @@ class Gateway:
             return problem(405, f"use {' or '.join(methods)}", (b"allow", ", ".join(methods).encode()))
         if not self._members.has_keys and _is_proxied(headers):
             return problem(403, "a gateway without a key serves no requests that come through a proxy: give it --key")
-        if not self._members.has_keys and not self._is_near(scope, headers):
+        if not self._members.has_keys and not self._is_local(scope, headers):
             return problem(403, "a gateway without a key serves only its own machine and origin: give it --key or --origin")
         rights = self._members.rights_of(headers, time.time())
         streams.check_not_reserved(name)
@@ -293,10 +283,10 @@ class Gateway:
     ) -> HttpResponse | None:
         """Wait until the member's limits admit the request, then read the body and call the route."""
         headers, bytes_max = request.headers, self._limits.body_bytes_max
-        length, encoding = headers.get(b"content-length", b""), encoding_of(headers)
+        length, encoding = headers.get(b"content-length", b""), responses.encoding_of(headers)
         declared = int(length) if length.isdigit() else None
         if declared is not None and declared > bytes_max:
-            raise too_large(bytes_max)
+            raise responses.too_large(bytes_max)
         is_read = request.method in ("GET", "HEAD")
         if declared is None and is_read and b"transfer-encoding" not in headers:
             declared = 0
@@ -306,19 +296,19 @@ class Gateway:
         try:
             body = await _read_body(headers, receive, declared, bytes_max)
             try:
-                body = decoded(body, encoding, bytes_max)
+                body = responses.decoded(body, encoding, bytes_max)
             except BadRequest:
                 self._admission.received(ticket, rights, bytes_max)  # A failed decompression still costs budget.
                 raise
             self._admission.received(ticket, rights, len(body))
-            answer = await route(AdmittedRequest(request._replace(body=body), rights, ticket.account, scope, receive, send))
-            if answer is not None and answer.body:
-                ticket.account.budget.spend(rights, self._loop.time(), size_bytes=len(answer.body))
-            return answer
+            response = await route(AdmittedRequest(request._replace(body=body), rights, ticket.account, scope, receive, send))
+            if response is not None and response.body:
+                ticket.account.budget.spend(rights, self._loop.time(), size_bytes=len(response.body))
+            return response
         finally:
             self._admission.leave(ticket)
 
-    def _is_near(self, scope: Scope, headers: dict[bytes, bytes]) -> bool:
+    def _is_local(self, scope: Scope, headers: dict[bytes, bytes]) -> bool:
         """Return whether the request is local and from an allowed origin. Host is checked too, to stop DNS rebinding."""
         host, origin = headers.get(b"host", b""), headers.get(b"origin")
         name = (host if host.endswith(b"]") else host.rsplit(b":", 1)[0]).strip(b"[]").decode("latin-1")
@@ -331,49 +321,49 @@ class Gateway:
             for partition in range(await links.partitions()):
                 links.link(partition)
             standing = self._client.state.standing
-            return json_http_response({"system": standing, **self._live.counts}, 503 if standing == "offline" else 200)
+            return json_response({"system": standing, **self._live.counts}, 503 if standing == "offline" else 200)
         found = _page_files().get("/index.html" if path == "/" else path) if method in ("GET", "HEAD") else None
         return found or problem(404, "nothing is here: sessions are at /v1/stream/NAME")
 
     # ------------------------------------------------------------------ writing
 
     async def _change(self, call: AdmittedRequest) -> HttpResponse:
-        answer = await self._relay(call.rights, *streams.change_of(call.request))
-        if answer.status != 201:
-            return answer
+        response = await self._mutate(call.rights, *streams.change_of(call.request))
+        if response.status != 201:
+            return response
         scheme, path = call.scope.get("scheme", "http").encode(), quote(call.scope["path"]).encode()
-        return HttpResponse(
-            201, [*answer.headers, (b"location", b"%b://%b%b" % (scheme, call.request.headers.get(b"host", b""), path))]
-        )
+        location = b"%b://%b%b" % (scheme, call.request.headers.get(b"host", b""), path)
+        return HttpResponse(201, [*response.headers, (b"location", location)])
 
     async def _edit(self, call: AdmittedRequest) -> HttpResponse:
-        relay = streams.edit_of(call.request)
-        return await self._relay(call.rights, relay._replace(of_anyone=bool(call.rights.may("trim")(relay.session))), "")
+        mutation = streams.edit_of(call.request)
+        may_trim = bool(call.rights.may("trim")(mutation.session))
+        return await self._mutate(call.rights, mutation._replace(of_anyone=may_trim), "")
 
-    async def _relay(self, rights: Rights, relay: Mutation, producer: str) -> HttpResponse:
-        _check(rights, relay._replace(closes=False))
-        if relay.session.startswith(POSITIONS):
+    async def _mutate(self, rights: Rights, mutation: Mutation, producer: str) -> HttpResponse:
+        _check_rights(rights, mutation._replace(closes=False))
+        if mutation.session.startswith(POSITIONS):
             return problem(403, "positions are changed by POST /v1/read")
-        if relay.action == CREATE:
-            created = await self._relays.create(relay, rights.name)
+        if mutation.action == CREATE:
+            created = await self._mutations.create(mutation, rights.name)
             if created.outcome != MutationOutcome.OVERTAKEN:
-                return streams.changed(relay, created)
-        if relay.closes and not rights.may("trim")(relay.session):
-            life = await self._relays.created_life(relay.session, rights.name) if relay.action == APPEND else None
+                return streams.changed(mutation, created)
+        if mutation.closes and not rights.may("trim")(mutation.session):
+            life = await self._mutations.created_life(mutation.session, rights.name) if mutation.action == APPEND else None
             if life is None:
                 return problem(403, f"{rights.name} has not created this session: closing it needs the right to trim")
-            relay = relay._replace(life=life)
-        answer = await self._submit(relay, rights.name, producer)
-        if answer.outcome == MutationOutcome.OTHER_TYPE and streams.fits_type(
-            relay.content_type, answer.properties.content_type
-        ):
-            answer = await self._submit(relay._replace(content_type=answer.properties.content_type), rights.name, producer)
-        if answer.outcome == MutationOutcome.GAP:
-            await self._delay_repeated_gap(hash((rights.name, relay.session, producer, relay.n, answer.last_n)))
-        return streams.MISSING if answer.outcome == MutationOutcome.OTHER_LIFE else streams.changed(relay, answer)
+            mutation = mutation._replace(life=life)
+        result = await self._submit(mutation, rights.name, producer)
+        stored_type = result.properties.content_type
+        if result.outcome == MutationOutcome.OTHER_TYPE and streams.fits_type(mutation.content_type, stored_type):
+            result = await self._submit(mutation._replace(content_type=stored_type), rights.name, producer)
+        if result.outcome == MutationOutcome.GAP:
+            await self._delay_repeated_gap(hash((rights.name, mutation.session, producer, mutation.n, result.last_n)))
+        return streams.MISSING if result.outcome == MutationOutcome.OTHER_LIFE else streams.changed(mutation, result)
 
-    async def _submit(self, relay: Mutation, sender: str, producer: str) -> MutationResult:
-        return await (self._relays.of_producer(relay, sender, producer) if producer else self._relays.once(relay, sender))
+    async def _submit(self, mutation: Mutation, sender: str, producer: str) -> MutationResult:
+        mutations = self._mutations
+        return await (mutations.of_producer(mutation, sender, producer) if producer else mutations.once(mutation, sender))
 
     async def _delay_repeated_gap(self, gap: int) -> None:
         """Throttle a producer that keeps hitting the same sequence gap, for example after its session was recreated."""
@@ -385,24 +375,24 @@ class Gateway:
     # ------------------------------------------------------------------ members
 
     async def _me(self, call: AdmittedRequest) -> HttpResponse:
-        return json_http_response({"name": call.rights.name, "tokens": self._members.has_keys})
+        return json_response({"name": call.rights.name, "tokens": self._members.has_keys})
 
     async def _unread(self, call: AdmittedRequest) -> HttpResponse:
         counts = await self._positions.unread(call.rights.name, call.rights.may("read"))
-        self._pay_for(call, len(counts))
-        return json_http_response(counts)
+        self._charge(call, len(counts))
+        return json_response(counts)
 
-    def _pay_for(self, call: AdmittedRequest, sessions: int) -> None:
+    def _charge(self, call: AdmittedRequest, sessions: int) -> None:
         call.account.budget.spend(call.rights, self._loop.time(), requests=sessions // self._limits.http_request_sessions_max)
 
     async def _read(self, call: AdmittedRequest) -> HttpResponse:
-        positions, most = value_of(call.request.body), self._limits.heads_sessions_max
+        positions, most = responses.value_of(call.request.body), self._limits.heads_sessions_max
         if not isinstance(positions, dict) or len(positions) > most:
             return problem(400, f'send up to {most} sessions with the last seq that was read in each: {{"kitchen": 17}}')
-        self._pay_for(call, len(positions))
+        self._charge(call, len(positions))
         for session, seq in positions.items():
             if seq is not None:
-                _check(call.rights, Mutation(session))
+                _check_rights(call.rights, Mutation(session))
         await self._positions.read(call.rights.name, positions)
         return HttpResponse(204)
 
@@ -410,35 +400,35 @@ class Gateway:
 
     async def _get(self, call: AdmittedRequest) -> HttpResponse | None:
         request, session = call.request, call.request.name
-        _check(call.rights, Mutation(session))
-        reading, state = streams.reading_of(request, self._limits), await self._relays.look(session)
+        _check_rights(call.rights, Mutation(session))
+        query, state = streams.read_query_of(request, self._limits), await self._mutations.look(session)
         if not state.exists:
             return streams.MISSING
         if request.method == "HEAD":
             return streams.described(state)
-        if reading.view == "edits":
+        if query.view == "edits":
             stores = self._bulk.stores_of(partition_of(session, await self._bulk.partitions()))
-            edits, more = await self._bulk.edits(stores, (session, reading.revision))
+            edits, more = await self._bulk.edits(stores, (session, query.revision))
             return streams.edits_read(state, edits, more[1] if more else None)
-        if reading.after > state.head:
+        if query.after > state.head:
             return problem(400, "this offset is behind the session's end: begin again with offset=-1")
-        if reading.live == "sse":
-            await self._send_events(call, reading, await self._first_page(session, reading, state))
+        if query.live == "sse":
+            await self._send_events(call, query, await self._first_page(session, query, state))
             return None
-        page = await self._first_page(session, reading, state)
-        if reading.live and not page.messages and not page.is_end:
-            page = await self._poll(call, reading, page)
+        page = await self._first_page(session, query, state)
+        if query.live and not page.messages and not page.is_end:
+            page = await self._poll(call, query, page)
         if page.state.properties.life != state.properties.life:
             return streams.MISSING
-        return streams.read(request, reading, page, streams.cursor_of(reading, time.time(), random.random()))
+        return streams.read(request, query, page, streams.cursor_of(query, time.time(), random.random()))
 
-    async def _first_page(self, session: str, reading: StreamReadQuery, state: MutationResult) -> StreamPage:
-        after = {FIRST: state.properties.after, NOW: state.head}.get(reading.after, reading.after)
+    async def _first_page(self, session: str, query: StreamReadQuery, state: MutationResult) -> StreamPage:
+        after = {FIRST: state.properties.after, NOW: state.head}.get(query.after, query.after)
         while True:
             try:
-                return await self._page(session, state, after, reading.limit)
+                return await self._page(session, state, after, query.limit)
             except HistoryTrimmed as trimmed:
-                if reading.after != FIRST:
+                if query.after != FIRST:
                     raise
                 after = trimmed.first_available - 1
 
@@ -455,39 +445,39 @@ class Gateway:
         return StreamPage(state, after + len(messages), messages)
 
     @contextlib.contextmanager
-    def _waiting(
+    def _live_reader(
         self, call: AdmittedRequest, state: MutationResult, seconds: float
     ) -> Iterator[tuple[LiveReader, FollowedSession]]:
         """Register a live reader that ends after `seconds`, when its token expires, or when its connection closes."""
         reader = LiveReader()
-        left = asyncio.ensure_future(call.receive())  # After the body, the only event is the disconnect.
-        left.add_done_callback(reader.end)
+        disconnect = asyncio.ensure_future(call.receive())  # After the body, the only event is the disconnect.
+        disconnect.add_done_callback(reader.end)
         timer = self._loop.call_later(min(seconds, call.rights.expires_s - time.time()), reader.end)
         try:
             with self._live.reading(call.request.name, state, reader) as followed:
                 yield reader, followed
         finally:
-            left.cancel()
+            disconnect.cancel()
             timer.cancel()
 
-    async def _poll(self, call: AdmittedRequest, reading: StreamReadQuery, page: StreamPage) -> StreamPage:
-        with self._waiting(call, page.state, self._limits.long_poll_ms / 1000) as (reader, followed):
+    async def _poll(self, call: AdmittedRequest, query: StreamReadQuery, page: StreamPage) -> StreamPage:
+        with self._live_reader(call, page.state, self._limits.long_poll_ms / 1000) as (reader, followed):
             while not reader.is_over and not followed.has_news(page):
                 await reader.wait()
-            return await self._page(call.request.name, followed.state, page.upto, reading.limit, followed)
+            return await self._page(call.request.name, followed.state, page.upto, query.limit, followed)
 
-    async def _send_events(self, call: AdmittedRequest, reading: StreamReadQuery, page: StreamPage) -> None:
+    async def _send_events(self, call: AdmittedRequest, query: StreamReadQuery, page: StreamPage) -> None:
         """Stream server-sent events. On an error the stream just closes; the client gets the error when it reconnects."""
         send, budget, first = call.send, call.account.budget, page.state.properties
-        cursor = streams.cursor_of(reading, time.time(), random.random())
-        headers = [*streams.events_headers(page.state, reading.view), *self._for(call.request.headers)]
+        cursor = streams.cursor_of(query, time.time(), random.random())
+        headers = [*streams.events_headers(page.state, query.view), *self._added_headers(call.request.headers)]
         await send({"type": "http.response.start", "status": 200, "headers": headers})
         with (
-            self._waiting(call, page.state, self._limits.sse_ms / 1000) as (reader, followed),
+            self._live_reader(call, page.state, self._limits.sse_ms / 1000) as (reader, followed),
             contextlib.suppress(TrilogueError),
         ):
             while (page.state.properties.life, page.state.properties.content_type) == (first.life, first.content_type):
-                events = (followed.event(page, reading.view) if page.messages else b"") + streams.control_event(page, cursor)
+                events = (followed.event(page, query.view) if page.messages else b"") + streams.control_event(page, cursor)
                 await send({"type": "http.response.body", "body": events, "more_body": True})
                 budget.spend(call.rights, self._loop.time(), size_bytes=len(events))
                 page, events = StreamPage(page.state, page.upto), b""  # Free the messages while waiting.
@@ -498,7 +488,7 @@ class Gateway:
                         await send({"type": "http.response.body", "body": b":\n\n", "more_body": True})
                 if reader.is_over or page.is_end:
                     break
-                page = await self._page(call.request.name, followed.state, page.upto, reading.limit, followed)
+                page = await self._page(call.request.name, followed.state, page.upto, query.limit, followed)
         await send({"type": "http.response.body", "body": b""})
 
 
@@ -519,22 +509,21 @@ async def _read_body(headers: dict[bytes, bytes], receive: Receive, declared: in
             raise BadRequest(400, "the request has ended before its body")
         body += event.get("body", b"")
         if len(body) > bytes_max:
-            raise too_large(bytes_max)
+            raise responses.too_large(bytes_max)
         is_more = event.get("more_body", False)
     if not body and b"upgrade" in headers and (declared or b"transfer-encoding" in headers):
-        raise BadRequest(
-            400, 'the server has dropped the body because of Upgrade: omit that header, or run uvicorn with http="h11"'
-        )
+        advice = 'omit that header, or run uvicorn with http="h11"'
+        raise BadRequest(400, f"the server has dropped the body because of Upgrade: {advice}")
     return bytes(body)
 
 
-def _check(rights: Rights, relay: Mutation) -> None:
-    check_session(relay.session)
-    if refusal := rights.relay_refusal(relay, rights.name):
+def _check_rights(rights: Rights, mutation: Mutation) -> None:
+    check_session(mutation.session)
+    if refusal := rights.relay_refusal(mutation, rights.name):
         raise BadRequest(403, f"{refusal.rpartition(': ask for')[0]}: ask the application for one that may")
 
 
-def _answer_of(error: TrilogueError) -> HttpResponse:
+def _error_response(error: TrilogueError) -> HttpResponse:
     if isinstance(error, HistoryTrimmed):
         return streams.gone(error.first_available)
     if isinstance(error, MessageTooLarge):
@@ -547,8 +536,8 @@ def _answer_of(error: TrilogueError) -> HttpResponse:
 
 @cache
 def _page_files() -> dict[str, HttpResponse]:
-    def answer_with(file: Path) -> HttpResponse:
+    def response_of(file: Path) -> HttpResponse:
         kind = f"{mimetypes.guess_type(file)[0] or 'text/plain'}; charset=utf-8"
-        return HttpResponse(200, [(b"content-type", kind.encode()), *OF_PAGE], file.read_bytes())
+        return HttpResponse(200, [(b"content-type", kind.encode()), *PAGE_HEADERS], file.read_bytes())
 
-    return {f"/{file.name}": answer_with(file) for file in Path(__file__).with_name("page").glob("*.*")}
+    return {f"/{file.name}": response_of(file) for file in Path(__file__).with_name("page").glob("*.*")}

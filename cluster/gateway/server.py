@@ -59,8 +59,8 @@ async def serve(
     with contextlib.suppress(ValueError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    door = HttpConnectionTracker(limits, min(limits.http_connections_max, max(files - FILES_SPARED, files // 2)))
-    protocol: Any = partial(HttpConnection, door)
+    tracker = HttpConnectionTracker(limits, min(limits.http_connections_max, max(files - FILES_SPARED, files // 2)))
+    protocol: Any = partial(HttpConnection, tracker)
     config = uvicorn.Config(
         gateway, http=protocol, ws="none", lifespan="off", log_config=None, log_level="error", access_log=False,
         proxy_headers=False, server_header=False, timeout_keep_alive=limits.http_idle_ms // 1000, backlog=4096,
@@ -77,7 +77,7 @@ async def serve(
         while True:  # uvicorn's own loop would take over the signals and wake ten times a second.
             await server.on_tick(0)
             await asyncio.sleep(1)
-            door.sweep(asyncio.get_running_loop().time())
+            tracker.sweep(asyncio.get_running_loop().time())
     finally:
         gateway.end_streams()
         await server.shutdown([listener])
@@ -89,26 +89,26 @@ class HttpConnectionTracker:
 
     def __init__(self, limits: Limits, connections_max: int) -> None:
         self.limits, self.connections_max = limits, connections_max
-        self.unserved: dict[HttpConnection, None] = {}  # connections without a request in progress, oldest first
-        self.due_s: dict[HttpConnection, float] = {}  # deadlines of incomplete requests
+        self.idle: dict[HttpConnection, None] = {}  # connections without a request in progress, oldest first
+        self.deadline_s: dict[HttpConnection, float] = {}  # deadlines of incomplete requests
 
     def sweep(self, now_s: float) -> None:
         """Close connections whose request missed its deadline. Delays caused by the gateway do not count."""
-        for connection, due_s in [*self.due_s.items()]:
+        for connection, deadline_s in [*self.deadline_s.items()]:
             if connection.is_delayed:
-                self.due_s[connection] = now_s + self.limits.http_body_ms / 1000
-            elif due_s < now_s:
+                self.deadline_s[connection] = now_s + self.limits.http_body_ms / 1000
+            elif deadline_s < now_s:
                 connection.refuse(408, "the request came too slowly: send it again, at once")
 
 
 class HttpConnection(HttpToolsProtocol):
     """uvicorn's HTTP connection, extended with this module's rules."""
 
-    def __init__(self, door: HttpConnectionTracker, **arguments: Any) -> None:
+    def __init__(self, tracker: HttpConnectionTracker, **arguments: Any) -> None:
         super().__init__(**arguments)
-        self._door = door
+        self._tracker = tracker
         self._head_bytes = 0  # bytes received since the last body chunk
-        self._is_deaf = self._has_head = False
+        self._ignores_input = self._has_head = False
         self._head_without_upgrade = b""
 
     @property
@@ -129,18 +129,18 @@ class HttpConnection(HttpToolsProtocol):
 
     def _forget(self) -> None:
         self.connections.discard(self)
-        self._door.unserved.pop(self, None)
-        self._door.due_s.pop(self, None)
+        self._tracker.idle.pop(self, None)
+        self._tracker.deadline_s.pop(self, None)
 
     def _expect_head(self) -> None:
-        self._door.due_s.setdefault(self, self.loop.time() + self._door.limits.http_head_ms / 1000)
+        self._tracker.deadline_s.setdefault(self, self.loop.time() + self._tracker.limits.http_head_ms / 1000)
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
-        self._door.unserved[self] = None
+        self._tracker.idle[self] = None
         self._expect_head()
-        if len(self.connections) > self._door.connections_max:
-            next(iter(self._door.unserved)).refuse(429, "this gateway has too many connections: try again")
+        if len(self.connections) > self._tracker.connections_max:
+            next(iter(self._tracker.idle)).refuse(429, "this gateway has too many connections: try again")
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._forget()
@@ -149,10 +149,10 @@ class HttpConnection(HttpToolsProtocol):
     def data_received(self, data: bytes) -> None:
         self._expect_head()
         self._head_bytes += len(data)
-        if not self._is_deaf:
+        if not self._ignores_input:
             self._unset_keepalive_if_required()
             self._parse(data)
-        if self._head_bytes > (most := self._door.limits.http_head_bytes_max):
+        if self._head_bytes > (most := self._tracker.limits.http_head_bytes_max):
             self.refuse(431, f"a request's headers have {most} bytes at most")
 
     def _parse(self, data: bytes) -> None:
@@ -167,20 +167,20 @@ class HttpConnection(HttpToolsProtocol):
             self._parse(head + data[upgrade.args[0] :])
 
     def send_400_response(self, msg: str) -> None:
-        if not self._is_deaf:
+        if not self._ignores_input:
             self.refuse(400, "this is not a valid HTTP/1.1 request")
 
     def on_message_begin(self) -> None:
         if self.cycle is not None and not self.cycle.response_complete:
-            self._is_deaf, self.cycle.keep_alive = True, False
+            self._ignores_input, self.cycle.keep_alive = True, False
             raise ProtocolError("a request before the answer to the last one")  # Raising stops the parser.
         self._expect_head()
         super().on_message_begin()
 
     def on_headers_complete(self) -> None:
-        limits = self._door.limits
+        limits = self._tracker.limits
         if self._head_bytes > limits.http_head_bytes_max < len(self.url) + sum(len(a) + len(b) + 4 for a, b in self.headers):
-            self._is_deaf = True
+            self._ignores_input = True
             raise ProtocolError("the head is too large")
         if (method := self.parser.get_method()) == b"CONNECT":
             raise ProtocolError("the gateway is not a proxy")
@@ -191,14 +191,14 @@ class HttpConnection(HttpToolsProtocol):
             return
         super().on_headers_complete()
         self._has_head, self._head_bytes = True, 0
-        self._door.unserved.pop(self, None)
-        self._door.due_s[self] = self.loop.time() + limits.http_body_ms / 1000
+        self._tracker.idle.pop(self, None)
+        self._tracker.deadline_s[self] = self.loop.time() + limits.http_body_ms / 1000
 
     def on_body(self, body: bytes) -> None:
         self._head_bytes = 0
         if self.cycle.response_complete and not self.flow.read_paused:
             self.flow.pause_reading()
-            self.loop.call_later(len(body) / self._door.limits.http_refused_bytes_per_s, self.flow.resume_reading)
+            self.loop.call_later(len(body) / self._tracker.limits.http_refused_bytes_per_s, self.flow.resume_reading)
         super().on_body(body)
 
     def on_message_complete(self) -> None:
@@ -206,10 +206,10 @@ class HttpConnection(HttpToolsProtocol):
             return
         self._has_head = False
         if not self.cycle.response_complete:  # After an early response uvicorn sets no idle timer, so keep our deadline.
-            self._door.due_s.pop(self, None)
+            self._tracker.deadline_s.pop(self, None)
         super().on_message_complete()
 
     def on_response_complete(self) -> None:
         if not self.transport.is_closing():
-            self._door.unserved[self] = None
+            self._tracker.idle[self] = None
         super().on_response_complete()

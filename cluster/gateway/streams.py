@@ -77,11 +77,11 @@ def check_not_reserved(session: str) -> None:
         raise BadRequest(400, "__ds is reserved for the protocol's subscriptions and webhooks, which are not supported")
 
 
-def for_producer(answer: HttpResponse) -> HttpResponse:
+def for_producer(response: HttpResponse) -> HttpResponse:
     """Turn a permission error (403) into a 400 for a request with a Producer-Id (rule 6)."""
-    if answer.status != 403 or b"producer-epoch" in dict(answer.headers):
-        return answer
-    return problem(400, f"forbidden: {value_of(answer.body)['detail']}")
+    if response.status != 403 or b"producer-epoch" in dict(response.headers):
+        return response
+    return problem(400, f"forbidden: {value_of(response.body)['detail']}")
 
 
 def offset_of(seq: int) -> bytes:
@@ -191,41 +191,41 @@ def _if_head(tag: bytes) -> int:
     return int(text)
 
 
-def changed(relay: Mutation, answer: MutationResult) -> HttpResponse:
+def changed(mutation: Mutation, result: MutationResult) -> HttpResponse:
     """Return the response to a mutation. Its offset follows the mutation's own message, if it wrote one."""
-    outcome, properties = answer.outcome, answer.properties
-    headers = [(b"stream-next-offset", offset_of(answer.seq or answer.head)), *[CLOSED] * properties.closed]
+    outcome, properties = result.outcome, result.properties
+    headers = [(b"stream-next-offset", offset_of(result.seq or result.head)), *[CLOSED] * properties.closed]
     kind = properties.content_type or BYTES
-    if outcome == MutationOutcome.EXISTS and properties.closed == relay.closes and fits_type(relay.content_type, kind):
+    if outcome == MutationOutcome.EXISTS and properties.closed == mutation.closes and fits_type(mutation.content_type, kind):
         return HttpResponse(200, [*headers, (b"content-type", kind.encode())])
-    if outcome == MutationOutcome.CLOSED and relay.body is None and not relay.n:
+    if outcome == MutationOutcome.CLOSED and mutation.body is None and not mutation.n:
         return HttpResponse(204, headers)
     if outcome > MutationOutcome.DUPLICATE:
-        return _refused(relay, answer, headers)
-    if relay.action == CREATE:
-        return HttpResponse(201, [*headers, (b"content-type", relay.content_type.encode())])
-    if relay.n:
-        epoch, count = split_number(answer.last_n)
+        return _refused(mutation, result, headers)
+    if mutation.action == CREATE:
+        return HttpResponse(201, [*headers, (b"content-type", mutation.content_type.encode())])
+    if mutation.n:
+        epoch, count = split_number(result.last_n)
         headers += (b"producer-epoch", b"%d" % epoch), (b"producer-seq", b"%d" % count)
-    return HttpResponse(200 if relay.n and answer.seq and not outcome else 204, headers if relay.action == APPEND else ())
+    return HttpResponse(200 if mutation.n and result.seq and not outcome else 204, headers if mutation.action == APPEND else ())
 
 
-def _refused(relay: Mutation, answer: MutationResult, headers: list[Header]) -> HttpResponse:
-    (epoch, count), (last_epoch, last_count), properties = split_number(relay.n), split_number(answer.last_n), answer.properties
-    if relay.n:
-        expected = last_count + 1 if answer.outcome == MutationOutcome.OTHER_BODY else count
+def _refused(mutation: Mutation, result: MutationResult, headers: list[Header]) -> HttpResponse:
+    (epoch, count), (last_epoch, last_count) = split_number(mutation.n), split_number(result.last_n)
+    if mutation.n:
+        expected = last_count + 1 if result.outcome == MutationOutcome.OTHER_BODY else count
         headers = [*headers, (b"producer-expected-seq", b"%d" % expected)]
-    match answer.outcome:
+    match result.outcome:
         case MutationOutcome.MISSING:
-            return problem(404, "there is no such message, or not any more") if relay.action == REPLACE else MISSING
+            return problem(404, "there is no such message, or not any more") if mutation.action == REPLACE else MISSING
         case MutationOutcome.NOT_OWN:
             return problem(403, "this message is from another sender: that needs a token with the right to trim")
         case MutationOutcome.STALE:
             return problem(403, f"epoch {last_epoch} has taken over: stop", (b"producer-epoch", b"%d" % last_epoch))
-        case MutationOutcome.GAP if answer.last_n and epoch != last_epoch:
+        case MutationOutcome.GAP if result.last_n and epoch != last_epoch:
             return problem(400, "a new epoch begins with Producer-Seq 0")
         case MutationOutcome.GAP:
-            expected = last_count + 1 if answer.last_n else 0
+            expected = last_count + 1 if result.last_n else 0
             numbers = (b"producer-expected-seq", b"%d" % expected), (b"producer-received-seq", b"%d" % count)
             return problem(409, f"this would leave a gap: send Producer-Seq {expected} first", *numbers)
         case MutationOutcome.OTHER_BODY:
@@ -234,8 +234,8 @@ def _refused(relay: Mutation, answer: MutationResult, headers: list[Header]) -> 
             return problem(409, "the session is closed: write to another one", *headers)
         case MutationOutcome.OVERTAKEN:
             return problem(412, "another write came first: read the new messages, then decide again", *headers)
-    state = "closed" if properties.closed else "open"
-    return problem(409, f"the session is {state}, and its Content-Type is {properties.content_type or BYTES}", *headers)
+    state = "closed" if result.properties.closed else "open"
+    return problem(409, f"the session is {state}, and its Content-Type is {_kind(result, '')}", *headers)
 
 
 # ---------------------------------------------------------------------- reading
@@ -265,32 +265,30 @@ class StreamPage(NamedTuple):
         return self.state.properties.closed and self.upto >= self.state.head
 
 
-def reading_of(request: Request, limits: Limits) -> StreamReadQuery:
+def read_query_of(request: Request, limits: Limits) -> StreamReadQuery:
     """Parse the query of a GET. Raises `BadRequest`."""
     pairs = parse_qsl(request.query.decode("latin-1"), keep_blank_values=True)
-    asked, offsets = dict(pairs), [value for name, value in pairs if name == "offset"]
-    live, view, cursor = asked.get("live", ""), asked.get("view", ""), asked.get("cursor", "").encode()
+    params, offsets = dict(pairs), [value for name, value in pairs if name == "offset"]
+    live, view, cursor = params.get("live", ""), params.get("view", ""), params.get("cursor", "").encode()
     if live not in ("", "sse", "long-poll") or view not in ("", "messages", "edits") or (live and view == "edits"):
         raise BadRequest(400, "live is sse or long-poll; view is messages, or edits without live")
     if len(offsets) > 1 or (live and not offsets):
         raise BadRequest(400, "give one offset: -1 for all messages, now for new ones")
-    offset = asked.get("offset", "-1")
+    offset = params.get("offset", "-1")
     if live == "sse" and b"last-event-id" in request.headers:
         offset = request.headers[b"last-event-id"].decode("latin-1")
     after = int(offset) if _OFFSET.fullmatch(offset) else {"-1": FIRST, "now": NOW}.get(offset)
     if after is None:
         raise BadRequest(400, "an offset is -1, now, or the Stream-Next-Offset of an earlier response")
-    limit, revision = (_number(name, asked.get(name, "0").encode(), 2**53) for name in ("limit", "revision"))
-    most = limits.page_messages_max
-    return StreamReadQuery(
-        after, live, view, min(limit or most, most), int(cursor) if _NUMBER.fullmatch(cursor) else 0, revision
-    )
+    limit, revision = (_number(name, params.get(name, "0").encode(), 2**53) for name in ("limit", "revision"))
+    limit = min(limit or limits.page_messages_max, limits.page_messages_max)
+    return StreamReadQuery(after, live, view, limit, int(cursor) if _NUMBER.fullmatch(cursor) else 0, revision)
 
 
-def cursor_of(reading: StreamReadQuery, now_s: float, chance: float) -> int:
+def cursor_of(query: StreamReadQuery, now_s: float, chance: float) -> int:
     """Return a cursor above the reader's, so that no cache repeats an empty response. `chance` is random in [0, 1)."""
     now = int(now_s - CURSOR_BEGIN_S) // CURSOR_STEP_S
-    return now if reading.cursor < now else reading.cursor + 1 + int(chance * CURSOR_JUMP_MAX)
+    return now if query.cursor < now else query.cursor + 1 + int(chance * CURSOR_JUMP_MAX)
 
 
 def gone(first_available: int) -> HttpResponse:
@@ -337,28 +335,27 @@ def body_of(page: StreamPage, view: str) -> bytes:
     return b"".join(one.body for one in messages)
 
 
-def _place(page: StreamPage) -> list[Header]:
+def _offset_headers(page: StreamPage) -> list[Header]:
     headers = [(b"stream-next-offset", offset_of(page.upto)), (b"stream-revision", b"%d" % page.state.properties.revision)]
     return headers + [UP_TO_DATE] * (page.upto >= page.state.head) + [CLOSED] * page.is_end
 
 
 def described(state: MutationResult) -> HttpResponse:
     """Return the response to a HEAD request."""
-    return HttpResponse(200, [(b"content-type", _kind(state, "").encode()), NO_STORE, *_place(StreamPage(state, state.head))])
+    offsets = _offset_headers(StreamPage(state, state.head))
+    return HttpResponse(200, [(b"content-type", _kind(state, "").encode()), NO_STORE, *offsets])
 
 
-def read(request: Request, reading: StreamReadQuery, page: StreamPage, cursor: int) -> HttpResponse:
+def read(request: Request, query: StreamReadQuery, page: StreamPage, cursor: int) -> HttpResponse:
     """Return the response to a plain GET or a long poll."""
-    headers = [*_place(page), *_NO_PAGE, *[(b"stream-cursor", b"%d" % cursor)] * bool(reading.live)]
-    if reading.live and not page.messages:
+    headers = [*_offset_headers(page), *_NO_PAGE, *[(b"stream-cursor", b"%d" % cursor)] * bool(query.live)]
+    if query.live and not page.messages:
         return HttpResponse(204, [*headers, NO_STORE])
     tag = b'"%d:%d:%d:%d"' % (page.upto, len(page.messages), page.state.properties.revision, page.upto >= page.state.head)
-    headers += [NO_STORE] if reading.after == NOW else [(b"etag", tag), (b"cache-control", b"private, no-cache")]
+    headers += [NO_STORE] if query.after == NOW else [(b"etag", tag), (b"cache-control", b"private, no-cache")]
     if tag in request.headers.get(b"if-none-match", b""):
         return HttpResponse(304, headers)
-    return HttpResponse(
-        200, [*headers, (b"content-type", _kind(page.state, reading.view).encode())], body_of(page, reading.view)
-    )
+    return HttpResponse(200, [*headers, (b"content-type", _kind(page.state, query.view).encode())], body_of(page, query.view))
 
 
 def edits_read(state: MutationResult, edits: list[Edit], upto: int | None) -> HttpResponse:

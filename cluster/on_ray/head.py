@@ -48,10 +48,10 @@ TEMP_DIR_BYTES_MAX: Final = 43
 """Ray's longest socket path, TEMP_DIR/session_2026-12-17_18-41-19_123456_1234567/sockets/plasma_store, must fit 107 bytes."""
 
 # This shell runs the command only after reading a line, and exits if we die first. That lets us write the run file first.
-WHEN_TOLD: Final = ("/bin/sh", "-c", 'read -r _ && exec "$@" </dev/null', "sh")
+WAIT_THEN_EXEC: Final = ("/bin/sh", "-c", 'read -r _ && exec "$@" </dev/null', "sh")
 
 QUIET: Final = {"RAY_USAGE_STATS_ENABLED": "0", "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0"}
-OURS: Final = {
+OWN_RAY_ENVIRONMENT: Final = {
     **QUIET,
     # Ray binds to loopback only if it believes that the machine cannot form clusters, which this switch declares (the default
     # on macOS). Otherwise all its ports are open to the network, protected only by the token.
@@ -63,6 +63,7 @@ OURS: Final = {
     "RAY_memory_monitor_refresh_ms": "0",
     "RAY_worker_oom_score_adjustment": "0",
 }
+DRIVER_OPTIONS: Final[dict[str, Any]] = {"namespace": RAY_NAMESPACE, "log_to_driver": False, "logging_level": logging.ERROR}
 AUTO: Final = "auto"
 NOT_FOR_RAY: Final = ("RAY_ADDRESS", "PYTHONOPTIMIZE")
 """Variables meant for the user's programs, which our Ray must not inherit: they select another Ray or disable assertions."""
@@ -72,7 +73,7 @@ NOT_FOR_RAY: Final = ("RAY_ADDRESS", "PYTHONOPTIMIZE")
 
 def head_environment(token_file: Path) -> dict[str, str]:
     """Return the environment variables needed to start our head or connect to it."""
-    return {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN_PATH": str(token_file), **OURS}
+    return {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN_PATH": str(token_file), **OWN_RAY_ENVIRONMENT}
 
 
 @contextlib.contextmanager
@@ -93,7 +94,7 @@ def environment_of(values: dict[str, str]) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def own_signals() -> Iterator[None]:
+def keep_sigterm_handler() -> Iterator[None]:
     """Restore the SIGTERM handler after the block, because `ray.init` installs one that exits at once with a stack trace (Ray
     2.61). A program without its own handler keeps Ray's, which raises `SystemExit`."""
     before = signal.getsignal(signal.SIGTERM)
@@ -135,11 +136,11 @@ def _temp_dir_name() -> Path:
 
 
 def start_head(
-    data: Path, begun: Callable[[RayRun], object], timeout_s: float, meanwhile: Callable[[RayRun], object] = lambda _: None
+    data: Path, on_created: Callable[[RayRun], object], timeout_s: float, meanwhile: Callable[[RayRun], object] = lambda _: None
 ) -> RayRun:
     """Start a Ray head that outlives this process. Raises `LaunchError` with Ray's last line of output on failure.
 
-    `begun` is called before the head runs and must persist the `RayRun`, so that the head can be found if this process is
+    `on_created` is called before the head runs and must persist the `RayRun`, so that the head can be found if this process is
     killed. `meanwhile` is called while the head starts.
     """
     check_ray_version()
@@ -160,7 +161,7 @@ def start_head(
     environment.setdefault("RAY_worker_maximum_startup_concurrency", str(at_a_time))
     with output.open("wb") as sink:
         process = subprocess.Popen(
-            [*WHEN_TOLD, *command],
+            [*WAIT_THEN_EXEC, *command],
             env={**environment, **head_environment(token_file)},
             stdin=subprocess.PIPE,
             stdout=sink,
@@ -170,7 +171,7 @@ def start_head(
         )
     ray_run = RayRun(f"127.0.0.1:{port}", str(temp_dir), process.pid, boot_mark(), str(token_file))
     try:
-        begun(ray_run)
+        on_created(ray_run)
         temp_dir.mkdir(mode=0o700)
         deadline = time.monotonic() + timeout_s
         assert process.stdin is not None
@@ -178,17 +179,16 @@ def start_head(
             process.stdin.write(b"start\n")
         meanwhile(ray_run)
         if process.wait(max(0.0, deadline - time.monotonic())) != 0:
-            said = [line.strip() for line in output.read_text(errors="replace").splitlines() if line.strip()]
-            raise LaunchError(f"Ray did not start: {said[-1] if said else 'it printed nothing'}; see {output}")
+            lines = [line.strip() for line in output.read_text(errors="replace").splitlines() if line.strip()]
+            raise LaunchError(f"Ray did not start: {lines[-1] if lines else 'it printed nothing'}; see {output}")
     except BaseException as error:
         end_session(ray_run)
         process.kill()
         process.wait()
         shutil.rmtree(temp_dir, ignore_errors=True)
         if isinstance(error, subprocess.TimeoutExpired):
-            raise LaunchError(
-                f"Ray did not start within {timeout_s:.0f} s: see {output}, or give it more time with --timeout"
-            ) from None
+            advice = f"see {output}, or give it more time with --timeout"
+            raise LaunchError(f"Ray did not start within {timeout_s:.0f} s: {advice}") from None
         raise
     return replace(ray_run, pids={f"{name_of(one)}-{one.pid}": one.pid for one in members(ray_run)})
 
@@ -198,23 +198,15 @@ def start_private() -> RayRun:
     check_ray_version()
     temp_dir = short_temp_dir()
     needs_token = enable_token()
-    if not _home_takes_token():
+    if not _has_place_for_token():
         os.environ.setdefault("RAY_AUTH_TOKEN", secrets.token_hex(32))
-    options: dict[str, Any] = {"_node_ip_address": "127.0.0.1", "_temp_dir": str(temp_dir)}
-    with environment_of(OURS), own_signals():
+    options: dict[str, Any] = {**DRIVER_OPTIONS, "_node_ip_address": "127.0.0.1", "_temp_dir": str(temp_dir)}
+    with environment_of(OWN_RAY_ENVIRONMENT), keep_sigterm_handler():
         import ray
 
         try:
             with without_unused_processes():
-                context: Any = ray.init(
-                    address="local",
-                    namespace=RAY_NAMESPACE,
-                    include_dashboard=False,
-                    log_to_driver=False,
-                    logging_level=logging.ERROR,
-                    object_store_memory=OBJECT_STORE_BYTES,
-                    **options,
-                )
+                context: Any = ray.init("local", include_dashboard=False, object_store_memory=OBJECT_STORE_BYTES, **options)
             if needs_token:
                 check_token()
         except BaseException as error:
@@ -226,7 +218,7 @@ def start_private() -> RayRun:
     return RayRun(str(context.address_info["gcs_address"]), str(temp_dir), boot=boot_mark(), pids={PROGRAM: os.getpid()})
 
 
-def _home_takes_token() -> bool:
+def _has_place_for_token() -> bool:
     """Return whether Ray can find an existing token, or create one in its default location."""
     if os.environ.get("RAY_AUTH_TOKEN_PATH"):
         return True
@@ -257,14 +249,8 @@ def join(address: str, environment: dict[str, str] | None = None) -> None:
     import ray
 
     try:
-        with own_signals():
-            ray.init(
-                address=address,
-                namespace=RAY_NAMESPACE,
-                log_to_driver=False,
-                logging_level=logging.ERROR,
-                configure_logging=False,
-            )
+        with keep_sigterm_handler():
+            ray.init(address=address, configure_logging=False, **DRIVER_OPTIONS)
     except Exception as error:
         raise LaunchError(f"cannot join Ray at {address}: {one_line(error)}") from None
     if environment:
@@ -290,9 +276,9 @@ def check_reachable(address: str) -> None:
 def check_ray_accepts_token(address: str) -> None:
     """Raise `LaunchError` quickly if the Ray at `address` requires a token that this process lacks. A subprocess tries to
     connect and is killed at the first refusal, because Ray would retry for 20 seconds."""
-    ask = "import sys, ray; ray.init(address=sys.argv[1], log_to_driver=False); print('WELCOME', flush=True)"
+    program = "import sys, ray; ray.init(address=sys.argv[1], log_to_driver=False); print('WELCOME', flush=True)"
     process = subprocess.Popen(
-        [sys.executable, "-c", ask, address],
+        [sys.executable, "-c", program, address],
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
@@ -351,20 +337,20 @@ def end_session(ray_run: RayRun) -> int:
     limits = DEFAULT_LIMITS
     found = members(ray_run)
     # Stop the raylet first, so that it cannot restart other processes.
-    _end([one for one in found if name_of(one) == "raylet"], "terminate", limits.raylet_end_ms)
-    _end(members(ray_run), "terminate", limits.process_end_ms)
+    _signal_and_wait([one for one in found if name_of(one) == "raylet"], "terminate", limits.raylet_end_ms)
+    _signal_and_wait(members(ray_run), "terminate", limits.process_end_ms)
 
-    def is_over() -> bool:
+    def kill_remaining() -> bool:
         # The second scan finds children of processes that exited during the first scan.
         left = members(ray_run) or members(ray_run)
-        _end(left, "kill", limits.process_end_ms)
+        _signal_and_wait(left, "kill", limits.process_end_ms)
         return not left
 
-    wait_for(is_over, limits.process_kill_ms)
+    wait_for(kill_remaining, limits.process_kill_ms)
     return len(found)
 
 
-def _end(processes: list[psutil.Process], how: str, wait_ms: int) -> None:
+def _signal_and_wait(processes: list[psutil.Process], how: str, wait_ms: int) -> None:
     for process in processes:
         with contextlib.suppress(psutil.Error):
             getattr(process, how)()

@@ -24,23 +24,15 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.platforms import check_platform
 from trilogue.client import ownership
 from trilogue.client.connection.discovery import SUPERVISORS, DiscoveredSystem, forget, namespace_of, remember
+from trilogue.cluster import files
 from trilogue.cluster.config.quantities import KeepBytes, KeepFor
 from trilogue.cluster.config.settings import Settings, changes, check_running, option_text, settings_of, system_name
 from trilogue.cluster.config.spread import spread_advice
-from trilogue.cluster.files import (
-    Desired,
-    RayRun,
-    RunFile,
-    find_run_file,
-    make_directory,
-    read_record,
-    remove_run_files,
-    store_name,
-)
+from trilogue.cluster.files import Desired, RayRun, RunFile
 from trilogue.cluster.locate import LocatedSystem, locate, wait_for
 from trilogue.cluster.machines import adopt, living_nodes
 from trilogue.cluster.on_ray.head import head_environment, join, keep_logs, start_private
-from trilogue.cluster.on_ray.startup import answers_of, check_free, end_actors, sized_for_cluster, start_lock, start_system
+from trilogue.cluster.on_ray.startup import call_actor, check_free, end_actors, sized_for_cluster, start_lock, start_system
 from trilogue.cluster.terminal import run, shell_command_line
 
 
@@ -103,7 +95,7 @@ class Cluster:
                 ray.shutdown()
         if self._owns_ray:
             keep_logs(self._known.ray.temp_dir, self.data)
-        remove_run_files(self._known)
+        files.remove_run_files(self._known)
 
     def __enter__(self) -> Cluster:
         return self
@@ -200,7 +192,7 @@ def launch(
         connected = True
     if connected and (found := find_running(settings, data_is_given=given)) is not None:
         return found
-    make_directory(settings.data)
+    files.make_directory(settings.data)
     with start_lock(settings.data):
         if connected:
             if (found := find_running(settings, data_is_given=given)) is not None:
@@ -241,7 +233,7 @@ def find_running(settings: Settings, *, data_is_given: bool) -> Cluster | None:
 
     namespace = namespace_of(system_name(settings))
 
-    def ask() -> list[Any]:
+    def query_supervisors() -> list[Any]:
         """Return a Supervisor's [desired, where], or [None] if no Supervisor exists, or [] if none responds yet."""
         actors = []
         for name in SUPERVISORS:
@@ -249,22 +241,22 @@ def find_running(settings: Settings, *, data_is_given: bool) -> Cluster | None:
                 actors.append(ray.get_actor(name, namespace=namespace))
         for actor in actors:
             with contextlib.suppress(ray.exceptions.RayError):
-                if found := answers_of(actor, "desired", "where"):
+                if found := call_actor(actor, "desired", "where"):
                     return found
         return [] if actors else [None]
 
-    answers = wait_for(ask, DEFAULT_LIMITS.ray_notice_ms)
-    if not answers:
+    results = wait_for(query_supervisors, DEFAULT_LIMITS.ray_notice_ms)
+    if not results:
         raise LaunchError("this Ray has a trilogue Supervisor that does not answer: try again in a while")
-    if answers == [None]:
+    if results == [None]:
         return None
-    desired, where = answers
+    desired, where = results
     if data_is_given and Path(desired.data) != settings.data:
         raise SettingsDiffer(
             f"this Ray already runs the system of {desired.data}: use that, end it first, "
             f"or launch {settings.data} on another Ray"
         )
-    address = join_address(desired.host, desired.places.ports.get(store_name(1), 0))
+    address = join_address(desired.host, desired.places.ports.get(files.store_name(1), 0))
     check_running(settings, desired.record, address)
     if differ := {name: value for name, value in changes(settings).items() if value != getattr(desired.record, name)}:
         options = " ".join(option_text(name, value) for name, value in differ.items())
@@ -284,7 +276,7 @@ def join_system(known: LocatedSystem | None) -> None:
     if _is_connected():
         return
     known = known or locate(None, None)
-    record = read_record(Path(known.run.data)) if known.run is not None else None
+    record = files.read_record(Path(known.run.data)) if known.run is not None else None
     if known.run is None or record is None:
         raise LaunchError("workers on Ray are started from a machine of the system: run this there, or give workers=0")
     ray_run = known.run.ray
@@ -302,7 +294,7 @@ def join_system(known: LocatedSystem | None) -> None:
 def _run_file_of(desired: Desired) -> RunFile | None:
     """Reread the run file, because actors may have moved since startup. Return None if it is not readable here."""
     with contextlib.suppress(TrilogueError):
-        known = find_run_file(Path(desired.data))
+        known = files.find_run_file(Path(desired.data))
         return known if known is not None and known.cluster == desired.record.cluster and known.actors else None
     return None
 
@@ -323,8 +315,8 @@ def _check_same_ray(ray_address: str | None) -> None:
 
     if ray_address is None:
         return
-    have = str(ray.get_runtime_context().gcs_address)
-    if have.rpartition(":")[2] != ray_address.rpartition(":")[2]:
+    current = str(ray.get_runtime_context().gcs_address)
+    if current.rpartition(":")[2] != ray_address.rpartition(":")[2]:
         raise LaunchError(
-            f"this process is connected to the Ray at {have} already, not to {ray_address}: leave ray_address out"
+            f"this process is connected to the Ray at {current} already, not to {ray_address}: leave ray_address out"
         )

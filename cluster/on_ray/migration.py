@@ -67,11 +67,8 @@ def _locations(record: ClusterRecord, data: Path) -> list[StoreLocation]:
     for name, old_directory in zip(store_names(record), record.unmigrated, strict=False):
         directory, url = Path(own_directory(record, name, data)), record.server_of(name)
         system = record.cluster, record.log_id, record.partitions
-        stores.append(
-            StoreLocation(
-                name, directory, Path(old_directory or directory), *system, url, redis_credentials() if url else NOBODY
-            )
-        )
+        credentials = redis_credentials() if url else NOBODY
+        stores.append(StoreLocation(name, directory, Path(old_directory or directory), *system, url, credentials))
     return stores
 
 

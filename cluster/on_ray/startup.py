@@ -32,27 +32,11 @@ from trilogue.actors.protocol.errors import (
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.locks import DirectoryLock
 from trilogue.actors.runtime.platforms import check_platform
+from trilogue.cluster import files
 from trilogue.cluster.config.placement import check_on, fitting, own_directory, plan
 from trilogue.cluster.config.ports import check_host, choose_ports, listening
 from trilogue.cluster.config.settings import Settings, open_data, partitions_for, redis_credentials, split_listen
-from trilogue.cluster.files import (
-    PROGRAM,
-    STANDBY,
-    SUPERVISOR,
-    ClusterRecord,
-    Desired,
-    Places,
-    RayRun,
-    RunFile,
-    actor_names,
-    data_run_file,
-    find_run_file,
-    read_record,
-    remove_run_files,
-    session_names,
-    store_names,
-    write_record,
-)
+from trilogue.cluster.files import STANDBY, SUPERVISOR, ClusterRecord, Desired, RayRun, RunFile, store_names
 from trilogue.cluster.locate import LocatedSystem, first_responding_address, stop_workers, wait_for
 from trilogue.cluster.machines import System, check_tls, find_stores, keep, living_nodes, note, on_each, others
 from trilogue.cluster.on_ray.head import AUTO, alive, boot_mark, end_head, keep_logs, members, name_of, wait_for_actors
@@ -91,51 +75,51 @@ def _lock_when_free(directory: Path, allow_tmpfs: bool, wait_ms: int) -> Directo
 
 def find_alive(data: Path, progress: Progress = lambda _: None) -> RunFile | None:
     """Return the run file of the system running on `data`, or None if there is none. Cleans up after a dead system."""
-    known = find_run_file(data)
+    known = files.find_run_file(data)
     if known is None:
         return None
-    if (record := read_record(data)) is not None and record.unmigrated:
+    if (record := files.read_record(data)) is not None and record.unmigrated:
         from trilogue.cluster.on_ray.migration import check_stopped
 
         check_stopped(record, data)  # An earlier release does not respond to this one, so it would look dead.
-    is_alive = _comes_back(known, progress) if known.ray.session_id else _stays(known, progress)
+    is_alive = _recovers_on_own_head(known, progress) if known.ray.session_id else _is_alive_on_other_ray(known, progress)
     if is_alive:
-        return find_run_file(data) or known
+        return files.find_run_file(data) or known
     progress("cleaning up after a system that died")
     clean(known)
     return None
 
 
-def _comes_back(known: RunFile, progress: Progress) -> bool:
+def _recovers_on_own_head(known: RunFile, progress: Progress) -> bool:
     """Return whether a system on a head started by `up` responds within `come_back_ms`. A run file without actors means that
     `up` was killed during startup."""
 
-    def look() -> str:
+    def poll() -> str:
         if not known.actors or not _head_is_alive(known.ray):
             return "dead"
-        now = find_run_file(Path(known.data)) or known
+        now = files.find_run_file(Path(known.data)) or known
         if answers(now):
             return "alive"
         progress("waiting for actors that are being restarted")
         return ""
 
-    return wait_for(look, DEFAULT_LIMITS.come_back_ms) == "alive"
+    return wait_for(poll, DEFAULT_LIMITS.come_back_ms) == "alive"
 
 
-def _stays(known: RunFile, progress: Progress) -> bool:
+def _is_alive_on_other_ray(known: RunFile, progress: Progress) -> bool:
     """Return whether a system on any other Ray responds and will keep running. A private Ray exits soon after its program, so
     if that program was killed, wait for the system to stop."""
-    program = known.ray.pids.get(PROGRAM, 0)
+    program = known.ray.pids.get(files.PROGRAM, 0)
     is_dying = program > 0 and known.ray.boot == boot_mark() and not alive(program)
 
-    def is_over() -> bool:
+    def has_stopped() -> bool:
         if not answers(known):
             return True
         if is_dying:
             progress("waiting for the Ray of a killed program to exit")
         return False
 
-    return not wait_for(is_over, DEFAULT_LIMITS.ray_restart_ms if is_dying else 0)
+    return not wait_for(has_stopped, DEFAULT_LIMITS.ray_restart_ms if is_dying else 0)
 
 
 def _head_is_alive(ray_run: RayRun) -> bool:
@@ -156,14 +140,14 @@ def clean(known: RunFile) -> None:
     """Remove the remains of a dead system: its processes, Ray's temporary directory and the run files."""
     if known.ray.session_id:
         end_head(known.ray, Path(known.data))
-    elif known.ray.pids.get(PROGRAM):
+    elif known.ray.pids.get(files.PROGRAM):
         keep_logs(known.ray.temp_dir, Path(known.data))
-    remove_run_files(known)
+    files.remove_run_files(known)
 
 
 def sized_for_cluster(settings: Settings) -> Settings:
     """For new data, return the settings with the default partition count for the joined Ray cluster."""
-    if settings.partitions is not None or settings.spread is False or read_record(settings.data) is not None:
+    if settings.partitions is not None or settings.spread is False or files.read_record(settings.data) is not None:
         return settings
     nodes = [node for node in living_nodes() if node.has.issuperset(settings.on or ())]
     machines, cores = len({node.host for node in nodes}), int(sum(node.cpus for node in nodes))
@@ -190,7 +174,7 @@ def check_free(settings: Settings) -> None:
         host, first = split_listen(settings.listen)
         check_host(host)
         if first:
-            choose_ports(actor_names(record), host, first, {})
+            choose_ports(files.actor_names(record), host, first, {})
     _check_servers(settings, record)
     check_tls(record)
     if record.places is None:
@@ -236,7 +220,7 @@ def note_start(settings: Settings, ray_run: RayRun, started_by: str, users: Path
     path of the user's own run file, which `down` reads when run without --data."""
     record, _ = open_data(settings)
     known = RunFile(record.cluster, str(settings.data), str(settings.data / "token"), started_by, ray_run, tls=record.tls)
-    for path in filter(None, (data_run_file(settings.data), users)):
+    for path in filter(None, (files.data_run_file(settings.data), users)):
         known.write(path)
     return known
 
@@ -261,26 +245,25 @@ def start_system(
     from trilogue.cluster.actor_classes import deployment_of
 
     deadline = time.monotonic() + timeout_s
-    paths = [path for path in (data_run_file(settings.data), users) if path is not None]
+    paths = [path for path in (files.data_run_file(settings.data), users) if path is not None]
     desired = _desired(settings, tuple(map(str, paths)), started_by)
     context = ray.get_runtime_context()
     here = context.get_node_id()
     ray_run = ray_run if ray_run.address not in ("", AUTO) else RayRun(str(context.gcs_address))
     known = note_start(settings, ray_run, started_by)
     try:
-        stores, sessions = len(store_names(desired.record)), len(session_names(desired.record))
+        stores, sessions = len(store_names(desired.record)), len(files.session_names(desired.record))
         progress(f"creating {counted(stores, 'store')} and {counted(sessions, 'SessionActor')}")
         deployment = deployment_of(desired, here)
         wait_for(lambda: not deployment.lacking(), DEFAULT_LIMITS.ray_restart_ms)  # Another system may have only just stopped.
         if lacks := deployment.lacking():
             raise LaunchError(lacks)
         # Create the Supervisor first: `down` finds the system through it, and it knows the names of all other actors.
-        create = deployment.create
-        supervisor = create(SUPERVISOR)
-        names = actor_names(desired.record)
-        handles = {name: supervisor if name == SUPERVISOR else create(name) for name in names}
-        if away := [name for name, handle in handles.items() if handle is None]:
-            progress(f"continuing without {', '.join(away)}: their machines are not in this Ray cluster, or drained")
+        supervisor = deployment.create(SUPERVISOR)
+        names = files.actor_names(desired.record)
+        handles = {name: supervisor if name == SUPERVISOR else deployment.create(name) for name in names}
+        if absent := [name for name, handle in handles.items() if handle is None]:
+            progress(f"continuing without {', '.join(absent)}: their machines are not in this Ray cluster, or drained")
         places = _wait_for_places({name: handle for name, handle in handles.items() if handle is not None}, deadline, progress)
         known = replace(
             known,
@@ -292,8 +275,7 @@ def start_system(
         if running.data != desired.data:  # Concurrent starts use the same actor names.
             raise SettingsDiffer(f"another process has just started the system of {running.data} on this Ray: use another Ray")
         on_servers = {name: handles[name] for name in store_names(desired.record) if desired.record.server_of(name)}
-        unopened = _report_unopened(on_servers)
-        _wait_for_partitions(desired, supervisor, deadline, progress, unopened)
+        _wait_for_partitions(desired, supervisor, deadline, progress, _report_unopened(on_servers))
     except BaseException as error:
         if isinstance(error, NeedsRescue) and started_by == "up":
             for path in paths:
@@ -301,7 +283,7 @@ def start_system(
         elif not ray_run.session_id:
             if not isinstance(error, SettingsDiffer):
                 end_actors(desired)
-            remove_run_files(known)
+            files.remove_run_files(known)
         if isinstance(error, ray.exceptions.RayError):
             raise LaunchError(f"the actors did not start: {one_line(error)}") from None
         raise
@@ -324,11 +306,11 @@ def _desired(settings: Settings, run_files: tuple[str, ...], started_by: str) ->
     check_on(record, hosts, nodes)
     host, first = listening(settings.listen, len({here.host, *hosts.values()}))
     before = record.places.ports if record.places is not None else {}
-    record = record._replace(places=Places(hosts, before), changes=record.changes + 1)
-    record = record._replace(places=Places(hosts, choose_ports(actor_names(record), host, first, before)))
+    record = record._replace(places=files.Places(hosts, before), changes=record.changes + 1)
+    record = record._replace(places=files.Places(hosts, choose_ports(files.actor_names(record), host, first, before)))
     if record.tls:
         on_each(others(record, nodes), check_tls, record)
-    write_record(settings.data, record)
+    files.write_record(settings.data, record)
     on_each(others(record, nodes), keep, str(settings.data), System(record, token))
     on_servers = any(map(record.server_of, store_names(record)))
     credentials = redis_credentials() if on_servers else NOBODY
@@ -366,7 +348,7 @@ def _report_unopened(stores: dict[str, Any]) -> list[str]:
     spare may replace the store, and the store opens as soon as its server is fixed."""
     lines = []
     for name, handle in stores.items():
-        if handle is not None and (found := answers_of(handle, "status")) and found[0]["journal"] is None:
+        if handle is not None and (found := call_actor(handle, "status")) and found[0]["journal"] is None:
             lines.append(f"{name}: {found[0]['state']}")
             print(f"trilogue: {lines[-1]}", file=sys.stderr, flush=True)
     return lines
@@ -377,19 +359,19 @@ def _wait_for_partitions(desired: Desired, supervisor: Any, deadline: float, pro
     and the first line of `unopened`."""
     waiting = {0: "the Supervisor does not respond; see the logs"}
 
-    def look() -> bool:
+    def poll() -> bool:
         nonlocal waiting
-        answer = answers_of(supervisor, "status")
-        if answer is None:
+        results = call_actor(supervisor, "status")
+        if results is None:
             return False
-        partitions, register = answer[0]["partitions"], answer[0]["register"]
+        partitions, register = results[0]["partitions"], results[0]["register"]
         waiting = {int(number): str(one["state"]) for number, one in partitions.items() if one["state"] != "open"}
         progress(f"{len(partitions) - len(waiting)} of {len(partitions)} partitions are open")
         if waiting and register["lost"]:
             raise _needs_rescue(desired.data, register)
         return not waiting
 
-    if not wait_for(look, int(1000 * (deadline - time.monotonic()))):
+    if not wait_for(poll, int(1000 * (deadline - time.monotonic()))):
         number, state = next(iter(waiting.items()))
         raise LaunchError("; ".join([f"partition {number} does not open: {state}", *unopened[:1]]))
 
@@ -405,7 +387,7 @@ def _needs_rescue(data: str, register: dict[str, Any]) -> NeedsRescue:
     )
 
 
-def answers_of(actor: Any, *methods: str) -> list[Any] | None:
+def call_actor(actor: Any, *methods: str) -> list[Any] | None:
     """Call the actor's `methods` through Ray and return their results, or None while Ray is restarting the actor."""
     import ray
 
@@ -433,22 +415,22 @@ def end_actors(desired: Desired) -> None:
 
     from trilogue.cluster.on_ray.workers import actors_of
 
-    known = find_run_file(Path(desired.data))
+    known = files.find_run_file(Path(desired.data))
     if known is not None:
         end_workers(known)
     with contextlib.suppress(ray.exceptions.RayError):
         for worker in actors_of(desired.record.namespace):
             worker.kill()
     actors: dict[str, Any] = {}
-    for name in dict.fromkeys([*reversed(actor_names(desired.record)), *(known.actors if known is not None else ())]):
+    for name in dict.fromkeys([*reversed(files.actor_names(desired.record)), *(known.actors if known is not None else ())]):
         with contextlib.suppress(ValueError, ray.exceptions.RayError):
             actors[name] = ray.get_actor(name, namespace=desired.record.namespace)
     for name in {SUPERVISOR, STANDBY} & actors.keys():
         with contextlib.suppress(ray.exceptions.RayError):
-            answers_of(actors[name], "rest")  # Otherwise it would recreate the killed actors.
+            call_actor(actors[name], "rest")  # Otherwise it would recreate the killed actors.
     for actor in actors.values():
         with contextlib.suppress(ray.exceptions.RayError):
             ray.kill(actor, no_restart=True)
     if known is not None:
         wait_for_actors(known.processes.values(), DEFAULT_LIMITS.ray_restart_ms)
-        on_each(others(desired.record, living_nodes()), remove_run_files, known, timeout_ms=DEFAULT_LIMITS.ray_answer_ms)
+        on_each(others(desired.record, living_nodes()), files.remove_run_files, known, timeout_ms=DEFAULT_LIMITS.ray_answer_ms)

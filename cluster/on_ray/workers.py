@@ -145,6 +145,6 @@ def _exists(name: str, namespace: str) -> bool:
 
 def _fits(options: dict[str, Any], nodes: Iterable[Mapping[str, float]]) -> bool:
     """Return whether any of the nodes has the resources that `options` reserve."""
-    asked = {"CPU": options.get("num_cpus"), "GPU": options.get("num_gpus"), "memory": options.get("memory")}
-    asked |= options.get("resources") or {}
-    return any(all(free.get(what, 0) >= (much or 0) for what, much in asked.items()) for free in nodes)
+    wanted = {"CPU": options.get("num_cpus"), "GPU": options.get("num_gpus"), "memory": options.get("memory")}
+    wanted |= options.get("resources") or {}
+    return any(all(free.get(resource, 0) >= (amount or 0) for resource, amount in wanted.items()) for free in nodes)

@@ -432,7 +432,7 @@ def test_only_complete_tokens_signed_by_a_configured_key_are_accepted_until_they
         try:
             return members.rights_of({b"authorization": f"Bearer {token}".encode()}, at_s).name
         except BadRequest as bad:
-            return bad.answer.status
+            return bad.response.status
 
     assert name_in(jwt.encode(good, private, "EdDSA")) == name_in(jwt.encode(good, SECRET)) == "ann"
     assert name_in(jwt.encode(good, SECRET), now_s + 10) == 401

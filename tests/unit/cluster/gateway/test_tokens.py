@@ -45,7 +45,7 @@ def accepts(members: Members, token: str, later_s: float = 0) -> bool:
     try:
         return members.rights_of({b"authorization": f"Bearer {token}".encode()}, time.time() + later_s).name == "auth0|ann"
     except BadRequest as bad:
-        if bad.answer.status != 401:
+        if bad.response.status != 401:
             raise
         return False
 

@@ -2,6 +2,9 @@
 messages as a Ray dataset. An `App` runs handlers on messages, with a durable state for each session.
 
 These names are imported on first use, so importing the package does not load Ray and the command line starts quickly.
+
+Ray pickles classes and functions by module and name, also between versions during a rolling upgrade. `CROSSES_RAY` in
+tests/unit/cluster/test_ray_pickles.py lists them: they must never be moved or renamed.
 """
 
 from importlib import import_module
@@ -16,17 +19,8 @@ if TYPE_CHECKING:
     from trilogue.cluster.on_ray.launcher import Cluster, launch
 
 __all__ = [
-    "Cluster",
-    "launch",
-    "read_sessions",
-    "App",
-    "Workers",
-    "Event",
-    "Context",
-    "RetryPolicy",
-    "DeadLetter",
-    "TerminalError",
-]
+    "Cluster", "launch", "read_sessions", "App", "Workers", "Event", "Context", "RetryPolicy", "DeadLetter", "TerminalError",
+]  # fmt: skip
 _HOMES = {
     "Cluster": "cluster.on_ray.launcher",
     "launch": "cluster.on_ray.launcher",

@@ -1,8 +1,10 @@
-"""Objects that Ray passes between processes of different versions tolerate added fields."""
+"""What Ray passes between processes of different versions keeps its module and name, and tolerates added fields."""
 
 from __future__ import annotations
 
+import inspect
 import pickle  # noqa: TID251  # what Ray does
+import pkgutil
 from typing import Any
 
 import pytest
@@ -13,8 +15,54 @@ from trilogue.cluster.actor_classes import Place
 from trilogue.cluster.files import ClusterRecord, Desired, Places, RayRun, RunFile, fields_of, record_of
 from trilogue.cluster.machines import System
 
+CROSSES_RAY = {
+    # The actor classes and their constructors' arguments and results. Ray also names each method, even a private one.
+    "cluster.actor_classes": """
+        StoreActor(config) SessionActor(config,book) Supervisor(desired,here,name) Worker(group,namespace,place,places)
+        Gateway(system,data,host,port,keys,origins) RayAddressBook(namespace) Place
+        _Remote.ready _Remote.place _Remote.status Supervisor.where Supervisor.desired Supervisor.rest
+        Worker._live Worker.ready Worker.stop Worker.ended Gateway.ready
+    """,
+    "actors.config": "made_of(kind,fields) StoreConfig SessionConfig Credentials",
+    "actors.protocol.limits": "Limits",
+    "cluster.files": "_record_of(fields) remove_run_files(run) Desired RunFile RayRun",
+    # The tasks that run on each machine, and those of `read_sessions`.
+    "cluster.machines": """
+        system_in(data) keep(data,system) renew(data,system) check_tls(record) note(known) stores_in(directories,cluster) System
+    """,
+    "cluster.export.datasource": "read_in_task(part,columns) SessionsDatasource",
+    "cluster.export.datasets": "Part(address,token,partition,ranges,host,tls)",
+    # A worker's group, and what its handlers refer to. The functions of a main program are pickled with their globals.
+    "client.handlers.calls": "Group Handler(pattern,state,function,is_async) Event Context",
+    "client.handlers.retries": "RetryPolicy DeadLetter",
+    "cluster.app": "App",
+    "client.client": "Client",
+    "client.sync": "SyncClient",
+    "actors.protocol.messages": "Message Ack Edit",
+    # An actor or task may raise these, and a handler may catch them.
+    "actors.protocol.errors": """
+        TrilogueError UsageError InvalidSession InvalidSender InvalidKey InvalidRange NumberTooHigh MessageTooLarge
+        InvalidSettings ConflictingRetry ConflictingKey OutboxInUse OutboxUnusable OutboxDiskFull ClientClosed Unsent GivenUp
+        NotAuthorized Forbidden ProtocolError Overloaded Unavailable ProofOfLoss HistoryTrimmed SessionClosed SessionParked
+        DataError DirectoryInUse WrongCluster NewerFormat DirectoryUnusable ServerUnusable Corrupt LaunchError SettingsDiffer
+        TerminalError
+    """,
+}
+"""Everything that Ray pickles by module and name, with its positional arguments. Add to this list, and never change an entry."""
+
 RECORD = ClusterRecord("c", 7, 2, 3, 3, "now", 3, 3, 1, places=Places({"store-1": "10.0.0.1"}, {"store-1": 9}))
 STORE = StoreConfig("store-1", "/data/store-1", "c", 7, 2, "secret", "127.0.0.1:0", credentials=Credentials("ann", "secret"))
+
+
+@pytest.mark.parametrize("module", CROSSES_RAY)
+def test_what_crosses_ray_keeps_its_module_name_and_arguments(module: str) -> None:
+    for entry in CROSSES_RAY[module].split():
+        name, _, arguments = entry.removesuffix(")").partition("(")
+        found = pkgutil.resolve_name(f"trilogue.{module}:{name}")
+        # An alias is not enough: the previous version could not load this version's pickles.
+        assert (found.__module__, found.__qualname__) == (f"trilogue.{module}", name)
+        if arguments:
+            inspect.signature(found).bind(*arguments.split(","))
 
 
 @pytest.mark.parametrize(

@@ -34,10 +34,10 @@ from trilogue.cluster.on_ray.head import AUTO, check_reachable, end_head, head_e
 from trilogue.cluster.on_ray.launcher import find_running
 from trilogue.cluster.on_ray.startup import (
     NeedsRescue,
-    answers,
     check_free,
     end_workers,
     find_alive,
+    is_responding,
     note_start,
     sized_for_cluster,
     start_lock,
@@ -212,7 +212,7 @@ def _other_system(data: Path) -> str:
         other = find_run_file(None)
     except TrilogueError:
         return ""
-    return other.data if other is not None and Path(other.data) != data and answers(other) else ""
+    return other.data if other is not None and Path(other.data) != data and is_responding(other) else ""
 
 
 def down(address: str | None, data: Path | None, progress: Progress) -> RunFile | None:
@@ -264,7 +264,7 @@ def _stop_on_joined_ray(run_file: RunFile) -> bool:
     try:
         join(run_file.ray.address)
     except LaunchError as error:
-        if answers(run_file):
+        if is_responding(run_file):
             raise LaunchError(
                 f"the system is running, and only Ray can stop it: {error} Or run `ray stop` on each machine"
             ) from None

@@ -25,7 +25,7 @@ from trilogue.client.extras import install_advice
 from trilogue.client.reading.bulk import SessionBounds
 from trilogue.cluster.config.placement import machine_name, machine_of
 from trilogue.cluster.export.manifest import RANGES
-from trilogue.cluster.export.read_tasks import PLAIN, DatasetPart
+from trilogue.cluster.export.read_tasks import PLAIN, Part
 from trilogue.cluster.terminal import run
 
 if TYPE_CHECKING:
@@ -65,7 +65,7 @@ def read_sessions(sessions: Iterable[str] | None = None, columns: Iterable[str] 
 
 async def plan(
     sessions: list[str] | None, address: str | None = None, token: str | None = None
-) -> tuple[list[DatasetPart], dict[int, list[str]]]:
+) -> tuple[list[Part], dict[int, list[str]]]:
     """Return the part for each read task, and {partition: hosts of its stores}."""
     found = await find(address, token)
     address = ",".join(found.addresses)
@@ -73,7 +73,7 @@ async def plan(
         tables = tables_of(client)
         partitions = await tables.partitions()
 
-        async def planned(partition: int) -> tuple[DatasetPart, list[str]]:
+        async def planned(partition: int) -> tuple[Part, list[str]]:
             stores = tables.stores_of(partition)
             if sessions is None:
                 ranges = [one async for one in tables.sessions(stores)]
@@ -83,7 +83,7 @@ async def plan(
                 [pa.array(column) for column in zip(*ranges, strict=True)] or [[], [], []], schema=RANGES
             )
             hosts = [machine_of(one) for one in await stores.addresses()]
-            return DatasetPart(address, found.token, partition, table, tls=found.tls), hosts
+            return Part(address, found.token, partition, table, tls=found.tls), hosts
 
         named = None if sessions is None else {partition_of(session, partitions) for session in sessions}
         plans = await asyncio.gather(*(planned(p) for p in range(partitions) if named is None or p in named))
@@ -107,10 +107,10 @@ async def _ranges_of(client: Client, sessions: list[str]) -> list[SessionBounds]
     return [SessionBounds(name, at, heads[name]) for name, at in zip(names, firsts, strict=True) if at <= heads[name]]
 
 
-def assign(parts: list[DatasetPart], hosts: Mapping[int, list[str]], nodes: Mapping[str, str]) -> dict[str, list[DatasetPart]]:
+def assign(parts: list[Part], hosts: Mapping[int, list[str]], nodes: Mapping[str, str]) -> dict[str, list[Part]]:
     """Return {host: parts}, giving each part to the least loaded Ray host with one of its stores, or to "" (any host)."""
     load: Counter[str] = Counter()
-    assigned: dict[str, list[DatasetPart]] = {}
+    assigned: dict[str, list[Part]] = {}
     for part in parts:
         possible = [host for host in dict.fromkeys(hosts.get(part.partition, ())) if host in nodes]
         host = min(possible, key=lambda one: load[one]) if possible else ""

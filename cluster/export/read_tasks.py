@@ -33,7 +33,7 @@ PLAIN: Final = pa.schema([f.with_type(pa.string()) if pa.types.is_dictionary(f.t
 """`SCHEMA` with plain strings instead of dictionaries, because Ray joins, sorts and groups blocks from different tasks."""
 
 
-class DatasetPart(NamedTuple):
+class Part(NamedTuple):
     """The input of one read task: seq ranges of one partition's sessions, read from a store on `host` if possible."""
 
     address: str
@@ -44,13 +44,16 @@ class DatasetPart(NamedTuple):
     tls: str = ""
 
 
-def read(part: DatasetPart, columns: list[str], *, is_retry: bool, limits: Limits = DEFAULT_LIMITS) -> Iterator[pa.Table]:
+Part.__module__ = "trilogue.cluster.export.datasets"  # Ray pickles it under this name, also between versions.
+
+
+def read(part: Part, columns: list[str], *, is_retry: bool, limits: Limits = DEFAULT_LIMITS) -> Iterator[pa.Table]:
     """Yield a part's blocks. `is_retry` is true if the task may be a retry."""
     for block in _prefetched(lambda: _blocks(part, is_retry, limits)):
         yield block.select(columns)
 
 
-async def _blocks(part: DatasetPart, is_retry: bool, limits: Limits) -> AsyncGenerator[pa.Table, None]:
+async def _blocks(part: Part, is_retry: bool, limits: Limits) -> AsyncGenerator[pa.Table, None]:
     async def spans() -> AsyncIterator[SeqRange]:
         for session, first_seq, last_seq in rows_of(part.ranges):
             yield SeqRange(session, first_seq - 1, last_seq)

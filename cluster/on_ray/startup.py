@@ -98,7 +98,7 @@ def _recovers_on_own_head(known: RunFile, progress: Progress) -> bool:
         if not known.actors or not _head_is_alive(known.ray):
             return "dead"
         now = files.find_run_file(Path(known.data)) or known
-        if answers(now):
+        if is_responding(now):
             return "alive"
         progress("waiting for actors that are being restarted")
         return ""
@@ -113,7 +113,7 @@ def _is_alive_on_other_ray(known: RunFile, progress: Progress) -> bool:
     is_dying = program > 0 and known.ray.boot == boot_mark() and not alive(program)
 
     def has_stopped() -> bool:
-        if not answers(known):
+        if not is_responding(known):
             return True
         if is_dying:
             progress("waiting for the Ray of a killed program to exit")
@@ -127,7 +127,7 @@ def _head_is_alive(ray_run: RayRun) -> bool:
     return {"raylet", "gcs_server"} <= {name_of(process) for process in members(ray_run)}
 
 
-def answers(known: RunFile) -> bool:
+def is_responding(known: RunFile) -> bool:
     """Return whether any of the system's actors responds."""
     try:
         return bool(run(first_responding_address(known.addresses, LocatedSystem.of(known).trust)))

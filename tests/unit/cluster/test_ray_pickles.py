@@ -48,7 +48,7 @@ CROSSES_RAY = {
         TerminalError
     """,
 }
-"""Everything that Ray pickles by module and name, with its positional arguments. Add to this list, and never change an entry."""
+"""Everything that Ray pickles by module and name, with its positional arguments. Add entries, but never change one."""
 
 RECORD = ClusterRecord("c", 7, 2, 3, 3, "now", 3, 3, 1, places=Places({"store-1": "10.0.0.1"}, {"store-1": 9}))
 STORE = StoreConfig("store-1", "/data/store-1", "c", 7, 2, "secret", "127.0.0.1:0", credentials=Credentials("ann", "secret"))

@@ -20,7 +20,7 @@ from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import Limits
 from trilogue.cluster.export.datasets import assign, nodes_of, plan
 from trilogue.cluster.export.manifest import RANGES
-from trilogue.cluster.export.read_tasks import Cutter, DatasetPart, read
+from trilogue.cluster.export.read_tasks import Cutter, Part, read
 
 SMALL = Limits(part_rows_max=100)
 
@@ -43,13 +43,13 @@ def add_messages(actor: FakeSessionActor, session: str, count: int) -> None:
     stored += [(f"ann/{'0' * 32}", n, b"%d" % n) for n in range(len(stored) + 1, len(stored) + count + 1)]
 
 
-async def part_of(actor: FakeSessionActor, sessions: list[str] | None = None) -> DatasetPart:
-    """Return the planned `DatasetPart` for the only read task."""
+async def part_of(actor: FakeSessionActor, sessions: list[str] | None = None) -> Part:
+    """Return the planned `Part` for the only read task."""
     [part], _ = await plan(sessions, actor.server.address, TOKEN)
     return part
 
 
-async def run(part: DatasetPart, *, is_retry: bool = False) -> list[list[tuple[str, int]]]:
+async def run(part: Part, *, is_retry: bool = False) -> list[list[tuple[str, int]]]:
     """Run the read task in another thread, and return the (session, seq) rows of each block."""
     tables = await asyncio.to_thread(lambda: list(read(part, ["seq", "session"], is_retry=is_retry, limits=SMALL)))
     return [[(row["session"], row["seq"]) for row in table.to_pylist()] for table in tables]
@@ -165,7 +165,7 @@ def test_block_boundaries_depend_on_the_messages_and_not_on_the_runs(
 
 
 def assigned(hosts: dict[int, list[str]], nodes: dict[str, str]) -> dict[str, list[int]]:
-    found = assign([DatasetPart("", "", partition, None) for partition in hosts], hosts, nodes)
+    found = assign([Part("", "", partition, None) for partition in hosts], hosts, nodes)
     assert all(part.host == host for host, parts in found.items() for part in parts)
     return {host: [part.partition for part in parts] for host, parts in found.items()}
 

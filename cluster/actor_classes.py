@@ -130,15 +130,12 @@ class Supervisor(_Remote):
         self._actor = supervisor.Supervisor(own, book, deployment_of(desired, here), name=name)
 
     async def where(self) -> dict[str, Any]:
-        """Return the system's discovery record: {"addresses", "token", "cluster", "actors"}."""
         return await self._actor.where()
 
     async def desired(self) -> Desired:
-        """Return the system's current desired state."""
         return await self._actor.desired()
 
     async def rest(self) -> None:
-        """Stop creating and killing actors, and stop assigning partitions."""
         await self._actor.rest()
 
 

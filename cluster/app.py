@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
 import signal
 import threading
 from collections.abc import Callable, Coroutine, Sequence
+from contextlib import ExitStack, suppress
 from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
@@ -64,13 +64,9 @@ class App:
 
     def run(self, workers: int = 0, **ray_options: Any) -> None:
         """Call `start`, then block until Ctrl-C or SIGTERM, or until the workers are stopped or replaced."""
-        with (
-            contextlib.suppress(KeyboardInterrupt),
-            self.start(workers, **ray_options) as running,
-            contextlib.ExitStack() as ends,
-        ):
+        with suppress(KeyboardInterrupt), self.start(workers, **ray_options) as running, ExitStack() as cleanup:
             if threading.current_thread() is threading.main_thread():
-                ends.callback(signal.signal, signal.SIGTERM, signal.signal(signal.SIGTERM, signal.default_int_handler))
+                cleanup.callback(signal.signal, signal.SIGTERM, signal.signal(signal.SIGTERM, signal.default_int_handler))
             running.wait()
 
     def start(self, workers: int = 0, **ray_options: Any) -> Workers:

@@ -114,7 +114,6 @@ class ClusterRecord(NamedTuple):
 
     @property
     def namespace(self) -> str:
-        """The Ray namespace of the system's actors."""
         return namespace_of(self.name)
 
     @property

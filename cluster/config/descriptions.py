@@ -34,7 +34,6 @@ def _protection(hosts: Mapping[str, str], copies: int) -> str:
 
 
 def describe_retention(seconds: int, size: int) -> str:
-    """Describe the retention settings in one line."""
     parts = [f"messages older than {time_text(seconds)}"] * bool(seconds)
     parts += [f"the oldest of more than {bytes_text(size)} in a partition"] * bool(size)
     return f"deletes {' and '.join(parts)}" if parts else "keeps everything"

@@ -54,9 +54,8 @@ def check_on(record: ClusterRecord, hosts: Mapping[str, str], nodes: Sequence[Ra
     """Raise `InvalidSettings` unless enough stores are on nodes that match `record.on`, or on machines that are down."""
     what, fit = " and ".join(record.on), {node.host for node in fitting(record, nodes)}
     if record.on and not fit:
-        raise InvalidSettings(
-            f"no node has {what}: start Ray on some with --labels or --resources, or take all nodes with `--on any`"
-        )
+        advice = "start Ray on some with --labels or --resources, or take all nodes with `--on any`"
+        raise InvalidSettings(f"no node has {what}: {advice}")
     leaving = {node.host for node in nodes} - fit | {*record.drained}
     left = sum(host not in leaving for host in hosts.values())
     if record.on and left < record.min_copies:

@@ -35,9 +35,8 @@ def check_host(host: str) -> None:
         with socket.socket(family, kind) as probe:
             probe.bind(address)
     except OSError as error:
-        raise LaunchError(
-            f"cannot listen on {host}: {error.strerror or error}; give --listen an address of this machine"
-        ) from None
+        cause = error.strerror or error
+        raise LaunchError(f"cannot listen on {host}: {cause}; give --listen an address of this machine") from None
 
 
 def choose_ports(names: Sequence[str], host: str, first: int, before: Mapping[str, int]) -> dict[str, int]:

@@ -61,11 +61,9 @@ class SupervisorState:
         return self.watched[name].connection if name in self.watched else None
 
     def connections(self, names: Iterable[str]) -> dict[str, Connection]:
-        """Return the connections to those of the actors that are connected."""
         return {name: connection for name in names if (connection := self.connection_to(name)) is not None}
 
     def machines_of(self, names: Iterable[str]) -> dict[str, str]:
-        """Return the machines of those of the actors that are connected."""
         return {name: connection.machine for name, connection in self.connections(names).items()}
 
     @property

@@ -106,7 +106,6 @@ class Supervisor:
         return {"addresses": [*actors.values()], "token": token, "tls": record.tls, "cluster": record.cluster, "actors": actors}
 
     async def desired(self) -> Desired:
-        """Return the system's current desired state."""
         return self._state.desired
 
     async def status(self) -> dict[str, Any]:

@@ -276,7 +276,6 @@ class Admission:
         ticket.reduce(ticket.account.bodies, body_bytes)
 
     def leave(self, ticket: Ticket) -> None:
-        """Release everything that a request holds."""
         ticket.account.open -= 1
         for capacity in ticket.held:
             ticket.reduce(capacity)

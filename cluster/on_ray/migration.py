@@ -44,7 +44,7 @@ def migrate_data(data: Path) -> bool:
     if record.places is not None and record.places.machines > 1:
         _migrate_on_ray(stores, record.places.hosts)
     else:
-        migrate_stores(stores, _ProgressLines(), check_only=False)
+        _migrate_here(stores, check_only=False)
     write_record(data, record._replace(unmigrated=(), changes=record.changes + 1))
     (data / PLACES_FILE).unlink(missing_ok=True)
     _report(f"migrated and verified in {time.monotonic() - started:.1f} s")

@@ -128,7 +128,6 @@ def _head_is_alive(ray_run: RayRun) -> bool:
 
 
 def is_responding(known: RunFile) -> bool:
-    """Return whether any of the system's actors responds."""
     try:
         return bool(run(first_responding_address(known.addresses, LocatedSystem.of(known).trust)))
     except TrilogueError as error:

@@ -136,11 +136,9 @@ def _stop_all(actors: list[WorkerActor]) -> None:
 
 
 def _exists(name: str, namespace: str) -> bool:
-    try:
-        ray.get_actor(name, namespace)
-    except ValueError:
-        return False
-    return True
+    with contextlib.suppress(ValueError):
+        return ray.get_actor(name, namespace) is not None
+    return False
 
 
 def _fits(options: dict[str, Any], nodes: Iterable[Mapping[str, float]]) -> bool:

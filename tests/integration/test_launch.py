@@ -72,10 +72,10 @@ def test_two_named_systems_on_one_ray_are_isolated(system: Any, tmp_path: Path) 
 def test_ray_reserves_the_requested_resources_and_a_start_without_enough_is_refused(system: Any, tmp_path: Path) -> None:
     import ray
 
-    asked: dict[str, Any] = {"name": "roomy", "data": tmp_path / "roomy", "partitions": 1, "allow_tmpfs": True}
+    options: dict[str, Any] = {"name": "roomy", "data": tmp_path / "roomy", "partitions": 1, "allow_tmpfs": True}
     with pytest.raises(LaunchError, match=r"^Ray has 2 CPUs .* and 6 actors there want 1 and 8 MiB each"):
-        launch(**asked, cpus=1, memory="8MiB", timeout_s=300)
-    with launch(**asked, cpus=0.25, timeout_s=300):
+        launch(**options, cpus=1, memory="8MiB", timeout_s=300)
+    with launch(**options, cpus=0.25, timeout_s=300):
         eventually(lambda: ray.available_resources().get("CPU", 0) == 0.5, 300.0, "six actors have a quarter of a CPU each")
 
 
@@ -177,14 +177,14 @@ def test_store_directory_of_another_cluster_fails_the_start_with_a_one_line_erro
     record, token = open_data(settings_of(data=tmp_path))
     shutil.copytree(system.data / "store-1", tmp_path / "store-1")
     config = StoreConfig(
-        "stranger", str(tmp_path / "store-1"), record.cluster, record.log_id, 1, token, "127.0.0.1:0", allow_tmpfs=True
+        "foreign", str(tmp_path / "store-1"), record.cluster, record.log_id, 1, token, "127.0.0.1:0", allow_tmpfs=True
     )
-    stranger: Any = ray.remote(num_cpus=0)(StoreActor).remote(config)
+    foreign: Any = ray.remote(num_cpus=0)(StoreActor).remote(config)
     with pytest.raises(WrongCluster) as refusal:
-        ray.get(stranger.place.remote(), timeout=300)
+        ray.get(foreign.place.remote(), timeout=300)
     assert "belongs to cluster" in str(refusal.value.cause)
     assert "\n" not in str(refusal.value.cause)
-    ray.kill(stranger)
+    ray.kill(foreign)
 
 
 def test_joining_a_ray_without_its_token_fails_fast_and_names_the_token(system: Any) -> None:
@@ -192,7 +192,9 @@ def test_joining_a_ray_without_its_token_fails_fast_and_names_the_token(system: 
     import subprocess
     import sys
 
-    program = "import sys\nfrom trilogue.cluster.on_ray.head import check_welcome\ncheck_welcome(sys.argv[1])"
+    program = (
+        "import sys\nfrom trilogue.cluster.on_ray.head import check_ray_accepts_token\ncheck_ray_accepts_token(sys.argv[1])"
+    )
     environment = {"PATH": "/usr/bin", "HOME": "/nonexistent", "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}
     command = [sys.executable, "-c", program, _ray_address()]
     refused = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=300)

@@ -32,7 +32,7 @@ async def until(keeper: RegisterKeeper, condition: Callable[[dict[str, Any]], bo
 
 @pytest.mark.guarantee("G11")
 def test_stores_wiped_one_after_another_rejoin_the_voter_set_without_data_loss(tmp_path: Path) -> None:
-    async def story(system: System) -> None:
+    async def scenario(system: System) -> None:
         writer = system.client()
         assert await writer.compare_and_set("k", 0, b"a") == ValueWritten(1)
         keeper = keeper_of(system)
@@ -45,12 +45,12 @@ def test_stores_wiped_one_after_another_rejoin_the_voter_set_without_data_loss(t
         assert await writer.compare_and_set("k", 1, b"b") == ValueWritten(2)
         assert await system.client().compare_and_set("absent", 0, b"c") == ValueWritten(1)
 
-    play(tmp_path, story)
+    play(tmp_path, scenario)
 
 
 @pytest.mark.guarantee("G11")
 def test_a_voter_is_replaced_by_the_spare_only_if_it_does_not_return_in_time(tmp_path: Path) -> None:
-    async def story(system: System) -> None:
+    async def scenario(system: System) -> None:
         await system.client().compare_and_set("k", 0, b"a")
         keeper = keeper_of(system)
         await until(keeper, lambda status: status["charter"] == 1 and status["may_lose"] == 1)
@@ -65,12 +65,12 @@ def test_a_voter_is_replaced_by_the_spare_only_if_it_does_not_return_in_time(tmp
         await system.down("store-2")
         assert await system.client().read("k") == ValueFound(1, b"a")
 
-    play(tmp_path, story)
+    play(tmp_path, scenario)
 
 
 @pytest.mark.guarantee("G2")
 def test_an_interrupted_voter_set_change_is_finished_before_the_old_set_is_retired(tmp_path: Path) -> None:
-    async def story(system: System) -> None:
+    async def scenario(system: System) -> None:
         mover = system.client()
         await mover.compare_and_set("k", 0, b"a")
         await mover.move_voter_set(STORES[1:], ())  # No key is moved.
@@ -79,12 +79,12 @@ def test_an_interrupted_voter_set_change_is_finished_before_the_old_set_is_retir
         await system.down("store-2")
         assert await system.client().read("k") == ValueFound(1, b"a")
 
-    play(tmp_path, story)
+    play(tmp_path, scenario)
 
 
 @pytest.mark.guarantee("G8")
 def test_quorum_loss_is_reported_and_the_voter_set_is_unchanged(tmp_path: Path) -> None:
-    async def story(system: System) -> None:
+    async def scenario(system: System) -> None:
         await system.client().compare_and_set("k", 0, b"a")
         keeper = keeper_of(system)
         await until(keeper, lambda status: status["may_lose"] == 1)
@@ -93,15 +93,15 @@ def test_quorum_loss_is_reported_and_the_voter_set_is_unchanged(tmp_path: Path) 
         assert set(status["gone"]) == {"store-1", "store-2"}
         assert (status["charter"], status["may_lose"]) == (1, -1)
 
-    play(tmp_path, story)
+    play(tmp_path, scenario)
 
 
 def test_every_store_is_notified_of_the_newest_voter_set(tmp_path: Path) -> None:
-    async def story(system: System) -> None:
+    async def scenario(system: System) -> None:
         client = system.client()
         await client.compare_and_set("k", 0, b"a")
         keeper_of(system)
         while system.stores["store-4"].acceptor.voter_set != VoterSet(1, {n: f"id of {n}" for n in FOUNDERS}):  # noqa: ASYNC110
             await asyncio.sleep(0.01)
 
-    play(tmp_path, story)
+    play(tmp_path, scenario)

@@ -109,13 +109,13 @@ def test_damaged_user_run_file_does_not_prevent_stopping_a_system(tmp_path: Path
 def test_running_system_with_other_settings_is_not_accepted_as_the_requested_one(
     tmp_path: Path, listen: str | None, ray_address: str | None, is_it: bool
 ) -> None:
-    run, asked = run_file(tmp_path / "data"), settings_of(data=tmp_path / "data", listen=listen)
-    open_data(asked)
+    run, settings = run_file(tmp_path / "data"), settings_of(data=tmp_path / "data", listen=listen)
+    open_data(settings)
     if is_it:
-        check_same(asked, run, ray_address)
+        check_same(settings, run, ray_address)
         return
     with pytest.raises(SettingsDiffer, match="already"):
-        check_same(asked, run, ray_address)
+        check_same(settings, run, ray_address)
 
 
 def test_system_listening_on_the_network_matches_the_same_listen_option(tmp_path: Path) -> None:

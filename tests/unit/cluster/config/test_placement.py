@@ -72,7 +72,7 @@ def test_store_with_an_emptied_directory_restarts_on_the_same_machine() -> None:
     before = plan(RECORD._replace(stores=6), MACHINES, HERE, {})
     found = {name: "10.7.7.7" if host == "10.0.0.2" else host for name, host in before.items() if name != "store-2"}
     hosts = plan(on(RECORD, before), MACHINES, HERE, found)
-    assert hosts["store-2"] == hosts["store-5"] == "10.7.7.7", "its machine has another address, as the other store there says"
+    assert hosts["store-2"] == hosts["store-5"] == "10.7.7.7", "the other store reveals the machine's new address"
     alone = plan(on(RECORD, dict.fromkeys(store_names(RECORD), "10.0.0.1")), MACHINES[1:], MACHINES[1], {})
     assert set(alone.values()) == {"10.0.0.2"}, "all that there was on one machine is gone"
 
@@ -93,7 +93,7 @@ def test_stores_on_several_machines_listen_on_their_own_machines_address() -> No
 
 
 @pytest.mark.parametrize(
-    ("hosts", "copies", "says"),
+    ("hosts", "copies", "expected"),
     [
         ("aaaa", 3, "3 copies on 1 machine: a crashed process loses nothing; a lost disk or machine can lose"),
         ("abcabc", 3, "3 copies on 3 machines: 2 lost disks or machines lose nothing"),
@@ -102,8 +102,8 @@ def test_stores_on_several_machines_listen_on_their_own_machines_address() -> No
         ("a", 1, "one copy only"),
     ],
 )
-def test_protection_summary_describes_the_survivable_losses(hosts: str, copies: int, says: str) -> None:
-    assert says in protection({f"store-{k}": host for k, host in enumerate(hosts)}, copies)
+def test_protection_summary_describes_the_survivable_losses(hosts: str, copies: int, expected: str) -> None:
+    assert expected in protection({f"store-{k}": host for k, host in enumerate(hosts)}, copies)
 
 
 def test_actors_keep_their_ports_and_never_share_one() -> None:

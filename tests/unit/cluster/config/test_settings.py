@@ -149,8 +149,8 @@ def test_only_new_data_is_sized_for_the_usable_machines(tmp_path: Path, monkeypa
     assert partitions("all") == 20
     assert partitions("some", on="disk=ssd") == 8
     assert partitions("one machine", spread=False) == 4
-    assert partitions("asked", partitions=2) == 2
-    assert partitions("asked") == 2
+    assert partitions("requested", partitions=2) == 2
+    assert partitions("requested") == 2
     del nodes[6:]
     assert partitions("all") == 20
 
@@ -200,8 +200,8 @@ def test_start_can_add_but_not_remove_stores_and_keeps_the_partitions_initial_st
 def test_changed_settings_are_saved_only_after_the_start_checks_pass(tmp_path: Path) -> None:
     start(settings_of(data=tmp_path))
     before = (tmp_path / "cluster.json").read_text()
-    asked, _ = open_data(settings_of(data=tmp_path, stores=6, min_copies=2, spare_sessions=3))
-    assert (asked.stores, asked.min_copies, asked.spare_sessions) == (6, 2, 3)
+    requested, _ = open_data(settings_of(data=tmp_path, stores=6, min_copies=2, spare_sessions=3))
+    assert (requested.stores, requested.min_copies, requested.spare_sessions) == (6, 2, 3)
     assert (tmp_path / "cluster.json").read_text() == before
     start(settings_of(data=tmp_path, min_copies=2, spare_sessions=0))
     again = start(settings_of(data=tmp_path))
@@ -218,14 +218,14 @@ def test_new_data_gets_enough_stores_per_node_to_survive_the_loss_of_any_node(tm
     assert start(settings_of(data=tmp_path / "five copies", copies=5), nodes=4).stores == 8
     assert start(settings_of(data=tmp_path / "five"), nodes=5).stores == 5
     assert start(settings_of(data=tmp_path / "five"), nodes=9).stores == 5, "more nodes alone add no store"
-    assert start(settings_of(data=tmp_path / "asked", stores=6), nodes=9).stores == 6
+    assert start(settings_of(data=tmp_path / "requested", stores=6), nodes=9).stores == 6
 
 
 def test_retention_can_change_at_each_start_and_otherwise_persists(tmp_path: Path) -> None:
     first = start(settings_of(data=tmp_path))
     assert (first.keep_s, first.keep_bytes) == (0, 0), "everything"
-    asked, _ = open_data(settings_of(data=tmp_path, keep_for="30d", keep_bytes="50GiB"))
-    assert (asked.keep_s, asked.keep_bytes) == (30 * 86_400, 50 << 30)
+    requested, _ = open_data(settings_of(data=tmp_path, keep_for="30d", keep_bytes="50GiB"))
+    assert (requested.keep_s, requested.keep_bytes) == (30 * 86_400, 50 << 30)
     assert "2592000" not in (tmp_path / "cluster.json").read_text(), "kept when a start was found possible"
     start(settings_of(data=tmp_path, keep_for="30d", keep_bytes="50GiB"))
     assert start(settings_of(data=tmp_path))[9:11] == (30 * 86_400, 50 << 30)
@@ -235,13 +235,13 @@ def test_retention_can_change_at_each_start_and_otherwise_persists(tmp_path: Pat
 
 def test_settings_changeable_at_runtime_do_not_conflict_with_a_running_system(tmp_path: Path) -> None:
     record = start(settings_of(data=tmp_path, stores=3))
-    asked = settings_of(data=tmp_path, stores=4, min_copies=2, spare_sessions=2, keep_for="30d", keep_bytes="all")
-    running(asked, record)
-    assert changes(asked) == {"stores": 4, "min_copies": 2, "spare_sessions": 2, "keep_s": 30 * 86_400, "keep_bytes": 0}
+    requested = settings_of(data=tmp_path, stores=4, min_copies=2, spare_sessions=2, keep_for="30d", keep_bytes="all")
+    running(requested, record)
+    assert changes(requested) == {"stores": 4, "min_copies": 2, "spare_sessions": 2, "keep_s": 30 * 86_400, "keep_bytes": 0}
     assert changes(settings_of(data=tmp_path)) == {}
-    changed_to = changed(record, changes(asked))
+    changed_to = changed(record, changes(requested))
     assert (changed_to.stores, changed_to.first_stores, changed_to.min_copies, changed_to.keep_s) == (4, 3, 2, 30 * 86_400)
-    assert [option_text(name, value) for name, value in changes(asked).items()] == [
+    assert [option_text(name, value) for name, value in changes(requested).items()] == [
         "--stores 4", "--min-copies 2", "--spare-sessions 2", "--keep-for 30d", "--keep-bytes all",
     ]  # fmt: skip
 
@@ -264,8 +264,8 @@ def test_raising_copies_adds_the_needed_stores_and_keeps_min_copies(tmp_path: Pa
 
 def test_node_selection_can_change_and_otherwise_persists(tmp_path: Path) -> None:
     record = start(settings_of(data=tmp_path))
-    asked = changes(settings_of(data=tmp_path, on=["store", "disk=ssd", "store"]))
-    changed_to = changed(record, json.loads(json.dumps(asked)))
+    requested = changes(settings_of(data=tmp_path, on=["store", "disk=ssd", "store"]))
+    changed_to = changed(record, json.loads(json.dumps(requested)))
     assert changed_to == record._replace(on=("disk=ssd", "store"))
     write_record(tmp_path, changed_to)
     assert open_data(settings_of(data=tmp_path))[0] == changed_to
@@ -283,10 +283,10 @@ def test_ray_reservations_can_change_at_a_start_and_otherwise_persist(tmp_path: 
     assert start(settings_of(data=tmp_path, cpus=0)).cpus == 0
 
 
-@pytest.mark.parametrize("asked", [{"min_copies": 4}, {"stores": 2}, {"copies": 1}, {"keep_s": "30d"}, {"on": 3}])
-def test_running_system_refuses_invalid_changes(tmp_path: Path, asked: dict[str, Any]) -> None:
+@pytest.mark.parametrize("requested", [{"min_copies": 4}, {"stores": 2}, {"copies": 1}, {"keep_s": "30d"}, {"on": 3}])
+def test_running_system_refuses_invalid_changes(tmp_path: Path, requested: dict[str, Any]) -> None:
     with pytest.raises((UsageError, SettingsDiffer)):
-        changed(start(settings_of(data=tmp_path, stores=3)), asked)
+        changed(start(settings_of(data=tmp_path, stores=3)), requested)
 
 
 def test_running_system_refuses_changes_to_immutable_settings(tmp_path: Path) -> None:
@@ -397,7 +397,7 @@ def test_redis_url_is_parsed_and_normalized(url: str, place: RedisAddress) -> No
 
 
 @pytest.mark.parametrize(
-    ("url", "says"),
+    ("url", "expected"),
     [
         ("redis://user:hunter2@h/0", "leave the user and the password out of the URL"),
         ("redis://:hunter2@h:1/0", "TRILOGUE_REDIS_PASSWORD"),
@@ -429,10 +429,10 @@ def test_redis_url_is_parsed_and_normalized(url: str, place: RedisAddress) -> No
         ("file://", "write file://DIR"),
     ],
 )
-def test_invalid_url_is_refused_in_one_line_without_showing_its_password(tmp_path: Path, url: str, says: str) -> None:
+def test_invalid_url_is_refused_in_one_line_without_showing_its_password(tmp_path: Path, url: str, expected: str) -> None:
     with pytest.raises(InvalidSettings) as caught:
         settings_of(data=tmp_path, stores=[url, *in_files(tmp_path, 2, 3)])
-    assert says in str(caught.value)
+    assert expected in str(caught.value)
     assert "hunter2" not in str(caught.value)
     assert "\n" not in str(caught.value)
 
@@ -538,47 +538,47 @@ def test_redis_server_is_checked_for_a_new_store_and_awaited_for_an_existing_sto
 
 
 @pytest.mark.parametrize(
-    ("asked", "seconds"),
+    ("requested", "seconds"),
     [
         ("30d", 2_592_000), ("12h", 43_200), ("90m", 5_400), ("45s", 45), (" 1s ", 1), ("forever", 0),
         (60, 60), (1.5, 2), (timedelta(days=1), 86_400), (timedelta(milliseconds=1_001), 2), ("36500d", KEEP_S_MAX),
     ],
 )  # fmt: skip
 @pytest.mark.filterwarnings("ignore:.*has no unit")
-def test_duration_accepts_a_string_with_a_unit_a_timedelta_or_seconds_and_rounds_up(asked: Any, seconds: int) -> None:
-    assert seconds_of(asked) == seconds
+def test_duration_accepts_a_string_with_a_unit_a_timedelta_or_seconds_and_rounds_up(requested: Any, seconds: int) -> None:
+    assert seconds_of(requested) == seconds
 
 
 @pytest.mark.parametrize(
-    "asked",
+    "requested",
     [
         "0", "0d", "", "30", "d", "-1d", "36501d", "all", "9" * 99 + "d", 0, -1, 0.5, True,
         float("nan"), float("inf"), timedelta(0), [30],
     ],
 )  # fmt: skip
-def test_invalid_duration_is_refused_in_one_line_with_examples(asked: Any) -> None:
+def test_invalid_duration_is_refused_in_one_line_with_examples(requested: Any) -> None:
     """G8: "keep for 0" could also mean "keep nothing", and deletion is permanent."""
     with pytest.raises(InvalidSettings, match=r"as in 30d, 12h, 90m or 45s .* or forever") as refused:
-        seconds_of(asked)
+        seconds_of(requested)
     assert "\n" not in str(refused.value)
 
 
 @pytest.mark.parametrize(
-    ("asked", "size"),
+    ("requested", "size"),
     [
         ("50GiB", 50 << 30), ("500MB", 500_000_000), ("1.5GiB", 3 << 29), ("10 kib", 10_240), ("2tb", 2 * 10**12),
         ("1TiB", 1 << 40), ("1000000", 1_000_000), ("7B", 7), (4096, 4096), ("all", 0),
     ],
 )  # fmt: skip
 @pytest.mark.filterwarnings("ignore:.*has no unit")
-def test_size_accepts_a_number_with_a_unit_or_plain_bytes(asked: Any, size: int) -> None:
-    assert bytes_of(asked) == size
+def test_size_accepts_a_number_with_a_unit_or_plain_bytes(requested: Any, size: int) -> None:
+    assert bytes_of(requested) == size
 
 
-@pytest.mark.parametrize("asked", ["0", "", "GiB", "-5MB", "5 gigs", "0.1B", "forever", "9" * 30, 0, -1, True, 1.5])
-def test_invalid_size_is_refused_in_one_line_with_examples(asked: Any) -> None:
+@pytest.mark.parametrize("requested", ["0", "", "GiB", "-5MB", "5 gigs", "0.1B", "forever", "9" * 30, 0, -1, True, 1.5])
+def test_invalid_size_is_refused_in_one_line_with_examples(requested: Any) -> None:
     with pytest.raises(InvalidSettings, match=r"as in 50GiB, 500MB or 1000000, or all"):
-        bytes_of(asked)
+        bytes_of(requested)
 
 
 @given(seconds=st.integers(0, KEEP_S_MAX), size=st.integers(0, 10**14) | st.sampled_from([KEEP_BYTES_MAX, 3 << 40]))

@@ -46,7 +46,7 @@ class AssignmentHarness:
     def orders(self, event: Event) -> list[OrderTakeoverEffect]:
         return [effect for effect in self.machine.handle(event) if isinstance(effect, OrderTakeoverEffect)]
 
-    def says(self, name: str, partition: int = NO_PARTITION, epoch: int = 0, state: str = "") -> list[OrderTakeoverEffect]:
+    def reports(self, name: str, partition: int = NO_PARTITION, epoch: int = 0, state: str = "") -> list[OrderTakeoverEffect]:
         """Report this state for the actor now, and in every later ping."""
         self.pinging[name] = (partition, epoch, state or ("open" if epoch else "spare"))
         return self.orders(ActorReportedEvent(name, *self.pinging[name], self.now_ms))
@@ -55,7 +55,7 @@ class AssignmentHarness:
         self.pinging.pop(name, None)
         return self.orders(ActorDisconnectedEvent(name, self.now_ms))
 
-    def heard(self, store: str, epochs: dict[int, int]) -> list[OrderTakeoverEffect]:
+    def store_reports(self, store: str, epochs: dict[int, int]) -> list[OrderTakeoverEffect]:
         return self.orders(StoreEpochsEvent(store, epochs, self.now_ms))
 
     def begins(self, order: OrderTakeoverEffect) -> list[OrderTakeoverEffect]:
@@ -69,8 +69,8 @@ class AssignmentHarness:
         given: list[OrderTakeoverEffect] = []
         for _ in range(0, ms, STEP_MS):
             self.now_ms += STEP_MS
-            for name, said in self.pinging.items():
-                given += self.orders(ActorReportedEvent(name, *said, self.now_ms))
+            for name, report in self.pinging.items():
+                given += self.orders(ActorReportedEvent(name, *report, self.now_ms))
             given += self.orders(AssignmentTickEvent(self.now_ms))
         return given
 
@@ -78,15 +78,15 @@ class AssignmentHarness:
         """Simulate a cold start: every store and actor responds, and no partition has an owner."""
         given: list[OrderTakeoverEffect] = []
         for store in STORES:
-            given += self.heard(store, {})
+            given += self.store_reports(store, {})
         for name in names if names is not None else self.sessions:
-            given += self.says(name)
+            given += self.reports(name)
         return given
 
     def started(self) -> AssignmentHarness:
         """Bring each partition into service in epoch 1, on the actor with the same number."""
         for order in self.all_spare():
-            self.says(order.name, order.partition, 1)
+            self.reports(order.name, order.partition, 1)
         assert [one.owner for one in self.machine.serving()] == self.sessions[: self.partitions]
         return self
 
@@ -96,42 +96,42 @@ class AssignmentHarness:
 
 def test_cold_start_assigns_each_partition_to_the_same_numbered_actor_once_all_have_responded() -> None:
     """G11."""
-    story = AssignmentHarness(3)
-    assert story.all_spare(story.sessions[:-1]) == []
-    assert story.says("session-3") == [OrderTakeoverEffect(f"session-{k}", k, 0) for k in range(3)]
-    assert story.machine.spares() == ["session-3"]
-    assert story.passes(TAKE_MS // 2) == []
+    harness = AssignmentHarness(3)
+    assert harness.all_spare(harness.sessions[:-1]) == []
+    assert harness.reports("session-3") == [OrderTakeoverEffect(f"session-{k}", k, 0) for k in range(3)]
+    assert harness.machine.spares() == ["session-3"]
+    assert harness.passes(TAKE_MS // 2) == []
 
 
 def test_missing_actor_is_awaited_only_briefly_and_then_a_spare_serves_instead() -> None:
     """G11."""
-    story = AssignmentHarness(3)
-    assert story.all_spare(["session-0", "session-2", "session-3"]) == []
-    orders = story.passes(GRACE_MS)
+    harness = AssignmentHarness(3)
+    assert harness.all_spare(["session-0", "session-2", "session-3"]) == []
+    orders = harness.passes(GRACE_MS)
     assert set(orders) == {
         OrderTakeoverEffect("session-0", 0, 0),
         OrderTakeoverEffect("session-3", 1, 0),
         OrderTakeoverEffect("session-2", 2, 0),
     }
-    assert story.says("session-1") == []
-    assert story.machine.spares() == ["session-1"]
+    assert harness.reports("session-1") == []
+    assert harness.machine.spares() == ["session-1"]
 
 
 def test_no_order_is_issued_before_any_actor_has_responded() -> None:
-    story = AssignmentHarness()
-    assert story.passes(3 * GRACE_MS) == []
+    harness = AssignmentHarness()
+    assert harness.passes(3 * GRACE_MS) == []
 
 
 def test_restarted_supervisor_learns_the_owners_before_issuing_orders() -> None:
     """G9: an owner keeps its partition even if it is the last to respond."""
-    story = AssignmentHarness(2)
+    harness = AssignmentHarness(2)
     for store in STORES:
-        assert story.heard(store, {0: 4, 1: 5}) == []
-    assert story.says("session-2", 0, 4) == []
-    assert story.says("session-0") == []
-    assert story.says("session-1", 1, 5) == []
-    assert story.passes(3 * GRACE_MS) == []
-    assert [(one.owner, one.epoch, one.failovers) for one in story.machine.serving()] == [
+        assert harness.store_reports(store, {0: 4, 1: 5}) == []
+    assert harness.reports("session-2", 0, 4) == []
+    assert harness.reports("session-0") == []
+    assert harness.reports("session-1", 1, 5) == []
+    assert harness.passes(3 * GRACE_MS) == []
+    assert [(one.owner, one.epoch, one.failovers) for one in harness.machine.serving()] == [
         ("session-2", 4, 0),
         ("session-1", 5, 0),
     ]
@@ -139,21 +139,21 @@ def test_restarted_supervisor_learns_the_owners_before_issuing_orders() -> None:
 
 def test_owner_that_died_while_the_supervisor_was_down_is_replaced_using_the_stores_epoch() -> None:
     """G11."""
-    story = AssignmentHarness(1)
-    story.heard("store-1", {0: 6})
-    story.heard("store-2", {0: 7})
-    assert story.says("session-1") == []
-    assert story.passes(GRACE_MS) == [OrderTakeoverEffect("session-1", 0, 7)]
+    harness = AssignmentHarness(1)
+    harness.store_reports("store-1", {0: 6})
+    harness.store_reports("store-2", {0: 7})
+    assert harness.reports("session-1") == []
+    assert harness.passes(GRACE_MS) == [OrderTakeoverEffect("session-1", 0, 7)]
 
 
 def test_takeover_ordered_by_a_previous_supervisor_is_not_interrupted() -> None:
-    story = AssignmentHarness(1)
-    story.all_spare([])
-    assert story.says("session-1", 0, 0, "waiting: it asks the stores") == []
-    assert story.says("session-0") == []
-    assert story.machine.serving()[0].state == "waiting: it asks the stores"
-    assert story.says("session-1", 0, 1) == []
-    assert story.machine.serving()[0].owner == "session-1"
+    harness = AssignmentHarness(1)
+    harness.all_spare([])
+    assert harness.reports("session-1", 0, 0, "waiting: it asks the stores") == []
+    assert harness.reports("session-0") == []
+    assert harness.machine.serving()[0].state == "waiting: it asks the stores"
+    assert harness.reports("session-1", 0, 1) == []
+    assert harness.machine.serving()[0].owner == "session-1"
 
 
 # ---------------------------------------------------------------------- replacing
@@ -161,102 +161,102 @@ def test_takeover_ordered_by_a_previous_supervisor_is_not_interrupted() -> None:
 
 def test_disconnected_owner_is_replaced_at_once_by_an_order_with_its_epoch() -> None:
     """G11: the order is issued in the same step, without waiting for a tick."""
-    story = AssignmentHarness(2).started()
-    story.passes(5_000)
-    assert story.lost("session-1") == [OrderTakeoverEffect("session-2", 1, 1)]
-    story.says("session-2", 1, 2)
-    serving = story.machine.serving()[1]
-    assert (serving.owner, serving.epoch, serving.failovers, serving.since_ms) == ("session-2", 2, 1, story.now_ms)
-    assert story.says("session-1") == []
-    assert story.machine.spares() == ["session-1"]
+    harness = AssignmentHarness(2).started()
+    harness.passes(5_000)
+    assert harness.lost("session-1") == [OrderTakeoverEffect("session-2", 1, 1)]
+    harness.reports("session-2", 1, 2)
+    serving = harness.machine.serving()[1]
+    assert (serving.owner, serving.epoch, serving.failovers, serving.since_ms) == ("session-2", 2, 1, harness.now_ms)
+    assert harness.reports("session-1") == []
+    assert harness.machine.spares() == ["session-1"]
 
 
 def test_unresponsive_owner_is_replaced_within_the_timeout() -> None:
     """G11: a paused process keeps its connections."""
-    story = AssignmentHarness(1).started()
-    del story.pinging["session-0"]
-    assert story.passes(SILENT_MS - STEP_MS) == []
-    assert story.passes(STEP_MS) == [OrderTakeoverEffect("session-1", 0, 1)]
+    harness = AssignmentHarness(1).started()
+    del harness.pinging["session-0"]
+    assert harness.passes(SILENT_MS - STEP_MS) == []
+    assert harness.passes(STEP_MS) == [OrderTakeoverEffect("session-1", 0, 1)]
 
 
 def test_paused_owner_that_resumes_before_replacement_keeps_its_partition_and_start_time() -> None:
-    story = AssignmentHarness(1).started()
-    since_ms = story.machine.serving()[0].since_ms
-    del story.pinging["session-0"]
-    order = story.passes(SILENT_MS)[0]
-    assert story.machine.serving()[0].owner == ""
-    story.says("session-0", 0, 1)
-    assert story.refuses(order) == [QueryEpochsEffect()]
-    assert story.passes(2 * TAKE_MS) == []
-    serving = story.machine.serving()[0]
+    harness = AssignmentHarness(1).started()
+    since_ms = harness.machine.serving()[0].since_ms
+    del harness.pinging["session-0"]
+    order = harness.passes(SILENT_MS)[0]
+    assert harness.machine.serving()[0].owner == ""
+    harness.reports("session-0", 0, 1)
+    assert harness.refuses(order) == [QueryEpochsEffect()]
+    assert harness.passes(2 * TAKE_MS) == []
+    serving = harness.machine.serving()[0]
     assert (serving.owner, serving.since_ms, serving.failovers) == ("session-0", since_ms, 0)
 
 
 def test_increasingly_slow_owner_keeps_its_partition_until_it_stops_responding() -> None:
     """G11: on a busy machine, responses are late but still arrive."""
-    story = AssignmentHarness(1).started()
-    del story.pinging["session-0"]
+    harness = AssignmentHarness(1).started()
+    del harness.pinging["session-0"]
     for gap_ms in (600, 750, 1_200):
-        assert story.passes(gap_ms) == []
-        assert story.orders(ActorReportedEvent("session-0", 0, 1, "open", story.now_ms)) == []
-    assert story.passes(DEFAULT_LIMITS.silence_longest_ms) == [OrderTakeoverEffect("session-1", 0, 1)]
+        assert harness.passes(gap_ms) == []
+        assert harness.orders(ActorReportedEvent("session-0", 0, 1, "open", harness.now_ms)) == []
+    assert harness.passes(DEFAULT_LIMITS.silence_longest_ms) == [OrderTakeoverEffect("session-1", 0, 1)]
 
 
 def test_cpu_starved_supervisor_does_not_replace_healthy_owners() -> None:
     """G11: the Supervisor ticks every 600 ms instead of every 100 ms."""
-    story = AssignmentHarness(1).started()
+    harness = AssignmentHarness(1).started()
     for _ in range(2):
-        story.now_ms += 600
-        assert story.orders(AssignmentTickEvent(story.now_ms)) == []
-    assert story.says("session-0", 0, 1) == []
+        harness.now_ms += 600
+        assert harness.orders(AssignmentTickEvent(harness.now_ms)) == []
+    assert harness.reports("session-0", 0, 1) == []
 
 
 def test_owner_with_the_higher_epoch_wins_and_the_lower_is_never_restored() -> None:
     """G9."""
-    story = AssignmentHarness(1, spares=2).started()
-    del story.pinging["session-0"]
-    order = story.passes(SILENT_MS)[0]
-    story.says(order.name, 0, 2)
-    assert story.says("session-0", 0, 1) == []
-    assert story.machine.serving()[0].owner == order.name
-    assert story.lost(order.name) == [OrderTakeoverEffect("session-2", 0, 2)]
-    assert story.machine.serving()[0].owner == ""
+    harness = AssignmentHarness(1, spares=2).started()
+    del harness.pinging["session-0"]
+    order = harness.passes(SILENT_MS)[0]
+    harness.reports(order.name, 0, 2)
+    assert harness.reports("session-0", 0, 1) == []
+    assert harness.machine.serving()[0].owner == order.name
+    assert harness.lost(order.name) == [OrderTakeoverEffect("session-2", 0, 2)]
+    assert harness.machine.serving()[0].owner == ""
 
 
 def test_disconnected_or_unresponsive_spare_gets_no_order_until_it_returns() -> None:
-    story = AssignmentHarness(1, spares=2).started()
-    story.lost("session-1")
-    del story.pinging["session-2"]
-    assert story.passes(SILENT_MS) == []
-    assert story.lost("session-0") == []
-    assert "no spare SessionActor is there" in story.machine.serving()[0].state
-    assert story.says("session-1") == [OrderTakeoverEffect("session-1", 0, 1)]
+    harness = AssignmentHarness(1, spares=2).started()
+    harness.lost("session-1")
+    del harness.pinging["session-2"]
+    assert harness.passes(SILENT_MS) == []
+    assert harness.lost("session-0") == []
+    assert "no spare SessionActor is there" in harness.machine.serving()[0].state
+    assert harness.reports("session-1") == [OrderTakeoverEffect("session-1", 0, 1)]
 
 
 def test_without_a_spare_the_killed_actor_takes_its_partition_back_after_restarting() -> None:
     """G11."""
-    story = AssignmentHarness(2, spares=0).started()
-    assert story.lost("session-1") == []
-    assert story.passes(2_000) == []
-    assert story.says("session-1") == [OrderTakeoverEffect("session-1", 1, 1)]
+    harness = AssignmentHarness(2, spares=0).started()
+    assert harness.lost("session-1") == []
+    assert harness.passes(2_000) == []
+    assert harness.reports("session-1") == [OrderTakeoverEffect("session-1", 1, 1)]
 
 
 def test_simultaneously_lost_owners_use_both_spares_and_a_third_partition_waits() -> None:
-    story = AssignmentHarness(3, spares=2).started()
-    orders = story.lost("session-0") + story.lost("session-1") + story.lost("session-2")
+    harness = AssignmentHarness(3, spares=2).started()
+    orders = harness.lost("session-0") + harness.lost("session-1") + harness.lost("session-2")
     assert orders == [OrderTakeoverEffect("session-3", 0, 1), OrderTakeoverEffect("session-4", 1, 1)]
-    assert story.says("session-1") == [OrderTakeoverEffect("session-1", 2, 1)]
+    assert harness.reports("session-1") == [OrderTakeoverEffect("session-1", 2, 1)]
 
 
 def test_supervisor_pause_does_not_count_towards_heartbeat_timeouts() -> None:
     """A paused Supervisor replaces no owner when it resumes, because the missed heartbeats were its own fault."""
-    story = AssignmentHarness(2).started()
-    story.now_ms += 60_000
-    assert story.orders(AssignmentTickEvent(story.now_ms)) == []
-    assert story.passes(2 * SILENT_MS) == []
-    story.now_ms += 60_000
-    assert story.says("session-0", 0, 1) == []
-    assert story.passes(2 * SILENT_MS) == []
+    harness = AssignmentHarness(2).started()
+    harness.now_ms += 60_000
+    assert harness.orders(AssignmentTickEvent(harness.now_ms)) == []
+    assert harness.passes(2 * SILENT_MS) == []
+    harness.now_ms += 60_000
+    assert harness.reports("session-0", 0, 1) == []
+    assert harness.passes(2 * SILENT_MS) == []
 
 
 # ---------------------------------------------------------------------- failed orders
@@ -264,73 +264,73 @@ def test_supervisor_pause_does_not_count_towards_heartbeat_timeouts() -> None:
 
 def test_refused_order_goes_to_another_spare_at_once_and_the_stores_are_queried() -> None:
     """G11."""
-    story = AssignmentHarness(1, spares=2).started()
-    (order,) = story.lost("session-0")
-    assert story.refuses(order) == [QueryEpochsEffect(), OrderTakeoverEffect("session-2", 0, 1)]
+    harness = AssignmentHarness(1, spares=2).started()
+    (order,) = harness.lost("session-0")
+    assert harness.refuses(order) == [QueryEpochsEffect(), OrderTakeoverEffect("session-2", 0, 1)]
 
 
 def test_sole_spare_that_refuses_is_ordered_again_after_a_delay() -> None:
     """G11: the spare may have refused because the stores had only just heard from the old writer."""
-    story = AssignmentHarness(1).started()
-    (order,) = story.lost("session-0")
-    assert story.refuses(order) == [QueryEpochsEffect()]
-    assert "cannot take it over: no" in story.machine.serving()[0].state
-    assert story.passes(AGAIN_MS - STEP_MS) == []
-    assert story.passes(STEP_MS) == [order]
+    harness = AssignmentHarness(1).started()
+    (order,) = harness.lost("session-0")
+    assert harness.refuses(order) == [QueryEpochsEffect()]
+    assert "cannot take it over: no" in harness.machine.serving()[0].state
+    assert harness.passes(AGAIN_MS - STEP_MS) == []
+    assert harness.passes(STEP_MS) == [order]
 
 
 def test_spare_that_starts_and_gives_up_between_two_pings_is_ordered_again_soon() -> None:
     """G11: the first takeover fails because the stores still hear from the old writer, but a later one can succeed."""
-    story = AssignmentHarness(1).started()
-    (order,) = story.lost("session-0")
-    assert story.begins(order) == []
-    assert story.passes(2 * STEP_MS + AGAIN_MS) == [order]
+    harness = AssignmentHarness(1).started()
+    (order,) = harness.lost("session-0")
+    assert harness.begins(order) == []
+    assert harness.passes(2 * STEP_MS + AGAIN_MS) == [order]
 
 
 def test_higher_epoch_reported_by_a_store_is_used_in_the_order() -> None:
-    story = AssignmentHarness(1).started()
-    story.heard("store-1", {0: 9, 7: 1})
-    assert story.passes(STEP_MS) == []
-    assert story.machine.serving()[0].epoch == 9
-    assert story.lost("session-0") == []  # Already replaced, because its epoch was stale.
-    story.passes(TAKE_MS)
-    assert story.machine.serving()[0].epoch == 9
+    harness = AssignmentHarness(1).started()
+    harness.store_reports("store-1", {0: 9, 7: 1})
+    assert harness.passes(STEP_MS) == []
+    assert harness.machine.serving()[0].epoch == 9
+    assert harness.lost("session-0") == []  # Already replaced, because its epoch was stale.
+    harness.passes(TAKE_MS)
+    assert harness.machine.serving()[0].epoch == 9
 
 
 def test_order_is_withdrawn_from_a_spare_that_does_not_take_over_in_time() -> None:
     """G11: this holds whether the spare reports nothing or keeps reporting that it is trying."""
-    story = AssignmentHarness(1, spares=2).started()
-    assert story.lost("session-0") == [OrderTakeoverEffect("session-1", 0, 1)]
-    assert story.passes(TAKE_MS - STEP_MS) == []
-    assert story.passes(STEP_MS) == [OrderTakeoverEffect("session-2", 0, 1)]
-    story.says("session-2", 0, 0, "waiting: the register does not answer")
-    assert story.passes(TAKE_MS) == [OrderTakeoverEffect("session-1", 0, 1)]
-    story.says("session-2", 0, 2)
-    assert story.machine.serving()[0].owner == "session-2"
+    harness = AssignmentHarness(1, spares=2).started()
+    assert harness.lost("session-0") == [OrderTakeoverEffect("session-1", 0, 1)]
+    assert harness.passes(TAKE_MS - STEP_MS) == []
+    assert harness.passes(STEP_MS) == [OrderTakeoverEffect("session-2", 0, 1)]
+    harness.reports("session-2", 0, 0, "waiting: the register does not answer")
+    assert harness.passes(TAKE_MS) == [OrderTakeoverEffect("session-1", 0, 1)]
+    harness.reports("session-2", 0, 2)
+    assert harness.machine.serving()[0].owner == "session-2"
 
 
 def test_another_spare_is_ordered_if_the_first_disconnects_hangs_or_gives_up() -> None:
     """G11."""
-    story = AssignmentHarness(1, spares=4).started()
-    assert story.lost("session-0") == [OrderTakeoverEffect("session-1", 0, 1)]
-    assert story.lost("session-1") == [OrderTakeoverEffect("session-2", 0, 1)]
-    story.says("session-2", 0, 0, "waiting: it asks the stores")
-    assert story.says("session-2") == [OrderTakeoverEffect("session-3", 0, 1)]
-    del story.pinging["session-3"]
-    assert story.passes(SILENT_MS) == [OrderTakeoverEffect("session-4", 0, 1)]
+    harness = AssignmentHarness(1, spares=4).started()
+    assert harness.lost("session-0") == [OrderTakeoverEffect("session-1", 0, 1)]
+    assert harness.lost("session-1") == [OrderTakeoverEffect("session-2", 0, 1)]
+    harness.reports("session-2", 0, 0, "waiting: it asks the stores")
+    assert harness.reports("session-2") == [OrderTakeoverEffect("session-3", 0, 1)]
+    del harness.pinging["session-3"]
+    assert harness.passes(SILENT_MS) == [OrderTakeoverEffect("session-4", 0, 1)]
 
 
 def test_report_sent_before_the_order_arrived_does_not_cancel_the_order() -> None:
-    story = AssignmentHarness(1, spares=2).started()
-    assert story.lost("session-0") == [OrderTakeoverEffect("session-1", 0, 1)]
-    assert story.says("session-1") == []
-    assert story.machine.spares() == ["session-2"]
+    harness = AssignmentHarness(1, spares=2).started()
+    assert harness.lost("session-0") == [OrderTakeoverEffect("session-1", 0, 1)]
+    assert harness.reports("session-1") == []
+    assert harness.machine.spares() == ["session-2"]
 
 
 def test_waiting_partition_shows_the_state_reported_by_its_owner() -> None:
-    story = AssignmentHarness(1).started()
-    story.says("session-0", 0, 1, "waiting: store-2 is lost, and no spare store is there")
-    assert story.machine.serving()[0].state == "waiting: store-2 is lost, and no spare store is there"
+    harness = AssignmentHarness(1).started()
+    harness.reports("session-0", 0, 1, "waiting: store-2 is lost, and no spare store is there")
+    assert harness.machine.serving()[0].state == "waiting: store-2 is lost, and no spare store is there"
 
 
 @pytest.mark.parametrize(
@@ -348,10 +348,10 @@ def test_waiting_partition_shows_the_state_reported_by_its_owner() -> None:
     ],
 )
 def test_invalid_events_are_ignored(event: Event) -> None:
-    story = AssignmentHarness(1).started()
-    before = story.machine.serving()
-    assert [effect for effect in story.machine.handle(event) if isinstance(effect, OrderTakeoverEffect)] == []
-    assert story.machine.serving() == before
+    harness = AssignmentHarness(1).started()
+    before = harness.machine.serving()
+    assert [effect for effect in harness.machine.handle(event) if isinstance(effect, OrderTakeoverEffect)] == []
+    assert harness.machine.serving() == before
 
 
 # ---------------------------------------------------------------------- random event sequences
@@ -370,7 +370,7 @@ steps = st.one_of(
 @given(st.lists(steps, max_size=40))
 def test_no_spare_gets_two_partitions_and_all_partitions_are_eventually_served(course: list[tuple[str, int]]) -> None:
     """G11, with actors that obey orders at once, die, pause, and return as spares."""
-    story = AssignmentHarness(3, spares=2)
+    harness = AssignmentHarness(3, spares=2)
     epochs = [0, 0, 0]
     refusals = 0
     paused: dict[str, tuple[int, int, str]] = {}
@@ -379,35 +379,35 @@ def test_no_spare_gets_two_partitions_and_all_partitions_are_eventually_served(c
         nonlocal refusals
         while orders:
             order = orders.pop(0)
-            if order.name not in story.pinging:
+            if order.name not in harness.pinging:
                 continue  # A paused actor does not respond.
-            assert story.pinging[order.name][0] == NO_PARTITION, "an actor that owns a partition was ordered another"
+            assert harness.pinging[order.name][0] == NO_PARTITION, "an actor that owns a partition was ordered another"
             if refusals:
                 refusals -= 1
-                orders += [effect for effect in story.refuses(order) if isinstance(effect, OrderTakeoverEffect)]
+                orders += [effect for effect in harness.refuses(order) if isinstance(effect, OrderTakeoverEffect)]
                 continue
             epochs[order.partition] += 1
-            orders += story.says(order.name, order.partition, epochs[order.partition])
+            orders += harness.reports(order.name, order.partition, epochs[order.partition])
 
     def run(ms: int) -> None:
         for _ in range(0, ms, STEP_MS):
-            obey(story.passes(STEP_MS))
+            obey(harness.passes(STEP_MS))
 
-    obey(story.all_spare())
+    obey(harness.all_spare())
     for what, number in course:
         name = f"session-{number}"
         if what == "kill":
             paused.pop(name, None)
-            obey(story.lost(name))
-        elif what == "pause" and name in story.pinging:
-            paused[name] = story.pinging.pop(name)
+            obey(harness.lost(name))
+        elif what == "pause" and name in harness.pinging:
+            paused[name] = harness.pinging.pop(name)
         elif what == "back":
             partition, epoch, _ = paused.pop(name, (NO_PARTITION, 0, ""))
             if partition != NO_PARTITION and epoch < epochs[partition]:
-                obey(story.lost(name))  # The actor learns that it was replaced, and exits.
+                obey(harness.lost(name))  # The actor learns that it was replaced, and exits.
                 partition, epoch = NO_PARTITION, 0
-            if name not in story.pinging:
-                obey(story.says(name, partition, epoch))
+            if name not in harness.pinging:
+                obey(harness.reports(name, partition, epoch))
         elif what == "wait":
             run(number * STEP_MS)
         elif what == "refuse":
@@ -415,13 +415,13 @@ def test_no_spare_gets_two_partitions_and_all_partitions_are_eventually_served(c
     refusals = 0
     for number in range(ACTORS):
         name = f"session-{number}"
-        if name not in story.pinging:
+        if name not in harness.pinging:
             paused.pop(name, None)
-            obey(story.lost(name))
-            obey(story.says(name))
+            obey(harness.lost(name))
+            obey(harness.reports(name))
     run(TAKE_MS + SILENT_MS + 10 * AGAIN_MS)
-    assert all(one.owner and one.epoch == epoch for one, epoch in zip(story.machine.serving(), epochs, strict=True))
-    assert len({one.owner for one in story.machine.serving()}) == 3
+    assert all(one.owner and one.epoch == epoch for one, epoch in zip(harness.machine.serving(), epochs, strict=True))
+    assert len({one.owner for one in harness.machine.serving()}) == 3
 
 
 # ---------------------------------------------------------------------- leaving
@@ -433,25 +433,27 @@ def ends(effects: list[Effect]) -> list[str]:
 
 @pytest.mark.guarantee("G11")
 def test_leaving_spares_stop_at_once_and_leaving_owners_one_by_one_while_a_spare_exists() -> None:
-    story = AssignmentHarness(2, spares=2).started()
-    machine, wanted = story.machine, tuple(story.sessions)
+    harness = AssignmentHarness(2, spares=2).started()
+    machine, wanted = harness.machine, tuple(harness.sessions)
     assert ends(
-        machine.handle(DesiredActorsEvent(wanted, frozenset({"session-0", "session-1", "session-2"}), story.now_ms))
+        machine.handle(DesiredActorsEvent(wanted, frozenset({"session-0", "session-1", "session-2"}), harness.now_ms))
     ) == ["session-2"]
     assert machine.spares() == ["session-3"]
-    assert ends(machine.handle(ActorDisconnectedEvent("session-2", story.now_ms))) == ["session-0"]
-    assert ends(machine.handle(AssignmentTickEvent(story.now_ms))) == [], "it is ended once"
-    assert story.lost("session-0") == [OrderTakeoverEffect("session-3", 0, 1)]
-    story.says("session-3", 0, 2)
-    assert ends(machine.handle(AssignmentTickEvent(story.now_ms))) == [], "no spare is there for partition 1"
-    machine.handle(DesiredActorsEvent(wanted, frozenset({"session-1"}), story.now_ms))  # session-0 is back, on another machine.
-    assert ends(machine.handle(ActorReportedEvent("session-0", NO_PARTITION, 0, "spare", story.now_ms))) == ["session-1"]
+    assert ends(machine.handle(ActorDisconnectedEvent("session-2", harness.now_ms))) == ["session-0"]
+    assert ends(machine.handle(AssignmentTickEvent(harness.now_ms))) == [], "it is ended once"
+    assert harness.lost("session-0") == [OrderTakeoverEffect("session-3", 0, 1)]
+    harness.reports("session-3", 0, 2)
+    assert ends(machine.handle(AssignmentTickEvent(harness.now_ms))) == [], "no spare is there for partition 1"
+    machine.handle(
+        DesiredActorsEvent(wanted, frozenset({"session-1"}), harness.now_ms)
+    )  # session-0 is back, on another machine.
+    assert ends(machine.handle(ActorReportedEvent("session-0", NO_PARTITION, 0, "spare", harness.now_ms))) == ["session-1"]
 
 
 def test_added_actors_become_spares_and_removed_actors_are_stopped() -> None:
-    story = AssignmentHarness(1, spares=1).started()
-    machine = story.machine
-    machine.handle(DesiredActorsEvent(("session-0", "session-1", "session-2"), frozenset(), story.now_ms))
-    story.says("session-2")
+    harness = AssignmentHarness(1, spares=1).started()
+    machine = harness.machine
+    machine.handle(DesiredActorsEvent(("session-0", "session-1", "session-2"), frozenset(), harness.now_ms))
+    harness.reports("session-2")
     assert machine.spares() == ["session-1", "session-2"]
-    assert ends(machine.handle(DesiredActorsEvent(("session-0", "session-1"), frozenset(), story.now_ms))) == ["session-2"]
+    assert ends(machine.handle(DesiredActorsEvent(("session-0", "session-1"), frozenset(), harness.now_ms))) == ["session-2"]

@@ -71,8 +71,8 @@ def test_repeatedly_restarting_voter_is_not_replaced() -> None:
 
 def test_without_a_spare_the_voter_set_is_unchanged_and_the_lost_voter_is_reported() -> None:
     one = watch(STORES[:3])
-    answers = {name: IDS[name] for name in STORES[:2]}
-    assert after(one, answers, 60_000) is None
+    responses = {name: IDS[name] for name in STORES[:2]}
+    assert after(one, responses, 60_000) is None
     assert one.health is not None
     assert one.health.gone == {"store-3": "it does not answer"}
     assert (one.health.may_lose, one.health.lost) == (0, False)
@@ -81,8 +81,8 @@ def test_without_a_spare_the_voter_set_is_unchanged_and_the_lost_voter_is_report
 @pytest.mark.parametrize("emptied", [True, False])
 def test_without_a_majority_nothing_changes_and_the_quorum_is_reported_lost(emptied: bool) -> None:
     one = watch()
-    answers = without("store-2", "store-3") | ({"store-2": "new 2", "store-3": "new 3"} if emptied else {})
-    assert after(one, answers, GONE_MS) is None
+    responses = without("store-2", "store-3") | ({"store-2": "new 2", "store-3": "new 3"} if emptied else {})
+    assert after(one, responses, GONE_MS) is None
     assert one.health is not None
     assert one.health.lost
     assert one.health.may_lose == -1
@@ -112,8 +112,8 @@ def test_supervisor_pause_does_not_count_towards_voter_timeouts() -> None:
 def test_two_lost_voters_of_five_are_replaced_as_far_as_spares_allow() -> None:
     five = VoterSet(3, {f"store-{k}": f"id {k}" for k in range(1, 6)})
     one = VoterSetWatch([f"store-{k}" for k in range(1, 7)], DEFAULT_LIMITS, 0)
-    answers = {"store-1": "id 1", "store-3": "id 3", "store-4": "id 4", "store-6": "id 6"}
-    decided = after(one, answers, GONE_MS, five)
+    responses = {"store-1": "id 1", "store-3": "id 3", "store-4": "id 4", "store-6": "id 6"}
+    decided = after(one, responses, GONE_MS, five)
     assert decided == ("store-1", "store-6", "store-3", "store-4", "store-5")
 
 
@@ -132,9 +132,9 @@ def test_voters_are_on_different_machines_if_possible() -> None:
     assert decided == ("store-1", "store-2", "store-4"), "machine 3 is lost"
 
     voter_set = VoterSet(2, {name: ids[name] for name in decided})
-    looks = [one.update(voter_set, ids, now_ms, MACHINES) for now_ms in range(2 * GONE_MS, 4 * GONE_MS, STEP_MS)]
-    assert looks[0] is None, "it may be gone again in a moment"
-    spread = next(found for found in looks if found is not None)
+    decisions = [one.update(voter_set, ids, now_ms, MACHINES) for now_ms in range(2 * GONE_MS, 4 * GONE_MS, STEP_MS)]
+    assert decisions[0] is None, "it may be gone again in a moment"
+    spread = next(found for found in decisions if found is not None)
     assert {MACHINES[name] for name in spread} == {"1", "2", "3"}
 
 

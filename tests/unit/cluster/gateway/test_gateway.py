@@ -38,7 +38,7 @@ from trilogue.actors.protocol.sequencing.mutations import MutationResult
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.client import DEFAULT_LIMITS, Limits, MessageTooLarge, SessionClosed
 from trilogue.client.direct import mutation_requests as relaying
-from trilogue.cluster import locate as asking
+from trilogue.cluster import locate
 from trilogue.cluster.gateway import Gateway, streams
 from trilogue.cluster.gateway.members import Members
 from trilogue.cluster.gateway.responses import BadRequest, Request
@@ -63,7 +63,7 @@ def bearer(name: str, valid_s: float = 7200, **rights: Any) -> dict[str, str]:
 
 
 async def subscriptions(system: System) -> int:
-    return sum([(await asking.ask(address, TOKEN, MessageType.STATUS))["subscriptions"] for address in system.known.addresses])
+    return sum([(await locate.ask(address, TOKEN, MessageType.STATUS))["subscriptions"] for address in system.known.addresses])
 
 
 def read_back(bodies: list[bytes], view: str) -> Any:
@@ -98,8 +98,8 @@ def test_no_body_can_break_a_read_or_forge_another_sender(bodies: list[bytes]) -
 @in_system
 @pytest.mark.guarantee("G5")
 async def test_a_retry_through_another_gateway_is_stored_once_and_another_body_is_refused(system: System) -> None:
-    async with serving(system) as ask, serving(system) as other:
-        both = await asyncio.gather(*(one("POST", "stream/s", 1, **producer(0)) for one in (ask, other)))
+    async with serving(system) as http, serving(system) as other:
+        both = await asyncio.gather(*(one("POST", "stream/s", 1, **producer(0)) for one in (http, other)))
         assert sorted((one.status, int(one.headers["stream-next-offset"])) for one in both) == [(200, 1), (204, 1)]
         assert (await other("POST", "stream/s", 2, **producer(0))).status == 409
         assert (await other("POST", "stream/s", 2, **producer(0), trilogue_sender="bob")).status == 200
@@ -108,8 +108,8 @@ async def test_a_retry_through_another_gateway_is_stored_once_and_another_body_i
 @in_system
 @pytest.mark.guarantee("G5", "G8")
 async def test_one_of_many_posts_with_the_same_if_match_succeeds_and_its_retry_is_no_conflict(system: System) -> None:
-    async with serving(system) as ask:
-        post = partial(ask, "POST", "stream/s", if_match=f'"{0:016}"', **producer(0))
+    async with serving(system) as http:
+        post = partial(http, "POST", "stream/s", if_match=f'"{0:016}"', **producer(0))
         statuses = [one.status for one in await asyncio.gather(*(post(k, trilogue_sender=k) for k in range(9)))]
         assert sorted(statuses) == [200] + [412] * 8
         assert (await post(winner := statuses.index(200), trilogue_sender=winner)).status == 204
@@ -121,10 +121,10 @@ async def test_one_of_many_posts_with_the_same_if_match_succeeds_and_its_retry_i
 async def test_session_written_by_python_is_visible_and_refuses_python_sends_while_closed(system: System) -> None:
     client = system.client
     await client.send("p", b"plain")
-    async with serving(system) as ask:
-        assert (await ask("GET", "stream/p")).body == b"plain"
-        await ask("PUT", "stream/p", stream_closed="true")
-        assert (await ask("GET", "stream/p")).json == ["plain"]
+    async with serving(system) as http:
+        assert (await http("GET", "stream/p")).body == b"plain"
+        await http("PUT", "stream/p", stream_closed="true")
+        assert (await http("GET", "stream/p")).json == ["plain"]
         for refused in (
             client.post("p", b"a"),
             client.post("p", b"b", key="k"),
@@ -133,28 +133,28 @@ async def test_session_written_by_python_is_visible_and_refuses_python_sends_whi
         ):
             with pytest.raises(SessionClosed):
                 await refused
-        await ask("DELETE", "stream/p")
+        await http("DELETE", "stream/p")
         assert (await client.send("p", b"again")).seq == 2
-        assert (await ask("GET", "stream/p")).body == b"again"
-        gone = await ask("GET", f"stream/p?offset={0:016}")
+        assert (await http("GET", "stream/p")).body == b"again"
+        gone = await http("GET", f"stream/p?offset={0:016}")
         assert (gone.status, int(gone.headers["stream-first-offset"])) == (410, 1)
 
 
 @in_system
 async def test_number_skipped_by_a_new_epoch_is_refused_on_the_native_port_without_crashing_an_actor(system: System) -> None:
-    async with serving(system) as ask:
-        await ask("POST", "stream/s", 1, **producer(0, epoch=3))
+    async with serving(system) as http:
+        await http("POST", "stream/s", 1, **producer(0, epoch=3))
     [message] = await system.client.history("s")
     run = ["s", message.sender_id, 5, [1], [b"x"]]
-    codes = {(await asking.ask(address, TOKEN, MessageType.WRITE, [run]))[3][0][0] for address in system.known.addresses}
+    codes = {(await locate.ask(address, TOKEN, MessageType.WRITE, [run]))[3][0][0] for address in system.known.addresses}
     assert codes == {Code.INVALID_SENDER, Code.NOT_HERE}
 
 
 @in_system
 async def test_bodies_beyond_the_memory_limit_wait_unread_and_are_all_stored(system: System) -> None:
-    async with serving(system, limits=Limits(http_bodies_bytes_max=4000)) as ask:
-        await ask("PUT", "stream/b", content_type="a/b")
-        post = partial(ask, "POST", "stream/b", content_type="a/b", content_length=1000)
+    async with serving(system, limits=Limits(http_bodies_bytes_max=4000)) as http:
+        await http("PUT", "stream/b", content_type="a/b")
+        post = partial(http, "POST", "stream/b", content_type="a/b", content_length=1000)
         posts = [post(bytes([k]) * 1000, trilogue_sender=k % 8) for k in range(24)]
         await asyncio.sleep(0)
         assert sum(one.was_read for one in posts) == 4
@@ -164,12 +164,12 @@ async def test_bodies_beyond_the_memory_limit_wait_unread_and_are_all_stored(sys
 
 @in_system
 async def test_a_post_of_two_mib_is_one_message(system: System) -> None:
-    async with serving(system) as ask:
-        await ask("PUT", "stream/b", content_type="a/b")
-        post = partial(ask, "POST", "stream/b", content_type="a/b")
+    async with serving(system) as http:
+        await http("PUT", "stream/b", content_type="a/b")
+        post = partial(http, "POST", "stream/b", content_type="a/b")
         statuses = [(await post(bytes(2 * MIB + more), **producer(seq))).status for seq, more in ((0, 0), (0, 0), (1, 1))]
         assert statuses == [200, 204, 413]
-        assert (await ask("GET", "stream/b")).body == bytes(2 * MIB)
+        assert (await http("GET", "stream/b")).body == bytes(2 * MIB)
     await asyncio.gather(*(system.client.post("b", bytes(size)) for size in (MIB - 100, 2 * MIB, 2 * MIB)))
     assert [*map(len, await system.bodies("b"))] == [2 * MIB, MIB - 100, 2 * MIB, 2 * MIB]
 
@@ -177,7 +177,7 @@ async def test_a_post_of_two_mib_is_one_message(system: System) -> None:
 @pytest.mark.parametrize("old", ["store", "writer"])
 @in_system
 async def test_bodies_above_one_mib_are_refused_until_the_writer_and_its_stores_are_upgraded(system: System, old: str) -> None:
-    async with serving(system) as ask:
+    async with serving(system) as http:
         with pytest.MonkeyPatch.context() as patch:
             if old == "store":
                 patch.setattr(ReplicatedLog, "stores_version", 5)
@@ -185,9 +185,9 @@ async def test_bodies_above_one_mib_are_refused_until_the_writer_and_its_stores_
                     await system.client.send("s", bytes(MIB + 1))
             else:
                 patch.setattr(relaying, "LARGE_BODIES_SINCE", VERSION + 1)
-            refused = await ask("POST", "stream/s", "x" * MIB, **producer(0))
+            refused = await http("POST", "stream/s", "x" * MIB, **producer(0))
             assert (refused.status, "until trilogue is upgraded" in refused.json["detail"]) == (413, True)
-        assert (await ask("POST", "stream/s", "x" * MIB, **producer(0))).status == 200
+        assert (await http("POST", "stream/s", "x" * MIB, **producer(0))).status == 200
     assert len(await system.bodies("s")) == 1
 
 
@@ -195,8 +195,8 @@ async def test_bodies_above_one_mib_are_refused_until_the_writer_and_its_stores_
 async def test_no_refusal_makes_an_official_producer_retry_at_once(system: System) -> None:
     """The official producers retry after any 403, and after a 409 whose Producer-Expected-Seq (default 0) is below theirs."""
     ann, clock = bearer("ann", trim=["*"]), asyncio.get_running_loop().time
-    async with serving(system, has_key=True) as ask:
-        post = partial(ask, "POST", "stream/s")
+    async with serving(system, has_key=True) as http:
+        post = partial(http, "POST", "stream/s")
         for seq in range(2):
             await post(seq, **producer(seq), **ann)
         assert (await post(1, **producer(0), **bearer("eve", write=["other"]))).status == 400
@@ -213,44 +213,44 @@ async def test_no_refusal_makes_an_official_producer_retry_at_once(system: Syste
 @in_system
 async def test_a_charset_is_kept_and_events_are_utf8(system: System) -> None:
     latin = "text/plain; charset=iso-8859-1"
-    async with serving(system) as ask:
-        put, post = partial(ask, "PUT", "stream/t"), partial(ask, "POST", "stream/t", "ü".encode("latin-1"))
+    async with serving(system) as http:
+        put, post = partial(http, "PUT", "stream/t"), partial(http, "POST", "stream/t", "ü".encode("latin-1"))
         assert (await put(content_type='Text/Plain; format=flowed; Charset="ISO-8859-1"')).headers["content-type"] == latin
         kinds = latin, "text/plain", "text/plain;charset=latin1", "text/plain; charset=utf-8", "text/html"
         assert [(await put(content_type=kind)).status for kind in kinds] == [200, 200, 200, 409, 409]
         assert [(await post(content_type=kind)).status for kind in kinds] == [204, 204, 204, 409, 409]
-        await ask("POST", "stream/t", stream_closed="true")
-        assert [(await ask(method, "stream/t")).headers["content-type"] for method in ("GET", "HEAD")] == [latin] * 2
-        assert (await ask("GET", "stream/t?view=messages")).json[0]["values"] == ["ü"]
-        assert "data:üüü\n".encode() in (await ask("GET", "stream/t?offset=-1&live=sse")).body
+        await http("POST", "stream/t", stream_closed="true")
+        assert [(await http(method, "stream/t")).headers["content-type"] for method in ("GET", "HEAD")] == [latin] * 2
+        assert (await http("GET", "stream/t?view=messages")).json[0]["values"] == ["ü"]
+        assert "data:üüü\n".encode() in (await http("GET", "stream/t?offset=-1&live=sse")).body
 
 
 @in_system
 async def test_content_encoding_is_decoded_or_refused(system: System) -> None:
-    async with serving(system) as ask:
+    async with serving(system) as http:
         for encoding, body, status in (
             ("GZIP", gzip.compress(b"[1,") + gzip.compress(b"2]"), 204), ("deflate", zlib.compress(b"3"), 204),
             ("identity", b"4", 204), ("br", b"5", 415), ("gzip, gzip", gzip.compress(gzip.compress(b"5")), 415),
             ("gzip", b"5", 400), ("gzip", gzip.compress(b"5")[:-1], 400), ("gzip", gzip.compress(b"5") + b"6", 400),
             ("gzip", gzip.compress(b"5" * (2 * MIB + 1)), 413),
         ):  # fmt: skip
-            assert (await ask("POST", "stream/s", body, content_encoding=encoding)).status == status, (encoding, body[:9])
-        assert (await ask("GET", "stream/s")).json == [1, 2, 3, 4]
+            assert (await http("POST", "stream/s", body, content_encoding=encoding)).status == status, (encoding, body[:9])
+        assert (await http("GET", "stream/s")).json == [1, 2, 3, 4]
 
 
 @in_system
 async def test_the_reserved_routes_are_refused(system: System) -> None:
-    async with serving(system) as ask:
+    async with serving(system) as http:
         for request in itertools.product(("PUT", "POST", "GET", "DELETE"), ("stream/__ds", "stream/__ds/subscriptions/a")):
-            assert (await ask(*request)).status == 400
-        assert [(await ask("PUT", f"stream/{name}")).status for name in ("__dsl", "a/__ds")] == [201, 201]
+            assert (await http(*request)).status == 400
+        assert [(await http("PUT", f"stream/{name}")).status for name in ("__dsl", "a/__ds")] == [201, 201]
 
 
 @in_system
 async def test_body_dropped_by_the_host_server_does_not_close_the_session(system: System) -> None:
-    async with serving(system) as ask:
-        assert (await ask("POST", "stream/s", stream_closed="true", upgrade="h2c", content_length=1)).status == 400
-        assert "stream-closed" not in (await ask("HEAD", "stream/s")).headers
+    async with serving(system) as http:
+        assert (await http("POST", "stream/s", stream_closed="true", upgrade="h2c", content_length=1)).status == 400
+        assert "stream-closed" not in (await http("HEAD", "stream/s")).headers
 
 
 @in_system
@@ -278,13 +278,13 @@ async def test_a_mounted_gateway_opens_at_its_first_request_and_a_signal_ends_it
 @in_system
 @pytest.mark.guarantee("G7")
 async def test_readers_share_one_subscription_and_a_slow_reader_misses_nothing_and_delays_no_other(system: System) -> None:
-    async with serving(system) as ask:
-        slow, *others = readers = [ask("GET", SSE) for _ in range(20)]
+    async with serving(system) as http:
+        slow, *others = readers = [http("GET", SSE) for _ in range(20)]
         await asyncio.sleep(1)
         assert await subscriptions(system) == 1
         slow.has_room.clear()
         for value in (values := [f"{k:09000}" for k in range(100)]):
-            await ask("POST", "stream/s", value)
+            await http("POST", "stream/s", value)
         await asyncio.sleep(1)
         assert (slow.values, [one.values for one in others]) == ([], [values] * 19)
         slow.has_room.set()
@@ -298,28 +298,28 @@ async def test_readers_share_one_subscription_and_a_slow_reader_misses_nothing_a
 
 @in_system
 async def test_live_reader_is_notified_of_an_erasure_and_a_lagging_reader_never_gets_the_body(system: System) -> None:
-    async with serving(system) as ask:
-        quick, slow = ask("GET", SSE), ask("GET", SSE)
+    async with serving(system) as http:
+        quick, slow = http("GET", SSE), http("GET", SSE)
         await asyncio.sleep(1)
         slow.has_room.clear()
         for value in ("first", "secret"):
-            await ask("POST", "stream/s", value)
+            await http("POST", "stream/s", value)
             await asyncio.sleep(0.1)
-        tag = (await ask("GET", "stream/s")).headers["etag"]
+        tag = (await http("GET", "stream/s")).headers["etag"]
         await system.client.erase("s", 2)
         await asyncio.sleep(0.1)
         slow.has_room.set()
         await asyncio.sleep(0.1)
         assert (quick.values, slow.values) == (["first", "secret"], ["first"])
         assert b'"revision":2' in quick.body
-        assert (await ask("GET", "stream/s?view=edits&revision=1")).json == [{"seq": 2, "edit": "erased", "values": []}]
-        assert (await ask("GET", "stream/s", if_none_match=tag)).json == ["first"]
+        assert (await http("GET", "stream/s?view=edits&revision=1")).json == [{"seq": 2, "edit": "erased", "values": []}]
+        assert (await http("GET", "stream/s", if_none_match=tag)).json == ["first"]
 
 
 @in_system
 async def test_readers_end_when_their_session_is_deleted_and_get_nothing_from_its_recreation(system: System) -> None:
-    async with serving(system) as ask, serving(system) as other:
-        events, poll = ask("GET", SSE), ask("GET", "stream/s?offset=now&live=long-poll")
+    async with serving(system) as http, serving(system) as other:
+        events, poll = http("GET", SSE), http("GET", "stream/s?offset=now&live=long-poll")
         await asyncio.sleep(1)
         await asyncio.gather(other("DELETE", "stream/s"), other("PUT", "stream/s", "new"))
         assert ((await events).values, (await poll).status) == ([], 404)
@@ -331,19 +331,19 @@ async def test_readers_end_when_their_session_is_deleted_and_get_nothing_from_it
 @in_system
 async def test_member_may_do_only_what_its_token_allows(system: System) -> None:
     ann, eve = bearer("ann"), bearer("eve", read=["s", "~*"], write=["s", "~*"])
-    async with serving(system, has_key=True) as ask:
-        await ask("POST", "stream/s", {"sender": "bob"}, **ann)
-        await ask("POST", "read", {"s": 0, "t": 0}, **ann)
+    async with serving(system, has_key=True) as http:
+        await http("POST", "stream/s", {"sender": "bob"}, **ann)
+        await http("POST", "read", {"s": 0, "t": 0}, **ann)
         for request in (
             ("GET", "stream/t"), ("HEAD", "stream/t"), ("GET", "stream/t?view=edits"), ("PUT", "stream/t"),
             ("PUT", "message/s/1", 1), ("DELETE", "message/s/1"), ("GET", "stream/~read/ann"), ("POST", "read", {"t": 0}),
             ("POST", "stream/~read/eve", {"t": 0}), ("PUT", "stream/$trilogue/x"), ("DELETE", "stream/s"),
         ):  # fmt: skip
-            assert (await ask(*request, **eve)).status == 403, request
-        assert (await ask("POST", "stream/s", stream_closed="true", **eve)).status == 403
-        assert (await ask("GET", "unread", **bearer("ann", read=["s"]))).json == {"s": 1}
-        assert (await ask("PUT", "message/s/1", 2, **ann)).status == 204
-        assert (await ask("DELETE", "message/s/1", **bearer("moderator", trim=["*"]))).status == 204
+            assert (await http(*request, **eve)).status == 403, request
+        assert (await http("POST", "stream/s", stream_closed="true", **eve)).status == 403
+        assert (await http("GET", "unread", **bearer("ann", read=["s"]))).json == {"s": 1}
+        assert (await http("PUT", "message/s/1", 2, **ann)).status == 204
+        assert (await http("DELETE", "message/s/1", **bearer("moderator", trim=["*"]))).status == 204
     assert [(one.sender, one.edit) for one in await system.client.history("s")] == [("ann", "erased")]
 
 
@@ -351,29 +351,29 @@ async def test_member_may_do_only_what_its_token_allows(system: System) -> None:
 async def test_only_the_creator_of_a_stream_closes_it_without_the_right_to_trim(system: System) -> None:
     ann, bob, admin = bearer("ann"), bearer("bob"), bearer("admin", trim=["*"])
     await system.client.send("python", b"1")
-    async with serving(system, has_key=True) as ask, serving(system, has_key=True) as other:
+    async with serving(system, has_key=True) as http, serving(system, has_key=True) as other:
         close = partial(other, "POST", stream_closed="true")
-        assert [(await ask("PUT", "stream/a", **who)).status for who in (ann, bob, *[ann] * 8)] == [201] + [200] * 9
+        assert [(await http("PUT", "stream/a", **who)).status for who in (ann, bob, *[ann] * 8)] == [201] + [200] * 9
         assert [(await close("stream/a", **who)).status for who in (bob, ann, ann)] == [403, 204, 204]
-        assert (await ask("DELETE", "stream/a", **ann)).status == 403
-        await ask("DELETE", "stream/a", **admin)
-        assert (await ask("PUT", "stream/a", 1, **bob)).status == 201
+        assert (await http("DELETE", "stream/a", **ann)).status == 403
+        await http("DELETE", "stream/a", **admin)
+        assert (await http("PUT", "stream/a", 1, **bob)).status == 201
         assert (await close("stream/a", **ann)).status == 403
         assert (await close("stream/a", 2, **producer(0), **bob)).status == 200
-        assert (await ask("PUT", "stream/whole", 1, stream_closed="true", **ann)).status == 201
+        assert (await http("PUT", "stream/whole", 1, stream_closed="true", **ann)).status == 201
         # Setting the content type of a session that already has messages does not make the member its creator.
-        assert (await ask("PUT", "stream/python", stream_closed="true", **ann)).status == 403
-        assert (await ask("PUT", "stream/python", **ann)).status == 201
+        assert (await http("PUT", "stream/python", stream_closed="true", **ann)).status == 403
+        assert (await http("PUT", "stream/python", **ann)).status == 201
         assert [(await close("stream/python", **who)).status for who in (ann, admin)] == [403, 204]
 
 
 @in_system
 async def test_member_above_its_rate_limits_is_throttled_without_affecting_others(system: System) -> None:
     clock = asyncio.get_running_loop().time
-    async with serving(system, has_key=True) as ask:
+    async with serving(system, has_key=True) as http:
         eve, began_s = bearer("eve", requests_per_s=10, connections_max=4), clock()
-        posts = [ask("POST", "stream/s", k, **eve) for k in range(150)]
-        assert (await ask("GET", "me", **bearer("bob"))).status == 200
+        posts = [http("POST", "stream/s", k, **eve) for k in range(150)]
+        assert (await http("GET", "me", **bearer("bob"))).status == 200
         assert not posts[-1].task.done()
         assert {one.status for one in await asyncio.gather(*posts)} == {204}
         assert clock() - began_s > 9  # The burst allowance is five seconds.
@@ -382,25 +382,25 @@ async def test_member_above_its_rate_limits_is_throttled_without_affecting_other
             ("read", dict.fromkeys(range(10_000)), "requests_per_s"),
         ):
             greedy, began_s = bearer(limit, **{limit: 500 if path != "read" else 10}), clock()
-            assert [(await ask("POST", path, value, **greedy)).status for _ in range(2)] == [204, 204]
+            assert [(await http("POST", path, value, **greedy)).status for _ in range(2)] == [204, 204]
             assert clock() - began_s > 4
 
 
 @in_system
 async def test_the_default_rate_does_not_delay_token_streaming(system: System) -> None:
-    async with serving(system, has_key=True) as ask:
+    async with serving(system, has_key=True) as http:
         ann, began_s = bearer("ann"), asyncio.get_running_loop().time()
-        assert {(await ask("GET", "me", **ann)).status for _ in range(2000)} == {200}
+        assert {(await http("GET", "me", **ann)).status for _ in range(2000)} == {200}
         assert asyncio.get_running_loop().time() - began_s < 10  # 200 a second
 
 
 @in_system
 async def test_extra_readers_queue_within_a_bound_and_do_not_block_writes(system: System) -> None:
-    async with serving(system, has_key=True, limits=Limits(http_queued_max=2)) as ask:
+    async with serving(system, has_key=True, limits=Limits(http_queued_max=2)) as http:
         bob = bearer("bob", 100, connections_max=1)
-        first, second, third, fourth = (ask("GET", SSE, **bob) for _ in range(4))
+        first, second, third, fourth = (http("GET", SSE, **bob) for _ in range(4))
         assert (await fourth).status == 429
-        assert (await ask("POST", "stream/s", 1, **bob)).status == 204
+        assert (await http("POST", "stream/s", 1, **bob)).status == 204
         assert (second.status, third.status) == (0, 0)
         await first.leave()
         assert [(await one).status for one in (second, third)] == [200, 200]  # They end when their token expires.
@@ -410,11 +410,11 @@ async def test_extra_readers_queue_within_a_bound_and_do_not_block_writes(system
 @in_system
 async def test_without_a_key_no_other_machine_and_no_other_web_page_is_served(system: System) -> None:
     proxied = [{name: "192.0.2.7"} for name in ("forwarded", "via", "x_real_ip", "x_forwarded_for", "x_forwarded_host")]
-    async with serving(system, origins=["https://friend.example"]) as ask:
+    async with serving(system, origins=["https://friend.example"]) as http:
         for stranger in ({"peer": "10.0.0.1"}, {"host": "evil.example:4437"}, {"origin": "https://evil.example"}, *proxied):
-            refused = await ask("POST", "stream/s", 1, **stranger)
+            refused = await http("POST", "stream/s", 1, **stranger)
             assert (refused.status, refused.headers.get("access-control-allow-origin")) == (403, None)
-        answer = await ask("GET", "stream/s", origin="https://friend.example")
+        answer = await http("GET", "stream/s", origin="https://friend.example")
         assert (answer.json, answer.headers["access-control-allow-origin"]) == ([], "https://friend.example")
 
 

@@ -52,14 +52,14 @@ class IndexManager:
         self._clock = clock or monotonic
         self.indexes: dict[int, PartitionIndex] = {}
         self.rebuilds = 0
-        self.trouble = ""  # The reason why the on-disk index cannot be written.
+        self.write_error = ""  # The reason why the on-disk index cannot be written.
         self.begin_with(self._opened())
 
     def _opened(self) -> DiskIndex:
         try:
             return DiskIndex.open(self._path, self._mark)
         except (sqlite3.Error, OSError) as error:
-            self.trouble = f"no {FILE}: {error}"
+            self.write_error = f"no {FILE}: {error}"
             logger.warning("the index is kept only in memory until the store restarts: %s", error)
             return DiskIndex.open(None, self._mark)
 
@@ -169,7 +169,7 @@ class IndexManager:
                     self._writing.left()
                     self._writing = self._flush = None
                     self._wrote_at = self._clock()
-                    self.trouble = self.trouble if self.catalogue.path is None else ""
+                    self.write_error = self.write_error if self.catalogue.path is None else ""
                     break
         except sqlite3.OperationalError as error:
             self._on_write_error(error)
@@ -192,9 +192,9 @@ class IndexManager:
         return True
 
     def _on_write_error(self, error: sqlite3.OperationalError) -> None:
-        if not self.trouble:
+        if not self.write_error:
             logger.warning("the index cannot be written: %s; will retry", error)
-        self.trouble, self._flush, self._tried_at = str(error), None, self._clock()
+        self.write_error, self._flush, self._tried_at = str(error), None, self._clock()
 
     # ------------------------------------------------------------------ the compactor's counts
 
@@ -231,5 +231,5 @@ class IndexManager:
             "catalogue_bytes": self.catalogue.size_bytes,
             "segments": len(self.catalogue.segments),
             "rebuilds": self.rebuilds,
-            "trouble": self.trouble,
+            "trouble": self.write_error,
         }

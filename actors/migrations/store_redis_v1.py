@@ -200,7 +200,7 @@ def check_space(store: StoreLocation, identity: Identity) -> None:
     """Raise `ServerUnusable` unless the server's `maxmemory` leaves room for a second copy of the journal."""
     with contextlib.closing(_Connections(store)) as connections:
         _discard_segments(connections, identity)
-        connections.server.look()
+        connections.server.recheck()
         free = connections.server.promise.bytes_free
         if free is None:
             return

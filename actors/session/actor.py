@@ -198,7 +198,7 @@ class SessionActor:
         self._open = True
         if last_us:
             self._lease_ends_s = self._loop.time() + LEASE_WAIT_S
-        self._time.look(clock_us)
+        self._time.synchronize(clock_us)
         spawn(self._time.run(), "log time")
         spawn(self._retention.run(), "retention")
         self._log.reached("open")
@@ -380,7 +380,7 @@ class SessionActor:
         self._counts.lookups += len(runs)
 
     def _submit_mutation(self, connection: Connection, request: int, mutation: Mutation) -> None:
-        self._run_effects(self._sequencer.relay((connection, request), mutation, self._time.now_us()))
+        self._run_effects(self._sequencer.mutate((connection, request), mutation, self._time.now_us()))
         self._cut_soon()
         self._counts.lookups += 1
 
@@ -516,7 +516,7 @@ class SessionActor:
             if isinstance(effect, AckedEffect) and isinstance(effect.source, Connection):
                 effect.source.send([ACKED, self._log.epoch, self._log.copies, effect.acks, self._log.machines])
             elif isinstance(effect, ReadableEffect):
-                self._readers.tell(effect.runs)
+                self._readers.deliver(effect.runs)
                 self._count(effect.runs)
             elif isinstance(effect, (AckedEffect, RefusedEffect)):
                 self._answer(effect)

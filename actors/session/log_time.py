@@ -40,13 +40,13 @@ class LogTime:
     async def begin(self, last_us: int, jumps: Times) -> int:
         """Resume from the end of the log, given the time of its last record and its recorded clock jumps.
 
-        Returns the stores' time, which the caller passes to `look` as soon as clock jumps can be logged.
+        Returns the stores' time, which the caller passes to `synchronize` as soon as clock jumps can be logged.
         """
         reading = await retry_until(math.inf, self._log.read_clocks)
         self._clock = LogClock(last_us, jumps, reading, boot_us(), self._limits)
         return reading.clock_us
 
-    def look(self, clock_us: int) -> None:
+    def synchronize(self, clock_us: int) -> None:
         """Adjust to the stores' time `clock_us`, and log a clock jump if there was one."""
         if (jumps := self._clock.look(clock_us, boot_us())) is not None:
             self._notify(jumps)
@@ -56,4 +56,4 @@ class LogTime:
         while True:
             await asyncio.sleep(self._limits.clock_look_ms / 1000)
             with contextlib.suppress(Unavailable):
-                self.look((await self._log.read_clocks()).clock_us)
+                self.synchronize((await self._log.read_clocks()).clock_us)

@@ -105,7 +105,7 @@ class Readers:
         """Remove one of the connection's subscriptions, or all of them if `number` is None."""
         self._subscriptions.forget(connection, number)
 
-    def tell(self, runs: list[Run]) -> None:
+    def deliver(self, runs: list[Run]) -> None:
         """Deliver newly committed runs to the subscriptions of their sessions."""
         subscriptions = self._subscriptions
         if subscriptions.empty:

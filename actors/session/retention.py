@@ -45,9 +45,9 @@ class Retention:
         while True:
             await asyncio.sleep(self._interval_s)
             if not self.keeps_all:
-                await self.look()
+                await self.enforce()
 
-    async def look(self) -> None:
+    async def enforce(self) -> None:
         """Delete messages outside the age or size limit. Does nothing if no store responds."""
         before_us = self._time.ago(self._keep_us) if self._keep_us else 0
         try:

@@ -103,7 +103,7 @@ def frames_in(disk: list[Frame | Copied | State | None]) -> Iterator[Frame]:
             yield record.frame
 
 
-class Judge:
+class Checker:
     """The checker: compares the committed frames with the contents of the disks. It shares no code with the model."""
 
     def __init__(self, world: Schedule) -> None:
@@ -153,7 +153,7 @@ class Judge:
         if hole.below != START and hole.below != self.frames[hole.below[0]].name:
             raise Broken(f"below {hole.lost} the log continues with {hole.below}, which was never committed")
 
-    def look_at(self, store: Store, before: int) -> None:
+    def check_store(self, store: Store, before: int) -> None:
         """Check what the store would serve to a reader, after its synced records have grown beyond the first `before`."""
         for frame in frames_in(store.disk[before : store.synced]):
             self.seen[frame.name] = frame
@@ -210,7 +210,7 @@ class Schedule:
         self.on_its_way: list[Envelope] = []
         self.cut_off: set[int] = set()
         self.calm = False
-        self.judge = Judge(self)
+        self.checker = Checker(self)
         self.stores = [Store(place, self) for place in range(PLACES)]
         members = tuple(self.identity(place) for place in range(COPIES))
         self.register = [Record(0, -1, (Range(1, 0, members),))]
@@ -261,23 +261,23 @@ class Schedule:
         if self.identity(member.place) != member or (chain.lacks is not None and self.left_out != "opens_whole"):
             return None
         bodies = {frame.body for frame in chain.frames.values() if frame is not None}
-        return bodies | {self.judge.frames[index].body for index, frame in chain.frames.items() if frame is None}
+        return bodies | {self.checker.frames[index].body for index, frame in chain.frames.items() if frame is None}
 
     def took_over(self, writer: Writer) -> None:
         self.log("   epoch", writer.epoch, "takes over at", writer.committed, *writer.log.values())
         self.happened["takeovers"] += 1
         certain = any(answer.member in writer.members for answer in writer.answers.values())
         self.happened["takeovers without a certain member"] += not certain
-        self.judge.took_over(writer)
+        self.checker.took_over(writer)
 
     def committed(self, writer: Writer, frame: Frame) -> None:
         self.log("   epoch", writer.epoch, "commits", frame)
-        self.judge.committed(writer, frame)
+        self.checker.committed(writer, frame)
 
     def gave_up(self, writer: Writer, hole: Hole) -> None:
         self.log("   epoch", writer.epoch, "gives up", hole)
         self.happened["frames given up"] += 1
-        self.judge.gave_up(hole)
+        self.checker.gave_up(hole)
 
     # ------------------------------------------------------------------ the network, the register and the disks
 
@@ -311,7 +311,7 @@ class Schedule:
         """Sync the store's disk, and send the responses that were waiting for the sync."""
         if store.synced < len(store.disk):
             before, store.synced = store.synced, len(store.disk)
-            self.judge.look_at(store, before)
+            self.checker.check_store(store, before)
         answers, store.answers = store.answers, []
         for epoch, answer in answers:
             self.reply(store.place, epoch, answer)
@@ -326,7 +326,7 @@ class Schedule:
         store.disk[before:] = torn[: self.random.randint(0, len(torn))]
         store.open()
         self.log(" ", store.place, "crashes, and is", store.state)
-        self.judge.look_at(store, before)
+        self.checker.check_store(store, before)
 
     def damage(self, *damaged: Store) -> None:
         """Make each of these disks lose one, several or all of its records."""
@@ -343,7 +343,7 @@ class Schedule:
 
     def damage_one_frame_everywhere(self) -> None:
         """Remove one committed frame from every disk, or from every disk that the register lists."""
-        name = self.random.choice(list(self.judge.frames.values())).name
+        name = self.random.choice(list(self.checker.frames.values())).name
         losses = []
         for place in self.random.choice((self.places, self.register[-1].places)):
             store = self.stores[place]
@@ -358,7 +358,7 @@ class Schedule:
         for store, places in losses:
             for at in places:
                 store.disk[at] = None
-        if not self.judge.can_tell():
+        if not self.checker.can_tell():
             for store, disk in before:
                 store.disk = disk
             self.happened["undetectable damage"] += 1
@@ -370,7 +370,7 @@ class Schedule:
             synced = store.synced
             if self.random.random() < 0.5:
                 store.scrub()
-                self.judge.look_at(store, synced)
+                self.checker.check_store(store, synced)
             else:
                 self.crash(store)
 
@@ -425,7 +425,7 @@ class Schedule:
             self.damage(store)
         elif what < 0.45 and self.damages:
             self.damage(*self.stores)
-        elif what < 0.5 and self.damages and self.judge.frames:
+        elif what < 0.5 and self.damages and self.checker.frames:
             self.damage_one_frame_everywhere()
         elif what < 0.65 and self.crashes:
             self.log("  the power fails")
@@ -442,7 +442,7 @@ class Schedule:
         else:
             self.random.choice(self.writers).think_again()
 
-    def calm_down(self) -> None:
+    def stop_faults(self) -> None:
         """Stop injecting faults and run until the system has recovered. Raises `Broken` if it does not."""
         self.calm, self.cut_off = True, set()
         for _ in range(CALM_ROUNDS):
@@ -479,21 +479,21 @@ class Schedule:
                 return False
             if state.committed < writer.last - 1:
                 return False
-            if set(chain.frames) != set(self.judge.frames):
-                raise Broken(f"the store at {member.place} has {sorted(chain.frames)} of {sorted(self.judge.frames)}")
+            if set(chain.frames) != set(self.checker.frames):
+                raise Broken(f"the store at {member.place} has {sorted(chain.frames)} of {sorted(self.checker.frames)}")
         return True
 
     def play(self) -> None:
         """Run the whole schedule. Raises `Broken` on a violation."""
         for _ in range(self.random.randint(1, 3)):
-            self.calm_down()
+            self.stop_faults()
             for body in self.random.sample(BODIES, 2):
                 self.writers[-1].propose(body)
-            self.calm_down()
+            self.stop_faults()
             self.calm = False
             for _ in range(STEPS):
                 self.step()
-        self.calm_down()
+        self.stop_faults()
 
 
 class Result(NamedTuple):

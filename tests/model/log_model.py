@@ -292,10 +292,10 @@ class Store:
                 cannot_tell = cannot_tell and not isinstance(record, State)
                 self.take(record)
         if cannot_tell or self.broke_its_word():
-            self.begin_anew()
+            self.restart_chain()
         self.synced = len(self.disk)
 
-    def begin_anew(self) -> None:
+    def restart_chain(self) -> None:
         """Take a new identity without any promises. The disk is synced before the store responds again."""
         number = self.world.new_number() if self.obeys("never_again") else self.state.number + 1
         committed = max((frame.committed for frame in self.frames.values()), default=0)
@@ -481,7 +481,7 @@ class Writer:
         self.answers: dict[int, Holding] = {}
         self.names: dict[int, int] = {}  # {index: CRC}, from the last frame committed before the takeover
         self.log: dict[int, Frame] = {}  # the frames after that committed frame
-        self.last = self.committed = self.told = self.own = 0
+        self.last = self.committed = self.announced = self.own = 0
         self.stored: dict[Member, int] = {}
         self.lacks: dict[Member, Name | None] = {}
         self.joined: dict[Member, int] = {}  # the latest join sent to each replica
@@ -642,7 +642,7 @@ class Writer:
         """Create the next frame and append it."""
         crc = self.world.new_number()
         self.add(Frame(self.last + 1, crc, self.epoch, self.names[self.last], self.committed, body, hole))
-        self.told = self.committed
+        self.announced = self.committed
 
     def propose(self, body: str) -> None:
         """Accept a client's message, which may be a retry."""
@@ -652,9 +652,9 @@ class Writer:
 
     def tell_committed(self) -> None:
         """Append an empty frame when idle, to notify the stores of the last commit."""
-        if self.writing and self.last == self.committed != self.told:
+        if self.writing and self.last == self.committed != self.announced:
             self.make("")
-            self.told = self.last
+            self.announced = self.last
 
     def send(self) -> None:
         """Send each store the frames that it has not confirmed."""

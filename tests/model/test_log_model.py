@@ -27,7 +27,7 @@ def test_each_rule_is_needed(rule: str) -> None:
         Schedule(FOUND[rule], left_out=rule).play()
 
 
-class Story(Schedule):
+class SeededRun(Schedule):
     """A scripted schedule instead of a random one."""
 
     upto = 1_000_000  # Frames above this index are dropped in transit.
@@ -59,100 +59,100 @@ class Story(Schedule):
 
 def play_a_frame_that_was_taken_over(left_out: str) -> None:
     """Epoch 3 inherits a frame of epoch 1 and overwrites a frame of epoch 2 with it. Then all stores become uncertain."""
-    story = Story(0, left_out)
-    story.calm_down()
-    story.writers[0].propose("a")
-    story.cut_off = {0}
-    story.exchange()
-    name = (story.writers[0].last, story.writers[0].names[story.writers[0].last])
-    story.let_take_over(0)
-    story.exchange()
-    story.upto = name[0]
-    story.let_take_over(1)
-    story.cut_off = set()
+    world = SeededRun(0, left_out)
+    world.stop_faults()
+    world.writers[0].propose("a")
+    world.cut_off = {0}
+    world.exchange()
+    name = (world.writers[0].last, world.writers[0].names[world.writers[0].last])
+    world.let_take_over(0)
+    world.exchange()
+    world.upto = name[0]
+    world.let_take_over(1)
+    world.cut_off = set()
     for _ in range(4):
-        story.exchange()
-    assert all(name in story.judge.on_disk(place) for place in range(COPIES))
-    story.writers[-1].over = True
-    for store in story.stores[:COPIES]:
+        world.exchange()
+    assert all(name in world.checker.on_disk(place) for place in range(COPIES))
+    world.writers[-1].over = True
+    for store in world.stores[:COPIES]:
         store.disk[-1] = None  # This loses the frame on store 0, and the last fence on the others.
-        story.crash(store)
-    assert [name in story.judge.on_disk(place) for place in range(COPIES)] == [False, True, True]
-    story.upto = Story.upto
-    story.calm_down()
+        world.crash(store)
+    assert [name in world.checker.on_disk(place) for place in range(COPIES)] == [False, True, True]
+    world.upto = SeededRun.upto
+    world.stop_faults()
 
 
 def play_a_power_cut(left_out: str) -> None:
     """The power fails while two frames are being written. No copy of the first survives, and one copy of the second."""
-    story = Story(0, left_out)
-    story.calm_down()
-    writer = story.writers[0]
+    world = SeededRun(0, left_out)
+    world.stop_faults()
+    writer = world.writers[0]
     writer.propose("a")
     writer.propose("b")
-    story.exchange()
+    world.exchange()
     writer.over = True
     for place in range(COPIES):
-        story.lose_frames(place, *range(writer.committed + 1, writer.last + (place > 0)))
-        story.crash(story.stores[place])
-    story.calm_down()
+        world.lose_frames(place, *range(writer.committed + 1, writer.last + (place > 0)))
+        world.crash(world.stores[place])
+    world.stop_faults()
 
 
 def play_a_frame_that_moves(left_out: str) -> None:
     """Store 0 loses a frame and is backfilled from the others, which then lose the same frame."""
-    story = Story(0, left_out)
-    story.calm_down()
+    world = SeededRun(0, left_out)
+    world.stop_faults()
     for places in ((0,), (1, 2)):
         for place in places:
-            story.lose_frames(place, 1)
-            story.stores[place].scrub()
+            world.lose_frames(place, 1)
+            world.stores[place].scrub()
         for _ in range(9):
-            story.exchange()
-    story.calm_down()
-    assert not story.judge.lost
+            world.exchange()
+    world.stop_faults()
+    assert not world.checker.lost
 
 
 def play_a_change_without_an_answer(left_out: str) -> None:
     """The register replaces store 2 with store 3, but the writer gets no response. The next writer reaches only store 3."""
-    story = Story(0, left_out)
-    story.calm_down()
-    writer = story.writers[0]
-    story.wanted = (0, 1, 3)
-    while len(story.register) == 2:
-        story.exchange()
-    story.cut_off = {REGISTER, 3}
+    world = SeededRun(0, left_out)
+    world.stop_faults()
+    writer = world.writers[0]
+    world.wanted = (0, 1, 3)
+    while len(world.register) == 2:
+        world.exchange()
+    world.cut_off = {REGISTER, 3}
     writer.propose("a")
     for _ in range(4):
-        story.exchange()
-    story.let_take_over(3)
-    story.calm_down()
+        world.exchange()
+    world.let_take_over(3)
+    world.stop_faults()
 
 
 def play_a_new_member_that_lacks_the_older_frames(left_out: str) -> None:
     """Store 3 replaces store 2, which still holds all frames but is unreachable. The other two stores lose a frame."""
-    story = Story(0, left_out)
-    story.calm_down()
-    story.wanted = (0, 1, 3)
-    while len(story.register) == 2:
-        story.exchange()
-    story.cut_off = {2}
+    world = SeededRun(0, left_out)
+    world.stop_faults()
+    world.wanted = (0, 1, 3)
+    while len(world.register) == 2:
+        world.exchange()
+    world.cut_off = {2}
     for place in (0, 1):
-        story.lose_frames(place, 1)
-        story.stores[place].scrub()
+        world.lose_frames(place, 1)
+        world.stores[place].scrub()
     for _ in range(30):
-        story.exchange()
-    story.calm_down()
-    if story.judge.lost:
+        world.exchange()
+    world.stop_faults()
+    if world.checker.lost:
         raise Broken("a frame was declared lost, although a former replica has it")
 
 
 def play_a_late_join(left_out: str) -> None:
     """A store joins at frame 2 and again at frame 4, and receives frame 5. Then a duplicate of the first join arrives."""
-    story = Story(0, left_out)
-    story.calm_down()
-    story.writers[0].propose("a")
-    story.writers[0].propose("b")
-    story.calm_down()
-    frames, store = story.judge.frames, story.stores[3]
+    world = SeededRun(0, left_out)
+    world.stop_faults()
+    world.writers[0].propose("a")
+    world.writers[0].propose("b")
+    world.stop_faults()
+    frames, store = world.checker.frames, world.stores[3]
     first, second = (Join(1, store.state.number, number, frames[2 * number].name) for number in (1, 2))
     for order in (first, second, Append(1, store.state.number, frames[5]), first):
         store.handle(order)

@@ -398,7 +398,7 @@ class RedisMedium:
     def _reason_to_end(self, full: bool) -> str:
         try:
             owner = self._reads.ask("HGET", self._key, "owner")
-            self._reads.look()
+            self._reads.recheck()
             self._keep_alive()
         except (Unavailable, ServerUnusable, RedisConnectionLost) as error:
             return str(error)
@@ -459,10 +459,10 @@ class _Reads:
         with self._asking:
             return self.server.link.ask_all(commands)
 
-    def look(self) -> None:
+    def recheck(self) -> None:
         """Check the server again. Raises `ServerUnusable`, `Unavailable` or `RedisConnectionLost`."""
         with self._asking:
-            self._reached().look()
+            self._reached().recheck()
 
     def close(self) -> None:
         with self._asking:

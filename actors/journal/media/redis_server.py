@@ -202,7 +202,7 @@ class CheckedRedisServer:
         assert problem is not None
         raise problem
 
-    def look(self) -> None:
+    def recheck(self) -> None:
         """Check the server again and refresh the node list. Raises `ServerUnusable` or `RedisConnectionLost`."""
         self.promise = inspect_redis_server(self.link)
         if self.nodes:

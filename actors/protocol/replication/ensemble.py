@@ -67,7 +67,7 @@ class SlowReplicaDetector:
         """Clear the slow mark of a store that has reconnected."""
         self.slow.pop(store, None)
 
-    def look(self, now_ms: int, silent: Iterable[str], stored: Mapping[str, int]) -> None:
+    def update(self, now_ms: int, silent: Iterable[str], stored: Mapping[str, int]) -> None:
         """Mark replicas that are slow at `now_ms`. `silent` lists connected replicas that have not responded to the fence, and
         `stored` maps each replica to the last frame that it has confirmed."""
         self.slow = {key: since for key, since in self.slow.items() if now_ms - since < self._forgiven_after_ms}

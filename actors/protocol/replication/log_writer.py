@@ -472,7 +472,7 @@ class LogWriter:
             self._progress = (self.committed, now_ms)
         change = self._change
         silent = [key for key in self._votes if key in self._up and key not in self.connected]
-        self._pace.look(now_ms, silent, self._votes if change is None and not self.missing else {})
+        self._pace.update(now_ms, silent, self._votes if change is None and not self.missing else {})
         if change is not None and change.record is None and now_ms - change.began_ms >= self._limits.member_lag_ms:
             held = {**self._joining, **self._votes}
             behind = [key for key in change.fresh if held.get(key, UNKNOWN) < max(self.open_at, self.committed)]

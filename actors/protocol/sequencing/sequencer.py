@@ -306,7 +306,7 @@ class Sequencer:
             refusals.append(gap_or_closed_refusal(session, sender_id, first_n + at, len(bodies) - at, expected))
         return [*effects, RefusedEffect(source, refusals)] if refusals else effects
 
-    def relay(self, source: Source, mutation: Mutation, now_us: int) -> list[Effect]:
+    def mutate(self, source: Source, mutation: Mutation, now_us: int) -> list[Effect]:
         """Apply or refuse a mutation whose names have already been validated."""
         states, session, sender_id = self._states, mutation.session, mutation.sender_id
         state, size = states.hot.get(session), len(mutation.body or b"") + 3 * RECORD_OVERHEAD_BYTES
@@ -439,7 +439,7 @@ class Sequencer:
         parked, ready = states.told(event.asked, event.told)
         for source, kind, items in _group_parked(parked):
             if kind is Mutation:
-                effects += [effect for mutation in items for effect in self.relay(source, mutation, event.now_us)]
+                effects += [effect for mutation in items for effect in self.mutate(source, mutation, event.now_us)]
             else:
                 effects += (self.submit_any if kind is SubmittedEvent else self._give_up)(source, items, event.now_us)
         effects += states.loaded(ready)

@@ -168,7 +168,7 @@ class MutationDecidedEffect(NamedTuple):
     """The response to a mutation. A duplicate must still be checked with `resolve_duplicate`."""
 
     source: Any
-    relay: Mutation
+    mutation: Mutation
     answer: MutationResult
 
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from trilogue.actors.index import disk_index as catalogue
+from trilogue.actors.index import disk_index
 
 
 @pytest.fixture(autouse=True, scope="session")
@@ -17,5 +17,5 @@ def small_segments() -> Iterator[None]:
             "MERGE_ROWS": 4,
             "PART_ENTRIES": 2,
         }.items():
-            patch.setattr(catalogue, name, value)
+            patch.setattr(disk_index, name, value)
         yield

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from indexed_log import FOR_EVER, SENDERS, SMALL, Log
-from trilogue.actors.index import disk_index as catalogue
+from trilogue.actors.index import disk_index
 from trilogue.actors.index.disk_index import FILE, DiskIndex, DiskIndexDamaged, DiskIndexWriter, Segment, crc_of
 from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.protocol.format.records import Run, messages_of
@@ -222,7 +222,7 @@ def test_store_without_space_for_an_index_file_serves_from_memory(tmp_path: Path
 
 
 QUERIES = {
-    name: query for name, query in vars(catalogue).items() if isinstance(query, str) and query.startswith(("SELECT", "WITH"))
+    name: query for name, query in vars(disk_index).items() if isinstance(query, str) and query.startswith(("SELECT", "WITH"))
 }
 
 
@@ -237,17 +237,15 @@ def test_no_query_scans_a_potentially_large_table(name: str) -> None:
 
 
 def test_trimmed_sessions_are_listed_by_name_with_their_highest_trim() -> None:
-    catalogue = DiskIndex.open(None, "m")
+    on_disk = DiskIndex.open(None, "m")
     rows = {1: ["a", "c", "e", "g"], 2: ["a", "b", "c"], 3: ["c", "f"], 4: ["d"]}
     for segment, names in rows.items():
-        catalogue.segments.append(Segment(segment, int(segment == 4), 0, 10 * segment, 0, 0, 0))
+        on_disk.segments.append(Segment(segment, int(segment == 4), 0, 10 * segment, 0, 0, 0))
         for name in names:
             for before in (5, 10 - segment):
-                catalogue.database.execute(
-                    "INSERT INTO trims VALUES (?, ?, ?, ?)", (segment, name, before, crc_of(name, before))
-                )
+                on_disk.database.execute("INSERT INTO trims VALUES (?, ?, ?, ?)", (segment, name, before, crc_of(name, before)))
     found: list[tuple[str, int]] = []
-    while some := catalogue.trimmed_sessions(0, found[-1][0] if found else "", 2):
+    while some := on_disk.trimmed_sessions(0, found[-1][0] if found else "", 2):
         found += some
     assert found == [("a", 9), ("b", 8), ("c", 9), ("e", 9), ("f", 7), ("g", 9)]
-    assert catalogue.trimmed_sessions(1, "", 2) == [("d", 6)]
+    assert on_disk.trimmed_sessions(1, "", 2) == [("d", 6)]

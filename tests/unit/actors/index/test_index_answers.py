@@ -244,10 +244,9 @@ def test_last_number_of_one_of_many_senders_is_found_in_any_part_of_the_index() 
 
 
 def test_two_senders_whose_ids_have_the_same_crc_are_distinguished(monkeypatch: pytest.MonkeyPatch) -> None:
-    from trilogue.actors.index import disk_index as catalogue
-    from trilogue.actors.index import recent
+    from trilogue.actors.index import disk_index, recent
 
-    monkeypatch.setattr(catalogue, "sender_crc", lambda _: 5)
+    monkeypatch.setattr(disk_index, "sender_crc", lambda _: 5)
     monkeypatch.setattr(recent, "sender_crc", lambda _: 5)
     log = Log([(0, 0, 2), (0, 1, 2), (0, 0, 1)])
     keeper = log.keeper()

@@ -113,8 +113,8 @@ LOGS = ["small", "joined", "mended", "small in segments", "joined in segments", 
 @pytest.fixture(params=LOGS)
 def log(request: pytest.FixtureRequest, make_store: Callable[..., Store]) -> Store:
     """Each sample log, once in a single segment and once in several."""
-    story, _, segments = str(request.param).partition(" ")
+    kind, _, segments = str(request.param).partition(" ")
     store = make_store(file_bytes=1024 if segments else 8192)
     store.open()
-    getattr(store, f"fill_{story}")()
+    getattr(store, f"fill_{kind}")()
     return store

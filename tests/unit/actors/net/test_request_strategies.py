@@ -44,13 +44,13 @@ async def turns() -> None:
         await asyncio.sleep(0)
 
 
-def run(story: Coroutine[Any, Any, None]) -> None:
+def run(scenario: Coroutine[Any, Any, None]) -> None:
     with asyncio.Runner() as runner:
-        runner.run(story)
+        runner.run(scenario)
 
 
 def test_no_second_request_is_sent_before_the_hedge_delay() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         stores = Stores()
         question = stores.question("a", "b")
         await turns()
@@ -59,13 +59,13 @@ def test_no_second_request_is_sent_before_the_hedge_delay() -> None:
         assert await question == "of a"
         assert [*stores.answers] == ["a"]
 
-    run(story())
+    run(scenario())
 
 
 @pytest.mark.parametrize("problem", [Unavailable("lost"), Refused(Code.UNAVAILABLE, "not now")])
 @pytest.mark.guarantee("G8")
 def test_next_store_is_queried_immediately_when_one_fails(problem: Exception) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         stores = Stores()
         question = stores.question("a", "b")
         await turns()
@@ -74,13 +74,13 @@ def test_next_store_is_queried_immediately_when_one_fails(problem: Exception) ->
         stores.answers["b"].set_result("of b")
         assert await question == "of b"
 
-    run(story())
+    run(scenario())
 
 
 @pytest.mark.parametrize("first", ["a", "b", "c"])
 @pytest.mark.guarantee("G11")
 def test_unresponsive_store_triggers_hedged_requests_and_the_first_response_wins(first: str) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         stores = Stores()
         question = stores.question("a", "b", "c", patience_s=0.0)
         await turns()
@@ -91,12 +91,12 @@ def test_unresponsive_store_triggers_hedged_requests_and_the_first_response_wins
         await turns()
         assert sorted([first, *stores.let_go]) == ["a", "b", "c"], "the other requests are cancelled"
 
-    run(story())
+    run(scenario())
 
 
 @pytest.mark.guarantee("G8")
 def test_last_error_is_raised_when_all_stores_fail() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         stores = Stores()
         question = stores.question("a", "b")
         await turns()
@@ -108,11 +108,11 @@ def test_last_error_is_raised_when_all_stores_fail() -> None:
         with pytest.raises(Unavailable, match="no store is connected"):
             await stores.question()
 
-    run(story())
+    run(scenario())
 
 
 def test_unexpected_exception_propagates_without_trying_another_store() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         stores = Stores()
         question = stores.question("a", "b")
         await turns()
@@ -121,11 +121,11 @@ def test_unexpected_exception_propagates_without_trying_another_store() -> None:
             await question
         assert [*stores.answers] == ["a"]
 
-    run(story())
+    run(scenario())
 
 
 def test_cancelling_the_caller_cancels_all_requests() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         stores = Stores()
         question = stores.question("a", "b", patience_s=0.0)
         await turns()
@@ -135,4 +135,4 @@ def test_cancelling_the_caller_cancels_all_requests() -> None:
         await turns()
         assert sorted(stores.let_go) == ["a", "b"]
 
-    run(story())
+    run(scenario())

@@ -133,7 +133,7 @@ def test_space_trimmed_before_a_restart_is_freed_after_it(store: Store) -> None:
 
 
 @pytest.fixture
-def written_anew(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+def rewritten(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Record the segments whose rewrite starts from now on, whether or not it completes."""
     numbers, write = list[int](), compaction.Compaction.write
 
@@ -155,41 +155,41 @@ def small_messages(directory: Path) -> Store:
     return store
 
 
-@pytest.mark.parametrize("in_catalogue", [False, True])
+@pytest.mark.parametrize("in_disk_index", [False, True])
 @pytest.mark.parametrize("record", [(FLOOR, 4000, 9), (TRIM, "s", 4001, 9)])
 def test_a_restart_does_not_rewrite_compacted_segments(
-    tmp_path: Path, written_anew: list[int], record: Any, in_catalogue: bool
+    tmp_path: Path, rewritten: list[int], record: Any, in_disk_index: bool
 ) -> None:
     """Regression: each restart rewrote all compacted segments, only to find that nothing could be freed."""
     store = small_messages(tmp_path / "store")
     store.append(record)
     store.thin()
-    assert len(written_anew) >= 4
-    if in_catalogue:
+    assert len(rewritten) >= 4
+    if in_disk_index:
         store.write_index()
         store.thin()
-    written_anew.clear()
+    rewritten.clear()
     again = store.reopen()
     again.thin()
-    assert written_anew == []
+    assert rewritten == []
     again.append((TRIM, "s", 4001, 9) if record[0] == FLOOR else (FLOOR, 5, 9))
     again.append((TRIM, "t", 100, 9))
     again.thin()
-    assert written_anew == [], "what is new is too little"
+    assert rewritten == [], "what is new is too little"
     again.journal.close()
 
 
-def test_a_further_trim_after_a_restart_is_counted_from_the_previous_trim(tmp_path: Path, written_anew: list[int]) -> None:
+def test_a_further_trim_after_a_restart_is_counted_from_the_previous_trim(tmp_path: Path, rewritten: list[int]) -> None:
     store = small_messages(tmp_path / "store")
     store.catch_up()
     store.write_index()  # The index holds the sizes from before compaction.
     store.append((TRIM, "s", 3500, 9))
     store.thin()
-    written_anew.clear()
+    rewritten.clear()
     again = store.reopen()
     again.append((TRIM, "s", 3600, 9))
     again.thin()
-    assert written_anew == []
+    assert rewritten == []
     again.journal.close()
 
 

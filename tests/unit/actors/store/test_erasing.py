@@ -45,8 +45,8 @@ def compact(store: Store) -> bytes:
 
 
 def problems(store: Store) -> list[str]:
-    judge = PartitionChecker(0, 1, {"a": 1}, None, MIB, findings := Findings())
-    judge.take("a", [*map(store.frame, range(1, store.places.last_index + 1))])
+    checker = PartitionChecker(0, 1, {"a": 1}, None, MIB, findings := Findings())
+    checker.take("a", [*map(store.frame, range(1, store.places.last_index + 1))])
     return [one.kind for one in findings.problems]
 
 
@@ -127,9 +127,9 @@ def test_verify_finds_a_message_after_the_end_a_missing_revision_and_a_jump_of_a
 def test_the_records_of_a_mutation_share_one_frame_and_no_response_depends_on_uncommitted_data() -> None:
     sequencer = Sequencer(0, 1, Limits(frame_bytes_target=1))
     last = Mutation("s", APPEND, producer_id_of("ann", "p", 0), 1, body=b"bye", closes=True)
-    [look_up] = sequencer.relay("first", last, 5)
+    [look_up] = sequencer.mutate("first", last, 5)
     assert sequencer.handle(LookupResultEvent(look_up.asked, [StoredSessionState(7, {}, True)], 5)) == []
-    assert sequencer.relay("second", last._replace(n=2), 5) == sequencer.relay("reader", Mutation("s"), 5) == []
+    assert sequencer.mutate("second", last._replace(n=2), 5) == sequencer.mutate("reader", Mutation("s"), 5) == []
     assert [record[0] for record in sequencer.cut_frame(1)] == [RUN, REVISED]
     answers = [
         (one.source, one.answer.outcome, one.answer.head)

@@ -10,7 +10,7 @@ from threading import Thread
 import pytest
 
 from trilogue.actors.protocol.format.records import FLOOR, TRIM
-from trilogue.actors.store import retention_search as expired
+from trilogue.actors.store import retention_search
 from trilogue.actors.store.frame_positions import _SUMMED_AT_ONCE, FramePositions
 from trilogue.actors.store.retention_search import RetentionSearch
 from trimmed_store import FOR_EVER, SMALL, Store, filled, run
@@ -126,7 +126,7 @@ def test_a_search_resumes_where_the_previous_one_hit_its_deadline(looking: Looki
         now += 1
         return now
 
-    monkeypatch.setattr(expired, "monotonic", monotonic)
+    monkeypatch.setattr(retention_search, "monotonic", monotonic)
     looks, read = 0, set[int]()
     while not read >= {*range(1, 102)}:
         assert looking.look(7, deadline=now + 10) == 0

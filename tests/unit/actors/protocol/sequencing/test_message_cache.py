@@ -59,10 +59,10 @@ class Partition:
         self.sequencer.cut_frame(self.frames)
         self.sequencer.committed(self.frames)
 
-    def relay(self, session, action, **more):
+    def mutate(self, session, action, **more):
         self.relays += 1
         sender_id = producer_id_of("alice", str(self.relays), 0)
-        self.commit(self.sequencer.relay(None, Mutation(session, action, sender_id, 1, **more), NOW_US))
+        self.commit(self.sequencer.mutate(None, Mutation(session, action, sender_id, 1, **more), NOW_US))
 
     def send(self, session, count, size):
         log = self.log[session]
@@ -75,7 +75,7 @@ class Partition:
     def edit(self, session, back, body):
         log = self.log[session]
         if back <= len(log) and log[-back] is not None and log[-back][0] != ERASED:
-            self.relay(session, REPLACE, seq=len(log) - back + 1, body=body)
+            self.mutate(session, REPLACE, seq=len(log) - back + 1, body=body)
             log[-back] = (ERASED, b"") if body is None else (REPLACED, body)
 
     def trim(self, session, left, _):
@@ -86,7 +86,7 @@ class Partition:
 
     def delete(self, session, *_):
         if any(log := self.log[session]):
-            self.relay(session, DELETE)
+            self.mutate(session, DELETE)
             log[:] = [None] * len(log)
 
     def floor(self, *_):

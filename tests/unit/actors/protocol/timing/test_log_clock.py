@@ -78,8 +78,8 @@ def test_a_new_writer_starts_from_the_time_of_its_stores() -> None:
 def test_log_written_by_a_clock_that_was_ahead_expires_nothing_early_and_keeps_advancing() -> None:
     last = TODAY + YEAR
     clock = LogClock(last, (), ClockReading(TODAY), 0, LIMITS)
-    told = clock.look(TODAY, 0)
-    assert told == ClockJumps(JUMPS, ((TODAY, last),), last)
+    record = clock.look(TODAY, 0)
+    assert record == ClockJumps(JUMPS, ((TODAY, last),), last)
     assert clock.ago(MINUTE, 0) == TODAY - MINUTE, "what was stored a minute ago is a minute old"
     assert clock.ahead_us(0) == YEAR
     passed = 10 * MINUTE
@@ -108,8 +108,8 @@ def test_next_writer_of_a_future_log_adds_no_clock_jump_and_computes_the_same_ag
 def test_correcting_a_clock_that_was_behind_ages_nothing() -> None:
     """A machine without a clock battery boots with the time of its last shutdown, and NTP then adds the weekend."""
     clock = LogClock(TODAY, (), ClockReading(TODAY), 0, LIMITS)
-    told = clock.look(TODAY + 3 * DAY + HOUR, HOUR)
-    assert told == ClockJumps(JUMPS, ((TODAY + HOUR, TODAY + 3 * DAY + HOUR),), TODAY + 3 * DAY + HOUR)
+    record = clock.look(TODAY + 3 * DAY + HOUR, HOUR)
+    assert record == ClockJumps(JUMPS, ((TODAY + HOUR, TODAY + 3 * DAY + HOUR),), TODAY + 3 * DAY + HOUR)
     assert clock.now_us(HOUR) == TODAY + 3 * DAY + HOUR
     assert clock.ago(DAY, HOUR) == TODAY + HOUR - DAY
 
@@ -145,9 +145,9 @@ def test_clock_set_back_by_an_hour_catches_up_with_log_time_within_a_day() -> No
 def test_number_of_clock_jumps_is_bounded_and_merging_them_ages_nothing() -> None:
     clock = LogClock(0, (), ClockReading(TODAY), 0, LIMITS)
     for hour in range(1, 30):
-        told = clock.look(TODAY + hour * (DAY + HOUR), hour * HOUR)
-        assert told is not None
-        assert len(told.jumps) <= LIMITS.clock_leaps_max
+        record = clock.look(TODAY + hour * (DAY + HOUR), hour * HOUR)
+        assert record is not None
+        assert len(record.jumps) <= LIMITS.clock_leaps_max
         assert clock.ago(hour * HOUR, hour * HOUR) <= TODAY
 
 
@@ -170,9 +170,9 @@ def test_under_one_writer_ages_are_never_overstated_and_log_time_never_goes_back
         last = stored[-1][1]
         if taken_over:
             clock, began = LogClock(last, jumps, ClockReading(TODAY + real + wrong), real, LIMITS), len(stored)
-        if (told := clock.look(TODAY + real + wrong, real)) is not None:
-            jumps = told.jumps
-            assert told.stored_at_us >= last
+        if (record := clock.look(TODAY + real + wrong, real)) is not None:
+            jumps = record.jumps
+            assert record.stored_at_us >= last
         now = clock.now_us(real)
         assert now >= last
         stored.append((real, now))

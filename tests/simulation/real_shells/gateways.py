@@ -17,7 +17,7 @@ from trilogue.actors.index.disk_index import DiskIndex
 from trilogue.actors.protocol import ids
 from trilogue.actors.protocol.format.records import NO_PROPERTIES
 from trilogue.actors.protocol.sequencing import mutations, sequencer
-from trilogue.actors.session import actor
+from trilogue.actors.session import mutation_requests as session_mutations
 from trilogue.actors.session.readers import Readers
 from trilogue.client import Client, Limits
 from trilogue.client.direct import mutation_requests
@@ -131,7 +131,7 @@ GATEWAY_BUGS = {
         "producer_id_of",
         lambda name, producer, _: ids.producer_id_of(name, producer, 0),
     ),
-    "a lost response causes a duplicate": (actor, "resolve_duplicate", lambda _mutation, duplicate, _original: duplicate),
+    "a lost response causes a duplicate": (session_mutations, "resolve_duplicate", lambda _, duplicate, __: duplicate),
     "readers are not notified of revisions": (Readers, "changed", lambda *_: None),
 }
 

@@ -1011,7 +1011,7 @@ OWN: dict[str, Bug] = {
         50,
     ),
     "leaps_are_time": Bug(
-        "clock jumps count towards the age of messages and keys", [(LogClock, "_add_leap", lambda *_: None)], "clocks", 200
+        "clock jumps count towards the age of messages and keys", [(LogClock, "_add_jump", lambda *_: None)], "clocks", 200
     ),
     "key_twice_in_a_run": Bug(
         "two messages of one run may have the same new key", [(sequencer, "new_upto", _each_key_alone)], "keys", 50

@@ -200,13 +200,18 @@ def start_private() -> RayRun:
     needs_token = enable_token()
     if not _has_place_for_token():
         os.environ.setdefault("RAY_AUTH_TOKEN", secrets.token_hex(32))
-    options: dict[str, Any] = {**DRIVER_OPTIONS, "_node_ip_address": "127.0.0.1", "_temp_dir": str(temp_dir)}
+    options: dict[str, Any] = {
+        **DRIVER_OPTIONS,
+        "address": "local",
+        "_node_ip_address": "127.0.0.1",
+        "_temp_dir": str(temp_dir),
+    }
     with environment_of(OWN_RAY_ENVIRONMENT), keep_sigterm_handler():
         import ray
 
         try:
             with without_unused_processes():
-                context: Any = ray.init("local", include_dashboard=False, object_store_memory=OBJECT_STORE_BYTES, **options)
+                context: Any = ray.init(include_dashboard=False, object_store_memory=OBJECT_STORE_BYTES, **options)
             if needs_token:
                 check_token()
         except BaseException as error:

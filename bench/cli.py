@@ -357,9 +357,9 @@ def _run(
 
     state = "nothing was written" + ("" if address is not None else ", and the measured system has been stopped")
     with Progress() as progress, reporting_interruption("measuring", lambda: f"it was {progress.now}; {state}"):
-        where = SystemOptions(address, data, partitions or 1, nodes, store or ())
+        system_options = SystemOptions(address, data, partitions or 1, nodes, store or ())
         function = getattr(importlib.import_module(f"trilogue.bench.{module}"), scenario)
-        outcome = function(Bench(where, seed, progress), **options)
+        outcome = function(Bench(system_options, seed, progress), **options)
     # Write the files first, because printing fails if stdout has been closed.
     if json is not None:
         write_json(outcome.result, json)

@@ -42,6 +42,7 @@ def cpu_percents(progress: Progress, seconds: int, groups: Sequence[Sequence[int
 
 
 def wait(progress: Progress, seconds: int, what: str) -> None:
+    """Sleep while showing the phase `what`."""
     for second in range(seconds):
         progress.phase(what, second, seconds)
         time.sleep(1.0)

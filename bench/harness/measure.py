@@ -71,13 +71,13 @@ class MeasuredRun(Generic[ReportType]):
 class Bench:
     """The arguments common to all scenarios: where to measure, the workload seed, and the progress display."""
 
-    where: SystemOptions
+    options: SystemOptions
     seed: int
     progress: Progress
 
     def system(self) -> contextlib.AbstractContextManager[MeasuredSystem]:
         """Return a context manager that provides the system to measure."""
-        return running_system(self.where, self.progress)
+        return running_system(self.options, self.progress)
 
     def baseline(self, directory: Path, part_s: float = limits.FLOOR_PART_S) -> HardwareBaseline:
         """Measure the hardware baseline on the disk that holds `directory`."""

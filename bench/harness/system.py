@@ -108,27 +108,27 @@ def pids_by_role(status: Status) -> dict[str, list[int]]:
 
 
 @contextlib.contextmanager
-def running_system(where: SystemOptions, progress: Progress) -> Iterator[MeasuredSystem]:
+def running_system(options: SystemOptions, progress: Progress) -> Iterator[MeasuredSystem]:
     """Yield the system to measure. If it was started here, it is stopped and its files are removed on exit."""
-    with scratch_directory(where) as directory:
-        if where.address is not None:
-            yield _existing_system(where.address, directory)
+    with scratch_directory(options) as directory:
+        if options.address is not None:
+            yield _existing_system(options.address, directory)
             return
         from trilogue.cluster import launch
 
         progress.phase("starting the system")
         data = directory / "data"
-        urls = _store_urls(where.stores, data)
+        urls = _store_urls(options.stores, data)
         with (
             contextlib.redirect_stdout(io.StringIO()),  # Ray prints a long notice for each worker that starts or dies
-            _removed_from_redis(where.stores, data),
-            launch(partitions=where.partitions, copies=limits.COPIES, stores=urls, data=data) as cluster,
+            _removed_from_redis(options.stores, data),
+            launch(partitions=options.partitions, copies=limits.COPIES, stores=urls, data=data) as cluster,
         ):
             status = cluster.status()
             yield MeasuredSystem(
                 target=LoadTarget(cluster.address, cluster.token, limits.COPIES, pids_by_role(status)),
-                partitions=where.partitions,
-                nodes=where.nodes,
+                partitions=options.partitions,
+                nodes=options.nodes,
                 scratch=directory,
                 status=cluster.status,
                 on_redis=tuple(one["name"] for one in status["stores"] if one["url"]),
@@ -179,13 +179,13 @@ def _existing_system(address: str, scratch: Path) -> MeasuredSystem:
 
 
 @contextlib.contextmanager
-def scratch_directory(where: SystemOptions) -> Iterator[Path]:
-    """Yield a temporary directory under `where.data`, or next to the default data directory.
+def scratch_directory(options: SystemOptions) -> Iterator[Path]:
+    """Yield a temporary directory under `options.data`, or next to the default data directory.
 
     Raises `DirectoryUnusable` if it cannot be created or is on an in-memory file system, where fdatasync has no effect.
     """
     check_platform()
-    base = absolute_data_path(where.data) if where.data is not None else data_home()
+    base = absolute_data_path(options.data) if options.data is not None else data_home()
     made = [path for path in (base, *base.parents) if not path.exists()]
     directory = base / f"bench-{secrets.token_hex(4)}"
     try:
@@ -224,17 +224,17 @@ def _remove_leftovers(base: Path) -> None:
 
 
 @contextlib.contextmanager
-def ray_nodes(where: SystemOptions, progress: Progress) -> Iterator[None]:
-    """Run the simulated Ray nodes that all systems in the block share, if `where.nodes` is more than 1.
+def ray_nodes(options: SystemOptions, progress: Progress) -> Iterator[None]:
+    """Run the simulated Ray nodes that all systems in the block share, if `options.nodes` is more than 1.
 
     They are started only once, because a process keeps its first Ray cluster's token and cannot join a second cluster.
     """
-    if where.nodes == 1:
+    if options.nodes == 1:
         yield
         return
-    with scratch_directory(where) as directory:
-        progress.phase(f"starting {where.nodes} Ray nodes")
-        with simulated_nodes(where.nodes, directory):
+    with scratch_directory(options) as directory:
+        progress.phase(f"starting {options.nodes} Ray nodes")
+        with simulated_nodes(options.nodes, directory):
             yield
 
 
@@ -329,10 +329,10 @@ class RestartableSystem:
 
 
 @contextlib.contextmanager
-def restartable_system(where: SystemOptions, progress: Progress) -> Iterator[RestartableSystem]:
+def restartable_system(options: SystemOptions, progress: Progress) -> Iterator[RestartableSystem]:
     """Yield a system that is not started yet, and stop it on exit."""
-    with scratch_directory(where) as directory:
-        system = RestartableSystem(directory, where.partitions)
+    with scratch_directory(options) as directory:
+        system = RestartableSystem(directory, options.partitions)
         try:
             yield system
         finally:

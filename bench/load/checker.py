@@ -59,12 +59,9 @@ class Acks:
         self.verdict = Verdict()
         self._workload, self._copies = workload, copies
 
-    def __len__(self) -> int:
-        return len(self.seqs)
-
     def add(self, acks: Sequence[Ack]) -> None:
         """Record the acks of the next messages, in submission order."""
-        first = len(self)
+        first = len(self.seqs)
         for ack, session, sender in zip(acks, *self._workload.addressing(first, first + len(acks)), strict=True):
             if ack.session != session or ack.sender != sender:
                 self.verdict.found("lost", f"{session}: the ack names session {ack.session} and sender {ack.sender}")

@@ -226,7 +226,7 @@ def cpu_by_partitions(rows: Sequence[BenchResult]) -> Panel:
             drawn = axes.bar(names, heights, bottom=below, width=0.62, color=ROLE_COLOURS[role], label=role)
             axes.bar_label(drawn, [f"{each:.1f}" for each in heights], label_type="center", color="white", fontsize=9)
             below = upto
-        _totals(axes, below, "{:.1f}")
+        _label_heights(axes, below, "{:.1f}")
         axes.set(title="CPU time per message", xlabel="partitions", ylabel="µs per message, all processes of the role")
         _legend(axes)
 
@@ -239,15 +239,14 @@ def rate_by_partitions(rows: Sequence[BenchResult]) -> Panel:
     def draw(axes: Axes) -> None:
         rates = [row.messages_per_s / 1000 for row in rows]
         axes.bar([str(row.own["partitions"]) for row in rows], rates, width=0.62, color=BLUE)
-        _totals(axes, rates, "{:.0f}")
+        _label_heights(axes, rates, "{:.0f}")
         title = f"Rate, all on the same {rows[0].machine['cores']} cores"
         axes.set(title=title, xlabel="partitions", ylabel="thousand messages/s")
 
     return draw
 
 
-def _totals(axes: Axes, heights: Sequence[float], form: str) -> None:
-    """Label each column with its height."""
+def _label_heights(axes: Axes, heights: Sequence[float], form: str) -> None:
     for position, height in enumerate(heights):
         axes.annotate(form.format(height), (position, height), (0, 4), textcoords="offset points", ha="center", weight="bold")
     axes.set_ylim(0, max(heights) * 1.12 or 1)

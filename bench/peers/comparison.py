@@ -41,7 +41,7 @@ def peers(
         raise Unavailable("; ".join(line for advice in missing.values() for line in advice))
     shapes = [shape for shape in SHAPES if shape.name in workloads]
     results, failures = list[SystemResult](), dict[str, str]()
-    with scratch_directory(bench.where) as scratch:
+    with scratch_directory(bench.options) as scratch:
         floor = bench.baseline(scratch)
         for peer in chosen:
             # A system with a single configuration runs it whichever is chosen.
@@ -71,7 +71,7 @@ def _measure(
     bench.progress.phase("starting the system")
     measurements = {}
     with ExitStack() as stack:
-        directory = stack.enter_context(scratch_directory(bench.where))
+        directory = stack.enter_context(scratch_directory(bench.options))
         deployment = stack.enter_context(peer.deploy(directory, configuration, bench.progress))
         trial = Trial(stack, deployment.endpoint, deployment.pids, bench.progress, seed=bench.seed)
         trial.run(WARM_UP, warm_up_s)

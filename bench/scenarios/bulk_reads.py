@@ -31,7 +31,7 @@ def export(bench: Bench, *, messages: int, sessions: int, body_bytes: int) -> Be
     with bench.system() as system, tempfile.TemporaryDirectory(dir=system.scratch, prefix="export-") as directory:
         workload = in_rounds(messages // sessions, sessions, body_bytes, bench.seed, system.prefix)
         filled = bench.run(send_all, system.target, workload, is_read_back=False)
-        by_name = bench.where.address is not None
+        by_name = bench.options.address is not None
         run = bench.measure(system, settings, export_all, workload, directory, by_name=by_name)
     report = run.report
     report.verdict.add(filled.verdict)

@@ -15,7 +15,7 @@ from trilogue.bench.output.report import BenchOutcome
 
 def floor(bench: Bench) -> BenchOutcome:
     """Measure only the hardware baseline."""
-    with scratch_directory(bench.where) as directory:
+    with scratch_directory(bench.options) as directory:
         measured, machine = bench.baseline(directory, limits.FLOOR_ALONE_S), machine_facts(directory)
     small_ns = np.array(measured.small_frames_ns)
     report = Report(

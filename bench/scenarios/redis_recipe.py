@@ -35,7 +35,7 @@ def redis_recipe(
         )
     progress, warm_up, singles = bench.progress, warm_up_count(messages), min(limits.SINGLE_MESSAGES, messages)
     workload = at_random(warm_up + messages + singles, sessions, body_bytes, bench.seed)
-    with scratch_directory(bench.where) as directory:
+    with scratch_directory(bench.options) as directory:
         before = bench.baseline(directory)
         with _redis_servers(binary, directory, wait) as servers:
             url, version = servers[0].url, _version(servers[0])

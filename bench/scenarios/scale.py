@@ -28,13 +28,13 @@ def scale(bench: Bench, *, counts: Sequence[int], messages: int, sessions: int) 
     warm_up = warm_up_count(messages)
     workload = at_random(warm_up + messages, sessions, BODY_BYTES, bench.seed)
     runs: list[MeasuredRun[Report]] = []
-    with ray_nodes(bench.where, bench.progress):
+    with ray_nodes(bench.options, bench.progress):
         for count in counts:
             bench.progress.about = f"{counted(count, 'partition')}: "
-            with running_system(replace(bench.where, partitions=count), bench.progress) as system:
+            with running_system(replace(bench.options, partitions=count), bench.progress) as system:
                 runs.append(bench.measure(system, settings, send_all, workload, warm_up=warm_up, burst_messages=burst))
     bench.progress.about = ""
-    rows = [run.result("scale", partitions=count, nodes=bench.where.nodes) for run, count in zip(runs, counts, strict=True)]
+    rows = [run.result("scale", partitions=count, nodes=bench.options.nodes) for run, count in zip(runs, counts, strict=True)]
     total = _merged(runs, {"partitions": ",".join(map(str, counts)), "messages_each": messages})
     result = replace(total.result("scale"), rows=rows)
     first, last = rows[0].cpu_us_per_message.total, rows[-1].cpu_us_per_message.total
@@ -48,7 +48,6 @@ def scale(bench: Bench, *, counts: Sequence[int], messages: int, sessions: int) 
 
 
 def _merged(runs: Sequence[MeasuredRun[Report]], settings: Mapping[str, Any]) -> MeasuredRun[Report]:
-    """Merge the runs into one, with their totals and all their timed acks."""
     verdict, floor, cpu_s = Verdict(), runs[0].floor, dict[str, float | None]()
     for run in runs:
         verdict.add(run.report.verdict)

@@ -34,7 +34,7 @@ def sessions(bench: Bench, *, sessions: int, body_bytes: int) -> BenchOutcome:
     more = replace(workload, order=np.concatenate([workload.order, drawn[cold_count : 2 * cold_count]]))
     settings = {"sessions": sessions, "messages_each": each, "body_bytes": body_bytes, "outbox": "memory", "seed": bench.seed}
     progress = bench.progress
-    with restartable_system(bench.where, progress) as restartable:
+    with restartable_system(bench.options, progress) as restartable:
         progress.phase("starting the system")
         system = restartable.up()
         bench.run(first_ack, system.target)

@@ -176,7 +176,7 @@ async def fan_out(
                 results = await pool.results()
             await load.checked_acks()
             delivery_s = (max(one.last_ns for one in results) - load.began_ns) / 1e9
-            return _delivered(load, pool, results, (messages - warm_up) * readers, delivery_s)
+            return _delivery_report(load, pool, results, (messages - warm_up) * readers, delivery_s)
 
 
 async def catch_up(parent: Parent, target: LoadTarget, workload: Workload, *, per_s: int) -> DeliveryReport:
@@ -205,14 +205,13 @@ async def catch_up(parent: Parent, target: LoadTarget, workload: Workload, *, pe
             pool.request_stop()
             results = await pool.results()
         await load.checked_acks()
-        report = _delivered(load, pool, results, behind, load.seconds)
+        report = _delivery_report(load, pool, results, behind, load.seconds)
         return replace(report, messages=workload.messages, behind_messages_max=behind, alone_ns=alone_ns)
 
 
-def _delivered(
+def _delivery_report(
     load: ClientLoad, pool: ReaderPool, results: list[ReaderResult], deliveries: int, delivery_s: float
 ) -> DeliveryReport:
-    """Combine the writer's and the readers' results into one report."""
     for number, one in enumerate(results):
         load.verdict.add(one.verdict)
         if missing := sum(load.submitted - got for got in one.got):

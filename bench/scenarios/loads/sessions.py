@@ -67,10 +67,8 @@ async def access_cold_sessions(
             names = workload.names[first : first + limits.HEADS_SESSIONS].tolist()
             heads = await client.heads(names)
             for name, messages in zip(names, held[first:], strict=False):
-                if heads[name] != messages:
-                    verdict.found(
-                        "lost" if heads[name] < messages else "duplicated", f"{name} is at {heads[name]}, not {messages}"
-                    )
+                if (head := heads[name]) != messages:
+                    verdict.found("lost" if head < messages else "duplicated", f"{name} is at {head}, not {messages}")
             parent.done += len(names)
         parent.enter("reading back")
         sessions = [*to_read, *to_send, *also]

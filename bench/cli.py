@@ -86,7 +86,7 @@ COMMON_OPTIONS = [
         ("plot", Annotated[Path | None, _file("Plot the result to a .png or .svg file.")], None),
     )
 ]
-Overrides = dict[str, object]
+Overrides = dict[str, Any]
 Declaration = Callable[..., Overrides | None]
 
 

@@ -63,8 +63,9 @@ class MeasuredRun(Generic[ReportType]):
 
     def outcome(self, result: BenchResult, summary: str, **presentation: Any) -> BenchOutcome:
         """Return the outcome to print and plot. `presentation` sets further fields of `BenchOutcome`."""
-        verified = {"read": f"{counted(result.messages, 'message')} read back", "examples": self.report.verdict.examples}
-        return BenchOutcome(result=result, summary=summary, **verified | presentation)
+        presentation.setdefault("read", f"{counted(result.messages, 'message')} read back")
+        presentation.setdefault("examples", self.report.verdict.examples)
+        return BenchOutcome(result=result, summary=summary, **presentation)
 
 
 @dataclass(frozen=True, slots=True)

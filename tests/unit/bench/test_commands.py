@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import subprocess
 from collections.abc import Callable
 from contextlib import nullcontext
 from pathlib import Path
@@ -12,15 +13,18 @@ from typing import Any
 import numpy as np
 import pytest
 from rich.console import Console
+from typer.main import get_group
 
 from trilogue.actors.protocol.errors import DirectoryUnusable, Unavailable
 from trilogue.actors.runtime.locks import lock_directory
 from trilogue.bench import limits
+from trilogue.bench.cli import app
 from trilogue.bench.harness import system
 from trilogue.bench.harness.measure import Bench
 from trilogue.bench.harness.system import SCRATCH_MARK, MeasuredSystem, SystemOptions, pids_by_role, scratch_directory
 from trilogue.bench.load.checker import Verdict
 from trilogue.bench.load.driver import Report
+from trilogue.bench.load.machine import commit
 from trilogue.bench.output import plots
 from trilogue.bench.output.report import BaselineFigures, BenchOutcome, BenchResult, CpuUs, Latency, show, spread, write_json
 from trilogue.bench.scenarios import floor, redis_recipe
@@ -93,6 +97,26 @@ def test_missing_redis_server_prints_install_advice(
     monkeypatch.setattr(redis_recipe, "find_server", lambda: None)
     assert run(["bench", "redis-recipe"]) == 1
     assert "make servers" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("command", get_group(app).commands)
+def test_each_command_reaches_its_scenario_with_options_that_it_accepts(command, monkeypatch, capsys, tmp_path):
+    def refuse():
+        raise Unavailable("the scenario asked for a directory")
+
+    monkeypatch.setattr(system, "check_platform", refuse)
+    monkeypatch.setenv("REDIS_SERVER", "redis-server")
+    conversation = tmp_path / "conversation.jsonl"
+    conversation.write_text('{"session": "room", "sender": "alice", "sent_at": 0, "text": "hello"}')
+    assert run(["bench", command, *([str(conversation)] if command == "replay" else [])]) == 1
+    assert "the scenario asked for a directory" in capsys.readouterr().err
+
+
+def test_result_names_the_commit_of_a_checkout():
+    described = subprocess.run(["git", "describe", "--always", "--tags"], cwd=Path(__file__).parent, capture_output=True)
+    if described.returncode:
+        pytest.skip("this is not a git checkout")
+    assert commit().removesuffix("-dirty") == described.stdout.decode().strip()
 
 
 # ------------------------------------------------------------------ directories and systems

@@ -9,12 +9,12 @@ import pytest
 from trilogue.bench.scenarios.loads.redis_recipe import AT_RANDOM, CLAIMED, SenderReports, StreamEntry, losses, unexplained
 
 
-def reports(reports: str, killed_at: Sequence[tuple[int, str]] = ()) -> SenderReports:
-    heard = SenderReports(killed_at=list(killed_at))
+def parse_reports(reports: str, killed_at: Sequence[tuple[int, str]] = ()) -> SenderReports:
+    recorded = SenderReports(killed_at=list(killed_at))
     for report in reports.split(", "):
         kind, n = report.split()
-        heard.record((kind, int(n)))
-    return heard
+        recorded.record((kind, int(n)))
+    return recorded
 
 
 def bodies(numbers: Sequence[int]) -> list[bytes]:
@@ -22,18 +22,18 @@ def bodies(numbers: Sequence[int]) -> list[bytes]:
 
 
 def test_crash_losses_are_counted_from_the_stream_contents() -> None:
-    heard = reports(
+    recorded = parse_reports(
         "submitted 1, stored 1, submitted 2, halted 2, "  # lost to a targeted kill
         "submitted 2, duplicate 2, submitted 3, "  # lost to a random kill after its INCR
         "submitted 3, duplicate 3, submitted 4, submitted 4, duplicate 4",  # killed after its XADD: not lost
         [(2, CLAIMED), (3, AT_RANDOM), (4, AT_RANDOM)],
     )
     entries = [StreamEntry(1, 1, b"body 1"), StreamEntry(3, 4, b"body 4")]
-    assert losses(heard, entries, numbered_upto=3, claimed={1, 2, 3, 4}) == {
+    assert losses(recorded, entries, numbered_upto=3, claimed={1, 2, 3, 4}) == {
         "kills": 3, "kills_between": 1, "messages": 4, "told_duplicate": 3, "lost_for_good": 2, "lost_between": 1, "holes": 1,
     }  # fmt: skip
-    assert unexplained(heard, entries, {1, 2, 3, 4}, bodies) == []
-    assert heard.responded_upto == heard.submitted_upto == 4
+    assert unexplained(recorded, entries, {1, 2, 3, 4}, bodies) == []
+    assert recorded.responded_upto == recorded.submitted_upto == 4
 
 
 @pytest.mark.parametrize(
@@ -49,5 +49,5 @@ def test_crash_losses_are_counted_from_the_stream_contents() -> None:
 def test_anomalies_that_a_sender_crash_cannot_explain_are_reported(
     reports: str, entries: list[StreamEntry], claimed: set[int], named: str
 ) -> None:
-    (wrong,) = unexplained(reports(reports), entries, claimed, bodies)
+    (wrong,) = unexplained(parse_reports(reports), entries, claimed, bodies)
     assert named in wrong

@@ -16,7 +16,7 @@ from trilogue.actors.protocol.ids import partition_of
 from trilogue.bench import limits
 from trilogue.bench.load.workload import at_random, conversation_workload, in_rounds, over_partitions, read_conversation
 
-CONVERSATION = Path(__file__).parent.parent / "data" / "conversation.jsonl"
+CONVERSATION = Path(__file__).parents[2] / "data" / "conversation.jsonl"
 GOOD = {"session": "room", "sender": "Amélie", "sent_at": 1, "text": "hello ☕"}
 
 

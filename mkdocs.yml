@@ -1,0 +1,97 @@
+# The manual's site. `make docs` builds it into site/, and `.venv/bin/mkdocs serve` previews it.
+site_name: trilogue
+site_description: A replicated message log with durable actors, on Ray
+use_directory_urls: false
+exclude_docs: |
+  *.py
+  __pycache__/
+hooks: [docs/hook.py]
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+# The pages load nothing from other hosts. Web fonts, `repo_url`, Mermaid and the `offline` plugin would each change that.
+theme:
+  name: material
+  font: false
+  features: [content.code.copy, navigation.sections, navigation.footer, search.highlight]
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+      toggle: { icon: material/weather-night, name: Switch to dark mode }
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+      toggle: { icon: material/weather-sunny, name: Switch to light mode }
+extra_css: [style.css]
+
+markdown_extensions:
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc:
+      permalink: true
+      toc_depth: 3
+      slugify: !!python/object/apply:pymdownx.slugs.slugify { kwds: { case: lower } }  # The same anchors as on GitHub.
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          options:
+            docstring_section_style: list
+            filters: ["!^_"]
+            group_by_category: false
+            inherited_members: true
+            line_length: 88
+            members_order: source
+            merge_init_into_class: true
+            separate_signature: true
+            show_bases: false
+            show_if_no_docstring: true
+            show_root_full_path: false
+            show_root_heading: true
+            show_signature_annotations: true
+            show_source: false
+
+nav:
+  - Overview: index.md
+  - Installation: install.md
+  - Comparison: comparison.md
+  - Programming:
+      - Python client: guide.md
+      - Handlers: handlers.md
+      - Handler examples: examples.md
+      - State and steps: state.md
+      - Agents: agents.md
+      - HTTP gateway: http.md
+      - Guarantees: guarantees.md
+  - Operating:
+      - Operations: operations.md
+      - Sizing: sizing.md
+      - Monitoring: watching.md
+      - Security: security.md
+      - Benchmarks: benchmarks.md
+  - Reference:
+      - Client: reference/client.md
+      - SyncClient: reference/sync-client.md
+      - App and Context: reference/app.md
+      - launch and read_sessions: reference/cluster.md
+      - Agent adapters: reference/agents.md
+      - Gateway: reference/gateway.md
+      - Command line: reference/cli.md
+      - Errors: reference/errors.md
+      - Settings: reference/settings.md
+      - Environment variables: reference/environment.md
+      - Formats: formats.md
+      - Glossary: glossary.md
+  - Project:
+      - Architecture: architecture.md
+      - Design decisions: decisions.md
+      - Contributing: contributing.md
+      - Tests: tests.md
+      - Planted bugs: planted-bugs.md
+      - Reporting a vulnerability: reporting.md
+      - Changelog: changelog.md

@@ -17,7 +17,7 @@ from trilogue.actors.protocol import errors
 
 ROOT = Path(__file__).resolve().parents[2]
 FOLDERS = ("actors", "client", "cluster", "bench")
-DOCUMENTS = [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md"), ROOT / "tests" / "README.md"]
+DOCUMENTS = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("tests/**/README.md")]
 
 CLIENT_NAMES = {
     "Rights",

@@ -1,0 +1,77 @@
+"""Check that ARCHITECTURE.md and the reference pages match the source. `make docs` checks the generated references."""
+
+from __future__ import annotations
+
+import ast
+import importlib
+import re
+from collections import defaultdict
+from collections.abc import Iterator
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+MODULES = [path for folder in ("actors", "client", "cluster", "bench") for path in (ROOT / folder).rglob("*.py")]
+ARCHITECTURE = re.sub(r"```.*?```", "", (ROOT / "ARCHITECTURE.md").read_text(), flags=re.DOTALL)
+REFERENCE = ROOT / "docs" / "reference"
+
+
+def names_in(scope: ast.Module | ast.ClassDef) -> Iterator[str]:
+    """Yield the names that a module or class defines, including the attributes that its methods assign."""
+    for node in scope.body:
+        if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
+            yield node.name
+        for part in ast.walk(node):
+            if isinstance(getattr(part, "ctx", None), ast.Store):
+                if isinstance(part, ast.Name) and isinstance(node, ast.Assign | ast.AnnAssign):
+                    yield part.id
+                elif isinstance(part, ast.Attribute) and isinstance(scope, ast.ClassDef):
+                    yield part.attr
+
+
+@cache
+def definitions() -> dict[str, set[str]]:
+    """Map each `name` and `Class.member` in the source to the files that define it."""
+    files = defaultdict(set)
+    for path in MODULES:
+        module = ast.parse(path.read_text())
+        names = list(names_in(module))
+        for cls in (node for node in module.body if isinstance(node, ast.ClassDef)):
+            names += [f"{cls.name}.{member}" for member in names_in(cls)]
+        for name in names:
+            files[name].add(str(path.relative_to(ROOT)))
+    return dict(files)
+
+
+def test_every_name_in_the_architecture_is_defined():
+    names = {name for name in re.findall(r"`([^`]+)`", ARCHITECTURE) if re.fullmatch(r"\w+|_?[A-Z]\w+\.\w+", name)}
+    names -= {"simulation"}  # A folder in the table of faults.
+    assert "Sequencer.submit" in names
+    assert sorted(name for name in names if not {name, f"MessageType.{name}"} & definitions().keys()) == []
+
+
+def test_a_name_in_the_architecture_is_defined_in_the_file_that_follows_it():
+    pairs = re.findall(r"`([\w.]+)`\s+\(`([\w/]+\.py)`\)", ARCHITECTURE)
+    assert len(pairs) > 20
+    assert [(name, path, definitions().get(name)) for name, path in pairs if path not in definitions().get(name, ())] == []
+
+
+def test_the_folder_map_lists_exactly_the_source_folders():
+    listed = set(re.findall(r"^\| `([\w/]+)/` \|", ARCHITECTURE, re.MULTILINE))
+    assert listed == {str(path.parent.relative_to(ROOT)) for path in MODULES}
+
+
+def test_the_reference_lists_exactly_the_environment_variables_of_the_source():
+    in_source = {name for path in MODULES for name in re.findall(r"\bTRILOGUE_[A-Z_]+", path.read_text())}
+    assert set(re.findall(r"^\| `(TRILOGUE_\w+)`", (REFERENCE / "environment.md").read_text(), re.MULTILINE)) == in_source
+
+
+@pytest.mark.parametrize("package", ["trilogue.client", "trilogue.cluster", "trilogue.cluster.gateway"])
+def test_the_reference_has_every_exported_name(package):
+    module = importlib.import_module(package)
+    pages = "".join(path.read_text() for path in REFERENCE.glob("*.md"))
+    missing = {name for name in module.__all__ if f"::: {package}.{name}\n" not in pages}
+    errors = importlib.import_module("trilogue.actors.protocol.errors")
+    assert missing <= {"Limits", "DEFAULT_LIMITS", *vars(errors)}  # These have generated pages.

@@ -29,7 +29,7 @@ def test_crash_losses_are_counted_from_the_stream_contents() -> None:
         [(2, CLAIMED), (3, AT_RANDOM), (4, AT_RANDOM)],
     )
     entries = [StreamEntry(1, 1, b"body 1"), StreamEntry(3, 4, b"body 4")]
-    assert losses(recorded, entries, numbered_upto=3, claimed={1, 2, 3, 4}) == {
+    assert losses(recorded, entries, last_seq=3, claimed={1, 2, 3, 4}) == {
         "kills": 3, "kills_between": 1, "messages": 4, "told_duplicate": 3, "lost_for_good": 2, "lost_between": 1, "holes": 1,
     }  # fmt: skip
     assert unexplained(recorded, entries, {1, 2, 3, 4}, bodies) == []

@@ -69,7 +69,11 @@ def test_advice_names_the_checkout_if_trilogue_has_no_package_metadata(monkeypat
 @pytest.mark.parametrize(
     ("missing", "program", "extra"),
     [
-        ("uvicorn", "from trilogue.cluster.admin.gateway_launcher import wish_of; wish_of('4437', None, None)", "http"),
+        (
+            "uvicorn",
+            "from trilogue.cluster.admin.gateway_launcher import parse_gateway_options as parse; parse('4437', None, None)",
+            "http",
+        ),
         ("ray", "from trilogue.cluster import read_sessions; read_sessions()", "data"),
         ("langchain_core", "import trilogue.client.agents.langgraph", "agents"),
     ],

@@ -92,14 +92,14 @@ class Rights:
         """Return why the principal may not write to `session` as `sender`, or "" if it may."""
         return self._refusal("write", [session]) or self._sender_refusal(sender)
 
-    def relay_refusal(self, mutation: Mutation, sender: str) -> str:
+    def relay_refusal(self, relay: Mutation, sender: str) -> str:
         """Return why the mutation is forbidden, or "" if allowed. The SessionActor checks who owns a replaced message."""
-        session = mutation.session
-        if mutation.action == LOOK:
+        session = relay.session
+        if relay.action == LOOK:
             return self._refusal("read", [session])
-        if mutation.action == DELETE or (mutation.action == REPLACE and mutation.of_anyone):
+        if relay.action == DELETE or (relay.action == REPLACE and relay.of_anyone):
             return self._refusal("trim", [session]) or self._sender_refusal(sender)
-        return self.write_refusal(session, sender) or (self._refusal("trim", [session]) if mutation.closes else "")
+        return self.write_refusal(session, sender) or (self._refusal("trim", [session]) if relay.closes else "")
 
     def may(self, what: str) -> Callable[[str], object]:
         """Return a predicate that tests whether the principal may "read", "write" or "trim" (`what`) a given session."""

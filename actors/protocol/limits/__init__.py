@@ -13,7 +13,7 @@ from typing import Final
 from trilogue.actors.protocol.deprecation import warn_deprecated
 from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.limits.constraints import CONSTRAINTS
-from trilogue.actors.protocol.limits.fields import DeprecatedDefault, LimitFields
+from trilogue.actors.protocol.limits.fields import DeprecatedDefault, _LimitFields
 from trilogue.actors.protocol.limits.units import KIB as KIB
 from trilogue.actors.protocol.limits.units import MIB as MIB
 
@@ -53,7 +53,7 @@ WORKERS_MAX = 1_024  # per handler group
 
 
 @dataclass(frozen=True, slots=True)
-class Limits(LimitFields):
+class Limits(_LimitFields):
     """The limits and timeouts of one process. The defaults are meant for production; tests use smaller values.
 
     Pass fields by name. Their positional order is fixed, so new fields are added at the end. Raises `InvariantBroken` if the

@@ -6,7 +6,7 @@ from trilogue.actors.protocol.limits.units import MIB
 
 
 @dataclass(frozen=True, init=False, repr=False, eq=False)
-class ClientLimits:
+class _ClientLimits:
     __slots__ = ()
 
     # Client submissions

@@ -3,11 +3,11 @@
 from collections.abc import Callable
 from typing import Final
 
-from trilogue.actors.protocol.limits.fields import LimitFields
+from trilogue.actors.protocol.limits.fields import _LimitFields
 from trilogue.actors.protocol.limits.retry_delays import RETRY_MS
 from trilogue.actors.protocol.limits.units import KIB, MIB
 
-CONSTRAINTS: Final[tuple[tuple[str, Callable[[LimitFields], bool]], ...]] = (
+CONSTRAINTS: Final[tuple[tuple[str, Callable[[_LimitFields], bool]], ...]] = (
     ("every limit is positive", lambda x: all(getattr(x, name) > 0 for name in x.__dataclass_fields__)),
     # Sizes
     ("one body fits the outbox", lambda x: x.body_bytes_max < x.outbox_bytes_max),

@@ -6,7 +6,7 @@ from trilogue.actors.protocol.limits.units import KIB
 
 
 @dataclass(frozen=True, init=False, repr=False, eq=False)
-class ControlLimits:
+class _ControlLimits:
     __slots__ = ()
 
     # The metadata quorum (the register)

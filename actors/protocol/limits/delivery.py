@@ -6,7 +6,7 @@ from trilogue.actors.protocol.limits.units import KIB, MIB
 
 
 @dataclass(frozen=True, init=False, repr=False, eq=False)
-class DeliveryLimits:
+class _DeliveryLimits:
     __slots__ = ()
 
     # Reading

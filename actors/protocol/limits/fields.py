@@ -2,13 +2,13 @@
 
 from dataclasses import dataclass, field
 
-from trilogue.actors.protocol.limits.clients import ClientLimits
-from trilogue.actors.protocol.limits.control import ControlLimits
-from trilogue.actors.protocol.limits.delivery import DeliveryLimits
-from trilogue.actors.protocol.limits.gateways import GatewayLimits
-from trilogue.actors.protocol.limits.network import NetworkLimits
-from trilogue.actors.protocol.limits.operations import OperationLimits
-from trilogue.actors.protocol.limits.partitions import PartitionLimits
+from trilogue.actors.protocol.limits.clients import _ClientLimits
+from trilogue.actors.protocol.limits.control import _ControlLimits
+from trilogue.actors.protocol.limits.delivery import _DeliveryLimits
+from trilogue.actors.protocol.limits.gateways import _GatewayLimits
+from trilogue.actors.protocol.limits.network import _NetworkLimits
+from trilogue.actors.protocol.limits.operations import _OperationLimits
+from trilogue.actors.protocol.limits.partitions import _PartitionLimits
 from trilogue.actors.protocol.limits.units import MIB
 
 
@@ -17,7 +17,9 @@ class DeprecatedDefault(int):
 
 
 @dataclass(frozen=True, init=False, repr=False, eq=False)
-class LimitFields(OperationLimits, DeliveryLimits, ControlLimits, GatewayLimits, PartitionLimits, ClientLimits, NetworkLimits):
+class _LimitFields(
+    _OperationLimits, _DeliveryLimits, _ControlLimits, _GatewayLimits, _PartitionLimits, _ClientLimits, _NetworkLimits
+):
     __slots__ = ()  # A dataclass takes the fields of its last base first.
 
     # Gateways

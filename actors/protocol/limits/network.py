@@ -6,7 +6,7 @@ from trilogue.actors.protocol.limits.units import KIB, MIB
 
 
 @dataclass(frozen=True, init=False, repr=False, eq=False)
-class NetworkLimits:
+class _NetworkLimits:
     __slots__ = ()
 
     # Messages

@@ -6,7 +6,7 @@ from trilogue.actors.protocol.limits.units import KIB, MIB
 
 
 @dataclass(frozen=True, init=False, repr=False, eq=False)
-class OperationLimits:
+class _OperationLimits:
     __slots__ = ()
 
     # Datasets and exports: a part is a block of a dataset, or a row group of a Parquet file

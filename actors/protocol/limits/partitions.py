@@ -6,7 +6,7 @@ from trilogue.actors.protocol.limits.units import MIB
 
 
 @dataclass(frozen=True, init=False, repr=False, eq=False)
-class PartitionLimits:
+class _PartitionLimits:
     __slots__ = ()
 
     # Idempotency keys

@@ -345,7 +345,7 @@ def test_join_lists_exactly_the_intervals_that_the_record_credits_to_the_store(
 
 def test_compare_and_set_follows_the_join(driver: Driver) -> None:
     driver.up(D)
-    assert kinds(driver.lost(C)) == ["AskJoin"]
+    assert kinds(driver.lost(C)) == ["SendJoinEffect"]
     asked = WriteRecordEffect(VERSION, driver.record._replace(ranges=(Range(1, ABC), Range(11, (A, B, D)))))
     assert driver.joined(D, 1) == [asked]
     driver.settled()
@@ -396,7 +396,7 @@ def test_frames_that_a_joining_store_already_holds_count_as_confirmed() -> None:
     driver = Driver(tail=TAIL)
     driver.up(D)
     driver.lost(C)
-    assert kinds(driver.joined(D, 1, [*HISTORY, *TAKEN], base=1)) == ["CompareAndSet"]
+    assert kinds(driver.joined(D, 1, [*HISTORY, *TAKEN], base=1)) == ["WriteRecordEffect"]
 
 
 def test_new_range_replaces_a_last_range_without_committed_frames() -> None:
@@ -413,7 +413,7 @@ def test_response_to_an_earlier_join_is_ignored(driver: Driver) -> None:
     driver.lost(D)
     assert asks_join(driver.up(D)) == [(D.key, 2)]
     assert driver.joined(D, 1) == []
-    assert kinds(driver.joined(D, 2)) == ["CompareAndSet"]
+    assert kinds(driver.joined(D, 2)) == ["WriteRecordEffect"]
 
 
 def test_join_response_from_a_disconnected_store_is_ignored(driver: Driver) -> None:
@@ -461,7 +461,7 @@ def test_loss_of_a_remaining_replica_abandons_the_ensemble_change() -> None:
 def test_loss_of_the_departing_replica_does_not_affect_the_ensemble_change() -> None:
     driver = Driver()
     driver.up(D)
-    assert kinds(driver.told(FramesRefusedEvent(C.key, EPOCH, Code.FULL, "no room"))) == ["AskJoin"]
+    assert kinds(driver.told(FramesRefusedEvent(C.key, EPOCH, Code.FULL, "no room"))) == ["SendJoinEffect"]
     assert driver.lost(C) == []
     assert range_of(driver.joined(D, 1)) == Range(11, (A, B, D))
 
@@ -762,7 +762,7 @@ def test_completion_of_an_abandoned_backfill_is_ignored() -> None:
 def test_no_backfill_starts_before_the_tail_is_committed() -> None:
     driver, effects = merging(tail=TAIL)
     assert kinds(effects) == ["SendFrames"] * 3
-    assert kinds(driver.everybody_stored(OWN) + driver.tick(0)) == ["Committed", "Backfill"]
+    assert kinds(driver.everybody_stored(OWN) + driver.tick(0)) == ["FramesCommittedEffect", "Backfill"]
 
 
 def test_no_backfill_starts_while_an_earlier_replica_in_the_ensemble_is_disconnected() -> None:
@@ -824,7 +824,7 @@ def test_ranges_never_merge_over_frames_that_a_replica_lacks() -> None:
     frames = [driver.propose(), driver.propose()]
     driver.everybody_stored(frames[1])
     effects = driver.joined(C, 1, base=1)
-    if "CompareAndSet" in kinds(effects):
+    if "WriteRecordEffect" in kinds(effects):
         assert kinds(driver.settled()) == [], "frames 11 and 12 are not on C's disk"
 
 
@@ -852,7 +852,7 @@ def test_failed_compare_and_set_stops_the_writer() -> None:
 def test_failed_compare_and_set_of_a_merge_stops_the_writer() -> None:
     driver, _ = merging()
     driver.told(BackfillDoneEvent(1, D.key, 1))
-    assert kinds(driver.told(RecordWriteResultEvent(9, "another writer's"))) == ["Ended"]
+    assert kinds(driver.told(RecordWriteResultEvent(9, "another writer's"))) == ["WriterStoppedEffect"]
 
 
 def test_event_for_an_earlier_stage_is_ignored(driver: Driver) -> None:

@@ -11,13 +11,13 @@ class _ClientLimits:
 
     # Client submissions
     submit_bytes_max: int = 1 * MIB  # Size of a submission. One more body makes it 3 MiB, the most that wire version 5 accepts.
-    in_flight_messages_max: int = 16_384
-    in_flight_bytes_max: int = 16 * MIB
-    keyed_run_messages_max: int = 128
-    outbox_messages_max: int = 65_536
-    outbox_bytes_max: int = 64 * MIB
-    outbox_commit_bytes_max: int = 4 * MIB
-    lanes_max: int = 131_072
+    in_flight_messages_max: int = 16_384  # Maximum number of submitted messages without a response, per partition.
+    in_flight_bytes_max: int = 16 * MIB  # Maximum size of the submitted messages without a response, per partition.
+    keyed_run_messages_max: int = 128  # Maximum number of messages in a run with idempotency keys.
+    outbox_messages_max: int = 65_536  # Maximum number of unacknowledged messages in an outbox.
+    outbox_bytes_max: int = 64 * MIB  # Maximum size of the unacknowledged messages in an outbox.
+    outbox_commit_bytes_max: int = 4 * MIB  # Size of the messages that one transaction saves to an outbox file.
+    lanes_max: int = 131_072  # Number of sender queues in an outbox at which idle ones are evicted.
     writes_at_once_max: int = 8  # Concurrent WRITE requests to one partition.
     outbox_tidy_ms: int = 1_000  # Delay before finished messages are deleted from an otherwise idle outbox file.
     settle_ms: int = 1_000  # Time to wait to learn whether an abandoned message was stored, before raising `GivenUp`.
@@ -34,5 +34,5 @@ class _ClientLimits:
     offline_ms: int = 2_000  # Time without reaching any actor before a client considers itself offline.
     where_gap_ms: int = 10  # Minimum interval between a client's location lookups, across all partitions.
     where_next_ms: int = 20  # Time to wait for the first actor in a location lookup before also querying another.
-    where_timeout_ms: int = 2_000
+    where_timeout_ms: int = 2_000  # Timeout for one actor's response to a location lookup.
     questions_kept_ms: int = 5_000  # Idle time before a connection used for queries is closed.

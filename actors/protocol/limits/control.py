@@ -10,13 +10,13 @@ class _ControlLimits:
     __slots__ = ()
 
     # The metadata quorum (the register)
-    register_round_ms: int = 1_000
-    register_wait_ms: int = 10_000
-    register_data_bytes_max: int = 64 * KIB
+    register_round_ms: int = 1_000  # Timeout for one request to a voter.
+    register_wait_ms: int = 10_000  # Timeout for a whole operation, including its retries.
+    register_data_bytes_max: int = 64 * KIB  # Maximum size of one value.
 
     # The Supervisor
-    supervisor_ping_ms: int = 300
-    supervisor_silent_ms: int = 700
+    supervisor_ping_ms: int = 300  # Interval at which a Supervisor pings each actor.
+    supervisor_silent_ms: int = 700  # Heartbeat timeout after which a Supervisor considers an actor dead.
     supervisor_grace_ms: int = 1_000  # Time a newly started Supervisor waits for actors that have not responded yet.
     supervisor_take_ms: int = 5_000  # Timeout for a spare to take over a partition.
     supervisor_again_ms: int = 200  # Delay before a spare is ordered to retry a failed takeover.
@@ -29,8 +29,8 @@ class _ControlLimits:
     register_move_ms: int = 3_000  # Time budget per check for moving the metadata quorum to other stores.
 
     # Failure detection: a peer that was recently late gets a longer heartbeat timeout
-    silence_remembered_ms: int = 10_000
-    silence_longest_ms: int = 5_000
+    silence_remembered_ms: int = 10_000  # Time for which a late heartbeat lengthens the peer's timeout.
+    silence_longest_ms: int = 5_000  # Upper bound on a lengthened heartbeat timeout.
 
     # Work per event loop iteration, during which heartbeats and all other connections wait
     turn_frames_max: int = 128  # Maximum frames handled from one connection per loop iteration.

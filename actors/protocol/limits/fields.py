@@ -1,4 +1,4 @@
-"""Joins the topics' fields. Pickles and positional arguments depend on their order, so new fields go at the end of this file."""
+"""Joins the topics' fields. Pickles and positional arguments depend on their order, so add new fields at the end here."""
 
 from dataclasses import dataclass, field
 
@@ -31,13 +31,13 @@ class _LimitFields(
     http_keys_poll_ms: int = field(default=1_000, kw_only=True)  # Interval at which key files are checked for changes.
     gateway_report_ms: int = field(default=5_000, kw_only=True)  # Interval of a gateway's reports to the Supervisors.
     gateway_listed_ms: int = field(default=600_000, kw_only=True)  # Time a gateway stays listed after its last report.
-    gateways_listed_max: int = field(default=1_024, kw_only=True)
+    gateways_listed_max: int = field(default=1_024, kw_only=True)  # Maximum number of gateways that a Supervisor lists.
 
     # Client submissions
     send_linger_ms: int = field(default=25, kw_only=True)  # Maximum time a busy client delays a message from `send`.
     post_linger_ms: int = field(default=100, kw_only=True)  # Maximum delay while only messages from `post` are waiting.
 
     # Deprecated
-    redis_page_bytes: int = field(default=DeprecatedDefault(2 * MIB), kw_only=True)
-    register_backoff_ms: int = field(default=DeprecatedDefault(10), kw_only=True)
-    register_backoff_longest_ms: int = field(default=DeprecatedDefault(300), kw_only=True)
+    redis_page_bytes: int = field(default=DeprecatedDefault(2 * MIB), kw_only=True)  # Has no effect.
+    register_backoff_ms: int = field(default=DeprecatedDefault(10), kw_only=True)  # Base delay after a failed quorum round.
+    register_backoff_longest_ms: int = field(default=DeprecatedDefault(300), kw_only=True)  # Longest delay between rounds.

@@ -16,7 +16,7 @@ class _GatewayLimits:
     positions_message_sessions_max: int = 512  # Sessions per positions message. JSON may need six bytes per byte of a name.
 
     # Gateways
-    http_connections_max: int = 20_000
+    http_connections_max: int = 20_000  # Maximum number of connections to one gateway. The open file limit may lower it.
     http_head_bytes_max: int = 32 * KIB  # Maximum size of a request line and its headers.
     http_head_ms: int = 10_000  # Timeout for receiving a request line and its headers.
     http_body_ms: int = 30_000  # Timeout for receiving a request body.
@@ -30,6 +30,6 @@ class _GatewayLimits:
     http_tokens_kept_max: int = 16_384  # Number of verified tokens that a gateway caches.
     http_refused_bytes_per_s: int = 16 * MIB  # Rate at which the rest of a refused request body is read and discarded.
     sse_ms: int = 3_600_000  # Lifetime of an SSE stream, after which its reader reconnects.
-    long_poll_ms: int = 20_000
+    long_poll_ms: int = 20_000  # Time for which a long poll waits for new messages.
     sse_comment_ms: int = 15_000  # Interval between keep-alive comments on an SSE stream.
     live_bytes_max: int = 64 * KIB  # Buffer for a followed session's newest messages. The last delivery may exceed it.

@@ -10,15 +10,15 @@ class _NetworkLimits:
     __slots__ = ()
 
     # Messages
-    body_bytes_max: int = 2 * MIB
-    run_messages_max: int = 4096
+    body_bytes_max: int = 2 * MIB  # Maximum size of a message body.
+    run_messages_max: int = 4096  # Maximum number of messages in a run.
 
     # The wire protocol
-    wire_bytes_max: int = 8 * MIB
-    handshake_bytes_max: int = 4 * KIB
-    handshake_timeout_ms: int = 5_000
-    connections_max: int = 4096
-    request_timeout_ms: int = 10_000
+    wire_bytes_max: int = 8 * MIB  # Maximum size of a wire message.
+    handshake_bytes_max: int = 4 * KIB  # Maximum size of a wire message from an unauthenticated peer.
+    handshake_timeout_ms: int = 5_000  # Timeout for connecting, and for the handshake.
+    connections_max: int = 4096  # Maximum number of authenticated connections to one actor.
+    request_timeout_ms: int = 10_000  # Default timeout for a request's response.
     dead_peer_ms: int = 10_000  # Time without a packet from the peer's machine before the kernel closes the connection.
 
     # Access control and rate limits

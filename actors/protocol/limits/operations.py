@@ -10,9 +10,9 @@ class _OperationLimits:
     __slots__ = ()
 
     # Datasets and exports: a part is a block of a dataset, or a row group of a Parquet file
-    part_rows_max: int = 128 * KIB
+    part_rows_max: int = 128 * KIB  # Maximum number of rows in a part.
     part_bytes: int = 16 * MIB  # Target size of the bodies in a part. The last message may exceed it.
-    export_file_rows_max: int = 2 * MIB
+    export_file_rows_max: int = 2 * MIB  # Number of rows at which an export starts a new file.
     export_file_bytes: int = 256 * MIB  # Target size of the bodies in an export file.
     export_file_ranges_max: int = 128 * KIB  # Maximum seq ranges in a file's metadata, which readers limit to 100 MB.
 
@@ -30,8 +30,8 @@ class _OperationLimits:
     ray_welcome_ms: int = 15_000  # Timeout for an existing Ray cluster to accept or reject this process.
     start_lock_wait_ms: int = 30_000  # Time to wait for another start on the same data directory.
     come_back_ms: int = 15_000  # Time to wait for a system whose actors do not respond while its Ray cluster is running.
-    raylet_end_ms: int = 6_000
+    raylet_end_ms: int = 6_000  # Grace period before the raylet is killed on shutdown.
     process_end_ms: int = 500  # Grace period before a Ray process other than the raylet is killed on shutdown.
-    process_kill_ms: int = 10_000
+    process_kill_ms: int = 10_000  # Time to wait for killed processes to exit.
     command_close_ms: int = 200  # Timeout for closing a command's client after its message has timed out.
     second_signal_ms: int = 10_000  # Time after the first signal from which another signal stops a command immediately.

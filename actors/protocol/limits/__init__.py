@@ -1,7 +1,7 @@
 """All limits, timeouts and intervals. Each name includes its unit.
 
-Everything that can grow has a limit. The fields of `Limits` are defined by topic, joined in ``fields``, and checked against each
-other in ``constraints``.
+Everything that can grow has a limit. The fields of `Limits` are defined by topic, joined in ``fields``, and checked against
+each other in ``constraints``.
 """
 
 from __future__ import annotations

@@ -143,7 +143,7 @@ def settings() -> Iterator[str]:
     for field in dataclasses.fields(client.Limits):
         section, explanation = comments[field.name]
         if not explanation:
-            log.info("Limits.%s has no explanation: add a comment on its line, or directly above it", field.name)
+            log.warning("Limits.%s has no explanation: add a comment on its line, or directly above it", field.name)
         default = _quantity(field.name, getattr(client.DEFAULT_LIMITS, field.name))
         sections.setdefault(section, []).append(f"| `{field.name}` | {default} | {_escaped(explanation)} |")
     for section, rows in sections.items():

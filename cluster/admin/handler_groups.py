@@ -35,7 +35,6 @@ def load_group(target: str) -> Group:
 
 
 async def _groups(client: Client, only: str | None) -> list[str]:
-    """Return all group names, or just `only` if it is given."""
     groups = await operating.groups(client)
     if only is not None and only not in groups:
         raise UsageError(f"there is no group {only!r}; existing groups: {', '.join(groups) or 'none'}")

@@ -67,7 +67,6 @@ def advice_without_ack(system: LocatedSystem, session: str, outbox: Path | None)
 
 
 async def _explain_timeout(system: LocatedSystem, session: str) -> str:
-    """Explain from the system's status why the session's partition does not respond."""
     try:
         status = await gather(system)
     except TrilogueError as error:

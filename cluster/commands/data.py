@@ -179,7 +179,6 @@ def rescue(
 
 
 def _print_plan(facts: RescueFacts) -> None:
-    """Print the rescue plan and its risk of data loss, for the operator to confirm."""
     from trilogue.cluster.admin.rescue import describe_possible_loss
 
     voters, votes = ", ".join(facts.voter_set.acceptors), ", ".join(facts.votes) or "none"

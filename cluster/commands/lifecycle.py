@@ -137,7 +137,6 @@ def up(
 
 
 def _print_started(result: UpResult) -> None:
-    """Print what is running, where, and which commands to try next."""
     system, data, changes = result.run, ("--data", result.run.data), result.changed.items()
     stores, sessions = (sum(name.startswith(prefix) for name in system.actors) for prefix in ("store-", "session-"))
     print_lines(

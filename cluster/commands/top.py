@@ -108,7 +108,6 @@ def _table(widths: dict[str, int]) -> Table:
 
 
 def _graphs(history: Sequence[ActorActivity], width: int) -> Iterator[Text | str]:
-    """Yield the throughput graph, the p50 and p99 latencies, and the p99 graph."""
     shown = [*history][-width:]
     yield _graph([one.in_per_s for one in shown], width, "cyan")
     yield from (f"{1000 * s:.{1 if s < 0.1 else 0}f} ms" if s else "-" for s in (shown[-1].p50_s, shown[-1].p99_s))

@@ -156,7 +156,6 @@ def _first_index(store: dict[str, Any], partition: int) -> int:
 
 
 def _expected_stores(status: dict[str, Any]) -> list[str]:
-    """Return all stores that a partition names, that respond, or that are listed as missing."""
     names = {name for one in status["partitions"] for name in one["stores"]}
     names |= {one["name"] for one in status["stores"]}
     names |= {name for name in status["missing"] if name.startswith("store-")}

@@ -174,7 +174,7 @@ def test_a_compacted_frame_gives_a_rescue_the_same_header_as_the_original() -> N
 
 
 @pytest.mark.parametrize(
-    ("supervisor", "said"),
+    ("supervisor", "printed"),
     [
         ({}, "only a Supervisor knows which stores there are"),
         ({"is_current": False}, "no up-to-date one responds"),

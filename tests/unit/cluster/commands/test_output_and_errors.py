@@ -87,7 +87,7 @@ def test_json_keeps_every_field_and_encodes_binary_bodies_as_base64(capsys: pyte
 
 
 @pytest.mark.parametrize(
-    ("first", "said"),
+    ("first", "printed"),
     [
         (1, "room begins with message 1: nothing is gone"),
         (2, "room begins with message 2 now: message 1 is gone"),
@@ -330,7 +330,7 @@ cli.main()
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "printed"),
     [
         (("up", "--data", "/proc/1/my data"), "interrupted while starting the system; nothing is running"),
         (("tail", "-f", "room"), "interrupted while waiting for messages of room"),

@@ -14,7 +14,7 @@ from trilogue.actors.protocol.register.proposal import ValueFound, ValueWritten
 from trilogue.actors.protocol.register.voter_set import VoterSet
 from trilogue.cluster.control.register_keeper import RegisterKeeper
 
-from .test_register_client import FOUNDERS, STORES, System, play
+from .test_register_client import FOUNDERS, STORES, System, run_scenario
 
 KEYS = ("k", "absent")
 QUICK = Limits(register_look_ms=20, register_gone_ms=300)
@@ -45,7 +45,7 @@ def test_stores_wiped_one_after_another_rejoin_the_voter_set_without_data_loss(t
         assert await writer.compare_and_set("k", 1, b"b") == ValueWritten(2)
         assert await system.client().compare_and_set("absent", 0, b"c") == ValueWritten(1)
 
-    play(tmp_path, scenario)
+    run_scenario(tmp_path, scenario)
 
 
 @pytest.mark.guarantee("G11")
@@ -65,7 +65,7 @@ def test_a_voter_is_replaced_by_the_spare_only_if_it_does_not_return_in_time(tmp
         await system.down("store-2")
         assert await system.client().read("k") == ValueFound(1, b"a")
 
-    play(tmp_path, scenario)
+    run_scenario(tmp_path, scenario)
 
 
 @pytest.mark.guarantee("G2")
@@ -79,7 +79,7 @@ def test_an_interrupted_voter_set_change_is_finished_before_the_old_set_is_retir
         await system.down("store-2")
         assert await system.client().read("k") == ValueFound(1, b"a")
 
-    play(tmp_path, scenario)
+    run_scenario(tmp_path, scenario)
 
 
 @pytest.mark.guarantee("G8")
@@ -93,7 +93,7 @@ def test_quorum_loss_is_reported_and_the_voter_set_is_unchanged(tmp_path: Path) 
         assert set(status["gone"]) == {"store-1", "store-2"}
         assert (status["charter"], status["may_lose"]) == (1, -1)
 
-    play(tmp_path, scenario)
+    run_scenario(tmp_path, scenario)
 
 
 def test_every_store_is_notified_of_the_newest_voter_set(tmp_path: Path) -> None:
@@ -104,4 +104,4 @@ def test_every_store_is_notified_of_the_newest_voter_set(tmp_path: Path) -> None
         while system.stores["store-4"].acceptor.voter_set != VoterSet(1, {n: f"id of {n}" for n in FOUNDERS}):  # noqa: ASYNC110
             await asyncio.sleep(0.01)
 
-    play(tmp_path, scenario)
+    run_scenario(tmp_path, scenario)

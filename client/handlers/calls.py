@@ -69,6 +69,10 @@ class Handler(NamedTuple):
     is_async: bool
     retry: RetryPolicy = DEFAULT_RETRY
 
+    def __reduce__(self) -> tuple[type[Handler], tuple[object, ...]]:
+        """Omit the default policy, so that a worker of a release without retry policies can load the handler."""
+        return Handler, self[:4] if self.retry == DEFAULT_RETRY else self[:]
+
 
 class Group:
     """Handlers that share their workers. With `begins_now`, the group skips the messages that exist at its first start."""

@@ -13,6 +13,8 @@ import pytest
 
 from trilogue.actors.config import Credentials, SessionConfig, StoreConfig, made_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.client.handlers.calls import Handler
+from trilogue.client.handlers.retries import RetryPolicy
 from trilogue.cluster.actor_classes import Place
 from trilogue.cluster.files import ClusterRecord, Desired, Places, RayRun, RunFile, fields_of, record_of
 from trilogue.cluster.machines import System
@@ -104,3 +106,9 @@ def test_record_fields_from_a_later_version_are_preserved() -> None:
     assert record is not None
     assert fields_of(record._replace(changes=5)) == later | {"changes": 5}
     assert fields_of(pickle.loads(pickle.dumps(record))) == later  # noqa: S301
+
+
+def test_a_handler_with_the_default_retry_policy_is_pickled_in_the_form_of_the_previous_release():
+    plain, patient = Handler("a", dict, print, False), Handler("a", dict, print, False, RetryPolicy(attempts=2))
+    assert b"RetryPolicy" not in pickle.dumps(plain)
+    assert pickle.loads(pickle.dumps([plain, patient])) == [plain, patient]  # noqa: S301

@@ -1,6 +1,6 @@
 """The async client: one outbox, one connection per partition, one event loop.
 
-This module has the public API and wires the parts together. ``outbox`` decides what to send and interprets responses, ``links``
+This module has the public API and connects the components. ``outbox`` decides what to send and interprets responses, ``links``
 and ``routes`` connect to the system, and ``queries``, ``subscriptions`` and ``tables`` read.
 """
 
@@ -143,7 +143,7 @@ class Client:
     async def send(
         self, session: str, body: bytes, *, sender: str | None = None, deadline_s: float | None = None, key: str | None = None
     ) -> Ack:
-        """Like `post`, but wait for the `Ack`. Cancellation only stops the waiting; the message is still sent."""
+        """Enqueue a message as `post` does, and wait for its `Ack`. If the call is cancelled, the message is still sent."""
         owner = self._owner
         if not owner.is_open or owner.pid != ownership.pid or owner.thread != get_ident() or not self._loop.is_running():
             owner.check_open()
@@ -161,9 +161,9 @@ class Client:
         """Store `body` as message number `n` of `sender` in this session, unless another `write` has taken that number.
 
         All clients that write under one sender name share its numbers 1, 2, 3, …, which readers see as `Message.n`. To compare
-        and set, read up to number k and write k + 1: exactly one concurrent writer succeeds. `send` uses separate numbers.
+        and set, read up to number k and write k + 1: exactly one concurrent caller succeeds. `send` uses separate numbers.
 
-        Raises `ConflictingRetry` if the number is taken, and `NumberTooHigh` if the previous number is not; nothing was stored.
+        Raises `ConflictingRetry` if the number is taken, and `NumberTooHigh` if number n - 1 is still free; nothing was stored.
         If the number holds an equal body, the call succeeds with `Ack.duplicate`, so include a unique id in the body. A trimmed
         message cannot be compared and counts as a conflict, even if this call stored it and lost the response.
 
@@ -212,7 +212,7 @@ class Client:
 
     @property
     def waiting(self) -> int:
-        """The number of pending messages, including those from a previous process and those given up but not yet settled."""
+        """The number of messages without an outcome, including those left by a previous process and those being given up."""
         self._owner.check_process()
         return self._outbox.messages
 
@@ -244,7 +244,7 @@ class Client:
 
     @property
     def trouble(self) -> str:
-        """A one-line reason why messages cannot be sent now, or an empty string if there is no known error."""
+        """A one-line explanation of why messages cannot be sent now, or an empty string if there is no known error."""
         self._owner.check_process()
         return self._links.trouble if self._links is not None else NOT_OPEN
 
@@ -365,7 +365,7 @@ class Client:
         await self._positions.read(self._outbox.name(member), {check_session(session): seq})
 
     async def unread(self, member: str | None = None) -> dict[str, int]:
-        """Return the number of unread seqs in each session on the member's list, including own and trimmed messages.
+        """Return the number of unread seqs in each of the member's sessions, counting its own and trimmed messages.
 
         The counts reflect every `send` and `read` that returned before the call, in any client. Sessions that the token may not
         read are omitted. Raises the same errors as `heads`.
@@ -502,7 +502,7 @@ class Client:
     # ------------------------------------------------------------------ internal callbacks
 
     def _wake(self) -> None:
-        """Schedule a save and submit, so that all messages of this loop iteration go out together."""
+        """Schedule a save and a submission, so that all messages posted in this event loop iteration are sent together."""
         self._loop.call_soon(self._save_and_submit)
 
     def _save_and_submit(self) -> None:
@@ -565,7 +565,7 @@ def tables_of(client: Client) -> Tables:
 
 
 def parts_of(client: Client) -> tuple[History, MutationSender, Positions, BulkReader]:
-    """Return the internal parts of an open client that a gateway uses."""
+    """Return the internal components of an open client that the HTTP gateway uses."""
     return client._open_history(), client._mutations, client._positions, client._bulk
 
 

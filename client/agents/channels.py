@@ -1,10 +1,10 @@
-"""Decides which channel values a LangGraph checkpoint stores, and which it shares with its parent. Rules:
+"""Decides which channel values a LangGraph checkpoint stores, and which it shares with its parent checkpoint. Rules:
 
-1. Small values are always part of the checkpoint.
-2. A large value is shared if its bytes are unchanged. Versions cannot tell that: a node may return an equal value, or change
-   one in place. Only if the serializer never gives the same bytes twice, as with encryption, do the versions decide.
-3. Retention removes a shared value before the checkpoints that refer to it. So a value is stored again once it has reached a
-   small part of the retention period, and whenever it is found to be trimmed.
+1. Small values are always stored in the checkpoint.
+2. A large value is shared if its bytes are unchanged. Channel versions are unreliable here: a node may return an equal value,
+   or change a value in place. Versions are compared only if the serializer is not deterministic, as with encryption.
+3. Retention removes a shared value before the checkpoints that refer to it. So a value is stored again when its age reaches a
+   small fraction of the retention period, and whenever it is found to be trimmed.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from trilogue.client.agents.threads import Thread
 
 INLINE_BYTES_MAX = 1024
 CACHED_CHECKPOINTS_MAX = 4096
-SHARE_S_MAX = 24 * 3600.0  # This applies without retention, too: an operator may enable it later.
+SHARE_S_MAX = 24 * 3600.0  # Applies even without retention, because an operator may enable retention later.
 SHARE_OF_RETENTION_PERIOD = 0.1
 SHARE_UNDER_SIZE_RETENTION_S_MAX = 10.0  # The lifetime of a message is unknown under retention by size.
 RETENTION_REFRESH_S = 60.0
@@ -34,7 +34,7 @@ VERSION_DIGITS = 32
 def split(
     checkpoint: Mapping[str, Any], changed: Mapping[str, Any], dump: Callable[[Any], tuple[str, bytes]]
 ) -> tuple[Mapping[str, Any], dict[str, Reference], dict[bytes, Any], set[str]]:
-    """Return the checkpoint without its large values, the references, the values, and the channels that match by version."""
+    """Return (checkpoint without large values, their references, the large values, channels with unchanged versions)."""
     small, references, values, unchanged = {}, {}, {}, set()
     for name, value in checkpoint.get("channel_values", {}).items():
         kind, data = dump(value)
@@ -50,14 +50,14 @@ def split(
 
 
 class SharedValues:
-    """Remembers the references of the checkpoints that a saver has read or stored last. Use it in the client's event loop."""
+    """Caches the value references of recently read or stored checkpoints. Use it in the client's event loop."""
 
     def __init__(self) -> None:
         self._references: OrderedDict[tuple[str, str, str | None], Mapping[str, Reference]] = OrderedDict()
         self._age_s_max, self._refreshed_at = 0.0, -math.inf
 
     def remember(self, thread: Thread, entry: CheckpointEntry) -> None:
-        """Note a stored checkpoint, which may become a parent. Its references must have spans."""
+        """Cache a stored checkpoint's value references for its children. Each reference must have its `span` set."""
         if entry.references:
             key = thread.session, entry.ns, entry.id
             self._references[key] = entry.references
@@ -66,7 +66,7 @@ class SharedValues:
                 self._references.popitem(last=False)
 
     async def share(self, client: Client, thread: Thread, entry: CheckpointEntry, unchanged: set[str]) -> CheckpointEntry:
-        """Return the entry without the values that it can share with its parent."""
+        """Return the entry with references in place of the large values that its parent checkpoint has already stored."""
         parent = self._references.get((thread.session, entry.ns, entry.parent), {})
         by_digest = {one.digest: one for one in parent.values()}
         shared = {}
@@ -103,7 +103,7 @@ def next_text_version(current: str) -> str:
 
 
 def unify_versions(checkpoint: Mapping[str, Any]) -> None:
-    """Convert integer versions to text if others are text: LangGraph requests a channel's first version without an example."""
+    """Convert integer channel versions to text if any version is text. LangGraph starts a new channel with an integer."""
     if any(isinstance(version, str) for version in checkpoint.get("channel_versions", {}).values()):
         for versions in checkpoint["channel_versions"], *checkpoint.get("versions_seen", {}).values():
             versions.update({name: f"{one:0{VERSION_DIGITS}}" for name, one in versions.items() if isinstance(one, int)})

@@ -1,13 +1,13 @@
-"""The records of a LangGraph thread. Each is a list of `CheckpointEntry`. Rules:
+"""The records of a LangGraph thread. Each record is a list of `CheckpointEntry`. Rules:
 
 1. The latest checkpoint is the one that was stored last, regardless of timestamps.
-2. A task's writes may be stored before their checkpoint. So a record is marked with the ids of the checkpoints that it refers
-   to, and a reader scans backwards until the mark is below the id that it is searching for.
+2. A task's writes may be stored before their checkpoint. So each record's `mark` is the highest checkpoint id referred to so
+   far, and a reader scans backwards until `mark` is below the id that it is searching for.
 3. A large channel value is stored beside its checkpoint, which has a `Reference` to it. A later checkpoint may refer to the
    same copy. A reference names the record that has the bytes, never another reference.
-4. A record without references has format 1: its entries end after `parent`.
-5. LangGraph yields an interrupt before it stores it, so that write can race with the first writes of the run that resumes it.
-   It changes no state, so the two do not conflict.
+4. A record without references has format 1: its entries end after the `parent` field.
+5. LangGraph yields an interrupt before storing it, so the interrupt's write can race with the first writes of the resuming
+   graph run. An interrupt changes no state, so these writes do not conflict.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ async def append(
 
 
 async def append_for_run(thread: Thread, entry: CheckpointEntry, view: View | None, mark: str) -> RecordSpan | None:
-    """Store one entry of a run, tolerating the race of rule 5. Return None for an interrupt that was already resumed."""
+    """Store one entry of a graph run, tolerating the race of rule 5. Return None for an interrupt that was already resumed."""
     try:
         return await append(thread, [entry], view, mark=mark)
     except ConflictingRetry:
@@ -73,7 +73,7 @@ async def append_for_run(thread: Thread, entry: CheckpointEntry, view: View | No
 
 
 async def _written_by_others(view: View, records: AsyncIterator[ThreadRecord]) -> list[CheckpointEntry] | None:
-    """Return the entries that follow the run's read or its last write, or None if that point is no longer stored."""
+    """Return the entries stored since this graph run last read or wrote, or None if that position was trimmed."""
     others: list[CheckpointEntry] = []
     async for record in records:
         if record.writer == view.writer or record.n == view.n:
@@ -99,12 +99,12 @@ def entries_of(record: ThreadRecord) -> list[CheckpointEntry]:
 
 
 def values_of(record: ThreadRecord) -> dict[bytes, Any]:
-    """Return the large values that a record has, by digest."""
+    """Return the large channel values that are stored in a record, by digest."""
     return {digest: value for one in entries_of(record) for digest, value in one.values.items()}
 
 
 def located(references: Mapping[str, Reference], own: RecordSpan) -> dict[str, Reference]:
-    """Give a span to the references that point into their own record."""
+    """Return the references with each missing `span` set to `own`, the seq range of the record that contains them."""
     return {name: one._replace(span=one.span or own) for name, one in references.items()}
 
 
@@ -130,14 +130,14 @@ async def checkpoints(records: AsyncIterator[ThreadRecord], ns: str | None, olde
 
 
 class Resolver:
-    """Reads the values that checkpoints refer to. It reads each record once, and serves one call of the saver."""
+    """Reads the channel values that checkpoints refer to, fetching each record once. Create one per call of the saver."""
 
     def __init__(self, thread: Thread) -> None:
         self._thread = thread
         self._read: dict[RecordSpan, Mapping[bytes, Any]] = {}
 
     async def complete(self, entry: CheckpointEntry) -> CheckpointEntry | None:
-        """Return an entry from `checkpoints` with all its values, or None if one of them was trimmed."""
+        """Return the checkpoint entry with its referenced channel values loaded, or None if any value was trimmed."""
         values = {}
         for digest, _, _, span in entry.references.values():
             assert span is not None
@@ -149,7 +149,7 @@ class Resolver:
 
 
 def self_contained(entries: Sequence[CheckpointEntry], now_s: float) -> list[CheckpointEntry]:
-    """Prepare complete entries to be stored as one record, which then has each of their values once."""
+    """Prepare fully loaded entries for storage in a single record, in which each distinct channel value appears once."""
     result, stored = [], set[bytes]()
     for one in entries:
         references = {name: reference._replace(stored_at_s=now_s, span=None) for name, reference in one.references.items()}

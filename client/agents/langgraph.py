@@ -1,7 +1,7 @@
 """A checkpoint saver for LangGraph. ``checkpoint_entries`` describes its records.
 
-Each run is a writer. It begins with `get_tuple`, which notes a `View` in the run's config. LangGraph passes that config on to
-all writes of the run, and to its subgraphs.
+Each graph run writes under its own id. A run begins with `get_tuple`, which puts that id and the read position (a `View`) into
+the run's config. LangGraph passes the config on to all writes of the run, and to its subgraphs.
 """
 
 from __future__ import annotations
@@ -166,7 +166,7 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
         checkpoint_id: str | None,
         serialize: Callable[[RunnableConfig], tuple[CheckpointEntry, set[str]]],
     ) -> Iterator[Work[RunnableConfig]]:
-        """Yield the work that stores an entry. The write counts as pending for local readers before it is serialized."""
+        """Yield a function that stores an entry. Reads in this process wait for the write even before it is serialized."""
         with pending_writes(self._prefix + _place(config)[0]).writing(checkpoint_id or "") as finish:
             entry, unchanged = serialize(config)
 
@@ -199,7 +199,7 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
     async def _get(self, config: RunnableConfig, client: Client) -> CheckpointTuple | None:
         (thread_id, ns), wanted = _place(config), get_checkpoint_id(config)
         parents = config["configurable"].get("checkpoint_map") or {}
-        # The namespace "parent|node:task" is not older than the parent's checkpoint that has made the task.
+        # A subgraph's checkpoints (namespace "parent|node:task") are no older than the parent checkpoint that started it.
         oldest = wanted or (parents.get(ns.rpartition(":")[0].rpartition("|")[0], "") if ":" in ns else "")
 
         thread = self._thread(client, thread_id)
@@ -208,8 +208,8 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
             found = await anext((one async for one in checkpoints(records, ns, oldest) if not wanted or one.id == wanted), None)
             return found, found and await Resolver(thread).complete(found)
 
-        is_subgraph = ns and parents  # A subgraph writes under the view of the run that called it.
-        for _ in range(2):  # A concurrent `prune` moves the values, so a missing one is looked up twice.
+        is_subgraph = ns and parents  # A subgraph writes with the `View` of the graph run that called it.
+        for _ in range(2):  # Try twice, because a concurrent `prune` may move the channel values.
             (found, entry), n = await (thread.read(first) if is_subgraph else self._read(thread, first))
             if entry or not found:
                 break
@@ -248,7 +248,7 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
             async for one in checkpoints(records, config["configurable"].get("checkpoint_ns"), wanted or ""):
                 if (not wanted or one.id == wanted) and (not below or one.id < below):
                     matches = all(self._load(one.metadata).get(key) == value for key, value in like.items())
-                    if matches and (complete := await resolver.complete(one)):  # Without its values it has expired.
+                    if matches and (complete := await resolver.complete(one)):  # Skip it if its values were trimmed.
                         found.append(complete)
                     if limit is not None and len(found) >= limit:
                         break
@@ -258,7 +258,7 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
         return (self._tuple(thread_id, one) for one in entries)
 
     async def _deltas(self, config: RunnableConfig, channels: Sequence[str], client: Client) -> Histories:
-        """Collect delta histories in one pass. The base class calls `get_tuple` per ancestor, which would renew the view."""
+        """Collect `DeltaChannel` histories in one pass. The base class calls `get_tuple` per ancestor, resetting the `View`."""
         thread_id, ns = _place(config)
         thread = self._thread(client, thread_id)
 

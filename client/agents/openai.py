@@ -25,14 +25,14 @@ if TYPE_CHECKING:
 COMPACTION_ATTEMPTS_MAX = 3
 
 _summary: ContextVar[tuple[TrilogueSession, list[str]] | None] = ContextVar("summary", default=None)
-"""While it is set, that session's `add_items` collects the items in the list instead of storing them."""
+"""While this variable is set, the given session's `add_items` appends items to the given list instead of storing them."""
 
 
 class TrilogueSession:
     """An OpenAI Agents SDK session: ``await Runner.run(agent, "hello", session=TrilogueSession("user-7", client))``.
 
-    `client` is an open `Client` or `SyncClient`. Each object is one writer, so concurrent runs need separate objects.
-    `add_items` and `pop_item` raise `ConflictingRetry`, and change nothing, if another writer has written since the last
+    `client` is an open `Client` or `SyncClient`. Concurrent agent runs must use separate `TrilogueSession` objects.
+    `add_items` and `pop_item` raise `ConflictingRetry`, and change nothing, if another object has written since the last
     `get_items`.
 
     The items are stored in the session `prefix + session_id`. While they fit into `cache_bytes_max`, only new items are read.
@@ -52,9 +52,9 @@ class TrilogueSession:
         self._thread = lru_cache(1)(partial(Thread, session=prefix + session_id))
         self._view = View(new_id(), None)
         self._cache: tuple[int, list[str]] = 0, []  # A record's seq, and all items up to that record.
-        # A summary covers the thread up to this object's last change. Without one, it covers the read that was summarized.
+        # A summary covers the items up to this object's last write or, if it has not written, the items that were read for it.
         self._last_change_n: int | None = None
-        self._not_summarized: list[str] = []  # The items of other writers that the last compaction has kept.
+        self._not_summarized: list[str] = []  # Items from other clients that the last compaction kept.
         self._compaction_read_n: int | None = None
         self._last_reads_n: deque[int] = deque(maxlen=2)
 
@@ -82,14 +82,14 @@ class TrilogueSession:
         return items[0]
 
     async def clear_session(self) -> None:
-        """Permanently delete all items, including those of other writers."""
+        """Permanently delete all items, including those that other clients added."""
         await self._append([], View(self._view.writer, None), replaces=True)
         self._cache = 0, []
 
     # ------------------------------------------------------------------ the SDK's compaction
 
     async def _read_compaction_items(self, limit: int | None) -> tuple[list[TResponseInputItem], bool]:
-        """Return the items to summarize, and whether they are all. Otherwise the SDK uses a cache that misses other writers."""
+        """Return the items to summarize, and whether the list is complete. Overrides the SDK's cache, which may be stale."""
         view = self._view
         items = await self.get_items(limit)
         self._compaction_read_n, self._view = self._view.n, view  # The running agent has not seen this read.
@@ -98,7 +98,7 @@ class TrilogueSession:
     async def _get_compaction_snapshot(
         self, limit: int, *, prune_prefix: Callable[[TResponseInputItem], bool] | None = None
     ) -> _CompactionSnapshot | None:
-        """Serve automatic compaction: the newest items, and a function that replaces them unless the thread has changed."""
+        """For automatic compaction, return the newest items and a function that replaces them if the thread is unchanged."""
         from agents.memory.session import _CompactionSnapshot
 
         if any(getattr(type(self), name) is not getattr(TrilogueSession, name) for name in ("get_items", "add_items")):
@@ -120,9 +120,9 @@ class TrilogueSession:
         return _CompactionSnapshot(items, len(newest) <= limit, replace_suffix)
 
     async def _atomic_replace_items(self, items: list[TResponseInputItem]) -> bool:
-        """Serve manual compaction: store the summary, followed by the items of other writers that it may not cover.
+        """For manual compaction, store the summary, followed by any items from other clients that it may not cover.
 
-        Raises `ConflictingRetry`, and changes nothing, if another writer has removed or compacted items meanwhile.
+        Raises `ConflictingRetry`, and changes nothing, if another client has removed or compacted items meanwhile.
         """
         summary: list[str] = []
         token = _summary.set((self, summary))

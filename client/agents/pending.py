@@ -1,8 +1,8 @@
-"""Lets a read of a LangGraph thread wait for the writes that this process still has to make to it.
+"""Lets a read of a LangGraph thread wait for this process's pending writes to that thread.
 
-LangGraph yields an interrupt while the run's writes are still queued, and passes its checkpoints to the saver one at a time. A
-run that starts from an earlier read would miss the interrupt, and the late writes would make it conflict. The state is shared
-by all savers of the process, because programs often create one saver per request.
+LangGraph yields an interrupt while the graph run's writes are still queued, and passes checkpoints to the saver one at a time.
+A new run that read before those writes would miss the interrupt, and then conflict with them. All savers of the process share
+this module's state, because programs often create one saver per request.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from weakref import WeakValueDictionary
 Result = TypeVar("Result")
 
 POLL_S = 0.02  # This also covers the gap between the end of one queued write and the start of the next.
-STALL_S_MAX = 5.0  # The writer's event loop may be blocked by the reader itself.
+STALL_S_MAX = 5.0  # Bounds the wait, because the reader may be blocking the event loop that has to write.
 WAIT_S_MAX = 60.0
 READS_OF_ACTIVE_RUN_MAX = 2
 LOOP_ITERATIONS = 32
 
 
 class PendingWrites:
-    """The writes to one thread that are in flight in this process. Any thread may use it."""
+    """Tracks this process's in-flight writes to one LangGraph thread. Thread-safe."""
 
     def __init__(self) -> None:
         self._in_flight: set[object] = set()
@@ -51,9 +51,9 @@ class PendingWrites:
                 finish()
 
     async def read_after(self, read: Callable[[], Awaitable[Result]], id_of_now: Callable[[], str]) -> Result:
-        """Return the result of a `read` that no write overlapped.
+        """Call `read` until no write overlaps the call, and return its result.
 
-        A run that still creates checkpoints is not waited for: their ids are above `id_of_now()`.
+        This does not wait for a graph run that is still creating checkpoints, whose ids are above `id_of_now()`.
         """
         deadline, reads_of_active_run = monotonic() + WAIT_S_MAX, 0
         is_busy = bool(self._in_flight)
@@ -67,7 +67,7 @@ class PendingWrites:
                 return result
 
     async def _drained(self, start_id: str, deadline: float) -> bool:
-        """Wait for the writes to end. Return False if they stall, or if their run is still active."""
+        """Wait for the pending writes to finish. Return False if they stall, or if their graph run is still active."""
         changed_at = monotonic()
         while self._newest_id <= start_id and monotonic() < min(deadline, changed_at + STALL_S_MAX):
             before = self._last_change
@@ -84,7 +84,7 @@ _lock = threading.Lock()
 
 
 def pending_writes(session: str) -> PendingWrites:
-    """Return the object for this session. It exists only while a read or a write uses it."""
+    """Return the session's shared `PendingWrites`, which exists only while a read or a write uses it."""
     with _lock:
         return _by_session.setdefault(session, PendingWrites())
 

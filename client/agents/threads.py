@@ -1,10 +1,10 @@
-"""An agent's thread: records of any size in one session, written with `Client.write` and read newest first. Rules:
+"""An agent's conversation thread: records of any size in one session, written with `Client.write`, read newest first. Rules:
 
-1. A writer may append only if the thread is unchanged since its read, or ends with the writer's own message.
-2. A record is one or more consecutive messages. It takes effect when its last part is stored.
-3. A record may replace all earlier records. Readers stop at it, so a crash before the trim does not resurrect them.
-4. A body is the msgpack of `[format, *Part]`, with the lowest format that can hold its record. Messages of other senders are
-   ignored.
+1. A *writer* is one agent run or SDK session. It may append only if the thread is unchanged since its read, or ends with the
+   writer's own message.
+2. A record consists of one or more consecutive messages. It takes effect when its last message is stored.
+3. A record may replace all earlier records. Readers stop at that record, so a crash before the trim does not restore them.
+4. A body is the msgpack of `[format, *RecordPart]`, in the lowest format that fits. Messages of other senders are ignored.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ NEVER_N = 2**62
 
 
 class View(NamedTuple):
-    """A writer's id and the last message number that it has read. With `n=None`, its writes are unconditional."""
+    """An append's precondition: the caller's id and the last message number it read. With `n=None` there is no condition."""
 
     writer: str
     n: int | None
-    exact: bool = False  # If true, even a later message of the same writer is a conflict.
+    exact: bool = False  # If true, even a later message with the same `writer` id is a conflict.
 
 
 class RecordSpan(NamedTuple):
@@ -46,7 +46,7 @@ class RecordSpan(NamedTuple):
 
 
 class RecordPart(NamedTuple):
-    """One message of a record."""
+    """One of the messages into which a record is split."""
 
     record_id: str
     writer: str
@@ -58,7 +58,7 @@ class RecordPart(NamedTuple):
 
 
 class ThreadRecord(NamedTuple):
-    """A decoded record. `mark` is the greatest mark passed to `append` so far, which lets a reader stop early."""
+    """A decoded record. `mark` is the greatest `mark` passed to `Thread.append` so far; it lets a backward scan stop early."""
 
     span: RecordSpan
     n: int  # The number of the record's last message.
@@ -78,7 +78,7 @@ class ThreadHead(NamedTuple):
 
 
 class Thread:
-    """One thread. It caches only its last message, which may be stale. Use it in the client's event loop."""
+    """An agent's conversation thread. Only its last message is cached, and may be stale. Use it in the client's event loop."""
 
     def __init__(self, client: Client, session: str) -> None:
         self._client, self.session = client, session
@@ -93,7 +93,7 @@ class Thread:
                 return await take(self._records(end.seq)), end.n
 
     async def record_at(self, span: RecordSpan) -> ThreadRecord | None:
-        """Return the record that was stored at `span`, or None if a part of it was trimmed."""
+        """Return the record in the seq range `span`, or None if any of its messages was trimmed."""
         with contextlib.suppress(HistoryTrimmed):
             async for record in self._records(span.last, max(span.first - 1, 0)):
                 return record
@@ -109,7 +109,7 @@ class Thread:
     async def append(
         self, value: object, view: View | None, *, mark: str = "", replaces: bool = False, version: int = 1
     ) -> ThreadRecord:
-        """Store a record, or raise `ConflictingRetry` (rule 1). Without a view, it is attributed to the last writer."""
+        """Store a record, or raise `ConflictingRetry` (rule 1). If `view` is None, reuse the previous record's `writer` id."""
         data = msgpack.packb(value)
         pieces = [data[at : at + PART_BYTES_MAX] for at in range(0, len(data), PART_BYTES_MAX)]
         async with self._write_lock:
@@ -172,7 +172,7 @@ class Thread:
                     return
 
     async def _parts(self, head: int, gone: int = 0) -> AsyncIterator[tuple[int, int, RecordPart]]:
-        """Yield (n, seq, part) from `head` down to `gone` + 1, in growing pages. Raises `HistoryTrimmed` if `head` is gone."""
+        """Yield (n, seq, `RecordPart`) from seq `head` down to `gone` + 1. Raises `HistoryTrimmed` if `head` was trimmed."""
         upto, page_messages = head, 1
         while upto > gone:
             after = max(upto - page_messages, gone)
@@ -192,7 +192,7 @@ class Thread:
 
 
 def new_id() -> str:
-    """Return a random id for a writer or a record."""
+    """Return a random id for a record or for `View.writer`."""
     return secrets.token_hex(8)
 
 

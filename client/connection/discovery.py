@@ -1,4 +1,4 @@
-"""Finds the system, trying in order: an argument, the environment, this process's Ray cluster, and the run file of `up`.
+"""Finds the system, trying in order: an argument, the environment, this process's Ray cluster, and `trilogue up`'s run file.
 
 Explicit settings always take precedence over discovered ones. Ray is used only if the program has imported it.
 """
@@ -27,7 +27,7 @@ SUPERVISORS = ("supervisor", "supervisor-2")
 
 
 class DiscoveredSystem(NamedTuple):
-    """The addresses and credentials of a system. `source` names the setting or place that they came from."""
+    """The addresses and credentials of a system. `source` names the argument, variable or file that supplied them."""
 
     addresses: list[str]
     token: str
@@ -78,7 +78,7 @@ async def find(address: str | None, token: str | os.PathLike[str] | None, tls: s
         token = Path(file)
     if isinstance(token, os.PathLike):
         token = read_token(Path(token))
-    if token == "":  # Possibly an unset variable. It must not fall back to a token with all rights.
+    if token == "":  # The caller may have passed an unset variable, so do not fall back to the system's token.
         raise NotAuthorized("token= is empty: pass a token, or omit the argument")
     if named is not None:
         addresses = split_addresses(named, source)

@@ -51,10 +51,10 @@ class Delivery(NamedTuple):
     session: str
     first_seq: int
     last_seq: int
-    dense: bool  # True if the runs have no gaps between them.
+    dense: bool  # True if the runs' seqs are consecutive.
     runs: list[Run]
     messages: list[Message]  # Shared by all readers, and must not be modified.
-    size_bytes: int  # The size that counts against a reader's credit.
+    size_bytes: int  # The number of bytes charged to a subscription's flow-control credit.
 
 
 def runs_of(session: str, raw: Any) -> list[Run]:
@@ -100,7 +100,7 @@ class DeliveryListener(Protocol):
 
 
 class PartitionLink:
-    """One partition's connection. It calls `on_trouble` when its `trouble` may have changed."""
+    """The connection to one partition's SessionActor. It calls `on_trouble` when its current error may have changed."""
 
     def __init__(
         self, flow: PartitionFlow, routes: Routes, limits: Limits, tasks: Tasks, on_trouble: Callable[[], None]
@@ -127,7 +127,7 @@ class PartitionLink:
         self._retry_at = 0.0  # When `PartitionFlow.retry` is due.
         self._check_at = 0.0  # When the timer fires.
         self._timer = Timer(self._check_connection)
-        self._is_watched = False  # True if the timer runs at the short interval rather than the idle interval.
+        self._is_watched = False  # True if the liveness timer uses the short interval, not the idle interval.
         self._move_watch: asyncio.Task[None] | None = None  # Polls whether the partition has moved.
         self._check_s = limits.look_ms / 1000
         self._tick_s, self._tick_min_s = limits.link_tick_ms / 1000, limits.link_tick_min_ms / 1000
@@ -225,7 +225,7 @@ class PartitionLink:
             raise Unavailable(why) from None
 
     async def poll(self, wait_ms: int, message_type: MessageType, *items: Any) -> Any:
-        """Send a long poll that may take `wait_ms`, so a late response triggers no look-up. Raises `Unavailable`."""
+        """Send a long poll that may take `wait_ms`. Slowness does not trigger a route look-up. Raises `Unavailable`."""
         connection = await self.readable(self._loop.time() + self._limits.answer_s)
         self._polls += 1
         try:
@@ -407,7 +407,7 @@ class PartitionLink:
                 _, partition, text, readable = message
                 self._on_waiting(connection, partition, text, readable)
             case _:
-                raise ValueError("the message type is unknown to clients")
+                raise ValueError("the client received a message of an unexpected type")
 
     def _on_open(self, connection: Connection, partition: int, epoch: int) -> None:
         if partition != self.partition:
@@ -518,7 +518,7 @@ class PartitionLink:
 
 
 class Links:
-    """All links of one client. It reports their connectivity and errors to `tracker`."""
+    """All partition connections of one client. It reports their connectivity and errors to `tracker`."""
 
     def __init__(self, routes: Routes, outbox: Outbox, tasks: Tasks, tracker: ClientStateTracker) -> None:
         self.routes = routes
@@ -612,7 +612,7 @@ class Links:
         return self._all_trouble(list(self._links.values()))  # Copy the list, since any thread may read this.
 
     def note(self) -> None:
-        """Update the client's state, ignoring links that are still on their first connection attempt."""
+        """Update the client's connection state, ignoring partitions whose first connection attempt is still in progress."""
         links = [link for link in self._links.values() if link.tried]
         reached = any(link.connection is not None for link in links) or (self.routes.partitions is not None and not links)
         self._tracker.update(self._all_trouble(links), reached)

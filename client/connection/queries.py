@@ -3,8 +3,8 @@
 1. A page may be shorter than requested, and the next page continues from its end. A result never has a gap.
 2. If a head is below a seq that this client saw before the request, the response came from a stale SessionActor. The client
    looks up the partition and retries.
-3. If the first message of a page was trimmed, `HistoryTrimmed` is raised and earlier pages are discarded. Only a request for
-   the newest messages returns the remaining ones.
+3. If the first message of a page was trimmed, `HistoryTrimmed` is raised and earlier pages are discarded. A request for the
+   newest messages (`last=`) omits trimmed messages instead.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class History:
             return await self._pages(session, after, limit)
         check_count("last", last, 1, LIMIT_MAX)
         if after:
-            raise InvalidRange("last= counts from the newest message: leave after= out")
+            raise InvalidRange("last= and after= must not be combined: leave after= out")
         read = partial(_read_newest, session, self.links.heads.of(session))
         newest, head = await self.links.ask(session, read, MessageType.NEWEST, session, min(last, self._messages_max))
         self.links.heads.note(session, head)
@@ -80,7 +80,7 @@ class History:
             check_head(session, head, seen)
             if type(raw) is int:
                 if raw <= after + 1:
-                    raise Unavailable(f"session {session!r} begins with {raw}, so nothing after {after} was trimmed")
+                    raise Unavailable(f"invalid response: session {session!r} is reported as trimmed to {raw}, after={after}")
                 raise HistoryTrimmed(session, after + 1, raw)
             if (items := decode(session, raw, after)) is None:
                 raise Unavailable(f"the history of session {session!r} after {after} has a gap")
@@ -165,7 +165,7 @@ class History:
 
 
 def check_head(session: str, head: int, seen: int) -> None:
-    """Raise `Unavailable` if `head` is below a seq that this client saw before the request (rule 2)."""
+    """Raise `Unavailable` if the reported last seq, `head`, is below a seq that this client saw earlier (rule 2)."""
     if head < seen:
         raise Unavailable(f"session {session!r} is reported to end at {head}, but this client has seen {seen}")
 

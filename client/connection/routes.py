@@ -123,7 +123,7 @@ class Routes:
             self._changed = asyncio.Event()
 
     async def other(self, partition: int, than: Route | None, within_s: float) -> bool:
-        """Wait up to `within_s` for a writer other than `than`, without sending requests. Return whether one is known."""
+        """Wait up to `within_s`, without polling, for a route to the partition other than `than`. Return True if found."""
         try:
             async with asyncio.timeout(within_s):
                 while self.writers.get(partition) in (None, than):
@@ -133,7 +133,7 @@ class Routes:
         return True
 
     async def elsewhere(self, partition: int, than: Route, first_s: float) -> None:
-        """Wait until a writer other than `than` is known. Start polling for it after `first_s`."""
+        """Wait until the partition has a route other than `than`. Start polling the system after `first_s` seconds."""
         wait_s = first_s
         while not await self.other(partition, than, wait_s):
             wait_s = self._limits.look_ms / 1000

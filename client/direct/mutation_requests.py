@@ -2,9 +2,9 @@
 
 1. Like any request, a mutation is retried until its deadline. This is safe because each number is applied only once.
 2. If the caller supplies no number, the mutation uses a *channel*: a random sender id with one mutation in flight at a time,
-   each in a new epoch. The client therefore does not need to know any session's numbers.
-3. The *creator* of a session is the sender whose reserved producer has used a number in the session's current life. The log
-   keeps senders' numbers permanently, so this needs no record of its own.
+   each in a new producer epoch. The client therefore does not need to know any session's numbers.
+3. A session's `life` is its generation, which changes on deletion. Its *creator* is the sender that has used a number of the
+   producer `_CREATOR` in this generation. The log keeps senders' numbers permanently, so no separate record is needed.
 """
 
 from __future__ import annotations
@@ -47,10 +47,10 @@ class MutationSender:
 
     def __init__(self, history: History) -> None:
         self._links = history.links
-        self._channels: list[tuple[str, int]] = []  # Idle channels, each with its next epoch.
+        self._channels: list[tuple[str, int]] = []  # Idle sender ids (rule 2), each with its next producer epoch.
 
     async def look(self, session: str) -> MutationResult:
-        """Return the session's head and properties."""
+        """Return the session's last seq and properties."""
         return await self._ask(Mutation(session))
 
     async def once(self, mutation: Mutation, sender: str) -> MutationResult:
@@ -62,7 +62,7 @@ class MutationSender:
         return result._replace(outcome=MutationOutcome.DONE) if result.outcome == MutationOutcome.DUPLICATE else result
 
     async def of_producer(self, mutation: Mutation, sender: str, producer: str) -> MutationResult:
-        """Apply the mutation under the producer's number `mutation.n`, in its `life` or else the session's current life."""
+        """Apply the mutation as the producer's number `mutation.n`, in the session generation `life` (default: current)."""
         life = max(mutation.life, 0)
         while True:
             sender_id = producer_id_of(sender, producer, life)
@@ -85,8 +85,8 @@ class MutationSender:
             properties = result.properties
 
     async def created_life(self, session: str, sender: str) -> int | None:
-        """Return the session's current life if `sender` has created it, and otherwise None."""
-        # Epoch 0 is stale for a creator, and no session has this head, so the refusal just reports the last number.
+        """Return the session's current generation (`life`) if `sender` created the session, and otherwise None."""
+        # This probe is always refused (stale epoch or impossible `if_head`), and the refusal reports the last used number.
         result = await self.of_producer(Mutation(session, APPEND, n=1, if_head=_IMPOSSIBLE_HEAD), sender, _CREATOR)
         return result.properties.life if result.last_n else None
 
@@ -108,7 +108,7 @@ class MutationSender:
         def check_writer(connection: Connection) -> None:
             nonlocal was_sent
             if size_bytes > SMALL_BODY_BYTES_MAX and connection.version < LARGE_BODIES_SINCE:
-                # After an attempt at another writer the body may be stored, so the error must not be a refusal (G8).
+                # An earlier attempt at another SessionActor may have stored the body, so do not report a refusal (G8).
                 raise (Unavailable if was_sent else MessageTooLarge)(too_large_text(size_bytes, SMALL_BODY_BYTES_MAX))
             was_sent = True
 

@@ -3,7 +3,7 @@
 1. A member's positions are stored in the ordinary session `~read/NAME`. Each message is a JSON object {session: seq}. The
    higher seq wins, and null removes the session from the member's list. Any other content is ignored.
 2. Counts are never stored. Each call reads the new positions first and the heads second, so a count is never too low.
-3. When the session gets long, a writer appends a contiguous snapshot of all positions and trims the older messages.
+3. When the session gets long, a client appends a contiguous snapshot of all positions and trims the older messages.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from trilogue.client.direct.mutation_requests import MutationSender
 
 @dataclass(slots=True)
 class MemberPositions:
-    """One member's read positions by partition, accumulated from the messages `first` to `upto`. Pure."""
+    """One member's read positions by partition, built from seqs `first` to `upto` of its `~read/NAME` session. Pure."""
 
     partitions: int
     first: int = 1
@@ -103,7 +103,7 @@ class Positions:
             body = json.dumps(dict(items[at : at + size]), separators=(",", ":")).encode()
             result = await self._mutations.once(Mutation(POSITIONS + member, APPEND, body=body, if_head=if_head), member)
             if result.outcome == MutationOutcome.OVERTAKEN:
-                raise Unavailable(f"other writers keep changing the positions of {member}: try again")
+                raise Unavailable(f"other clients keep changing the positions of {member}: try again")
             if result.outcome != MutationOutcome.DONE:
                 raise SessionClosed(f"session {POSITIONS + member!r} is closed: use another name")
             if_head = ANY if if_head == ANY else result.seq
@@ -125,7 +125,7 @@ class Positions:
                 return known
 
     def _keep(self, member: str, known: MemberPositions) -> None:
-        weight = known.count + 2 * len(known.positions) + 4  # Measured in positions; a dict takes the memory of two.
+        weight = known.count + 2 * len(known.positions) + 4  # Estimated memory, in units of one position.
         self._weight += weight - self._kept.pop(member, (known, 0))[1]
         self._kept[member] = known, weight
         while self._weight > self._limits.positions_kept_max:

@@ -66,7 +66,7 @@ class Writes:
         if written.code not in (Code.OK, Code.CONFLICTING_RETRY):
             raise error_of(written.code, f"{what} was refused: {Code(written.code).name}")
         if written.code or (written.duplicate and not await self._is_stored(session, written.number, body, what)):
-            raise ConflictingRetry(f"{what} is taken: read what is new in the session, and write the number after that")
+            raise ConflictingRetry(f"{what} is taken: read the session's new messages, and retry with the next free number")
         self._links.heads.note(session, written.number)
         return Ack(session, written.number, sender, sender_id, n, copies, epoch, written.duplicate, machines)
 

@@ -45,9 +45,9 @@ class PartitionAccess:
         return await self.history.heads(sessions)
 
     async def read(self, spans: Sequence[SeqRange]) -> list[list[Run]]:
-        """Return the untrimmed runs of each span. The spans must be in distinct sessions.
+        """Return the untrimmed runs of each seq range. The ranges must be in distinct sessions.
 
-        Reading stops after `history_bytes_max`. The last returned span may then be incomplete, and later spans are omitted.
+        Reading stops after `history_bytes_max`. The last returned range may then be incomplete, and later ranges are omitted.
         """
         found: dict[str, list[Run]] = {span.session: [] for span in spans}
         room = self.limits.history_bytes_max
@@ -68,7 +68,7 @@ class PartitionAccess:
         while wanted:
             found = await self.read([SeqRange(session, heads[session] - 1, heads[session]) for session in wanted])
             bodies |= {runs[0].session: runs[0].bodies[0] for runs in found if runs}
-            # A missing message may have just been trimmed by the writer of a newer one.
+            # The message may be missing because a worker has just appended a newer one and trimmed the session.
             now = await self.heads(session for session in wanted[: len(found)] if session not in bodies)
             wanted = [*(session for session, head in now.items() if head != heads[session]), *wanted[len(found) :]]
             heads |= now
@@ -83,7 +83,7 @@ class PartitionAccess:
         return runs
 
     async def alarms(self, names: GroupSessionNames, first: int, last: int) -> tuple[int, list[Run]]:
-        """Return the first time span from `first` to `last` that has alarms, with its alarms, or else (`last`, [])."""
+        """Return the first ten-minute interval from `first` to `last` that has timer wake-ups, with them; else (`last`, [])."""
         heads = await self.heads(map(names.alarms, range(first, last + 1)))
         for span, (session, head) in enumerate(heads.items(), first):
             if head:
@@ -95,7 +95,7 @@ class PartitionAccess:
         return await self._bulk.stores_of(self._partition).committed()
 
     async def frames(self, above: int, upto: int) -> tuple[int, list[Any]]:
-        """Read the feed's runs from the frames after `above`, at most to `upto`. Return the last frame read, and the runs."""
+        """Read the runs for handlers from frames `above` + 1 to at most `upto`. Return the last frame read, and the runs."""
 
         def read(frames: list[bytes]) -> tuple[int, list[Any]]:
             if not frames:
@@ -110,7 +110,7 @@ class PartitionAccess:
         return await self._bulk.stores_of(self._partition).ask(read, MessageType.FRAMES, above + 1, last)
 
     async def workers(self) -> dict[str, dict[str, bool]]:
-        """Return the workers that follow the partition, as {group: {worker: whether it has the partition}}."""
+        """Return the workers that poll this partition, as {group: {worker: whether it owns the partition}}."""
         return await self.links.ask(self._partition, lambda status: dict(status.get("workers", {})), MessageType.STATUS)
 
     async def write_next(self, session: str, number: int, body: bytes) -> bool:
@@ -122,11 +122,11 @@ class PartitionAccess:
         return True
 
     async def note(self, session: str, body: bytes) -> int:
-        """Append a message to a reserved session unconditionally, and return its seq."""
+        """Append a message to an internal `$trilogue/` session unconditionally, and return its seq."""
         return (await self.writes.write(session, "operator", 1, body, secrets.token_hex(16))).seq
 
     async def named(self, prefix: str) -> AsyncIterator[SessionBounds]:
-        """Yield the reserved sessions whose names start with `prefix`."""
+        """Yield the internal `$trilogue/` sessions whose names start with `prefix`."""
         async with aclosing(self._bulk.sessions(self._bulk.stores_of(self._partition), prefix, reserved=True)) as sessions:
             async for bounds in sessions:
                 if not bounds.session.startswith(prefix):

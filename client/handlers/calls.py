@@ -5,7 +5,7 @@ A *call* runs a handler on one timer, or on the pending messages in order. All i
 1. The state is serialized and deserialized after each event. So a handler sees the same state whether or not a crash happened
    between two events, and a state that cannot be stored fails the event that produced it.
 2. Of a failed event, only the steps are committed. The events before it are committed in full.
-3. A step's result is stored before the handler sees it, together with all earlier events.
+3. A step's result is stored before the handler sees it, in one commit with all earlier events' results.
 4. The first step claims the session. No step begins if another worker has continued the session, since it may have the result.
 5. A call takes no further message after `call_ms`, after a step, or when its commit is half full.
 """
@@ -77,7 +77,7 @@ class Handler(NamedTuple):
 class Group:
     """Handlers that share their workers. With `begins_now`, the group skips the messages that exist at its first start."""
 
-    warnings: tuple[str, ...] = ()  # Pattern warnings. Ray may restore a pickled group that lacks this attribute.
+    warnings: tuple[str, ...] = ()  # Warnings about patterns. A class default, because older pickled groups lack it.
 
     def __init__(self, name: str, *, begins_now: bool = False) -> None:
         self.name, self.begins_now = check_group(name), begins_now
@@ -100,7 +100,7 @@ class Group:
         self.handlers = [*by_pattern.values()]
 
     def _unreachable(self, pattern: str, function: Function) -> str | None:
-        """Describe the handler that will never be called once this one is added, if there is one."""
+        """Return a warning if adding this handler would make any handler unreachable, and otherwise None."""
         for one in self.handlers:
             if one.pattern == pattern:
                 if _is_redefinition(one.function, function):
@@ -138,7 +138,7 @@ class Superseded(BaseException):
 
 
 class Host(Protocol):
-    """The worker's interface to a call."""
+    """The worker services that a handler call uses."""
 
     limits: Limits
 
@@ -146,7 +146,7 @@ class Host(Protocol):
         """Return the Unix time in microseconds."""
 
     async def is_newest(self, cell: HandledSession) -> bool:
-        """Return whether this worker has the session's newest commit."""
+        """Return whether the commit that this worker has cached is the session's newest."""
 
     async def work(self, function: Callable[[], Any]) -> Any:
         """Call a step's function without blocking other sessions."""
@@ -244,7 +244,7 @@ def _check_name(what: str, name: object) -> str:
 
 
 class HandlerCall:
-    """One call of a handler. `cursor` is the last finished message; `sends` and `timers` include the current event's."""
+    """One call of a handler. `cursor` is the last handled seq. `sends` and `timers` include those of the current event."""
 
     __slots__ = (
         "_claimed_at", "_done_sends", "_done_state", "_done_timers", "_effect", "_log", "_steps", "cell", "cursor", "event",
@@ -279,7 +279,7 @@ class HandlerCall:
                 if handler.is_async:
                     await returned
                 elif returned is not None and inspect.isawaitable(returned):
-                    raise UsageError("the handler has returned something to await: write it as `async def`")
+                    raise UsageError("the handler returned an awaitable: write it as `async def`")
                 if self._log is not None:
                     self._log.finish()
                 state, context.state = codec.save(context.state)
@@ -302,7 +302,7 @@ class HandlerCall:
         return self.outcome
 
     def end(self, reason: str | None = None, attempts_max: int | None = None) -> CallResult:
-        """Abort the current event and return the part of the call to commit. With a `reason`, the event counts as failed."""
+        """Abort the current event and return the results to commit. With a `reason`, the event counts as failed."""
         self.is_over = True
         if reason is None:
             return self._result()
@@ -312,7 +312,7 @@ class HandlerCall:
 
     @property
     def can_claim(self) -> bool:
-        """Whether the call is running without a claim for this event, and may take one."""
+        """Whether the call is running, has not claimed the session for this event, and is allowed to claim it."""
         return not self.is_over and self._claimed_at != self.cursor and self._effect.claiming is not Claiming.NEVER
 
     async def claim(self) -> None:
@@ -326,7 +326,7 @@ class HandlerCall:
             self.is_over = True
 
     def step_log(self) -> StepLog:
-        """Return the steps of this event. A call has only one such log, because it takes no further event after a step."""
+        """Return the current event's `StepLog`. A call needs only one, because it handles no further event after a step."""
         if self._log is None:
             self._log = StepLog(self, self.event, self._steps)
         return self._log
@@ -338,7 +338,7 @@ class HandlerCall:
             await self.claim()
             self.check_current(event)
         elif not await self.host.is_newest(self.cell):
-            await self.keep(event)  # This commit will conflict, which notifies the dispatcher.
+            await self.keep(event)  # This commit will conflict, so the dispatcher will reload the session.
 
     async def work(self, function: Callable[[], Any]) -> Any:
         """See `StepHost`."""

@@ -1,4 +1,4 @@
-"""The records that a handler group stores in the log. All are ordinary messages in reserved sessions:
+"""The records that a handler group stores in the log. All are ordinary messages in internal sessions:
 
     $trilogue/commits/GROUP/SESSION~K    the session's commits; the newest one holds its complete state
     $trilogue/checkpoints/GROUP~K        where the partition's next worker resumes
@@ -36,9 +36,9 @@ WORKERS: Final = f"{RESERVED}workers/"
 WRITER: Final = sender_id_of("$", SHARED_ID)
 SPAN_US: Final = 600_000_000
 AT_ONCE: Final = 0
-"""The due time of an operator's alarm."""
+"""The due time of the wake-up that an operator command schedules: immediately."""
 REMOVED: Final = b""
-"""The last checkpoint of a group that was removed."""
+"""The body of the checkpoint that marks a group as removed."""
 PLAIN_NAME_BYTES_MAX: Final = 160
 
 Timers = Mapping[str, Sequence[Any]]
@@ -72,9 +72,9 @@ class Parked(NamedTuple):
 
 
 class Claim(NamedTuple):
-    """A worker is running a call of this session, so other workers wait for it."""
+    """A record in a commit that one worker is running the session's handler, so that other workers wait."""
 
-    worker: str  # The worker's name in the feed.
+    worker: str  # The name under which the worker polls the partition.
     token: bytes  # Distinguishes workers that have the same name.
     since_us: int  # When the call began.
     deaths: int  # Number of workers that died with a claim since the session last made progress.
@@ -87,12 +87,12 @@ class HandlerCommit(NamedTuple):
     cursor: int
     state: bytes = b""
     timers: Timers = {}  # noqa: RUF012
-    alarm_us: int = 0  # Due time of the alarm that was set for the timers, or 0 if there is none.
+    alarm_us: int = 0  # Due time of the wake-up that is scheduled for `timers`, or 0 if there is none.
     steps: Mapping[str, bytes] = {}  # Results of `once` in the unfinished event.
     steps_timer: str = ""  # The unfinished event's timer name, or "" if that event is the next message.
     sends: Sequence[Send] = ()  # Sent after this commit is stored.
     identity: int = 0  # Determines the sender id of the session's sends.
-    next_n: Mapping[str, int] = {}  # The next message number per target. If empty, the next send takes a new identity.
+    next_n: Mapping[str, int] = {}  # The next message number per target. If empty, the next send gets a new sender id.
     parked: Parked | None = None
     claim: Claim | None = None
 
@@ -104,7 +104,7 @@ class HandlerCommit(NamedTuple):
     def sending(self, sends: Iterable[tuple[str, bytes]], number: int, targets_max: int) -> HandlerCommit:
         """Return a copy of this commit, which will be stored as `number`, with its sends replaced by `sends`.
 
-        With more than `targets_max` targets, their numbers are dropped, and later sends start at 1 under a new identity.
+        With more than `targets_max` target sessions, `next_n` is cleared, and later sends start at 1 under a new sender id.
         """
         bodies: dict[str, list[bytes]] = {}
         for target, body in sends:
@@ -128,7 +128,7 @@ class HandlerCommit(NamedTuple):
         return self._replace(parked=None, claim=None, alarm_us=0, cursor=parked.seq, timers=timers, steps=steps)
 
     def paused(self, now_us: int) -> HandlerCommit:
-        """Return the commit that pauses the session. Like all operator commits it keeps the sends, which may be unsent."""
+        """Return the commit that pauses the session. Like all operator commits, it keeps `sends`, which may still be unsent."""
         timer = self.parked.timer if self.parked else self.steps_timer if self.steps or self.claim else ""
         return self._replace(parked=Parked("an operator has paused it", now_us, self.cursor, timer, is_paused=True), claim=None)
 
@@ -149,10 +149,10 @@ _NESTED: Final[list[tuple[int, Any]]] = [
 
 
 class Checkpoint(NamedTuple):
-    """A group's progress in a partition: all messages up to `frame` in sessions that match `patterns` are handled, and all
-    alarms of time spans before `span` have fired.
+    """A group's progress in a partition. All messages up to `frame` in sessions that match `patterns` are handled, and all
+    timer wake-ups before the ten-minute interval `span` have fired.
 
-    The sessions in `busy` are exempt from both. Each maps to the seq before its first message that the worker has seen.
+    The sessions in `busy` may have unfinished work. Each maps to the seq before the first message that the worker saw in it.
     """
 
     frame: int
@@ -177,7 +177,7 @@ def check_group(group: object) -> str:
 
 
 class GroupSessionNames:
-    """The names of a group's reserved sessions in one partition."""
+    """The names of a group's internal `$trilogue/` sessions in one partition."""
 
     def __init__(self, group: str, partition: int, partitions: int) -> None:
         self.group, self.partition, self.partitions = group, partition, partitions
@@ -191,7 +191,7 @@ class GroupSessionNames:
         return self._here(self.all_commits + _plain(session))
 
     def alarms(self, span: int) -> str:
-        """Return the name of the session that holds the alarms of a time span."""
+        """Return the name of the session that holds the timer wake-ups of the ten-minute interval `span`."""
         return self._here(f"{self.all_alarms}{span}")
 
     def sender(self, session: str) -> str:

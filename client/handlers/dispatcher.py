@@ -9,7 +9,7 @@ and any may stop at any point. Work is then duplicated, but takes effect once. R
    "duplicate", which the system reports for any body if number k + 1 was trimmed.
 3. A commit's sends are written after the commit is stored, and the next commit after they are stored. A worker that loads a
    commit repeats its sends under the recorded numbers.
-4. The next message is the one after the cursor. The feed may have duplicates or gaps; missing messages are read from a store.
+4. The next message is the one after the cursor. The *feed* of new runs may repeat or skip some; gaps are read from a store.
 5. An event that has steps runs before all others. A due timer runs after the messages that were stored before its due time.
 6. A failed event is retried according to its handler's policy. The first short delays are kept in memory; later ones are
    committed with an alarm. After the last attempt the session is parked, or the event is dead-lettered in the commit that skips
@@ -17,11 +17,11 @@ and any may stop at any point. Work is then duplicated, but takes effect once. R
 7. A session without a commit starts at its first untrimmed message, or at the first message after the group's starting frame.
 8. Only commits below the newest one are trimmed.
 
-*Timers* are stored in the commit. An *alarm* makes the partition's current worker check the session at a given time.
+*Timers* are stored in the commit. An *alarm*, or wake-up, makes the partition's worker check the session at a given time.
 
 9. A commit with timers sends an alarm for the earliest timer, unless an alarm is already set for that time or earlier.
 10. When an alarm fires, the commit is reloaded. If timers remain, the session sets a new alarm before it becomes idle.
-11. Alarms arrive through the feed. Alarms of later time spans are skipped, and read when their span begins.
+11. Alarms arrive through the feed. They are grouped in ten-minute *spans*; a later span is read when it begins.
 
 *Checkpoints*
 12. A checkpoint lists all busy sessions. A worker that resumes from it treats them as if their alarms had fired.
@@ -33,7 +33,7 @@ and any may stop at any point. Work is then duplicated, but takes effect once. R
 
 *Claims* prevent duplicate work, and find events that kill workers. No guarantee of rules 1 to 16 depends on them.
 
-17. Each commit of a call that continues has a claim. The call's last commit has none.
+17. Every commit that a call makes while it is still running has a claim. The call's last commit has none.
 18. A session with another worker's claim waits until the commit changes, that worker is dead, or `feed_silent_ms` have passed.
     So a worker that has lost the partition renews its claims.
 19. A claim of a dead worker counts as a death. The messages that its call may have had are then handled one per call, each
@@ -97,7 +97,7 @@ NEVER: Final = 1 << 62
 RUN_OVERHEAD_BYTES: Final = 400
 MESSAGE_OVERHEAD_BYTES: Final = 48
 DEATHS_MAX: Final = 4
-CLAIMED_MESSAGES_MAX: Final = 256  # Limit for a call that claims its session first.
+CLAIMED_MESSAGES_MAX: Final = 256  # Maximum messages for a call that claims its session before it runs.
 CLAIM_POLL_MS: Final = 100
 MEMORY_DELAY_S_MAX: Final = 3  # A longer retry delay is committed instead of kept in memory.
 ECHOES_MAX: Final = 100  # Warn after this many consecutive commits in which a handler only triggers itself.
@@ -105,7 +105,7 @@ DUE_AT_ONCE_US: Final = 50_000
 
 
 class Dispatcher:
-    """Set `now_us` before each event and drain `effects` after it. Call `tick` when they are done, and at `due_us`."""
+    """Set `now_us` before each event and execute `effects` after it. Call `tick` when no effects remain, and at `due_us`."""
 
     def __init__(
         self,
@@ -131,10 +131,10 @@ class Dispatcher:
         self._begin = self._checkpoints = self._checkpoint_us = 0
         self._has_changed = False  # True if there was progress since the last checkpoint.
         self._checkpointing: Effect | None = None  # The checkpoint load or write in flight; other responses are stale.
-        # alarms
+        # timer wake-ups
         self._alarms: list[tuple[int, str]] = []  # A heap of (due_us, session).
         self._span, self._span_name, self._span_head = 0, "", 0
-        self._loading: LoadAlarmsEffect | None = None  # The alarm load in flight; other responses are stale.
+        self._loading: LoadAlarmsEffect | None = None  # The in-flight load of wake-ups; other responses are stale.
         self._passed: list[TrimSessionEffect] = []
 
     # ------------------------------------------------------------------ the partition
@@ -149,14 +149,14 @@ class Dispatcher:
 
     @property
     def feed_after(self) -> int | None:
-        """The frame to resume the feed after, or None to pause the feed."""
+        """The frame after which to fetch new messages, or None to pause fetching."""
         limits = self._limits
         is_overdue = abs(self.now_us - self._checkpoint_us) >= 1000 * limits.checkpoint_overdue_ms
         busy_max = limits.checkpoint_sessions_max if is_overdue else limits.busy_sessions_max
         return self._frame if len(self.busy) <= busy_max else None
 
     def has_seen(self, frame: int) -> bool:
-        """Return whether all sessions with messages up to `frame`, or with due alarms, have been marked busy."""
+        """Return whether all sessions with messages up to `frame`, or with due timer wake-ups, have been marked busy."""
         return self._frame is not None and self._frame >= frame and self._loading is None
 
     @property
@@ -165,7 +165,7 @@ class Dispatcher:
         return self._frame is not None and len(self.busy) <= self._limits.checkpoint_sessions_max
 
     def consume_feed(self, above: int, upto: int, runs: Iterable[Sequence[Any]], *, are_old: bool = False) -> None:
-        """Consume the feed's runs in frames `above` + 1 to `upto`. With `are_old`, bodies may be trimmed and are ignored."""
+        """Process the new runs of frames `above` + 1 to `upto`. With `are_old`, ignore their bodies, which may be trimmed."""
         if above != self._frame:
             return
         self._frame = upto
@@ -188,7 +188,7 @@ class Dispatcher:
             self._advance(cell)
 
     def tick(self) -> None:
-        """Fire due alarms, load the next span's alarms, and write a checkpoint if one is due."""
+        """Fire due timer wake-ups, load those of the next ten-minute interval, and write a checkpoint if one is due."""
         alarms, span = self._alarms, self.now_us // SPAN_US
         while self._has_room and alarms and alarms[0][0] <= self.now_us:
             self._fire_alarm(*heappop(alarms))
@@ -213,7 +213,7 @@ class Dispatcher:
         if effect is not self._checkpointing:
             return
         frame, span, busy, patterns, self._begin = checkpoint_of(body, self.now_us)
-        # Delay the next checkpoint: it would list the same sessions, and two workers would keep waking them for each other.
+        # Delay the next checkpoint. Otherwise two competing workers would keep rewriting the same list of busy sessions.
         self._checkpointing, self._checkpoints, self._checkpoint_us = None, number, self.now_us
         self._frame = frame if {*self._patterns} <= {*patterns} else self._begin
         self._load_alarms(span, span)
@@ -253,7 +253,7 @@ class Dispatcher:
     # ------------------------------------------------------------------ alarms
 
     def alarms_loaded(self, effect: LoadAlarmsEffect, span: int, runs: Iterable[Sequence[Any]]) -> None:
-        """Schedule the alarms of a time span, which `effect` has loaded."""
+        """Schedule the timer wake-ups that `effect` has loaded for the ten-minute interval `span`."""
         if effect is not self._loading:
             return
         if self._span_head and span > self._span:
@@ -264,7 +264,7 @@ class Dispatcher:
             self._take_alarms(run)
 
     def _load_alarms(self, first: int, last: int) -> None:
-        if first <= self._span:  # The clock was set back, so alarms in passed spans may not have fired.
+        if first <= self._span:  # The clock was set back, so wake-ups in earlier intervals may not have fired.
             self._passed = []
         self._loading = LoadAlarmsEffect(first, min(last, first + self._limits.subscribe_sessions_max - 1))
         self.effects.append(self._loading)
@@ -290,7 +290,7 @@ class Dispatcher:
     # ------------------------------------------------------------------ sessions in memory
 
     def _wake(self, session: str) -> HandledSession | None:
-        """Mark the session busy and return its cell, or None if it has no handler."""
+        """Mark the session busy and return its `HandledSession`, or None if it has no handler."""
         cell = self._idle.pop(session, None)
         if cell is not None:
             self._idle_bytes -= cell.commit_bytes
@@ -405,11 +405,11 @@ class Dispatcher:
             cell.head = max(cell.head, head, commit.cursor + bool(commit.steps and not commit.steps_timer))
             if commit.parked is not None and commit.parked.retry_us:
                 cell.head = max(cell.head, commit.parked.seq)
-        elif cell.begins_after is None:  # The alarm belongs to a session that was removed.
+        elif cell.begins_after is None:  # The wake-up is for a session that was removed.
             cell.commit, cell.head = HandlerCommit(0), 0
         else:
             cell.commit, cell.head = HandlerCommit(cell.begins_after if self._begin else 0), max(cell.head, head)
-            if number:  # The handled messages were trimmed with the commit, and only a store knows which.
+            if number:  # Handled messages were trimmed with the commit, so drop the buffer and read from a store.
                 cell.waiting, cell.waiting_bytes = [], 0
         if before is None or before.cursor != cell.commit.cursor:
             cell.tries = 0
@@ -417,7 +417,7 @@ class Dispatcher:
         self._responded(cell)
 
     def read(self, effect: ReadMessagesEffect, runs: Sequence[Sequence[Any]]) -> None:
-        """Handle the response to a read, which has the first untrimmed messages of the requested range."""
+        """Handle the result of a `ReadMessagesEffect`: the first untrimmed messages of the requested seq range."""
         cell, commit = effect.cell, effect.cell.commit
         assert commit is not None
         cell.waiting, cell.waiting_bytes = [], 0
@@ -441,13 +441,13 @@ class Dispatcher:
     # ------------------------------------------------------------------ claims
 
     def still_running(self, cell: HandledSession) -> None:
-        """Call this periodically for a running call. It renews the claim (rule 18), or replaces alarms (rules 16, 21)."""
+        """Call this periodically during a handler call. While rule 16 suspends wake-ups, it applies rules 18 and 21."""
         if cell.is_called and not self._has_room:
             cell.must_check, cell.must_renew = True, not self.is_owner
             self._advance(cell)
 
     def checked(self, effect: CheckCommitEffect, number: int, is_alive: bool) -> None:
-        """Handle a check: `number` is that of the newest commit, and `is_alive` refers to the worker that holds the claim."""
+        """Handle a `CheckCommitEffect` result: the newest commit's `number`, and whether the claiming worker is alive."""
         cell = effect.cell
         if number > cell.number:
             cell.commit = None
@@ -481,7 +481,7 @@ class Dispatcher:
         """Decide how a call claims its session, and limit its messages (rules 19 and 20)."""
         cell, cursor, deaths = effect.cell, effect.commit.cursor, _deaths(effect.cell, effect.commit)
         claim = effect.commit.claim
-        # The holder may only be slow. Seizing a claim at most once keeps two slow workers from undoing each other forever.
+        # The claiming worker may only be slow. Seize a claim only once, or two slow workers could preempt each other forever.
         if claim is not None and cell.expired_claim == cell.number and (claim.is_seized or not self.is_careful):
             return effect._replace(claiming=Claiming.NEVER)
         is_suspect = deaths > 0 or cursor < cell.singly_upto
@@ -493,7 +493,7 @@ class Dispatcher:
     # ------------------------------------------------------------------ failures
 
     def _fail(self, cell: HandledSession, last: HandlerCommit, commit: HandlerCommit, result: CallResult) -> None:
-        """Retry, park or dead-letter the event that has failed (rule 6). `commit` has what the call did before it."""
+        """Retry, park or dead-letter the failed event (rule 6). `commit` has the call's results from before that event."""
         failure, before = result.failure, last.parked if commit.cursor == last.cursor else None
         assert failure is not None
         policy: RetryPolicy = cell.handler.retry
@@ -545,7 +545,7 @@ class Dispatcher:
     # ------------------------------------------------------------------ commits and sends
 
     def handled(self, cell: HandledSession, result: CallResult | None) -> None:
-        """Handle the result of a call that has ended or needs a step committed. None means cancelled or never started."""
+        """Handle the result of a call that finished or must commit a step, or None if it was cancelled or never started."""
         require(cell.is_called, "only a handler that was called has a result")
         cell.is_called = result is not None and result.waiter is not None
         if result is not None:
@@ -603,7 +603,7 @@ class Dispatcher:
     def _commit(
         self, cell: HandledSession, commit: HandlerCommit, sends: Sequence[tuple[str, bytes]] = (), waiter: Any = None
     ) -> None:
-        """Write the next commit with `sends`, plus the alarm and the parking note that it needs."""
+        """Write the next commit with `sends`, adding a timer wake-up and an entry in the parked list if they are needed."""
         parked, due_us = commit.parked, None
         if parked is not None:
             if cell.commit is None or cell.commit.parked is None or not parked.retry_us:
@@ -671,7 +671,7 @@ class Dispatcher:
 
 
 def _deaths(cell: HandledSession, commit: HandlerCommit) -> int:
-    """Return how many workers have died since the session last made progress. `commit` is the cell's."""
+    """Return how many workers have died since the session last made progress. `commit` must be `cell.commit`."""
     return 0 if commit.claim is None else commit.claim.deaths + (cell.dead_claim == cell.number)
 
 

@@ -31,7 +31,7 @@ class CallResult(NamedTuple):
     failure: Parked | None = None
     waiter: Any = None
     is_claim: bool = False  # True if the call only needs to claim the session.
-    attempts_max: int | None = None  # The cap that the failure puts on the retry policy's attempts.
+    attempts_max: int | None = None  # A limit on attempts that this failure imposes, below the retry policy's.
 
 
 class Claiming(Enum):
@@ -43,7 +43,7 @@ class Claiming(Enum):
 
 
 class HandledSession:
-    """The in-memory state of one session, called its *cell*. Only the dispatcher modifies it."""
+    """A worker's in-memory state for one session; variables call it `cell`. Only the dispatcher modifies it."""
 
     __slots__ = (
         "awaited", "begins_after", "called_us", "commit", "commit_bytes", "dead_claim", "delay_ms", "echoes", "expired_claim",
@@ -57,8 +57,8 @@ class HandledSession:
         self.number = self.commit_bytes = 0
         self.commit: HandlerCommit | None = None  # Message `number` of the session `name`, or None if it must be loaded.
         self.is_new = False  # True if no commit is stored, and `commit` only holds the starting cursor.
-        self.is_stale = False  # True if an alarm has fired since the commit was loaded.
-        self.fired_us = 0  # Due time of the latest alarm that has fired.
+        self.is_stale = False  # True if a wake-up has fired since the commit was loaded, so it must be reloaded.
+        self.fired_us = 0  # Due time of the latest timer wake-up that has fired.
         self.begins_after: int | None = None  # The seq before the first message that this worker has seen.
         self.head = 0  # The last known seq.
         self.waiting: list[PendingRun] = []  # Consecutive runs, without gaps.
@@ -71,9 +71,9 @@ class HandledSession:
         self.tries = self.delay_ms = 0
         self.called_us = self.failed_us = 0  # When the call began, and when the event first failed.
         self.must_check = self.must_renew = False  # Pending commit check and claim renewal for the running call.
-        self.watched: tuple[int, int] | None = None  # A commit with another worker's claim, and when it was first seen.
-        self.dead_claim = self.expired_claim = -1  # The number of the commit whose claim's worker died or timed out.
-        self.singly_upto = 0  # Messages up to this seq may have killed a worker.
+        self.watched: tuple[int, int] | None = None  # (number of a commit claimed by another worker, time first seen)
+        self.dead_claim = self.expired_claim = -1  # Commit numbers whose claiming worker died or timed out, respectively.
+        self.singly_upto = 0  # Messages up to this seq may have killed a worker, so they get one call each.
         self.echoes = 0  # Consecutive commits in which the handler only triggered itself.
 
 
@@ -131,7 +131,7 @@ class ResumeCallEffect(NamedTuple):
 
 
 class WriteRunEffect(NamedTuple):
-    """Write a run. The response event is `written`. `what` is context that only the dispatcher uses."""
+    """Write a run of messages. The response event is `written`. The `what` field is context for the dispatcher only."""
 
     session: str
     sender_id: str
@@ -163,7 +163,7 @@ class LoadCheckpointEffect(NamedTuple):
 
 
 class LoadAlarmsEffect(NamedTuple):
-    """Read the first of these time spans that has alarms, or else the last. The response event is `alarms_loaded`."""
+    """Load the timer wake-ups of the first non-empty interval from `first` to `last`. The response event is `alarms_loaded`."""
 
     first: int
     last: int

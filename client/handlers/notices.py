@@ -1,6 +1,6 @@
 """Warnings about probable mistakes. A worker logs them, and publishes them with its patterns for `trilogue handlers status`.
 
-Each notice is complete, so only a worker's newest one counts, and only while that worker is connected.
+A `Notice` has all of a worker's warnings, so only the newest counts, and only while that worker is connected.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class Notices:
             self._changed.set()
 
     async def publish(self, access: PartitionAccess, names: GroupSessionNames) -> None:
-        """Keep this worker's notice stored, until cancelled. `access` and `names` are those of partition 0."""
+        """Publish this worker's patterns and warnings until cancelled. `access` and `names` must belong to partition 0."""
         await self._write(access, names)
         await asyncio.sleep(COMPARE_AFTER_S)
         workers = (await retry_forever(access.workers)).get(names.group, {})

@@ -1,6 +1,6 @@
 """Operations on a handler group: create it, read a session's state, report its backlog, unpark a session, remove the group.
 
-None needs a worker. An operator changes a session by writing its next commit, as a worker does, and then sets an alarm so that
+No worker is needed. An operator changes a session by writing its next commit, as a worker does, and then schedules a wake-up so
 the current worker reloads it. Every operation can be repeated after a failure.
 """
 
@@ -41,7 +41,7 @@ Order = Literal["retry", "skip", "pause", "resume"]
 PATIENCE_US: Final = 4_000_000
 """`state` waits for retries that are due within this time after an event's first failure."""
 HUNG_US: Final = 1_000_000
-"""`skip` applies to a call that has run this long."""
+"""`skip` treats a handler call as hung, and may skip its event, once the call has run this long."""
 OVERDUE_US: Final = 10_000_000
 
 
@@ -185,7 +185,7 @@ async def order(client: Client, group: str, session: str, what: Order) -> bool:
         commit = commit_of(body) if body is not None else await _beginning(access, names, session)
         head = (await access.heads([session]))[session]
         seen.append(_obstacle(commit))
-        is_same = what == "pause" or seen[-1] == seen[0]  # A retry must not skip a second message.
+        is_same = what == "pause" or seen[-1] == seen[0]  # Repeating a `skip` must not skip a second message.
         changed = _changed(commit, what, head) if is_same else None
         is_stored = changed is None or await access.write_next(name, number + 1, pack(changed))
         await _wake(access, names, session)
@@ -208,7 +208,7 @@ async def _beginning(access: PartitionAccess, names: GroupSessionNames, session:
 
 
 def _obstacle(commit: HandlerCommit) -> tuple[object, ...]:
-    """Identify what blocks the session. Further attempts at one event, and renewals of a claim, do not change the result."""
+    """Return a key for the event that blocks the session. The key stays the same across retries and claim renewals."""
     if commit.parked is not None:
         return commit.cursor, commit.parked.since_us, commit.parked.is_paused
     return commit.cursor, commit.claim and commit.claim.since_us
@@ -258,7 +258,7 @@ async def status(client: Client, group: str) -> dict[str, Any]:
 
 
 async def workers_of(access: PartitionAccess, names: GroupSessionNames) -> dict[str, bool]:
-    """Return the group's workers that follow the partition, and whether each owns it."""
+    """Return the group's workers that poll the partition, and whether each owns it."""
     return (await access.workers()).get(names.group, {})
 
 
@@ -308,7 +308,7 @@ async def _unfinished(access: PartitionAccess, names: GroupSessionNames) -> tupl
 async def _cursors(
     access: PartitionAccess, names: GroupSessionNames, sessions: list[str]
 ) -> dict[str, tuple[int, Parked | None]]:
-    """Return the cursor and the parking record of each session that has a commit."""
+    """Return the last handled seq and the `Parked` record of each session that has a commit."""
     found, step = dict[str, tuple[int, Parked | None]](), access.limits.subscribe_sessions_max
     for some in (sessions[at : at + step] for at in range(0, len(sessions), step)):
         for session, (_, body) in zip(some, await access.newest([*map(names.commits, some)]), strict=True):
@@ -319,7 +319,7 @@ async def _cursors(
 
 
 async def _noted(access: PartitionAccess, names: GroupSessionNames) -> dict[str, int]:
-    """Return the sessions that may be parked, each with the seq of its last parking note."""
+    """Return the sessions in the group's parked list, each with the seq of its last entry. Some may have resumed since."""
     runs = await access.whole(names.parked, (await access.heads([names.parked]))[names.parked])
     return {body.decode(): seq for run in runs for seq, body in enumerate(run.bodies, run.first_seq)}
 
@@ -331,9 +331,9 @@ async def forget_unparked(client: Client, group: str) -> None:
 
 
 async def review_parked(access: PartitionAccess, names: GroupSessionNames) -> None:
-    """Trim the parking notes before the oldest session that is still parked, and wake sessions that may lack an alarm.
+    """Trim obsolete entries from the start of the parked list, and wake sessions whose wake-up may have been lost.
 
-    An operator command may have been interrupted before its alarm, and an older worker may have consumed a retry's alarm.
+    An operator command may have been interrupted before scheduling it, or an older worker may have consumed a retry's wake-up.
     """
     if not (noted := await _noted(access, names)):
         return

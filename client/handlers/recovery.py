@@ -1,7 +1,7 @@
-"""Detects that workers keep dying during a partition's backlog, at no cost per message.
+"""Detects that workers keep dying while they handle a partition's backlog, at no cost per message.
 
 A worker that takes a partition increments a stored counter before it calls a handler, and resets it once the backlog is
-handled. A worker that finds it above zero is *careful*: its calls claim first, so the next death is attributed to a session.
+handled. If the counter was above zero, each call claims its session first (`is_careful`), so a crash identifies the session.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ POLL_S: Final = 0.1
 async def recover(
     access: PartitionAccess, names: GroupSessionNames, dispatcher: Dispatcher, backlog_upto: int, counted: asyncio.Event
 ) -> None:
-    """Count a takeover, set `counted`, and reset the count when the messages up to the frame `backlog_upto` are handled."""
+    """Increment the stored takeover counter and set `counted`. Reset the counter once frame `backlog_upto` is handled."""
     [(number, body)] = await retry_forever(partial(access.newest, [names.takeovers]))
     unfinished = unpack(body)[0] if body else 0
     dispatcher.is_careful = unfinished > 0

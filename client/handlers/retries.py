@@ -23,8 +23,8 @@ class RetryPolicy:
     after each failure, up to `max_delay_s`. Each delay is shortened by a random fraction of at most `jitter`. An attempt of an
     async handler that takes longer than `timeout_s` is cancelled and counts as failed.
 
-    After the last attempt the session is parked. With `dead_letter`, that session receives a `DeadLetter` instead, exactly
-    once, and the failing session continues with its next event.
+    After the last attempt the session is parked. If `dead_letter` names a session, a `DeadLetter` is sent there, exactly
+    once, and the failing session continues with its next event instead of being parked.
 
     Raises `InvalidRange` for a number out of bounds, and `InvalidSession` for a `dead_letter` that cannot name a session.
     """
@@ -83,7 +83,7 @@ def attempts_allowed_by(error: BaseException) -> int | None:
 class DeadLetter:
     """An event that a handler gave up on: message `seq` of `session`, or its timer `timer` (then `seq` is 0).
 
-    `error` is the last attempt's traceback. `body` is None if it did not fit into a commit; a message is still in its session.
+    `error` is the last attempt's traceback. `body` is None if it was too large for a commit; read it from `session` then.
     """
 
     app: str

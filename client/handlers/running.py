@@ -1,4 +1,4 @@
-"""Runs the calls of one partition that need a task, and watches them: time-outs, cancellation, claims and stray tasks."""
+"""Runs a partition's handler calls in asyncio tasks, and manages their timeouts, cancellation, claims and leftover tasks."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ from trilogue.client.handlers.dispatcher import DEATHS_MAX
 from trilogue.client.handlers.effects import CallHandlerEffect, CallResult, Claiming, HandledSession
 
 SWEEP_S: Final = 0.5
-"""A call that has run this long claims its session, and a worker that has lost the partition renews its claims this often."""
+"""After this many seconds, a call claims its session. Also the interval for renewing claims after losing the partition."""
 SUSPECTS_AT_ONCE_MAX: Final = 32
 ISOLATION_S_MAX: Final = 30.0
 STRAY_GRACE_S: Final = 0.1  # Grace period for a task that its handler has cancelled but not awaited.
 
 spawned: ContextVar[Callable[[asyncio.Task[Any], str], None] | None] = ContextVar("spawned", default=None)
-"""Receives each task that is created in this context, with the module that creates it."""
+"""A callback that receives each task created in this context, and the name of the module that created it."""
 
 
 class CallHost(Host, Protocol):
-    """The partition's interface to its running calls."""
+    """The services that a partition's worker provides to its running handler calls."""
 
     @property
     def is_owner(self) -> bool:
@@ -47,9 +47,9 @@ class CallHost(Host, Protocol):
 
 
 class Isolation:
-    """Limits the concurrency of calls that claim first, so that a crash is not blamed on unrelated sessions.
+    """Limits the concurrency of calls that are suspected of killing workers, so that a crash is not blamed on other sessions.
 
-    Calls that are two deaths from the limit run a few at a time. A call that is one death from it runs alone.
+    After `DEATHS_MAX - 2` worker deaths, a few such calls run at a time. After `DEATHS_MAX - 1`, the call runs alone.
     """
 
     def __init__(self) -> None:
@@ -148,7 +148,7 @@ class RunningCalls:
             try:
                 await call.run()
             except GeneratorExit:
-                # When an awaited task raises this, Python closes the whole chain of coroutines, and `run` cannot return.
+                # If an awaited task raises `GeneratorExit`, Python closes all awaiting coroutines, so `run` cannot return.
                 if call.outcome is None or not self._loop.is_running() or asyncio.current_task(self._loop) is not one.task:
                     raise
         if self._finish(one, call.outcome) and call.outcome is not None and call.outcome.failure is None:
@@ -179,7 +179,7 @@ class RunningCalls:
             one.timeout.cancel()
 
     def _sweep(self) -> None:
-        """Claim the sessions of slow calls, so that they survive a handover, show in the status, and count deaths."""
+        """Claim the sessions of slow calls, so that other workers wait, the status lists them, and crashes are counted."""
         slow_s = self._loop.time() - SWEEP_S
         for cell, one in [*self._running.items()]:
             if one.began_s is not None and one.began_s <= slow_s and one.call.can_claim:
@@ -201,7 +201,7 @@ def _stack_of(coroutine: Any) -> traceback.StackSummary:
 
 
 class Children:
-    """The unfinished tasks that a handler's own code has created. Libraries may keep tasks, for their connections."""
+    """The unfinished tasks that a handler's own code has created. Tasks that libraries create are not tracked."""
 
     __slots__ = ("_cell", "_host", "_tasks")
 

@@ -21,7 +21,7 @@ _unpack = msgpack.unpackb
 
 
 class StateCodec:
-    """Loads and saves the state of one session. Each call of a handler has its own."""
+    """Loads and saves the state of one session. Each handler call has its own instance."""
 
     __slots__ = ("_kind", "_memory", "_owners")
 
@@ -34,7 +34,7 @@ class StateCodec:
         """Return the state in a commit, or a new state if `packed` is empty. Raises `UsageError` with the field's name."""
         if not packed:
             return self._kind()
-        if 0x80 <= packed[0] <= 0x8F or packed[0] == 0xDE:  # A msgpack map, so there are no type marks.
+        if 0x80 <= packed[0] <= 0x8F or packed[0] == 0xDE:  # A plain msgpack map, which has no type annotations.
             try:
                 data = _unpack(packed, strict_map_key=False)
                 return data if self._kind is dict else _shortcut_of(self._kind).load(data)

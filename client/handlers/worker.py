@@ -1,4 +1,4 @@
-"""The worker follows every partition's feed, and executes the ``dispatcher``'s effects for the partitions it owns. Rules:
+"""The worker polls all partitions for new messages, and executes the ``dispatcher``'s effects for those it owns. Rules:
 
 1. Handlers run in the worker's event loop: plain functions inline, async functions as tasks.
 2. Reads are retried until the system responds. Reads of the same kind are batched across sessions.
@@ -141,7 +141,7 @@ class _Batcher(Generic[T]):
 
 
 class _PartitionWorker:
-    """One partition of a worker: the dispatcher's shell, and the `CallHost` of its calls."""
+    """A worker's I/O for one partition: it executes the dispatcher's effects, and is the `CallHost` of the handler calls."""
 
     def __init__(self, worker: HandlerWorker, names: GroupSessionNames) -> None:
         self._worker, self._names, self._tasks = worker, names, worker.tasks
@@ -211,7 +211,7 @@ class _PartitionWorker:
             else:
                 dispatcher.consume_feed(above, upto, chain.from_iterable(map(unpack_items, pages)))
                 self._run_effects()
-                await asyncio.sleep(0)  # Let the commits go out before the next feed request.
+                await asyncio.sleep(0)  # Let the commits be sent before the next poll for messages.
 
     def _set_owner(self, is_owner: bool, upto: int) -> None:
         if is_owner != self._dispatcher.is_owner:
@@ -228,7 +228,7 @@ class _PartitionWorker:
         await recover(self._access, self._names, self._dispatcher, backlog_upto, self._counted)
         await asyncio.sleep(REVIEW_FIRST_S)
         while True:
-            with contextlib.suppress(TrilogueError):  # the next review catches up
+            with contextlib.suppress(TrilogueError):  # The next loop iteration tries again.
                 await review_parked(self._access, self._names)
             await asyncio.sleep(REVIEW_S)
 
@@ -236,7 +236,7 @@ class _PartitionWorker:
         link, slot = self._access.links.link(self._names.partition), self._worker.slot
         if link.connection is None and (slot.place - link.partition) % slot.places and not self._dispatcher.is_owner:
             await link.readable(self._access.links.deadline())
-            await asyncio.sleep(self.limits.look_ms / 1000)  # After a failover, let the previous owner request the feed first.
+            await asyncio.sleep(self.limits.look_ms / 1000)  # After a failover, let the previous owner poll first.
         return await link.poll(self.limits.feed_wait_ms, MessageType.FEED, above, *slot)
 
     # ------------------------------------------------------------------ effects
@@ -337,7 +337,7 @@ class _PartitionWorker:
         return len(checks)
 
     def _is_alive(self, claim: Claim, connected: set[str]) -> bool:
-        if claim.worker == self._worker.slot.worker:  # a restarted container has its predecessor's host name and process id
+        if claim.worker == self._worker.slot.worker:  # A restarted container reuses the host name and process id.
             return claim.token in _live_tokens
         return claim.worker in connected
 
@@ -433,7 +433,7 @@ class _PartitionWorker:
 
 
 class WorkerThread:
-    """A worker with its own client and thread. `ready` resolves when it starts and `ended` when it stops, or with its error."""
+    """A worker with its own client and thread. The futures `ready` and `ended` report its start and its exit, or its error."""
 
     def __init__(self, group: Group, client: Client, place: int = 0, places: int = 1) -> None:
         """Start the thread, which opens `client`."""

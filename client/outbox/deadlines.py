@@ -31,8 +31,8 @@ class GiveUpRequest:
 
     def __init__(self, queue: SenderQueue, place: int, waiter: Waiter, why: str) -> None:
         self.queue, self.place, self.waiter, self.why = queue, place, waiter, why
-        self.is_durable = False  # True once the outbox file records that it was given up.
-        self.was_submitted: bool | None = None  # Whether it was submitted before being given up; None until then.
+        self.is_durable = False  # True once the outbox file records that the message was given up.
+        self.was_submitted: bool | None = None  # Set when the message is given up: whether it had been submitted.
 
     @property
     def n(self) -> int:
@@ -62,7 +62,7 @@ class GiveUpRequest:
 
 
 class Deadlines:
-    """Tracks the message deadlines of one client. They are not persisted, so the next process sends what remains."""
+    """Tracks the message deadlines of one client. They are not persisted, so after a crash all pending messages are sent."""
 
     def __init__(self, outbox: Outbox) -> None:
         self._outbox = outbox

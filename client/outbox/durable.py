@@ -139,7 +139,7 @@ class GivenUpNumbers:
         return tuple(rows)
 
     def notify_unsaved(self) -> None:
-        """On a full disk, notify the waiters whose message is unsaved too, since both will be written together."""
+        """On a full disk, report given-up messages that are still unsaved: the file can only get them marked as given up."""
         for entries in (self._waiting, self._in_flight):
             for at, (queue, place, notify) in enumerate(entries):
                 if place - queue.shift >= queue.first_n + queue.saved:
@@ -329,7 +329,7 @@ class FileOutbox(Outbox):
         self._start(commit)
 
     def _take_dirty(self, batch: FileBatch) -> tuple[list[QueueSlice], int]:
-        """Select about `outbox_commit_bytes_max` of messages to save. Also return how many queues that saves completely."""
+        """Select about `outbox_commit_bytes_max` of messages to save. Also return how many queues they leave fully saved."""
         saving: list[QueueSlice] = []
         room = self.limits.outbox_commit_bytes_max
         dirty, done = self.dirty, 0
@@ -505,7 +505,7 @@ class FileOutbox(Outbox):
 
     @property
     def _should_piggyback_deletes(self) -> bool:
-        """Whether deletes should join the next commit: they update few sender queues, or they free a lot of data."""
+        """Whether to add the deletes to the next commit, which is the case if they affect few queues or free much data."""
         return (
             len(self._deletable_queues) <= PIGGYBACK_QUEUES_MAX
             or self._deletable_messages >= OUTBOX_DELETABLE_MAX
@@ -549,7 +549,7 @@ class FileOutbox(Outbox):
                 self.when_saved(notify)
 
     def abandon(self, queue: SenderQueue) -> None:
-        """Stop the sender queue. Its batches stay in the file for the next process and its operator."""
+        """Stop the sender queue. Its messages stay in the file, where the next process will find them."""
         super().abandon(queue)
         self._rows.append((queue.session, queue.sender, queue.outbox_id, queue.first_n, 0))
         queue.batches = None

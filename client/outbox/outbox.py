@@ -69,7 +69,7 @@ logger = logging.getLogger(__name__)
 MESSAGE_OVERHEAD_BYTES = 16
 RUN_OVERHEAD_BYTES = 48
 
-GIVEN_UP_BEFORE = GivenUp("a previous process gave up this message, and has reported that", False)
+GIVEN_UP_BEFORE = GivenUp("a previous process gave up this message and already reported it", False)
 """The entry in `refusals` for a number that the outbox file records as given up."""
 
 OnDurable = Callable[[TrilogueError | None], None]
@@ -150,13 +150,13 @@ class SenderQueue:
         self.bodies: list[bytes] = []
         self.times: list[int] = []
         self.futures: list[Waiter | None] = []
-        self.keys: dict[int, str] = {}  # Idempotency keys by place; most messages have none.
+        self.keys: dict[int, str] = {}  # Idempotency keys by `n + shift`; most messages have none.
         self.size_bytes = self.saved_bytes = self.sent_bytes = 0
         self.saved = self.sent = 0
         # Membership in the work lists.
         self.dirty = False  # In `Outbox.dirty`: has messages to save.
         self.queued = False  # In `PartitionFlow.waiting`: has messages to submit.
-        self.watched = False  # In `PartitionFlow._watched`: has messages in flight or held.
+        self.watched = False  # In `PartitionFlow._watched`: has messages in flight or awaiting a retry.
         # Retry and error state.
         self.held = False  # True after a transient refusal, until the next retry.
         self.back_to = 0  # The number that the queue last rewound to, or 0 after progress.
@@ -166,7 +166,7 @@ class SenderQueue:
         self.stopped: TrilogueError | None = None
         self.refusals: dict[int, TrilogueError] = {}  # Given-up numbers, with the errors for their waiters.
         self.early: dict[int, SubmitOutcome] = {}  # Out-of-order outcomes, by their first n.
-        self.flushes: list[tuple[int, Flush]] | None = None  # Each with the place of the last message that it waits for.
+        self.flushes: list[tuple[int, Flush]] | None = None  # Each with `n + shift` of the last message it awaits.
         self.batches: deque[tuple[int, Batch]] | None = None  # File batches, each with this queue's last n in it.
 
     def rename(self, outbox_id: str) -> None:
@@ -354,7 +354,7 @@ class Outbox:
         self.trouble = ""  # The reason why saving currently fails, or "".
         self.rights: Callable[[], Rights | None] = lambda: None  # Returns the rights of the client's token.
         self.on_trouble: Callable[[], object] = lambda: None  # Called when `trouble` changes.
-        self.new_pacer: Callable[[], Pacer] = Pacer  # Creates each flow's pacer. The default delays nothing.
+        self.new_pacer: Callable[[], Pacer] = Pacer  # Creates each partition's `Pacer`; the default never delays.
         self.conflicts: deque[str] = deque(maxlen=CONFLICTS_KEPT_MAX)
         self.drainers: list[Waiter] = []  # `drain` calls that wait until the outbox is half empty.
         self._named: dict[tuple[str, str | None], SenderQueue] = {}  # Cache by a call's (session, sender) arguments.
@@ -508,14 +508,14 @@ class Outbox:
             self.wake()
 
     def route(self, partitions: int) -> None:
-        """Assign each sender queue to its partition's flow, once the number of partitions is known."""
+        """Assign each sender queue to its `PartitionFlow`, once the number of partitions is known."""
         if self.partitions is None:
             self.partitions = partitions
             for queue in self.queues.values():
                 self.flow(partition_of(queue.session, partitions)).add(queue)
 
     def flow(self, partition: int) -> PartitionFlow:
-        """Return the partition's flow, creating it on first use."""
+        """Return the partition's `PartitionFlow`, creating it on first use."""
         flow = self.flows.get(partition)
         if flow is None:
             flow = self.flows[partition] = PartitionFlow(partition, self)
@@ -992,7 +992,7 @@ class PartitionFlow:
     def _take_outcome(self, queue: SenderQueue, first_n: int, outcome: SubmitOutcome) -> None:
         """Handle an outcome off the fast path: a duplicate, an out-of-order outcome, a skip or a failure."""
         if outcome.messages <= 0 or first_n + outcome.messages - 1 > queue.submitted_n:
-            raise ProtocolError(f"a response for numbers from {first_n} on that were never submitted")
+            raise ProtocolError(f"received a response for message numbers from {first_n} on, which were never submitted")
         if first_n + outcome.messages <= queue.first_n:
             return
         queue.early[first_n] = outcome

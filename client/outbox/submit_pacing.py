@@ -1,10 +1,10 @@
 """Adapts the size of a partition's submissions to the load. Pure: the time is passed in.
 
-A submission costs the client, the SessionActor and three stores far more than one more message in it does. So:
+For the client, the SessionActor and the stores, an extra submission costs far more than an extra message in a submission. So:
 
 1. An idle client submits at once.
 2. While a submission has no response, new messages accumulate.
-3. After the response, they accumulate until one iteration of the event loop adds none. So the callers that it has woken join
+3. After the response, they accumulate until one iteration of the event loop adds none. The callers that the ack woke then join
    the same submission instead of drifting apart, and a program that posts without pause gets large batches.
 4. The delay ends `post_linger_s` after the previous submission, or `send_linger_s` after it if a caller of `send` is waiting.
 """
@@ -41,7 +41,7 @@ class Pacer:
         self._has_several_callers = self._is_polled = self.has_grown = self.is_awaited = False
 
     def delays(self, now: float) -> bool:
-        """Return whether waiting messages must not be submitted yet. If so, another attempt is arranged."""
+        """Return whether waiting messages must be held back for now. If so, schedule another attempt to submit them."""
         due = self._submitted_at + (self._send_linger_s if self.is_awaited else self._post_linger_s)
         if now >= due:
             self._submitted_at = -inf
@@ -55,7 +55,7 @@ class Pacer:
             self._submitted_at, self.is_awaited = now, False
 
     def submits_alone(self, now: float) -> bool:
-        """Return whether the client's only message may skip batching. It may not if other callers are about to follow it."""
+        """Return whether the client's only pending message may skip batching: False if other callers are about to send too."""
         if self._post_linger_s:
             if self._has_several_callers:
                 return False

@@ -55,7 +55,7 @@ class SeqRange(NamedTuple):
 
 
 class Window(NamedTuple):
-    """A piece of a span, with the last seq of the whole span."""
+    """A segment of a requested seq range, with the last seq of the entire range."""
 
     piece: HistoryRange
     upto: int
@@ -70,19 +70,19 @@ class RecordsPage(NamedTuple):
 
 
 class ReadPlanner:
-    """Groups windows into requests of about `page_bytes` each, and selects the runs to return from the responses. Pure."""
+    """Splits seq ranges into requests of about `page_bytes` each, and selects the runs to return from the responses. Pure."""
 
     def __init__(self, page_bytes: int, sessions_max: int, *, passes_over_gone: bool = False) -> None:
         self._page_bytes, self._sessions_max, self._passes_over_gone = page_bytes, sessions_max, passes_over_gone
         self._spans: deque[SeqRange] = deque()
-        self._wanted = 0  # Total number of messages in the spans.
-        self._begun = False  # True if a window of the first span has been requested.
+        self._wanted = 0  # Total number of messages in the queued seq ranges.
+        self._begun = False  # True if part of the first seq range has been requested.
         self._bytes_each = float(BYTES_EACH_FIRST)
-        self._next_seq = 0  # The next seq to return from the span whose responses are being processed.
+        self._next_seq = 0  # The next seq to return from the range whose responses are being processed.
 
     @property
     def wants_more(self) -> bool:
-        """Whether the request has room for another span."""
+        """Whether the next request has room for another seq range."""
         return self._wanted < self._page_messages and len(self._spans) < self._sessions_max
 
     @property
@@ -90,13 +90,13 @@ class ReadPlanner:
         return max(1, int(self._page_bytes / self._bytes_each))
 
     def add(self, span: SeqRange) -> None:
-        """Append a span to the read plan. Empty spans are ignored."""
+        """Queue a seq range for reading. Empty ranges are ignored."""
         if span.upto > span.after:
             self._spans.append(span)
             self._wanted += span.upto - span.after
 
     def next(self) -> list[Window]:
-        """Return the windows of the next request, or an empty list if all have been requested."""
+        """Return the seq ranges (`Window`) of the next request, or an empty list if everything has been requested."""
         room, pending = self._page_messages, list[Window]()
         while self._spans and len(pending) < self._sessions_max:
             session, after, upto = self._spans[0]
@@ -115,7 +115,7 @@ class ReadPlanner:
         return pending
 
     def match(self, pending: list[Window], page: RecordsPage) -> tuple[list[Run], list[Window]]:
-        """Return the usable runs of a response, and the windows that must be requested again before any others.
+        """Return the usable runs of a response, and the seq ranges that must be requested again before any others.
 
         Pass responses in request order. Raises `HistoryTrimmed` for trimmed messages unless `passes_over_gone` is set.
         """
@@ -176,7 +176,7 @@ def page_problem(pending: list[Window], page: RecordsPage) -> str | None:
     """Return an error text if the page does not start at the requested seq, or None if the page is usable."""
     piece = pending[0].piece
     if not piece.inside:
-        return None  # It is possible that no run begins in this window.
+        return None  # It is possible that no run begins in this seq range.
     first = page.runs[0] if page.runs else None
     if first is None and page.gone is not None and page.gone[0] == piece.session and page.gone[1] > piece.after + 1:
         return None
@@ -323,7 +323,7 @@ class BulkReader:
     ) -> AsyncGenerator[SessionBounds, None]:
         """Yield the non-empty sessions of a partition whose names sort after `above`, in name order.
 
-        Sessions that are created during the scan may be missing. Reserved sessions are included only if `reserved` is set.
+        Sessions that are created during the scan may be missing. `$trilogue/` sessions are included only with `reserved`.
         """
 
         def read(response: Any) -> tuple[list[SessionBounds], str]:
@@ -371,7 +371,7 @@ class BulkReader:
     async def runs(
         self, stores: PartitionStores, spans: AsyncIterator[SeqRange], *, passes_over_gone: bool = False
     ) -> AsyncGenerator[list[Run], None]:
-        """Yield the runs of all spans in order, about a page at a time. All sessions must be in the partition of `stores`.
+        """Yield the runs of all seq ranges in order, about a page at a time. Sessions must be in the partition of `stores`.
 
         Raises `HistoryTrimmed` for trimmed messages unless `passes_over_gone` is set.
         """
@@ -417,6 +417,6 @@ def _ask(stores: PartitionStores, windows: list[Window]) -> asyncio.Task[Records
 
 
 async def each(spans: Iterable[SeqRange]) -> AsyncIterator[SeqRange]:
-    """Wrap an iterable of spans as the async iterator that `BulkReader.runs` takes."""
+    """Wrap an iterable of seq ranges as the async iterator that `BulkReader.runs` takes."""
     for span in spans:
         yield span

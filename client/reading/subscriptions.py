@@ -135,7 +135,7 @@ class PartitionReader:
     """Reads the sessions of a subscription that belong to one partition. `run` is its task."""
 
     def __init__(self, buffer: Buffer, sessions: StartSeqs, history: History) -> None:
-        self.messages = self.size_bytes = 0  # The SessionActor's remaining credit.
+        self.messages = self.size_bytes = 0  # The flow-control credit that the SessionActor has left.
         self._buffer, self._history, self._links = buffer, history, history.links
         self._any_session = next(iter(sessions))
         self._early_max = max(EARLY_MESSAGES // len(sessions), 1)
@@ -150,7 +150,7 @@ class PartitionReader:
         self._work = asyncio.Event()
 
     def give(self, messages: int, size_bytes: int) -> None:
-        """Grant the SessionActor this much additional credit."""
+        """Allow the SessionActor to send this many more messages and bytes (flow-control credit)."""
         if self._connection is not None and not self._over and (messages > 0 or size_bytes > 0):
             messages, size_bytes = max(messages, 0), max(size_bytes, 0)
             self.messages += messages
@@ -200,7 +200,7 @@ class PartitionReader:
     # ------------------------------------------------------------------ the reader's task
 
     async def run(self) -> None:
-        """Subscribe, and resubscribe after each failure. A reader has no deadline."""
+        """Subscribe, and resubscribe after each failure. There is no deadline for these retries."""
         attempt = 0
         while True:
             try:
@@ -228,7 +228,7 @@ class PartitionReader:
         link.readers[number] = self
         sessions: list[tuple[str, int | None]] = [(session, inbox.at) for session, inbox in self._inboxes.items()]
         sessions += [(session, None) for session in self._before]
-        self.messages = self.size_bytes = 0  # The old credit must not count against the new share.
+        self.messages = self.size_bytes = 0  # Reset the flow-control credit before `share` computes a new amount.
         credit = self.messages, self.size_bytes = tuple(max(each, 1) for each in self._buffer.share())
         size = self._links.limits.subscribe_sessions_max
         for at in range(0, len(sessions), size):
@@ -289,7 +289,7 @@ def _seqs(count: int, response: Any) -> list[int]:
 
 
 class Buffer:
-    """Queues the received messages of one subscription, and grants credit for more (rule 3)."""
+    """Queues the received messages of one subscription, and grants flow-control credit for more (rule 3)."""
 
     def __init__(self, starts: Callable[[], Awaitable[StartSeqs]], history: History, tasks: Tasks, on_change: OnChange) -> None:
         self.on_change = on_change
@@ -314,7 +314,7 @@ class Buffer:
         return len(self._messages)
 
     def take(self, messages_max: int) -> list[Message]:
-        """Remove and return up to `messages_max` messages, and grant new credit."""
+        """Remove and return up to `messages_max` messages, and grant new flow-control credit."""
         waiting = self._messages
         if messages_max >= len(waiting):
             taken = list(waiting)
@@ -326,7 +326,7 @@ class Buffer:
         return taken
 
     def take_one(self) -> Message:
-        """Remove and return the next message, and grant new credit."""
+        """Remove and return the next message, and grant new flow-control credit."""
         message = self._messages.popleft()
         self._size_bytes -= len(message.body) + MESSAGE_COST_BYTES
         self._top_up()
@@ -363,7 +363,7 @@ class Buffer:
             self.started.set()
 
     def share(self) -> tuple[int, int]:
-        """Return the initial credit, in messages and bytes, for a PartitionReader that subscribes now."""
+        """Return the initial flow-control credit, in messages and bytes, for a `PartitionReader` that subscribes now."""
         free, free_bytes = self._room()
         return min(free, self._share_messages), min(free_bytes, self._share_bytes)
 
@@ -520,7 +520,7 @@ class Subscription:
 
 
 class MissedMessages:
-    """The async iterator of `Client.sync`. It reads through a subscription, or by pages once it has met trimmed messages."""
+    """The async iterator of `Client.sync`. It uses a subscription, and switches to history requests after a trim error."""
 
     def __init__(
         self,
@@ -684,7 +684,7 @@ def _checked(sessions: Sessions, after: int | None) -> dict[str, int | None]:
     """Validate the arguments of `subscribe` and return them as a mapping. Raises `InvalidSession` or `InvalidRange`."""
     if isinstance(sessions, Mapping):
         if after != 0:
-            raise InvalidRange("a mapping already has the starting seq of each session: leave after= out")
+            raise InvalidRange("a mapping of starting seqs must not be combined with after=: leave after= out")
         wanted = dict(sessions)
     else:
         check_session(sessions)

@@ -7,7 +7,7 @@
    committed failures in order, and then its result. A cancellation, as by a time-out, counts as a failure.
 4. Beyond its committed failures, a step without a result runs whenever it is requested.
 
-The records map each name to its result. The empty name holds the *notes*: ``[{name: mark}, {name: [[count, failure] …]}]``.
+The records map each name to its result. The empty name holds ``[{name: type annotation}, {name: [[count, failure] …]}]``.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ _CANCELLATION_MARGIN_S: Final = 5
 
 
 class StepHost(Protocol):
-    """The call's interface to its steps. `event` identifies the event that a step belongs to."""
+    """The services that a handler call provides to its steps. `event` identifies the event that a step belongs to."""
 
     async def check_newest(self, event: Any) -> None:
         """Raise `Superseded` if another worker has continued the session."""
@@ -167,7 +167,7 @@ class StepLog:
             _results().load(packed, self._memory)
             records = {**self._records, name: packed}
             data, mark = split(packed)
-            if mark is not None and _is_msgpack(result):  # Older workers without type marks can still read the data.
+            if mark is not None and _is_msgpack(result):  # Store type annotations separately, for older workers.
                 marks, failures = self._notes()
                 records |= {name: join(data, None), _NOTES: pack([{**marks, name: pack_mark(mark)}, failures])}
             self._record(records)
@@ -190,7 +190,7 @@ class StepLog:
             raise self._fail(f"the stored result of step {name!r} cannot be loaded: {error}") from None
 
     def _record_failures(self, caught: list[_Failure]) -> None:
-        """Record these failures, so that every later attempt takes the branch that this one is about to take."""
+        """Record these step failures, so that later attempts see them too and take the same code path as this attempt."""
         if not caught:
             return
         self._host.check_current(self._event)
@@ -212,7 +212,7 @@ class StepLog:
         self._unrecorded = [one for one in self._unrecorded if one not in new]
 
     async def _replay_failure(self, name: str, use: _Use) -> None:
-        """Raise the next committed failure of this name, if there is one. First commit any that are only recorded."""
+        """Raise the step's next recorded failure, if there is one. Commit any uncommitted failure records first."""
         if self._records.get(_NOTES) != self._committed.get(_NOTES):
             await self._commit()
         position = 0

@@ -17,7 +17,7 @@ _values = ValueCodec()
 
 
 def describe(error: BaseException) -> list[Any]:
-    """Return ``[class and its bases, text, args, {attribute: value}, members of a group]``. Unstorable parts are left out."""
+    """Return ``[class and its bases, text, args, {attribute: value}, members of a group]``, omitting unstorable values."""
     attributes = {name: _stored(one) for name, one in [*attributes_of(error).items()][:_PARTS_MAX] if one is not None}
     members = error.exceptions[:_PARTS_MAX] if isinstance(error, BaseExceptionGroup) else ()
     text = type(error).__name__
@@ -33,7 +33,7 @@ def describe(error: BaseException) -> list[Any]:
 
 
 def restore(record: list[Any]) -> Exception:
-    """Return an exception of the recorded class, or of its nearest base that is loaded and can be built."""
+    """Return an exception of the recorded class, or else of its nearest base class that is loaded and can be instantiated."""
     names, text, packed_args, attributes, members = record[:5]
     args: Any = (text, [*map(restore, members)]) if members else (text,)
     with contextlib.suppress(BadValue):

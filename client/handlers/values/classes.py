@@ -1,4 +1,4 @@
-"""Stored names of classes. A name only selects among the classes that the process has loaded: nothing is imported."""
+"""Maps classes to stored names and back. A name is looked up among the already loaded classes; nothing is imported."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def class_named(name: str) -> type:
 
 
 def _search(module: str, qualname: str) -> type | None:
-    """Find a local class, one that Ray has shipped by value, or one of a script that also runs as a module."""
+    """Find a class that is defined in a function, was pickled by value by Ray, or is in a script that is also imported."""
     namesakes = [cls for cls in _all_classes() if type.__getattribute__(cls, "__qualname__") == qualname]
     if exact := [cls for cls in namesakes if cls.__module__ == module]:
         return exact[0]

@@ -1,4 +1,4 @@
-"""The value codec: a value is restored equal and with its type, or `BadValue` names the part that cannot be stored.
+"""The value codec: a value is restored equal and with its type, or `BadValue` names the item that cannot be stored.
 
 `ValueCodec` supports any type hint. It pickles nothing and imports nothing. docs/state.md lists the supported types.
 """
@@ -18,10 +18,10 @@ from trilogue.client.handlers.values.value_format import BadValue, Mark, Memory,
 
 
 class ValueCodec:
-    """Stores values of one type hint. `name` begins the path in errors.
+    """Serializes values of one type hint. `name` is the root of the field path in error messages.
 
-    With `msgpack_compatible`, a tuple in lists and dicts comes back as a list, and a reader with nothing but msgpack can load
-    exactly the values that msgpack can store.
+    With `msgpack_compatible`, tuples inside lists and dicts are restored as lists, and any value that msgpack supports is
+    stored so that plain msgpack can load it.
     """
 
     def __init__(self, hint: Any = Any, name: str = "value", *, msgpack_compatible: bool = False) -> None:
@@ -32,12 +32,12 @@ class ValueCodec:
         memory = memory or Memory()
         try:
             return self._dump(value, Encoder(memory, False, self._msgpack_compatible))
-        except Exception:  # The careful pass handles huge integers and invalid text, or else reports the error.
+        except Exception:  # The slower second pass handles huge integers and invalid text, or reports the error.
             with self._naming():
                 return self._dump(value, Encoder(memory, True, self._msgpack_compatible))
 
     def load(self, packed: bytes, memory: Memory | None = None) -> Any:
-        """Return the value, or raise `BadValue`. Fields that its classes lack go to `memory`."""
+        """Return the value, or raise `BadValue`. Stored fields that its classes no longer have are saved in `memory`."""
         try:
             data, mark = split(packed)
         except (ValueError, TypeError, msgpack.UnpackException) as error:
@@ -45,7 +45,7 @@ class ValueCodec:
         return self.decode(data, mark, memory or Memory())
 
     def decode(self, data: Any, mark: Mark, memory: Memory) -> Any:
-        """Like `load`, for a value that is already split."""
+        """Return the value for data and a type annotation that `split` has already separated. Raises `BadValue`."""
         try:
             return Decoder(memory).decode(data, mark, self.hint)
         except Exception as error:

@@ -1,4 +1,4 @@
-"""Turns data and a mark back into a value: the inverse of ``encoder``, also for data that other code has written."""
+"""Rebuilds a value from its data and type annotation. The inverse of ``encoder``; it also accepts data from other code."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ _NO_MARK: Final = (None, None, None)
 
 
 class Decoder:
-    """Decodes values. The fields that a class lacks go to `memory`."""
+    """Decodes values. Stored fields that a class no longer has are saved in `memory`."""
 
     __slots__ = ("_memory",)
 
@@ -96,7 +96,7 @@ class Decoder:
         return self._derived(cls, data, detail or {}, marks, option)
 
     def _derived(self, cls: Any, data: Any, detail: dict[str, Any], marks: Any, option: Option) -> Any:
-        """Build the value with the methods of its built-in base, so that no constructor of a subclass runs."""
+        """Build an instance of a built-in type's subclass with the built-in's methods, so that no user constructor runs."""
         base: Any = next((one for one in BASES if issubclass(cls, one)), None)
         if base is None:
             raise Mismatch(f"a {cls.__qualname__} cannot be loaded")
@@ -223,7 +223,7 @@ class Decoder:
         return value
 
     def _deserialized(self, data: Any, marks: dict[str, Mark], record: RecordSchema) -> Any:
-        """Load the output of the class's own serializers, which only its validators can read."""
+        """Load data that the class's custom serializers wrote, which only the class's validators can parse."""
         if record.migrate is not None and type(data) is dict:
             data, marks = self._migrated(data, marks, record.migrate)
         forbids_extra = record.is_model and record.cls.model_config.get("extra") == "forbid" and type(data) is dict
@@ -293,7 +293,7 @@ def validated(data: Any, hint: Hint) -> Any:
 
 
 def _is_self_contained(mark: Mark) -> bool:
-    """Whether a mark can be decoded without the hint under which it was written."""
+    """Whether a stored type annotation can be decoded without the type hint that was used to write it."""
     tag, detail, marks = mark
     if tag is None and detail is not None:
         return False

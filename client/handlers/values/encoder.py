@@ -1,4 +1,4 @@
-"""Turns a value into data and a mark (see ``value_format``), or raises `BadValue` with the path of what cannot be stored."""
+"""Encodes a value as data and a type annotation (see ``value_format``), or raises `BadValue` with the failing item's path."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ Encoded = tuple[Any, Mark]
 
 
 def record_for(cls: type, option: Option) -> RecordSchema:
-    """Return the description of a dataclass or model that is stored where `option` is declared."""
+    """Return the `RecordSchema` of a dataclass or model class whose declared type is `option`."""
     return record_of(cls, option.source or cls if cls is option.cls else cls, option is not UNDECLARED)
 
 
@@ -90,9 +90,9 @@ def _is_same(one: Any, other: Any) -> bool:
 
 
 class Encoder:
-    """Encodes one value. `is_careful` turns off the shortcuts that leave huge integers and invalid text to the packer.
+    """Encodes one value. With `is_careful`, huge integers and invalid text are handled here instead of being left to msgpack.
 
-    With `tuples_as_lists`, a tuple that is nested in nothing but lists and dicts becomes a list.
+    With `tuples_as_lists`, a tuple that is nested only in lists and dicts becomes a list.
     """
 
     __slots__ = ("_is_careful", "_memory", "_tuples_as_lists", "is_msgpack")
@@ -103,7 +103,7 @@ class Encoder:
         """Whether msgpack alone would have accepted the value."""
 
     def encode(self, value: Any, hint: Hint) -> Encoded:
-        """Return the data and the mark of a value that is declared with this hint."""
+        """Return the data and the type annotation of a value that is declared with this hint."""
         cls = type(value)
         if cls in hint.exact and not self._is_careful:
             return value, None
@@ -135,7 +135,7 @@ class Encoder:
         return data, [tag, detail, marks]
 
     def _contents(self, value: Any, cls: type, option: Option) -> tuple[Any, Any, Any]:
-        """Return the data, the detail and the marks of the parts."""
+        """Return the value's data, the type-specific `detail` of its annotation, and the annotations of its items."""
         if cls in PRIMITIVES:
             return self._primitive(value)
         if cls is list:
@@ -216,7 +216,7 @@ class Encoder:
         return data, marks or None
 
     def _mapping(self, value: dict[Any, Any], option: Option) -> tuple[Any, Any, Any]:
-        """Encode a dict. Its marks are two tables by position: one for the keys and one for the values."""
+        """Encode a dict. Its type annotations are two tables indexed by position: one for the keys and one for the values."""
         key_hint, hint, members = option.part(0), option.part(1), {} if option.parts else members_of(option.source)
         has_plain_keys = not self._is_careful and key_hint.exact.issuperset(map(type, value))
         if has_plain_keys and not members and hint.exact.issuperset(map(type, value.values())):
@@ -284,7 +284,7 @@ class Encoder:
 
 
 def is_numpy_scalar(cls: type) -> bool:
-    """Whether this is one of numpy's types for a number, a truth value or text that Python's own types can hold."""
+    """Whether `cls` is a numpy number, bool or string type whose values fit a built-in Python type."""
     numpy = sys.modules.get("numpy")
     if numpy is None or cls.__module__ != "numpy" or not issubclass(cls, numpy.generic):
         return False

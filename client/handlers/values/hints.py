@@ -1,4 +1,4 @@
-"""Type hints, reduced to what the value codec needs: the classes that a position may hold, and the hints of their parts."""
+"""Reduces a type hint to what the value codec needs: the classes that it allows, and the hints of their type arguments."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class Hint:
         self.is_open |= not self.options
         self.by_class = {one.cls: one for one in reversed(self.options)}
         self.is_ambiguous = len(self.by_class) < len(self.options)
-        if self.is_ambiguous:  # As in list[int] | list[date], where the items need marks.
+        if self.is_ambiguous:  # As in list[int] | list[date], where the items need type annotations.
             repeated = (cls for cls, count in Counter(one.cls for one in self.options).items() if count > 1)
             self.by_class |= {cls: Option(cls) for cls in repeated if cls in COLLECTIONS}
         primitives = PRIMITIVES if self.is_open else PRIMITIVES & self.by_class.keys()
@@ -62,7 +62,7 @@ class Hint:
         """Values of these types are stored as they are, without a check."""
         self.is_any = self.is_open and not self.options and bool(self.exact)
         self.implied = {data_type: self._implied(data_type) for data_type in (*PRIMITIVES, list, dict)}
-        """The class that unmarked data of each type decodes to, or None if the hint is ambiguous."""
+        """For each msgpack type, the class that its data decodes to without a type annotation, or None if that is ambiguous."""
 
     @cached_property
     def adapter(self) -> pydantic.TypeAdapter[Any]:
@@ -73,7 +73,7 @@ class Hint:
             return pydantic.TypeAdapter(self.source, config={"arbitrary_types_allowed": True})
 
     def option_for(self, cls: type) -> Option | None:
-        """Return the option that instances of `cls` belong to, or None if they do not fit."""
+        """Return the union member (`Option`) that accepts instances of `cls`, or None if there is none."""
         found = self.by_class.get(cls) or next((one for one in self.by_class.values() if issubclass(cls, one.cls)), None)
         return found or (UNDECLARED if self.is_open else None)
 
@@ -170,7 +170,7 @@ def is_record(cls: type) -> bool:
 
 
 def annotations_of(cls: type) -> dict[str, Any]:
-    """Return the hints of the class's attributes. One that cannot be resolved is `Any`."""
+    """Return the type hints of the class's attributes. A hint that cannot be resolved becomes `Any`."""
     found = {}
     for base in reversed(cls.__mro__):
         names = {base.__name__: base, **{name: one for name, one in vars(base).items() if isinstance(one, type)}}

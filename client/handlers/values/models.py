@@ -38,7 +38,7 @@ class RecordSchema:
         self.has_serializers = bool(decorators and (decorators.field_serializers or decorators.model_serializers))
         self.migrate: Callable[[Any], Any] | None = getattr(cls, "__migrate__", None) if is_declared else None
         self.upgrades = [one.func for one in reversed(validators) if one.info.mode == "before" and self.is_model]
-        """"before" model validators, which may convert older data. They run on data that has a different `stamp`."""
+        """The model's "before" validators, which may convert older data. They run if the stored schema `stamp` differs."""
         self.initializers = self._initializers(validators) if is_declared else []
         """Functions that compute the attributes that are not fields, and so are not stored."""
         self.stamp = crc32(repr([_code_of(one) for one in self.upgrades]).encode())
@@ -120,7 +120,7 @@ class RecordSchema:
 
 
 class _EnumValues:
-    """Metadata for a field of a model with ``use_enum_values``, which may hold the values of members."""
+    """Metadata for a field of a model with ``use_enum_values``, which may hold an enum member's value instead of the member."""
 
     @staticmethod
     def __get_pydantic_core_schema__(source: Any, handler: Any) -> Any:
@@ -138,5 +138,5 @@ def _code_of(function: Any) -> Any:
 
 @lru_cache(CLASSES_CACHED_MAX)
 def record_of(cls: type, source: Any, is_declared: bool) -> RecordSchema:
-    """Return the description of a class. `source` is the class itself, or a generic alias of it."""
+    """Return the `RecordSchema` of a class. `source` is the class itself, or a generic alias of it."""
     return RecordSchema(cls, source, is_declared)

@@ -18,7 +18,7 @@ from trilogue.client.handlers.values.value_format import BadValue
 
 
 class Scalar(NamedTuple):
-    """The codec of a scalar type. `dump` returns the data and the detail of the mark; `load` takes both."""
+    """A scalar type's codec. `dump` returns the data and extra type information, such as a time zone; `load` takes both."""
 
     dump: Callable[[Any], tuple[Any, Any]]
     load: Callable[[Any, Any], Any]
@@ -26,7 +26,7 @@ class Scalar(NamedTuple):
 
 
 def _dump_clock(value: datetime | time) -> tuple[str, Any]:
-    """Return ISO text with the UTC offset, and a detail with the fold, the zone's key and the name of a fixed offset."""
+    """Return ISO text with the UTC offset, and separately the `fold`, the time zone's key and the name of a fixed offset."""
     zone, fold, key, name = value.tzinfo, value.fold, None, None
     if zone is UTC and not fold:
         return value.isoformat(), None

@@ -1,6 +1,6 @@
-"""A faster way to encode and decode the common dataclasses and models: those whose values need no mark.
+"""A fast path for encoding and decoding common dataclasses and models, whose values need no stored type annotation.
 
-A shortcut gives the same result as ``encoder`` or ``decoder``, or raises an exception and leaves the value to them.
+A `Shortcut` gives the same result as ``encoder`` or ``decoder``, or raises an exception so that the caller falls back to them.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _NONE: Final = Shortcut(_miss, _miss)
 
 
 def shortcut_for(hint: Hint, depth: int = 0) -> Shortcut:
-    """Return the shortcut for the values of a hint whose type is not in `hint.exact`."""
+    """Return the fast conversion functions for a hint. They apply to values whose type is not in `hint.exact`."""
     if hint.is_any:
         return Shortcut(_unchanged, _unchanged)
     options = [one for one in hint.options if one.cls not in PRIMITIVES]

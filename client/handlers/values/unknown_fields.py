@@ -1,4 +1,4 @@
-"""Unknown fields belong to an instance. When a handler replaces that instance with a changed copy, they pass to the copy."""
+"""Preserves stored fields that a class no longer has when a handler replaces an instance with a modified copy."""
 
 from __future__ import annotations
 
@@ -40,10 +40,10 @@ def owners_in(state: Any, memory: Memory) -> dict[Path, Any]:
 
 
 def pass_on_unknown_fields(owners: dict[Path, Any], state: Any, memory: Memory) -> None:
-    """Give the unknown fields of each replaced instance to its successor, such as the result of `dataclasses.replace`.
+    """Move the unknown fields of each replaced instance to its replacement, such as the result of `dataclasses.replace`.
 
-    The successor has the same position and class. An index says little about identity, so in a sequence at least half of the
-    fields must be equal too.
+    The replacement must have the same path and class. In a sequence, where items may shift, at least half of the fields must be
+    equal too.
     """
     current = dict(_records(state))
     present = {id(one) for one in current.values()}

@@ -1,4 +1,4 @@
-"""The stored form of a value: plain msgpack data, and a *mark* with the type information that data and hints lack.
+"""The stored form of a value: plain msgpack data, and a type annotation (`Mark`) for what data and hints leave open.
 
 A mark is None or ``[tag, detail, {index or field: mark}]``. The tag names the type, and is None if the hint implies it.
 There are three layouts:
@@ -30,12 +30,12 @@ pack_exact = msgpack.Packer(strict_types=True).pack
 
 
 class BadValue(UsageError):
-    """A value cannot be stored or loaded. Each enclosing value adds its part to `path` as the error passes it."""
+    """A value cannot be stored or loaded. As the error propagates, each enclosing container prepends its key to `path`."""
 
     path = ""
 
     def within(self, part: str) -> BadValue:
-        """Prepend `part` to the path, and return this error."""
+        """Prepend a field name or an index to the error's path, and return this error."""
         self.path = part + self.path
         return self
 
@@ -72,18 +72,18 @@ def unpack_plain(packed: bytes) -> Any:
 
 
 def pack_mark(mark: Mark) -> Mark:
-    """Return the mark, compressed if it is large: the items of a collection tend to have equal marks."""
+    """Return the type annotation, compressed if it is large: a collection's items tend to have equal annotations."""
     packed = pack_exact(mark)
     return mark if len(packed) <= _UNCOMPRESSED_MARK_BYTES_MAX else zlib.compress(packed, 1)
 
 
 def unpack_mark(stored: Mark) -> Mark:
-    """Return the mark, decompressing it if `pack_mark` compressed it."""
+    """Return the type annotation, decompressing it if `pack_mark` compressed it."""
     return unpack_plain(zlib.decompressobj().decompress(stored, _MARK_BYTES_MAX)) if type(stored) is bytes else stored
 
 
 def join(data: Any, mark: Mark, *, sealed: bool = False) -> bytes:
-    """Return the stored form. It is sealed on request, and if the data has no key that could hide the mark."""
+    """Serialize data with its `Mark`, if any. The *shadowed* layout is used for a non-empty dict, unless `sealed` is set."""
     packed: bytes
     if mark is None:
         packed = pack_exact(data)
@@ -98,7 +98,7 @@ def join(data: Any, mark: Mark, *, sealed: bool = False) -> bytes:
 
 
 def split(packed: bytes) -> tuple[Any, Mark]:
-    """Return the data and the mark of a value in any layout."""
+    """Return the data and the type annotation of a serialized value in any layout."""
     first = packed[:1]
     if first == SEALED:
         data, mark = unpack_plain(packed[1:])

@@ -104,12 +104,12 @@ class SessionConfig:
     __reduce__ = by_name
 
     def ensemble(self, partition: int) -> tuple[str, ...]:
-        """Return a partition's initial replicas, which added stores do not change. Its record has the current ones."""
+        """Return the names of a partition's initial replicas. The current replicas are in the partition's register record."""
         return preferred_stores(self.first_stores or self.stores, self.copies, partition)
 
 
 def trust_of(config: StoreConfig | SessionConfig) -> Trust:
-    """Return the actor's tokens and certificates. The token file takes precedence, as Ray restarts it with its first token."""
+    """Return the actor's tokens and certificates. The token file wins, since Ray restarts an actor with its old config."""
     return Trust(config.token, config.data and f"{config.data}/token", config.tls, config.mutual)
 
 

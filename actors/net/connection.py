@@ -164,7 +164,7 @@ class Connection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._buffer = bytearray()
         self._gathered = bytearray()  # frames batched for the next write (rule 8)
-        self._was_concurrent = False  # whether the last request overlapped another; if so, the next one is batched too
+        self._was_concurrent = False  # True if the last request overlapped another, so requests are batched.
         self._has_more = False  # whether more data follows the frame being handled
         self._must_yield = False
         self._is_behind = False  # buffered frames are waiting for the next loop iteration
@@ -237,7 +237,7 @@ class Connection(asyncio.Protocol):
         self._counts.refusals[code.name] += 1
 
     def owes(self, answers: int) -> None:
-        """Add `answers`, which may be negative, to the count of the peer's outstanding requests (rule 7)."""
+        """Add `answers` (may be negative) to the number of responses that this side still owes the peer (rule 7)."""
         self._owed += answers
         if self._is_held and answers < 0 and self._owed == self.answers_max - 1:
             self._loop.call_soon(self._resume_frames)
@@ -340,7 +340,7 @@ class Connection(asyncio.Protocol):
         self.greet() if self._acceptor is None else self._acceptor.accepted(self)
 
     def greet(self, tls_executor: Executor | None = None) -> None:
-        """Start the handshake. If `tls_executor` is given, its TLS part runs there instead of blocking the loop for 5 ms."""
+        """Start the handshake. With `tls_executor`, the TLS handshake runs there instead of blocking the loop for 5 ms."""
         self._tls_executor = tls_executor
         transport, unread, self._unread = self._transport, self._unread, None
         assert transport is not None
@@ -392,7 +392,7 @@ class Connection(asyncio.Protocol):
             if not self.version:
                 self._early_bytes += len(data)
                 if self._early_bytes > self._limits.stranger_bytes_max:
-                    raise ProtocolError("the handshake has too many bytes")
+                    raise ProtocolError("the peer sent too many bytes before authenticating")
                 if self._tls_executor is not None and data and tls.is_handshaking:
                     self._unread = bytearray()
                     work = self._loop.run_in_executor(self._tls_executor, tls.prepare, data)
@@ -493,7 +493,7 @@ class Connection(asyncio.Protocol):
         return _unpack(payload, max_array_len=DEFAULT_LIMITS.heads_sessions_max, max_ext_len=0)
 
     def _holds_back(self) -> bool:
-        """Return whether the next frame must be held back (rule 7), and if so, record that it is."""
+        """Return whether the peer's next frame must wait because of back-pressure (rule 7), and set `_is_held` if so."""
         loop = self._loop
         if self._acceptor is None:
             return False
@@ -510,8 +510,8 @@ class Connection(asyncio.Protocol):
 
     @contextlib.asynccontextmanager
     async def turn(self) -> AsyncIterator[None]:
-        """Hold one of the principal's few concurrency slots, granted at its rate limits, so that it cannot delay other clients
-        at a store. Raises `Unavailable` if the peer disconnects while waiting."""
+        """Hold one of the peer's concurrency slots while reading from a store. Slots are limited per token name and granted at
+        the token's rate, so other clients are not delayed. Raises `Unavailable` if the peer disconnects while waiting."""
         if (principal := self.principal) is None:
             yield
             return
@@ -526,7 +526,7 @@ class Connection(asyncio.Protocol):
             self.owes(-1)
 
     def spend(self, size_bytes: int, work_s: float = 0.0) -> None:
-        """Charge these bytes and this CPU time to the principal's budget, if the peer is a principal."""
+        """Charge these bytes and this CPU time to the peer's rate limits, if its token has restricted rights."""
         if self.principal is not None and self.rights is not None:
             self.principal.budget.spend(self.rights, self._loop.time(), size_bytes=size_bytes, work_s=work_s)
 
@@ -580,7 +580,7 @@ class Connection(asyncio.Protocol):
             self.send(self._handshake.challenge())
 
     def _fail(self, error: TrilogueError) -> None:
-        # A refused connector raises the error, so it need not log it as well.
+        # A refused connector raises the error to its caller, so it does not also log it.
         if self._acceptor is not None or isinstance(error, ProtocolError):
             logger.warning("connection with %s ended: %s", self.peer, error)
         self._fail_authentication(type(error)(*error.args))  # drop the traceback, which keeps all buffers alive
@@ -593,7 +593,7 @@ class Connection(asyncio.Protocol):
     def _fail_authentication(self, error: Exception) -> None:
         if not self.authenticated.done():
             self.authenticated.set_exception(error)
-            self.authenticated.exception()  # mark it as retrieved, since the acceptor does not await it
+            self.authenticated.exception()  # Mark the exception as retrieved, since the acceptor never awaits it.
 
     # ------------------------------------------------------------------ closing
 

@@ -47,7 +47,7 @@ async def _connect(
                 lambda: Connection(trust, on_message, closed, limits, token=token), host, port
             )
     except TimeoutError:
-        raise Unavailable(f"{address} does not answer: is the system up? `trilogue status` tells") from None
+        raise Unavailable(f"{address} does not answer: is the system up? Check with `trilogue status`") from None
     except OSError as error:
         raise Unavailable(f"cannot reach {address}: {error.strerror or error}; is the system up?") from None
     connection.peer = address
@@ -58,5 +58,5 @@ async def _connect(
         raise
     is_established = True
     if connection.closed:
-        raise Unavailable(f"the connection to {address} ended at once: try again")
+        raise Unavailable(f"the connection to {address} was closed immediately: try again")
     return connection

@@ -42,7 +42,7 @@ def array_head(length: int) -> bytes:
 
 
 def wrong_mark(mark: int, peer: str) -> ProtocolError | VersionMismatch:
-    """Return the error for a frame that does not start with `MARK`."""
+    """Return the error for a frame that does not start with the expected magic and framing version (`MARK`)."""
     magic, framing, zero = mark & 0xFFFF, mark >> 16 & 0xFF, mark >> 24
     if magic != MAGIC or zero:
         return ProtocolError(f"wrong magic {magic:#06x}: this is not the trilogue protocol")

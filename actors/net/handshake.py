@@ -9,7 +9,7 @@ Rules:
    the connection and reports which side to upgrade. These messages are the same in all versions.
 5. A token with rights also sends its grant (``tokens``; since version 4). The acceptor parses it only if the proof is valid.
 6. If the token later expires or is retired, the acceptor resends its challenge (since version 4). The response must prove a
-   valid token with the same rights, and gets no verdict.
+   valid token with the same rights, and the acceptor does not reply to it.
 
     acceptor    [b"TRLG", newest, nonce]                  challenge
     connector   [b"TRLG", newest, nonce, proof, grant?]   response
@@ -39,8 +39,8 @@ NONCE_BYTES: Final = 32
 TLS_ONLY: Final = "this port speaks only TLS"
 WRONG_TOKEN: Final = "the token is wrong, or was retired: use the token file that `trilogue up` wrote, or ask for a new token"
 TOO_OLD: Final = "is too old for the one that it talks to"
-"""These words mark a verdict as a version mismatch. They must not change, and a verdict cannot get a third item for a code:
-released connectors accept only `[1, text]`."""
+"""The text that identifies a rejected handshake as a version mismatch. It must not change, and an error code cannot replace it,
+because released connectors accept a rejection only in the form `[1, text]`."""
 _CLIENT_IS_OLDER: Final = " (the client is the older side)"
 _SERVER_IS_OLDER: Final = " (the server is the older side)"
 Send = Callable[[list[Any]], None]
@@ -73,14 +73,14 @@ class Handshake:
     def take(self, message: list[Any], send: Send, peer: str, refusal_reason: Callable[[], str] = str) -> bool:
         """Handle the next message from `peer` and send the response. Return True once the peer is authenticated.
 
-        Before its verdict, an acceptor calls `refusal_reason`, which may give a reason to reject an authenticated peer. Raises
+        An acceptor rejects even an authenticated peer if `refusal_reason()` returns a non-empty reason. Raises
         `ProtocolError`, `NotAuthorized`, `VersionMismatch` (on the connector), or `Unavailable` if a side rejects the other.
         """
         match message:
             case [MessageType.GOODBYE, text] if text == TLS_ONLY:
                 raise NotAuthorized(f"{peer} speaks only TLS: name the directory with its authority's ca.crt ({HOW})")
             case [MessageType.GOODBYE, str(text)]:
-                raise Unavailable(f"{peer} does not take this connection: {text}")
+                raise Unavailable(f"{peer} refused the connection: {text}")
         if self.accepting:
             self._on_answer(message, send, peer, refusal_reason)
             return True
@@ -91,7 +91,7 @@ class Handshake:
         return False
 
     def has_ended(self, tokens: Sequence[str]) -> bool:
-        """Return whether the peer's token has expired or derives from none of `tokens`. For the acceptor only."""
+        """Return whether the peer's token has expired or was not issued by any of the system `tokens`. Acceptor only."""
         return self._token not in tokens or _has_expired(self.rights)
 
     def reauthenticate(self, message: list[Any], send: Send, peer: str) -> None:
@@ -102,7 +102,7 @@ class Handshake:
             return
         token, rights, _ = self._proved(message)
         if rights != self.rights:
-            raise NotAuthorized("the new token has other rights: connect again")
+            raise NotAuthorized("the new token has different rights: connect again")
         self._token, self.rights = token, rights
 
     def _on_challenge(self, message: list[Any], send: Send, peer: str) -> None:
@@ -159,7 +159,7 @@ class Handshake:
             case [1, str(text)]:
                 raise NotAuthorized(text)
             case _:
-                raise ProtocolError("the verdict has an unknown shape")
+                raise ProtocolError("the handshake result has an unknown shape")
 
     def _too_old(self, peer: str, newest: int) -> str:
         """Return a message asking the user to upgrade `peer`. It names the role too, because both sides may share a host."""

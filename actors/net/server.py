@@ -1,6 +1,6 @@
 """Listens on an address and admits only authenticated peers. Rules:
 
-1. Unauthenticated connections never displace others: above their limit, the oldest one from the host with the most is closed.
+1. Unauthenticated connections never displace others: above their limit, the host with the most loses its oldest.
    TLS handshakes are expensive, so a host whose handshakes fail repeatedly is *suspect*: its new handshakes start one every
    `suspect_gap_ms`, in a thread. If authenticated peers share its address, a connection waits behind at most `suspects_max`.
 2. Every message from a principal is authorized here, on every port (``protocol.rights``), and is read only as fast as its rate
@@ -48,7 +48,7 @@ class Server:
         self.counts = Counts()
         self._unauthenticated: dict[str, dict[Connection, None]] = {}  # unauthenticated connections by host, oldest first
         self._unauthenticated_count = 0
-        self._failed_upto_s: dict[str, float] = {}  # end of each host's penalty; a failure adds `failure_ms`
+        self._failed_upto_s: dict[str, float] = {}  # end of each host's penalty time; a failed handshake adds `failure_ms`
         self._suspects: dict[Connection, None] = {}  # connections from suspect hosts that await their handshake
         self._tls_executor = ThreadPoolExecutor(1, thread_name_prefix="trilogue-handshakes")
         self._greeting = Timer(self._greet_suspect)

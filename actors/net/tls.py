@@ -3,7 +3,7 @@
 A certificate directory has the layout of a Kubernetes secret: `ca.crt` (the trusted authorities), plus `tls.crt` and `tls.key`,
 which a client needs only for mutual TLS. Rules:
 
-1. Addresses change, so the actors' certificate names none. It is issued for `trilogue`, or for the name in the file `name`.
+1. The actors' certificate names no address, as addresses change. It is for `trilogue`, or for the name in the file `name`.
 2. Each new connection uses the current files. While they are unusable, the last valid ones stay in use.
 3. An acceptor first sends a fixed plaintext *preamble*, so that either side can report a mismatch in TLS settings. Neither side
    ever falls back to plaintext.
@@ -190,7 +190,7 @@ def _for_openssl(path: Path) -> Iterator[Path]:
     if (pem := read_pem(path)) == path.read_bytes():
         yield path
         return
-    # The copy has no name, and on Linux it stays in memory.
+    # The temporary file has no name, and on Linux it stays in memory.
     with open(os.memfd_create("pem"), "w+b") if hasattr(os, "memfd_create") else tempfile.TemporaryFile() as copy:
         copy.write(pem)
         copy.flush()

@@ -87,24 +87,24 @@ def new_token(system_token: str, rights: Rights) -> str:
     values = {one.name: value for one in fields(rights) if (value := getattr(rights, one.name)) != one.default}
     grant = base64.urlsafe_b64encode(json.dumps(values, separators=(",", ":")).encode()).decode().rstrip("=")
     if len(grant) > GRANT_BYTES_MAX:
-        raise UsageError(f"these rights take {len(grant)} bytes, {GRANT_BYTES_MAX} at most: use patterns, such as room-*")
+        raise UsageError(f"the rights encode to {len(grant)} bytes, {GRANT_BYTES_MAX} at most: use patterns, such as room-*")
     return f"{PREFIX}{grant}.{secret_of(trust.tokens()[0], grant)}"
 
 
 def split_token(token: str) -> tuple[str, str]:
-    """Split a token into its grant and its secret. The system token has an empty grant."""
+    """Split a token into its grant (the encoded rights) and its secret. The system token has an empty grant."""
     grant, _, secret = token.removeprefix(PREFIX).partition(".")
     return (grant, secret) if token.startswith(PREFIX) else ("", token)
 
 
 def secret_of(system_token: str, grant: str) -> str:
-    """Return the secret for a grant, or the system token itself if the grant is empty."""
+    """Return the secret of the token with these encoded rights (`grant`), or the system token itself if `grant` is empty."""
     return hmac.digest(system_token.encode(), b"trilogue grant " + grant.encode(), "sha256").hex() if grant else system_token
 
 
 @lru_cache(maxsize=256)
 def rights_in(grant: str) -> Rights | None:
-    """Parse a grant (None if empty). Raises `NotAuthorized`, also for unknown fields, which may be restrictions."""
+    """Decode a token's rights (None if empty). Raises `NotAuthorized`, even for unknown fields, which may restrict access."""
     try:
         return check_rights(Rights(**json.loads(base64.urlsafe_b64decode(grant + "==")))) if grant else None
     except (ValueError, TypeError, RecursionError, UsageError):

@@ -103,7 +103,7 @@ class InvalidSettings(UsageError, ValueError):
 class ConflictingRetry(TrilogueError):
     """The message's number was already used for a different body. This message was **not** stored.
 
-    After `write`, another writer used the number first. After `send`, the outbox was copied or restored, and later messages
+    After `write`, another client used the number first. After `send`, the outbox was copied or restored, and later messages
     continue under a new sender_id.
     """
 

@@ -17,13 +17,13 @@ KEY_BYTES_MAX = 255
 OUTBOX_ID_HEX_DIGITS = 32
 PARTITIONS_MAX = 1024
 RESERVED = "$trilogue/"
-"""The prefix of sessions that belong to handlers. Any client may read them, but only workers write them."""
+"""The name prefix of the internal sessions that store handler state. Any client may read them; only workers write them."""
 POSITIONS = "~read/"
 """The prefix of the session that stores a gateway user's read positions. The user's name follows it."""
 HIDDEN = RESERVED, POSITIONS
 """Prefixes of sessions that the pattern `*` of a token or a handler does not match."""
 RELAYED = "e90c00000000"
-"""The outbox id prefix of senders whose numbers have epochs (``mutations``)."""
+"""The outbox id prefix that marks a sender of mutations, whose message numbers include an epoch (``mutations``)."""
 EPOCH_NUMBERS = 1 << 32
 
 
@@ -33,7 +33,7 @@ def check_session(session: object) -> str:
 
 
 def check_writable(session: object) -> str:
-    """Like `check_session`, but also reject reserved sessions, which programs must not modify."""
+    """Return `session` if programs may write to it. Raise `InvalidSession` if it is invalid or starts with `$trilogue/`."""
     name = check_session(session)
     if name.startswith(RESERVED):
         raise InvalidSession(f"session {name!r} begins with {RESERVED}, which is reserved for handlers: choose another name")
@@ -57,7 +57,7 @@ def _checked(text: object, what: str, bytes_max: int, refusal: type[UsageError])
     if type(text) is str and text.isascii() and 0 < len(text) <= bytes_max:
         return text
     if not isinstance(text, str):
-        raise refusal(f"{what} is a str, not {type(text).__name__}: decode it first")
+        raise refusal(f"{what} must be a str, not {type(text).__name__}: decode it first")
     if not text:
         raise refusal(f"{what} is empty: give it at least one character")
     try:
@@ -90,13 +90,13 @@ def sender_of(sender_id: str) -> str:
 
 
 def producer_id_of(sender: str, producer: str, life: int) -> str:
-    """Return the sender_id of a producer in one `life` of a session (``mutations``). This mapping must never change."""
+    """Return a producer's sender_id in a session that was deleted `life` times. This mapping must never change."""
     size = (OUTBOX_ID_HEX_DIGITS - len(RELAYED)) // 2
     return sender_id_of(sender, RELAYED + hashlib.blake2b(f"{life} {producer}".encode(), digest_size=size).hexdigest())
 
 
 def has_epochs(sender_id: str) -> bool:
-    """Return whether this sender's numbers have epochs, which is true of senders of mutations (``mutations``)."""
+    """Return whether this sender's message numbers include a producer epoch, as those of mutations do (``mutations``)."""
     return sender_id.startswith(RELAYED, -OUTBOX_ID_HEX_DIGITS)
 
 
@@ -111,7 +111,7 @@ _HEX_DIGITS = frozenset("0123456789abcdef")
 def check_sender_id(sender_id: object) -> str:
     """Return `sender_id` if it is a valid name, a slash and 32 lower-case hex digits; raise `InvalidSender` otherwise."""
     if not isinstance(sender_id, str):
-        raise InvalidSender(f"a sender_id is a str, not {type(sender_id).__name__}")
+        raise InvalidSender(f"a sender_id must be a str, not {type(sender_id).__name__}")
     outbox_id = sender_id[-OUTBOX_ID_HEX_DIGITS:]
     if sender_id[-OUTBOX_ID_HEX_DIGITS - 1 : -OUTBOX_ID_HEX_DIGITS] != "/" or not _HEX_DIGITS.issuperset(outbox_id):
         raise InvalidSender(f"sender_id {sender_id!r} is not NAME/{OUTBOX_ID_HEX_DIGITS} hex digits")

@@ -3,7 +3,7 @@
 The system's own token may do everything. Any other token names a *principal* and carries `Rights`. Rules:
 
 1. Only the messages listed here are allowed, so a new message type is forbidden until it is added.
-2. Patterns are shell globs (`room-*`). Reserved sessions can never be written or trimmed, and can be read only with a pattern
+2. Patterns are shell globs (`room-*`). `$trilogue/` sessions can never be written or trimmed, and are read only with a pattern
    that starts with their prefix. A user's read positions are accessible to any token that may send under that user's name,
    regardless of patterns. Closing or deleting a session, or editing another sender's message, requires the right to trim.
 3. A request that names several sessions needs the right for all of them. Submitted runs are checked individually.
@@ -79,13 +79,13 @@ class Rights:
         return f"the token of {self.name} may not do this: {NEEDS_ALL}"
 
     def run_refusal(self, run: Any) -> str:
-        """Like `write_refusal`, for a submitted run or an abandoned number. Raises `ProtocolError`."""
+        """Return why a submitted run or an abandoned message number is forbidden, or "". Raises `ProtocolError`."""
         session, sender_id = _first_two(run)
         if type(sender_id) is not str:
             raise ProtocolError("a sender's name has an unknown shape")
         times = run[3] if len(run) > 3 and type(run[3]) is list else ()
         if not all(type(time_us) is int and 0 <= time_us < TIME_END_US for time_us in times):
-            raise ProtocolError("a message was sent at an impossible time")
+            raise ProtocolError("a message has an invalid send time")
         return self.write_refusal(session, sender_of(sender_id))
 
     def write_refusal(self, session: str, sender: str) -> str:

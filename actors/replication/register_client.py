@@ -10,7 +10,7 @@ It executes the effects of ``protocol.register.proposal``, and discovers, create
 4. An acceptor that does not know its voter set yet is sent it (FOUND), and the request is retried once.
 5. A voter set changes in steps, which another process can finish: migrate all keys in use to the current set, decide the next
    set, notify its acceptors, and migrate all keys in use to it.
-6. Only a rescue adopts a voter set of a later era (rule 5 of `VoterSet`'s module). It writes each key with `restore`.
+6. Only a rescue adopts a voter set that no majority decided (``voter_set``, rule 5). It writes each key with `restore`.
 """
 
 from __future__ import annotations
@@ -109,7 +109,7 @@ class RegisterClient:
         Raises `Unavailable` on timeout. The change may have been applied or may still be, so read the key again.
         """
         if len(data) > self._limits.register_data_bytes_max:
-            raise ProtocolError(f"{len(data)} bytes for the register: {self._limits.register_data_bytes_max} at most")
+            raise ProtocolError(f"a register value has {len(data)} bytes: {self._limits.register_data_bytes_max} at most")
         change = self._operate(check_key(key), RegisterCompareAndSet(version, data))
         outcome = await self._bounded(f"set {key!r}", change, timeout_ms)
         assert not isinstance(outcome, ValueFound)
@@ -261,7 +261,7 @@ class RegisterClient:
         return self._voter_sets.newest or await self._until_done(self._find_or_found)
 
     async def _find(self, number: int) -> None:
-        """Request voter set `number` from all stores and cache the first response. Its acceptors and the next set's know it."""
+        """Request voter set `number` from all stores and cache the first response. Voters of this and the next set know it."""
 
         async def ask(connection: Connection) -> VoterSet:
             match await self._request(connection, MessageType.VOTER_SET, number):
@@ -363,7 +363,7 @@ class RegisterClient:
         return await self._until_done(once)
 
     async def _announce(self, present: VoterSet, chosen: VoterSet) -> None:
-        """Notify the acceptors of both voter sets until a majority of the new set confirms. The rest learn it by rule 4."""
+        """Announce `chosen` to old and new voters until a majority of the new voters confirm. The rest learn it by rule 4."""
         names = list(dict.fromkeys([*chosen.acceptors, *present.acceptors]))
 
         async def once() -> None:

@@ -4,7 +4,7 @@ It performs the I/O for the pure state machine in ``protocol.replication.partiti
 `PartitionWriter`. Rules:
 
 1. A spare only maintains its store connections and the register's voter set until it is ordered to `take` a partition.
-2. If an attempt fails before it has a log, the process is a spare again. If it fails later, the process exits: a writer never
+2. If an attempt fails during the takeover, the process is a spare again. If it fails later, the process exits: a writer never
    resumes.
 3. A writer sends every store a heartbeat every `writer_ping_ms`, or `writer_rest_ping_ms` when idle. A store responds only to
    report another writer or corrupt frames, which are then backfilled from other stores.
@@ -171,7 +171,7 @@ class ReplicatedLog:
 
     @property
     def is_idle(self) -> bool:
-        """Whether this writer has a log and all its frames are committed."""
+        """Whether this writer has completed its takeover and all its frames are committed."""
         log = self._log
         return log is not None and log.last_index == log.committed
 
@@ -194,7 +194,7 @@ class ReplicatedLog:
 
     @property
     def ranges(self) -> list[tuple[int, list[str]]]:
-        """The first frame and the store names of each range of the log, for status output."""
+        """The log's frame ranges, each as (first frame, names of its replicas), for status output."""
         ranges = self._log.record.ranges if self._log is not None else ()
         return [(one.first, [member.name for member in one.members]) for one in ranges]
 
@@ -397,8 +397,8 @@ class ReplicatedLog:
             connection.send([HEARTBEAT, self.partition, log.epoch, self.writer, key in warm])
 
     def _warm_stores(self, log: LogWriter) -> list[str]:
-        """Return the stores that keep their index up to date for the next writer, whose `ask` queries the first one. They are
-        on two machines, because one machine may be lost together with this writer."""
+        """Return the stores that must keep their index up to date, so that the next writer can query them without delay. They
+        are on two machines, because one machine may be lost together with this writer."""
         links, first_on = self._links.by_key, dict[str, str]()
         for key in log.whole:
             if key in links:

@@ -61,7 +61,7 @@ Answer = TypeVar("Answer")
 
 COPY_REST_S_MAX = 0.1
 SMALL_FRAMES_FACTOR = 4
-"""Small frames are copied in pages of this many times `fill_frames_max`: each page costs two round trips and a sync."""
+"""Small frames are copied in batches of this factor times `fill_frames_max`, as a batch costs two round trips and a sync."""
 
 
 class WriterIdentity(NamedTuple):
@@ -250,7 +250,7 @@ class StoreRequests:
     async def _fetch(
         self, index: int, crc: int, first: int, sources: Iterable[str], fetched: dict[tuple[int, int], bytes], are_small: bool
     ) -> bytes | None:
-        """Return the frame with this CRC from the first source with it, or None. `fetched` gets the rest of its page."""
+        """Fetch the frame with this CRC from the first store that has it, or None. Other fetched frames go in `fetched`."""
         usual = self._limits.fill_frames_max
         # A page stops at a gap in the source's log and may miss the frame, so each retry requests fewer frames.
         pages = [(SMALL_FRAMES_FACTOR * usual, self._limits.frame_bytes_target)] if are_small else []
@@ -267,7 +267,7 @@ class StoreRequests:
 
     async def _replaced(self, index: int, crc: int, store: str) -> bytes | None:
         """Build a placeholder for a frame that is lost on all stores. Return None if an unreachable store may still have the
-        frame, or if no index knows its seqs, which must never be reassigned."""
+        frame, or if no store's index knows the frame's seqs, because those seqs must never be reassigned."""
         partition, log = self._order.partition, self._attempt.log
         if log is None:
             return None

@@ -114,7 +114,7 @@ class SessionActor:
             self._submit_mutation, self._originals, lambda: self._lease_ends_s - self._loop.time(),
         )  # fmt: skip
         self._loop = asyncio.get_running_loop()
-        self._changes, self._supervisor = 0, ""  # `changes` of the last PLAN, and the Supervisor's address
+        self._changes, self._supervisor = 0, ""  # the last `PLAN` message's version, and the Supervisor's address
         self._open = False
         self._lease_ends_s = 0.0  # Until this loop time, the previous writer may still serve reads from its cache.
         self._waiting_text = SPARE
@@ -227,7 +227,7 @@ class SessionActor:
             self._schedule_idle()
 
     def log_committed(self, upto: int) -> None:
-        """Handle a commit: send acks, deliver to readers, and cut the next frames."""
+        """Handle a commit: send acks, deliver to readers, and propose the next frames."""
         sequencer = self._sequencer
         effects = sequencer.committed(upto)
         if self._feeds.groups:
@@ -248,7 +248,7 @@ class SessionActor:
             self._loop.call_soon(self._cut)
 
     def _cut_soon(self) -> None:
-        """Cut a frame now if none is in flight, and otherwise at the end of this loop iteration."""
+        """Propose a frame now if none is in flight, and otherwise at the end of this loop iteration."""
         if self._log.is_idle:
             self._cut_now()
         else:
@@ -374,7 +374,7 @@ class SessionActor:
 
     def _write(self, connection: Connection, request: int, runs: list[Any]) -> None:
         if check_runs(runs, self._limits):
-            raise ProtocolError("a WRITE has no idempotency keys")
+            raise ProtocolError("a WRITE must not have idempotency keys")
         self._run_effects(self._sequencer.submit(PendingWrite(connection, request, runs), runs, self._time.now_us()))
         self._cut_soon()
         self._counts.lookups += len(runs)
@@ -392,7 +392,7 @@ class SessionActor:
                     min_copies=min_copies, keep_s=keep_s, keep_bytes=keep_bytes,
                 )  # fmt: skip
             case _:
-                raise ProtocolError("a plan has an unknown shape")
+                raise ProtocolError("a PLAN message has an unknown shape")
         self._log.change(self._config)
         self._retention.change(self._config)
 
@@ -402,7 +402,7 @@ class SessionActor:
                 case [str(), str(), n] if type(n) is int and n > 0:  # the pattern `int(n)` would let True into the log
                     pass
                 case _:
-                    raise ProtocolError("a number to give up has an unknown shape")
+                    raise ProtocolError("an item of a GIVE_UP message has an unknown shape")
         if not self._open:
             raise ProtocolError(f"partition {self._partition} is not open: wait for OPEN")
         self._handle(NumbersAbandonedEvent(connection, self._allowed(connection, numbers), self._time.now_us()))
@@ -449,7 +449,7 @@ class SessionActor:
             case [int(partition), int()] if 0 <= partition < self._config.partitions:
                 pass
             case _:
-                raise ProtocolError("an order to take a partition has an unknown shape")
+                raise ProtocolError("a TAKE request has an unknown shape")
         if self._partition not in (-1, partition):
             connection.refuse(request, Code.OVERLOADED, f"{self._config.name} owns partition {self._partition}")
             return
@@ -496,8 +496,8 @@ class SessionActor:
         return page
 
     def _holders(self, partition: int, asker: Connection) -> list[Any] | None:
-        # A store serves a principal only frames that it knows are committed, and it never learns this of a trailing empty
-        # frame.
+        # For a restricted token, a store serves only frames that it knows are committed. A store is never notified of the
+        # commit of a trailing empty frame, so the read must stop before that frame.
         upto = self._log.committed if asker.principal is None else min(self._log.committed, self._sequencer.last_cut)
         return [upto, self._log.holders] if partition == self._partition else None
 

@@ -1,4 +1,4 @@
-"""Serves mutations (``protocol.sequencing.mutations``), with the checks that need a store and so cannot be pure."""
+"""Serves mutation requests, adding the checks that need a store to the pure rules in ``protocol.sequencing.mutations``."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from trilogue.actors.session.reads import Reads
 
 @dataclass(slots=True)
 class MutationRequests:
-    """The RELAY requests of one SessionActor."""
+    """Serves one SessionActor's mutations, which arrive as RELAY requests."""
 
     _log: ReplicatedLog
     _reads: Reads

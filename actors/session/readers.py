@@ -150,7 +150,7 @@ class Readers:
 
     @staticmethod
     def _charge(asker: Any, reading: asyncio.Task[None]) -> None:
-        """Count a page read as a principal's request. It takes no concurrency slot, as others may share the page."""
+        """Charge a page read to a restricted token. It takes no concurrency slot, as other readers may share the page."""
         if asker.principal is not None:
             asker.owes(1)
             reading.add_done_callback(lambda _: asker.owes(-1))
@@ -182,7 +182,7 @@ class Readers:
                 return
             except (Unavailable, Refused):
                 await asyncio.sleep(self._page_again_s)
-        self._subscriptions.handle(PageReadEvent(session, after, [], after))  # no subscription needs it any more
+        self._subscriptions.handle(PageReadEvent(session, after, [], after))  # no subscription needs the page any more
 
     def _page_read(self, session: str, after: int, runs: list[Run], heads: list[int]) -> None:
         self._run(self._subscriptions.handle(PageReadEvent(session, after, runs, heads[0])))

@@ -6,7 +6,7 @@ The sequencer supplies each session's last readable seq (`HeadsRequestedEvent`).
    store. A bulk reader queries the stores directly (`HOLDERS`), so that it does not delay the writer.
 2. A subscription starts right after its response, in the loop iteration in which its sessions' last seqs become known, so no
    run is missed. It accepts credit as soon as it is requested, because a client may send credit before the response arrives.
-3. At most `loads_at_once_max` requests wait for cold sessions at a time, each for at most `subscribe_sessions_max` sessions.
+3. At most `loads_at_once_max` requests wait for uncached sessions at once, each for at most `subscribe_sessions_max` sessions.
    Further requests queue behind them, unless their sessions are in memory.
 4. If a page's first message was trimmed, the response gives the session's first available seq. NEWEST returns the messages that
    remain. A trim gets its response once it is committed.
@@ -95,7 +95,7 @@ class Reads:
                     connection.owes(1)
                     spawn(self._subscribe(connection, request, number, places), "a subscription")
                 case _:
-                    raise ProtocolError(f"a SessionActor knows no request {message_type} of this shape")
+                    raise ProtocolError(f"request {message_type} to a SessionActor has an unknown type or shape")
         except InvalidSession as error:
             connection.refuse(request, Code.INVALID_SESSION, str(error))
         except UsageError as error:
@@ -189,7 +189,7 @@ class Reads:
 
     def _on_heads(self, connection: Connection, request: int, sessions: list[Any]) -> None:
         if len(sessions) > self._limits.heads_sessions_max:
-            raise InvalidRange(f"heads of {len(sessions)} sessions: {self._limits.heads_sessions_max} at most")
+            raise InvalidRange(f"a HEADS request names {len(sessions)} sessions: {self._limits.heads_sessions_max} at most")
         if {*map(type, sessions)} == {str} and (heads := self._hot_heads(sessions)) is not None:
             self._counts.lookups += len(sessions)
             connection.reply(request, heads)
@@ -210,7 +210,7 @@ class Reads:
 
         def begin(heads: list[int]) -> None:
             if this not in self._beginning:
-                raise InvalidRange(f"subscription {number} ended before it began")
+                raise InvalidRange(f"subscription {number} was closed while its sessions were being loaded")
             begins = zip(places.items(), heads, strict=True)
             at = [(session, head if after is None else after, head) for (session, after), head in begins]
             self._readers.follow(connection, request, number, at)
@@ -235,14 +235,14 @@ class Reads:
         if isinstance(after, list | dict) or isinstance(limit, list | dict):  # it may be nested too deeply for `repr`
             raise ProtocolError("a read has an unknown shape")
         if type(after) is not int or after < 0:
-            raise InvalidRange(f"after={after!r:.40}: a seq is 0 or more")
+            raise InvalidRange(f"after={after!r:.40}: a seq must be 0 or more")
         if type(limit) is not int or not 0 < limit <= self._limits.history_messages_max:
-            raise InvalidRange(f"a page of {limit!r:.40} messages: 1 to {self._limits.history_messages_max}")
+            raise InvalidRange(f"limit={limit!r:.40}: the page size must be 1 to {self._limits.history_messages_max}")
 
     def _places(self, sessions: list[Any]) -> dict[str, int | None]:
         """Validate the sessions of a SUBSCRIBE. Return the seq to start after for each, or None for new messages only."""
         if not 0 < len(sessions) <= self._limits.subscribe_sessions_max:
-            raise InvalidRange(f"{len(sessions)} sessions at once: 1 to {self._limits.subscribe_sessions_max}")
+            raise InvalidRange(f"SUBSCRIBE must name 1 to {self._limits.subscribe_sessions_max} sessions, not {len(sessions)}")
         places: dict[str, int | None] = {}
         for item in sessions:
             if type(item) is not list or len(item) != 2:

@@ -34,8 +34,8 @@ def cost_bytes(run: Run) -> int:
 
 
 class SubscribedEvent(NamedTuple):
-    """Add sessions, each (session, after, last readable seq), and credit to a subscription. An unknown subscription is created,
-    even if `sessions` is empty."""
+    """Add sessions and flow-control credit to a subscription, creating the subscription if it is new. Each session is (name,
+    seq to start after, last readable seq); the list may be empty."""
 
     source: Source
     subscription: int
@@ -45,7 +45,7 @@ class SubscribedEvent(NamedTuple):
 
 
 class CreditEvent(NamedTuple):
-    """The reader has granted additional credit."""
+    """The subscriber has granted more flow-control credit, in messages and bytes."""
 
     source: Source
     subscription: int
@@ -77,19 +77,19 @@ class PageTrimmedEvent(NamedTuple):
 
 
 class SourceBlockedEvent(NamedTuple):
-    """The source's socket is full."""
+    """The send buffer of a subscriber's connection (`source`) is full."""
 
     source: Source
 
 
 class SourceUnblockedEvent(NamedTuple):
-    """The source's socket is writable again."""
+    """A subscriber's connection (`source`) is writable again."""
 
     source: Source
 
 
 class Deliver(NamedTuple):
-    """Send these runs of one session to these subscriptions of the source."""
+    """Send these runs of one session to these subscriptions on the connection `source`."""
 
     source: Source
     subscriptions: list[int]
@@ -106,7 +106,7 @@ class EndSubscriptionEffect(NamedTuple):
 
 
 class ReadPage(NamedTuple):
-    """Read up to `messages` messages (about `size_bytes`) after seq `after`. The page is needed while `awaits` returns true."""
+    """Read up to `messages` messages (about `size_bytes`) after seq `after`. The read may be dropped once `awaits` is false."""
 
     session: str
     after: int
@@ -134,7 +134,7 @@ class _SubscriptionPosition:
     def __init__(self, subscription: _Subscription, session: str, after: int) -> None:
         self.subscription, self.session = subscription, session
         self.at = after  # the last seq that was sent
-        self.waits = False  # True while it waits for a page, or is queued to request one.
+        self.waits = False  # True while a page read for this position is in flight or queued.
         self.over = False
         self.reserved_messages = self.reserved_bytes = 0  # the credit reserved for the page being read
 
@@ -157,14 +157,14 @@ class PartitionSubscriptions:
         self._page_messages_max, self._page_bytes_max = page_messages_max, page_bytes_max
         self._credit_bytes_max = credit_bytes_max  # per subscription; it also limits the size of a `Deliver`
         self._all: dict[Source, dict[int, _Subscription]] = {}
-        self._counts: dict[Source, int] = {}  # the number of sessions that each source follows
+        self._counts: dict[Source, int] = {}  # the number of sessions that each connection subscribes to
         self._by_session: dict[str, dict[tuple[Source, int], _SubscriptionPosition]] = {}
         self._pages: dict[tuple[str, int], list[_SubscriptionPosition]] = {}  # the waiters for each page (session, after)
         self._blocked: set[Source] = set()
         self.empty = True  # True if there are no subscriptions.
 
     def count(self, source: Source | None = None) -> int:
-        """Return the number of (subscription, session) pairs of one source, or of all sources if `source` is None."""
+        """Return the number of (subscription, session) pairs of the connection `source`, or of all connections if None."""
         return self._counts.get(source, 0) if source is not None else sum(self._counts.values())
 
     def behind(self) -> Iterator[tuple[str, int]]:
@@ -178,7 +178,7 @@ class PartitionSubscriptions:
         )
 
     def has(self, source: Source, number: int) -> bool:
-        """Return whether the source has a subscription with this number."""
+        """Return whether the connection `source` has a subscription with this number."""
         return number in self._all.get(source, ())
 
     def is_in(self, source: Source, number: int, session: str) -> bool:
@@ -195,7 +195,7 @@ class PartitionSubscriptions:
         return [*self._by_session.get(session, ())]
 
     def first_to_wait(self, session: str, after: int) -> Source:
-        """Return the source that first requested the page of `session` after seq `after`."""
+        """Return the connection that first requested the page of `session` after seq `after`."""
         return self._pages[(session, after)][0].subscription.source
 
     def awaits(self, session: str, after: int) -> bool:
@@ -227,7 +227,7 @@ class PartitionSubscriptions:
                 return self._request_pages(self._all.get(source, {}).values())
 
     def forget(self, source: Source, number: int | None = None) -> None:
-        """Remove the subscription `number` of `source`, or all of the source's subscriptions if `number` is None."""
+        """Remove the subscription `number` of the connection `source`, or all its subscriptions if `number` is None."""
         own = self._all.get(source, {})
         numbers = list(own) if number is None else [number] if number in own else []
         for subscription in [own.pop(number) for number in numbers]:
@@ -269,7 +269,7 @@ class PartitionSubscriptions:
         return self._request_pages([subscription])
 
     def _on_committed(self, runs: list[Run]) -> list[Effect]:
-        """Deliver new runs live. This is the hot path for fan-out, at 0.2 µs per reader."""
+        """Deliver newly committed runs to up-to-date subscriptions. This is the fan-out hot path, at 0.2 µs per reader."""
         first_seq = runs[0].first_seq
         last_seq = runs[-1].first_seq + len(runs[-1].bodies) - 1
         count, size, blocked = last_seq - first_seq + 1, sum(map(cost_bytes, runs)), self._blocked
@@ -277,7 +277,7 @@ class PartitionSubscriptions:
         slow: list[_Subscription] = []
         for position in self._by_session.get(runs[0].session, {}).values():
             if position.waits:
-                continue  # The subscription will get these runs in a page.
+                continue  # The subscription will read these runs from a store later.
             subscription = position.subscription
             enough = subscription.messages >= count and subscription.size_bytes >= size
             if enough and position.at == first_seq - 1 and subscription.source not in blocked:
@@ -361,7 +361,7 @@ class PartitionSubscriptions:
 
 
 def _fitting(runs: list[Run], messages: int, size_bytes: int) -> tuple[list[Run], int, int]:
-    """Return the prefix of `runs` that fits the credit, its message count and its cost. Any credit admits one message."""
+    """Return the leading runs that fit the credit, their message count and byte cost. Any credit allows one message."""
     taken: list[Run] = []
     count = cost = 0
     for run in runs:

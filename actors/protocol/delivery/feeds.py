@@ -2,14 +2,14 @@
 
 Pure. Ownership only decides which worker does the work: two simultaneous owners duplicate work but cause no harm. Rules:
 
-1. Partition p is owned by the worker in slot (`place`) p modulo the number of slots. If that worker is gone, the next one takes
+1. Partition p is owned by the worker in slot (`place`) p modulo the number of slots. If it is gone, the next slot takes
    over immediately. Workers in the same slot share its partitions.
 2. A worker that sends no new request within `feed_silent_ms` of a response is skipped. A worker that has lost ownership is
    notified before it regains ownership, because its in-memory state is stale.
 3. A request gets a response when there are runs after its frame, when ownership changes, or after `feed_wait_ms`.
 4. The newest `feed_bytes_max` stay in memory while any worker is connected. A worker reads older frames, and frames from before
    it connected, from the stores.
-5. Of the reserved sessions, only alarms appear in the feed.
+5. Internal `$trilogue/` sessions are left out of the feed, except those that schedule handler timers (`ALARMS`).
 """
 
 from __future__ import annotations
@@ -71,12 +71,12 @@ class _Follower:
 
 
 def in_feed(runs: Iterable[Record]) -> list[Record]:
-    """Return the runs that belong in the feed (rule 5)."""
+    """Filter out the runs of internal `$trilogue/` sessions, except those that schedule handler timers (rule 5)."""
     return [run for run in runs if not run[1].startswith(RESERVED) or run[1].startswith(ALARMS)]
 
 
 class Feeds:
-    """The workers that follow one partition. Each method returns the responses that are now due."""
+    """Tracks the handler workers that wait for one partition's new runs. Each method returns the responses now due."""
 
     def __init__(self, partition: int, limits: Limits) -> None:
         self.groups: dict[str, dict[Hashable, _Follower]] = {}
@@ -166,7 +166,7 @@ class Feeds:
         return equal[partition % len(equal)]
 
     def _above(self, one: _Follower) -> tuple[int, list[bytes] | None]:
-        """Return (last frame, pages) for as many of the worker's pending pages as fit in one response."""
+        """Return (last frame, packed runs) for as many of the worker's undelivered runs as fit in one response."""
         above, begin = one.above, max(one.came_at, self._dropped)
         if above is None:
             return self._committed, []

@@ -9,7 +9,7 @@
 5. A frame that is lost on every store is replaced by a compacted frame without bodies, rebuilt from an index (`lost_frame`).
 
 A compacted frame has the normal frame layout with `FLAG_COMPACTED` set. Like the journal's control records,
-it states its own location. Its payload is the original 64-byte header followed by the records.
+it records its segment and offset. Its payload is the original 64-byte header followed by the records.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ def inner_of(outer: Header, payload: memoryview) -> Header:
     """Return the original header from a compacted frame's payload. Raises `ProtocolError` if it does not match `outer`."""
     inner = decode_header(payload[:HEADER_BYTES], 0, ANY_FRAME_BYTES)
     if inner.flags or (inner.log_id, inner.partition, inner.epoch) != (outer.log_id, outer.partition, outer.epoch):
-        raise ProtocolError("a compacted frame holds another frame's header")
+        raise ProtocolError("a compacted frame does not match the original header inside it")
     return inner
 
 
@@ -83,7 +83,7 @@ def items_of(frame: bytes | memoryview) -> Iterator[tuple[list[Any], int, int]]:
             item, start, end = unpacker.unpack(), end, unpacker.tell()
             yield item, at + start, end - start
     except (ValueError, msgpack.exceptions.UnpackException) as error:
-        raise ProtocolError(f"a frame's payload is not records: {error}") from None
+        raise ProtocolError(f"a frame's payload cannot be decoded as records: {error}") from None
 
 
 def last_stored(frame: bytes | memoryview) -> int | None:

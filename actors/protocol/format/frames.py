@@ -87,7 +87,7 @@ def decode_header(data: bytes | memoryview, offset: int, frame_bytes_max: int) -
     """Decode the header at `offset` without checking the payload. Raises `ProtocolError` for truncated data, a wrong magic,
     version or CRC, or a length above `frame_bytes_max`."""
     if len(data) - offset < HEADER_BYTES:
-        raise ProtocolError(f"a frame's header is cut: {len(data) - offset} of {HEADER_BYTES} bytes")
+        raise ProtocolError(f"a frame's header is truncated: {len(data) - offset} of {HEADER_BYTES} bytes")
     header: Header = _new(Header, _unpack(data, offset))
     if header.magic != MAGIC:
         raise ProtocolError(f"wrong magic {header.magic:#010x}: not a frame")
@@ -108,7 +108,7 @@ def check_payload(header: Header, data: bytes | memoryview, offset: int) -> None
     end = start + header.payload_bytes
     padded_end = offset + header.frame_bytes
     if len(data) < padded_end:
-        raise ProtocolError(f"a frame is cut: {len(data) - offset} of {header.frame_bytes} bytes")
+        raise ProtocolError(f"a frame is truncated: {len(data) - offset} of {header.frame_bytes} bytes")
     if crc32(data[start:end]) != header.payload_crc:
         raise ProtocolError("a frame's payload fails its CRC")
     if any(data[end:padded_end]):

@@ -19,7 +19,7 @@ DIGEST_BYTES = 16
 
 
 class KnownKey(NamedTuple):
-    """The message that used a key. `record` numbers its record (`SessionState.last_record`), or is 0 if a store reported it."""
+    """The message that first used an idempotency key. `record` is its record's ordinal, or 0 if loaded from a store."""
 
     seq: int  # 0 if no message has used the key
     stored_at_us: int
@@ -28,7 +28,7 @@ class KnownKey(NamedTuple):
 
 
 NO_MESSAGE = KnownKey(0, 0, b"")
-"""Marks a key that, according to a store, no message has used."""
+"""The cached result for an idempotency key that a store has reported as unused."""
 
 
 def digest_of(body: bytes | str) -> bytes:
@@ -42,7 +42,7 @@ def is_honoured(known: KnownKey | None, over_us: int) -> bool:
 
 
 def new_upto(keys: Sequence[str | None], at: int, known: Mapping[str, KnownKey], over_us: int) -> int:
-    """Return the first index from `at` whose key is still valid in `known` or repeats a key since `at`, else `len(keys)`."""
+    """Return the index of the first duplicate in `keys[at:]`: valid in `known`, or repeated. `len(keys)` if there is none."""
     seen: set[str] = set()
     for k in range(at, len(keys)):
         key = keys[k]

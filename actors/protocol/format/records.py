@@ -63,7 +63,7 @@ class Run(NamedTuple):
 
 
 class Skip(NamedTuple):
-    """Records an abandoned number that has no message, so that the sender's next message can follow it."""
+    """Records that a sender abandoned the message number `n`, so that the sender's next message can follow without a gap."""
 
     kind: int
     session: str
@@ -73,7 +73,7 @@ class Skip(NamedTuple):
 
 
 class Alias(NamedTuple):
-    """Records a number whose message repeats an idempotency key. It is acked with the `seq` of the original message."""
+    """Records that the sender's message `n` repeated an idempotency key. It is acked with the original message's `seq`."""
 
     kind: int
     session: str
@@ -110,7 +110,7 @@ class ClockJumps(NamedTuple):
 
 
 class TrimmedRun(NamedTuple):
-    """A run whose bodies a store has removed. Its numbers are kept so that retries can be recognized (G5)."""
+    """A run whose bodies were removed by compaction. Its seqs and sender numbers remain, to recognize retries (G5)."""
 
     kind: int
     session: str
@@ -145,10 +145,10 @@ class Revised(NamedTuple):
 
 
 Numbered = Run | Skip | Alias | TrimmedRun
-"""Records that consume sender numbers."""
+"""The record types that use up a sender's message number (n)."""
 
 Unnumbered = TrimRecord | LowWatermark | ClockJumps | Revised | Edit
-"""Records that consume no sender numbers."""
+"""The record types that do not use up a sender's message number (n)."""
 
 Record = Numbered | Unnumbered
 
@@ -168,7 +168,7 @@ _KEY_TYPES = {str, type(None)}
 _new = tuple.__new__
 
 pack_records: Callable[[list[Any]], bytes] = msgpack.Packer(use_bin_type=True, autoreset=True).pack
-"""Encodes records as a frame payload. Each record is a tuple or other sequence in one of the shapes above."""
+"""Encodes records as a frame payload. Each record is a sequence in one of the layouts in the module docstring."""
 
 
 def unpack_records(payload: bytes | memoryview) -> list[Record]:

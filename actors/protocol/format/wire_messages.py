@@ -104,7 +104,7 @@ class MessageType(IntEnum):
     FEED = 92
     # [id, group, alone] -> None: instruct the group's workers to exit, or only the requesting worker if `alone` is true
     DISMISS = 93
-    # [id, Relay] -> Relayed, both as arrays (``mutations``). Since version 5
+    # [id, `Mutation`] -> `MutationResult`, both as arrays (``mutations``). Since version 5
     RELAY = 94
 
     # ---------------------------------------------------------------- a SessionActor to a store: writing
@@ -114,24 +114,24 @@ class MessageType(IntEnum):
     # [id, partition] -> [epoch, silent_ms, patience_ms]: the time since the writer's last heartbeat (-1 if it is disconnected),
     # and the writer's heartbeat timeout
     HEARD = 32
-    # [id, partition, epoch, writer, address] -> a FenceAnswer as an array
+    # [id, partition, epoch, writer, address] -> a `FenceResponse` as an array
     FENCE = 33
-    # [partition, epoch, writer, warm]: the writer is alive. If `warm`, keep the index current, because the next writer would
-    # query this store first. The store responds only if there is another writer (NOT_STORED) or corruption (BAD_FRAMES)
+    # [partition, epoch, writer, warm]: the writer is alive. `warm` tells the store to keep its index current for the next
+    # writer. The store responds only to report another writer (NOT_STORED) or corruption (BAD_FRAMES)
     HEARTBEAT = 34
     # [partition, epoch, writer, [frame …]]: the store responds with STORED or NOT_STORED
     APPEND = 35
-    # [id, partition, epoch, writer, address, number, first, prev_crc, [[from, to] …]] -> a FenceAnswer: become a replica from
-    # the frame `first` onward. According to the record, the store holds the frames in the given intervals
+    # [id, partition, epoch, writer, address, number, first, prev_crc, [[from, to] …]] -> a `FenceResponse`: become a replica
+    # from the frame `first` onward. The intervals are the frames that the partition record lists for this store
     JOIN = 36
-    # [id, partition] -> [base, index, crc]: the start of the store's chain, and the next missing frame (index 0 if none)
+    # [id, partition] -> [base, index, crc]: the store's first contiguous frame, and the next frame it lacks (index 0 if none)
     LACKS = 37
     # [id, partition, epoch, writer, [frame …]] -> the same as LACKS: backfill frames that the store is missing
     FILL = 38
-    # [id, partition, index, crc] -> [prev_crc, certain, [Gone or Skip …] or None]: what the store knows about a frame that is
-    # lost on every store: its predecessor's CRC and, from the index, the numbers that it contained
+    # [id, partition, index, crc] -> [prev_crc, certain, [TrimmedRun or Skip …] or None]: what the store knows of a frame
+    # lost on every store: its predecessor's CRC and, from the index, the seqs and sender numbers that it contained
     OUTLINE = 39
-    # [id] -> a Reading as an array
+    # [id] -> a `ClockReading` as an array
     CLOCK = 40
 
     # ---------------------------------------------------------------- a store to a SessionActor
@@ -152,7 +152,7 @@ class MessageType(IntEnum):
     OLD = 52
     # [id, partition, upto, session, after, limit] or [… bytes] -> [Run …] in seq order, or first_available
     RUNS = 53
-    # [id, partition, upto, session, sender_id, first_n, last_n] -> [Run, Skip, Alias or Gone …], ordered by n. The list ends
+    # [id, partition, upto, session, sender_id, first_n, last_n] -> [Run, Skip, Alias or TrimmedRun …] by n. The list ends
     # with the run that brings the total body size to `history_bytes_max`
     RECALL = 54
     # [id] -> [partition …]: the partitions for which the store has frames
@@ -167,7 +167,7 @@ class MessageType(IntEnum):
     # ---------------------------------------------------------------- a client to a store
 
     # [id, partition, upto, [[session, after, last, inside] …]] -> [bytes, None or [session, first_available]]: packed runs as
-    # stored in frames, for each `HistoryRange` in order. The response stops at the size limit or at the first trimmed piece
+    # stored in frames, for each `HistoryRange` in order. The response stops at the size limit or at the first trimmed range
     RECORDS = 61
     # [id, partition, upto, above] -> [[[session, first_seq, last_seq] …], above]: the non-empty sessions whose names sort after
     # `above`, in order, and the `above` for the next request ("" on the last page)
@@ -238,8 +238,8 @@ SINCE: Final = {MessageType.RELAY: 5, MessageType.EDITS: 5, MessageType.GATEWAY:
 """Requests that older peers do not support, with the wire version that introduced each."""
 
 LARGE_BODIES_SINCE: Final = 6
-"""The first wire version that accepts bodies above `SMALL_BODY_BYTES_MAX`. Earlier versions store, copy and read such bodies,
-since run and frame limits are equal, but their SessionActors refuse such a run and close the connection on such a mutation."""
+"""The first wire version that accepts bodies above `SMALL_BODY_BYTES_MAX`. Older stores can handle such bodies, but an older
+SessionActor refuses a run that contains one, and closes the connection if a mutation contains one."""
 
 REPEATED_KEY: Final = 2
 """The `duplicate` value of an ACKED run whose key was used before. True means a retried number, and False a new run."""
@@ -300,7 +300,7 @@ def error_of(code: int, text: str) -> TrilogueError:
 
 
 def is_final(code: int) -> bool:
-    """Like `Code.final`, but also for codes that this version does not know."""
+    """Return whether a retry after this refusal code can never succeed. Works for codes unknown to this version too."""
     return code >= Code.CONFLICTING_RETRY
 
 
@@ -310,7 +310,7 @@ def has_moved(code: int) -> bool:
 
 
 class TailEntry(NamedTuple):
-    """Identifies one frame of a store's tail, for comparison with other stores."""
+    """Identifies one of the last frames in a store's log, so that a new writer can compare the stores' logs."""
 
     frame_index: int
     epoch: int
@@ -349,10 +349,10 @@ class FenceResponse(NamedTuple):
 
 
 class HistoryRange(NamedTuple):
-    """The part of a session's history that RECORDS requests: the runs whose first seq is in (`after`, `last`].
+    """A seq range of one session in a RECORDS request. It selects the runs whose first seq is in (`after`, `last`].
 
-    If `inside` is true, the run that contains seq `after` + 1 is included too, wherever it starts. For consecutive pieces, set
-    it only on the first, so that each run is returned once.
+    If `inside` is true, the run that contains seq `after` + 1 is included too, wherever it starts. For consecutive ranges, set
+    `inside` only on the first, so that each run is returned once.
     """
 
     session: str
@@ -362,7 +362,7 @@ class HistoryRange(NamedTuple):
 
     @classmethod
     def of(cls, item: Any) -> HistoryRange:
-        """Parse a piece from an array. Raises `ProtocolError` for an unknown shape."""
+        """Parse a `HistoryRange` from an array. Raises `ProtocolError` for an unknown shape."""
         if type(item) is list and [*map(type, item)] == [str, int, int, bool] and 0 <= item[1] <= item[2] and item[1] < 1 << 62:
             return cls(*item)
-        raise ProtocolError("a piece of a session has an unknown shape")
+        raise ProtocolError("a requested seq range has an unknown shape")

@@ -19,12 +19,12 @@ from trilogue.actors.protocol.limits.units import MIB as MIB
 
 # Constants that are the same in every process.
 RAY_ANSWER_S = 30.0  # a client's timeout for looking up the system through Ray
-RAY_HEDGE_S = 1.0  # the delay after which that lookup also queries the other Supervisor
+RAY_HEDGE_S = 1.0  # the delay before a lookup through Ray also queries the second Supervisor
 ABANDONED_OPENING_S = 1.0  # how long a SyncClient waits for a failed or interrupted open to finish
 OUTBOX_LOCK_TRIES = 4
 OUTBOX_LOCK_AGAIN_S = 0.05  # retry delay, because two processes that open a file simultaneously block each other
 OUTBOX_DISK_TRIES = 4  # failed commits to a full disk before the waiting messages are refused
-OUTBOX_DELETABLE_MAX = 16_384  # finished messages that may remain in the outbox file
+OUTBOX_DELETABLE_MAX = 16_384  # acked or refused messages that may await deletion from the outbox file
 CONFLICTS_KEPT_MAX = 1_000  # conflicts that a client remembers
 HEADS_KEPT_MAX = 131_072  # sessions whose last seq a client caches
 ANSWERS_KEPT_MAX = 4_096  # response times that a client remembers per partition, to schedule retries
@@ -32,7 +32,7 @@ ADDRESSES_MAX = 4_096  # addresses that a client remembers
 WHERE_AT_ONCE = 3  # actors that a client initially queries for the partitions' locations
 WINDOW_MESSAGES = 8_192  # messages per subscription that are buffered for its reader or in flight
 WINDOW_BYTES = 4 * MIB
-SHARE_MESSAGES_MIN = 64  # each partition's minimum share of the window
+SHARE_MESSAGES_MIN = 64  # minimum number of a subscription's buffered messages allotted to each partition
 SHARE_BYTES_MIN = 64 * KIB
 TOKENS_MAX = 2  # system tokens that are valid at the same time
 GRANT_BYTES_MAX = 3 * KIB  # the encoded size of a token's rights
@@ -92,7 +92,7 @@ _DEPRECATED: Final = {
 
 
 def _fitted_body_bytes(x: Limits, default: int) -> int:
-    """Return the default body limit, or the small one if the other bounds leave no room for it."""
+    """Return the default body limit, or `SMALL_BODY_BYTES_MAX` if the other limits are too low for the default."""
     submission_bytes = min(x.wire_bytes_max - x.history_bytes_max, x.frame_bytes_max - x.frame_bytes_target)
     room_bytes = min(submission_bytes - x.submit_bytes_max, x.outbox_bytes_max) - 64 * KIB
     return default if default <= room_bytes else SMALL_BODY_BYTES_MAX

@@ -10,7 +10,7 @@ class _ClientLimits:
     __slots__ = ()
 
     # Client submissions
-    submit_bytes_max: int = 1 * MIB  # Size of a submission. One more body makes it 3 MiB, the most that wire version 5 accepts.
+    submit_bytes_max: int = 1 * MIB  # Target submission size. With one more body it is 3 MiB, wire version 5's limit.
     in_flight_messages_max: int = 16_384  # Maximum number of submitted messages without a response, per partition.
     in_flight_bytes_max: int = 16 * MIB  # Maximum size of the submitted messages without a response, per partition.
     keyed_run_messages_max: int = 128  # Maximum number of messages in a run with idempotency keys.
@@ -30,7 +30,7 @@ class _ClientLimits:
     old_route_ms: int = 100  # Time to wait for a newer writer before reconnecting to a lost connection's address.
     link_tick_ms: int = 1_000  # Maximum interval at which a connection checks for messages to resubmit.
     link_tick_min_ms: int = 20  # Minimum interval at which a connection checks for messages to resubmit.
-    link_proven_ms: int = 5_000  # Lifetime after which a connection counts as having been healthy.
+    link_proven_ms: int = 5_000  # Time a connection must stay open to count as a successful attempt.
     offline_ms: int = 2_000  # Time without reaching any actor before a client considers itself offline.
     where_gap_ms: int = 10  # Minimum interval between a client's location lookups, across all partitions.
     where_next_ms: int = 20  # Time to wait for the first actor in a location lookup before also querying another.

@@ -1,4 +1,4 @@
-"""Joins the topics' fields. Pickles and positional arguments depend on their order, so add new fields at the end here."""
+"""Combines the limits of all topics. Pickles and positional arguments depend on field order, so add new fields last here."""
 
 from dataclasses import dataclass, field
 
@@ -13,7 +13,7 @@ from trilogue.actors.protocol.limits.units import MIB
 
 
 class DeprecatedDefault(int):
-    """Marks the default of a deprecated field, to show that no caller passed it, even after `dataclasses.replace`."""
+    """An int that marks a deprecated field as not set by the caller. The marker survives `dataclasses.replace`."""
 
 
 @dataclass(frozen=True, init=False, repr=False, eq=False)
@@ -27,7 +27,7 @@ class _LimitFields(
     http_queued_max: int = field(default=1_024, kw_only=True)  # Maximum rate-limited requests queued per user.
     http_queue_ms: int = field(default=240_000, kw_only=True)  # Maximum queue time. Node's fetch times out at 300 s.
     http_member_bodies_percent: int = field(default=25, kw_only=True)  # One user's share of `http_bodies_bytes_max`.
-    http_repeated_gap_ms: int = field(default=1_000, kw_only=True)  # Delay for a producer that repeats the same gap.
+    http_repeated_gap_ms: int = field(default=1_000, kw_only=True)  # Delay when a producer resends an out-of-order number.
     http_keys_poll_ms: int = field(default=1_000, kw_only=True)  # Interval at which key files are checked for changes.
     gateway_report_ms: int = field(default=5_000, kw_only=True)  # Interval of a gateway's reports to the Supervisors.
     gateway_listed_ms: int = field(default=600_000, kw_only=True)  # Time a gateway stays listed after its last report.

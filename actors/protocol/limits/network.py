@@ -31,9 +31,9 @@ class _NetworkLimits:
     tokens_look_ms: int = 1_000  # Interval at which an actor checks its peers' tokens for expiry.
     answers_max: int = 512  # Concurrent requests per connection in a SessionActor. At this limit it stops reading requests.
     principal_answers_max: int = 8  # Concurrent requests per connection, in any actor, for a token with restricted rights.
-    principal_turns_max: int = 2  # Concurrent reads of one principal at a store.
-    principal_burst_ms: int = 1_000  # Burst allowance of a principal, expressed as time at its full rates.
-    principal_time_percent: int = 25  # Share of an actor's time for reading and authorizing one principal's messages.
+    principal_turns_max: int = 2  # Concurrent reads at a store per restricted token name.
+    principal_burst_ms: int = 1_000  # Burst allowance per restricted token name, as time at its full rates.
+    principal_time_percent: int = 25  # Share of an actor's time for reading and authorizing one token name's messages.
 
     # Monitoring
     watch_ms: int = 1_000  # Minimum polling interval of `top`, `logs --follow` and the plain metrics endpoint.

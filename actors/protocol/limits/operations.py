@@ -10,8 +10,8 @@ class _OperationLimits:
     __slots__ = ()
 
     # Datasets and exports: a part is a block of a dataset, or a row group of a Parquet file
-    part_rows_max: int = 128 * KIB  # Maximum number of rows in a part.
-    part_bytes: int = 16 * MIB  # Target size of the bodies in a part. The last message may exceed it.
+    part_rows_max: int = 128 * KIB  # Maximum number of rows in a dataset block or Parquet row group.
+    part_bytes: int = 16 * MIB  # Target size of the bodies in a block or row group. The last message may exceed it.
     export_file_rows_max: int = 2 * MIB  # Number of rows at which an export starts a new file.
     export_file_bytes: int = 256 * MIB  # Target size of the bodies in an export file.
     export_file_ranges_max: int = 128 * KIB  # Maximum seq ranges in a file's metadata, which readers limit to 100 MB.

@@ -42,10 +42,10 @@ class _PartitionLimits:
     writer_rest_ping_ms: int = 500  # Heartbeat interval that replaces `writer_ping_ms` while the log is idle.
     writer_silent_ms: int = 700  # Heartbeat timeout after which a partition may be taken over.
     fence_wait_ms: int = 100  # Time for which a takeover waits for the slower replicas to accept its fence.
-    member_grace_ms: int = 3_000  # Time a replica has to connect at first, and time for which a slow store stays marked.
+    member_grace_ms: int = 3_000  # Time allowed for a replica's first connection, and for which a store counts as slow.
     member_lag_ms: int = 1_000  # Time for which a replica may delay commits before it is marked as slow.
     spread_after_ms: int = 10_000  # Time a store must be connected before a copy moves to it merely to use another machine.
-    join_frames_max: int = 1_024  # Number of new frames after which a store that has not caught up with its join is dropped.
+    join_frames_max: int = 1_024  # Number of new frames within which a joining store must catch up, or it is dropped.
     copy_bytes_per_s: int = 64 * MIB  # Rate limit of a backfill.
     hedge_ms: int = 500  # Time to wait for a store's response before also querying another store.
     where_gather_ms: int = 50  # Time to wait for all stores to report the partitions' locations.

@@ -41,7 +41,7 @@ class RegisterCompareAndSet(NamedTuple):
 
 
 class Restore(NamedTuple):
-    """Write `data` as `version` if the key is empty after a rescue. Otherwise change nothing and yield `VersionConflict`."""
+    """Write `data` as `version` if the key is empty after a quorum rescue. Otherwise the outcome is `VersionConflict`."""
 
     version: int
     data: bytes
@@ -61,7 +61,7 @@ class ValueWritten(NamedTuple):
 
 
 class VersionConflict(NamedTuple):
-    """Another version is current. Only if `tried` is true may the operation's own data have been current before it."""
+    """The key has a different version. If `tried` is true, this operation's data may have been written and then replaced."""
 
     version: int
     data: bytes | None
@@ -78,7 +78,7 @@ class SendPrepareEffect(NamedTuple):
 
 
 class SendAcceptEffect(NamedTuple):
-    """Request every acceptor in the voter set to accept `value`. Results return as for `SendPrepareEffect`."""
+    """Request every acceptor to accept `value`. Each result is a `VoteEvent` or an `AcceptorFailedEvent`."""
 
     ask: int
     voter_set: VoterSet
@@ -145,7 +145,7 @@ class Proposal:
         self._ask = 0
         self._phase = _ProposalPhase.IDLE
         self._tried = False
-        self._carried: tuple[int, Value] | None = None  # (voter set number, the value carried over to it)
+        self._carried: tuple[int, Value] | None = None  # (voter set number, the value inherited from the previous voter set)
         self._lookup: Proposal | None = None
         self._goal = pinned  # the voter set under which the operation runs; under earlier ones, keys are only marked as moved
         self._votes: dict[str, Vote] = {}

@@ -22,11 +22,11 @@ from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.register.votes import NUMBER_MAX
 
 VOTER_SET_KEY = "charter"
-"""The key that holds the next voter set. Unlike other keys, it is never moved to that voter set."""
+"""The register key that holds the next voter set. Unlike other keys, it is never migrated to that voter set."""
 FOUNDERS = 3
 ACCEPTORS_MAX = 9
 ERA = 1 << 20
-"""The count of voter set numbers per era, which is more than will ever be used."""
+"""The number of voter set numbers reserved for each era, which is the period between two quorum rescues."""
 
 
 class VoterSet(NamedTuple):
@@ -57,7 +57,7 @@ class KnownVoterSets:
         return self._known.get(number)
 
     def learn(self, voter_set: VoterSet) -> bool:
-        """Remember a decided voter set. Return False, and keep the known one, if its number is taken by another (rule 4)."""
+        """Remember a decided voter set. Return False and change nothing if a different set has the same number (rule 4)."""
         return self._known.setdefault(voter_set.number, voter_set) == voter_set
 
 
@@ -72,17 +72,17 @@ def is_voter(voter_set: VoterSet | None, acceptor: str) -> bool:
 
 
 def is_first(number: int) -> bool:
-    """Return whether this voter set starts an era, so that values cannot be looked up under its predecessor (rule 5)."""
+    """Return whether this is the initial voter set or one formed by a rescue. Such a set inherits no values (rule 5)."""
     return number == 1 or number % ERA == 0
 
 
 def is_retired_era(number: int, newest: VoterSet | None) -> bool:
-    """Return whether the voter set with this number belongs to an earlier era than `newest` (rule 5)."""
+    """Return whether a quorum rescue has retired the voter set with this number, judging by `newest` (rule 5)."""
     return newest is not None and number // ERA < newest.number // ERA
 
 
 def rescued(number: int, acceptors: Mapping[str, str]) -> VoterSet:
-    """Return the first voter set of the era after that of `number`, with the given acceptors (rule 5)."""
+    """Return the voter set with these acceptors that a quorum rescue forms to replace voter set `number` (rule 5)."""
     return following(VoterSet((number // ERA + 1) * ERA - 1, {}), acceptors)
 
 

@@ -1,6 +1,6 @@
 """The voting rules of one acceptor of the register, and the parsing of ballots and values in messages.
 
-An acceptor keeps one *cell* per key. Rules:
+An acceptor keeps one `AcceptorCell` (its promise and accepted value) per key. Rules:
 
 1. A ballot is (n, proposer). `proposer` is new for every process start, and no n is used twice.
 2. An acceptor promises only a ballot above all its earlier promises. The response includes what it has accepted so far.
@@ -100,7 +100,7 @@ def check_key(key: Any) -> str:
     """Return `key` if it is a valid register key; raise `ProtocolError` otherwise."""
     if isinstance(key, str) and 0 < len(key.encode("utf-8", "replace")) <= KEY_BYTES_MAX:
         return key
-    raise ProtocolError(f"a key of the register is a str of 1 to {KEY_BYTES_MAX} bytes")
+    raise ProtocolError(f"a register key must be a str of 1 to {KEY_BYTES_MAX} bytes")
 
 
 def ballot_from(fields: Any) -> Ballot:
@@ -117,7 +117,7 @@ def value_from(fields: Any, data_bytes_max: int) -> Value:
         case [int(version), bytes(data), bool(moved)] if type(version) is int and 0 <= version < NUMBER_MAX:
             if len(data) <= data_bytes_max and (version > 0 or not data):
                 return Value(version, data, moved)
-    raise ProtocolError("a value of the register of unknown shape")
+    raise ProtocolError("a register value has an unknown shape")
 
 
 def vote_from_prepare(fields: Any, data_bytes_max: int) -> Vote:

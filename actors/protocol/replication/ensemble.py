@@ -7,7 +7,7 @@ The set of replicas is the *ensemble*; ``log_writer`` carries out changes to it.
    Replicas that can never return, because another store has taken their name, are not counted.
 3. Without a spare store, the partition waits. If `min_copies` is below `copies`, it continues with fewer replicas until a spare
    store is available.
-4. A new range starts at the first frame not known to be committed. It replaces a last range that starts there or later.
+4. A new frame `Range` starts at the first frame not known to be committed. It replaces a last range starting there or later.
 5. Two ranges are merged when every replica of the newer range holds the log from the older range's first frame onward.
 6. A draining store is replaced by any spare store, and never becomes a replica.
 7. Replicas are on different machines if possible, so a spare store on a machine without a replica is preferred. Once such a
@@ -42,7 +42,7 @@ class EnsembleChange:
     def __init__(
         self, number: int, members: tuple[Replica, ...], fresh: frozenset[str], first: int, prev_crc: int, began_ms: int
     ) -> None:
-        self.number = number  # the join's number within the epoch; a store refuses it after it has seen a higher number
+        self.number = number  # the join's number within the epoch; a store refuses joins older than its latest
         self.members = members
         self.fresh = fresh  # keys of the stores that must join
         self.first, self.prev_crc = first, prev_crc  # the first frame that the new stores receive, and its predecessor's CRC
@@ -51,7 +51,7 @@ class EnsembleChange:
 
 
 class SlowReplicaDetector:
-    """Detects stores that are too slow to be replicas. The marks expire, because otherwise no spare would remain eventually."""
+    """Detects stores that are too slow to be replicas. The slow status expires, or eventually no spare would be left."""
 
     def __init__(self, patience_ms: int, forgiven_after_ms: int, silent: Iterable[tuple[str, int]]) -> None:
         self.slow: dict[str, int] = {}  # {store key: time in ms at which it was marked slow}
@@ -64,7 +64,7 @@ class SlowReplicaDetector:
         self.slow |= dict.fromkeys(stores, now_ms)
 
     def forgive(self, store: str) -> None:
-        """Clear the slow mark of a store that has reconnected."""
+        """Stop treating a store as slow, because it has reconnected."""
         self.slow.pop(store, None)
 
     def update(self, now_ms: int, silent: Iterable[str], stored: Mapping[str, int]) -> None:
@@ -127,7 +127,7 @@ def choose_replicas(
     def rank(spare: Replica) -> tuple[bool, bool, int, bool, int]:
         machine = machines.get(spare.key, spare.key)
         neighbours = sum(machines.get(one.key, one.key) == machine for one in wanted)
-        # A former replica that truncated a damaged tail still has most of the log, so it ranks before other spares.
+        # A former replica that truncated a damaged end of its log still has most frames, so prefer it to other spares.
         return spare.key in slow, machine in silent, neighbours, spare.store not in known, _preference(options, spare)
 
     while spares and len(wanted) < options.copies:
@@ -140,7 +140,7 @@ def choose_replicas(
 
 
 def _colocated_replica(members: Sequence[Replica], machines: Mapping[str, str], free: Set[str]) -> set[str]:
-    """Return the key of one replica that shares its machine with another, provided that `free` has a machine without any."""
+    """Return the key of a replica that shares its machine with another replica, if a machine in `free` has no replica."""
     at = {member.key: machines.get(member.key, member.key) for member in members}
     count = Counter(at.values())
     return set([key for key in at if count[at[key]] > 1][-1:]) if free - count.keys() else set()
@@ -156,7 +156,7 @@ def is_replaced(member: Replica, up: Mapping[str, Replica]) -> bool:
 
 
 def with_range(ranges: tuple[Range, ...], first: int, members: tuple[Replica, ...]) -> tuple[Range, ...]:
-    """Return the ranges after an ensemble change in which `members` hold the log from frame `first` onward (rule 4)."""
+    """Return the log's frame ranges after an ensemble change that makes `members` the replicas from frame `first` (rule 4)."""
     last = ranges[-1]
     if last.first >= first:
         return (*ranges[:-1], Range(last.first, members))
@@ -164,7 +164,7 @@ def with_range(ranges: tuple[Range, ...], first: int, members: tuple[Replica, ..
 
 
 def merged(ranges: tuple[Range, ...]) -> tuple[Range, ...]:
-    """Return the ranges with the last two merged, under the replicas of the last range (rule 5)."""
+    """Merge the log's last two frame ranges into one range with the newer range's replicas (rule 5)."""
     return (*ranges[:-2], Range(ranges[-2].first, ranges[-1].members))
 
 

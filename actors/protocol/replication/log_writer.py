@@ -11,7 +11,7 @@ Pure. A `LogWriter` lives for one epoch and starts where ``takeover`` ends. Stor
    compare-and-set declares the new ensemble. It thus has every frame since its join, and a takeover can rely on it alone.
 5. A writer that learns of a newer writer stops and never resumes (one process, one epoch).
 6. Inherited frames are committed only together with a first, empty frame of this epoch (`open_at`), and nothing new is accepted
-   until then. The highest (epoch, index) therefore shows what was committed, even if no store is certain. Otherwise a frame
+   until then. The highest (epoch, index) therefore shows what was committed, even if all stores lost data. Otherwise a frame
    that an older frame had superseded could reappear (`tests/model`).
 7. When the log is idle, one empty frame notifies the stores of the last commit (`committed_upto`), so that they can serve it.
 
@@ -85,9 +85,9 @@ class LogWriter:
         limits: Limits,
         silent: Iterable[tuple[str, int]] = (),
     ) -> None:
-        """`record` is stored in the register at `version` and names this writer. `tail` follows the frame `committed`, whose
-        CRC is `committed_crc`. `silent` lists (key, since when in ms) for connected replicas that did not respond to the
-        takeover."""
+        """Start from the partition `record`, which is in the register at `version` and names this writer. `tail` holds the
+        uncommitted frames after the frame `committed`, whose CRC is `committed_crc`. `silent` lists (key, since when in ms) for
+        connected replicas that did not respond to the takeover."""
         self.epoch = record.epoch
         self.record = record
         self.version = version
@@ -107,7 +107,7 @@ class LogWriter:
         self._up: dict[str, Replica] = {}  # connected stores
         self._machines: dict[str, str] = {}  # the machine of each connected store
         self._up_since_ms: dict[str, int] = {}
-        self._bases: dict[str, int] = {}  # the first frame of each fenced store's chain
+        self._bases: dict[str, int] = {}  # the first frame of each fenced store's contiguous log
         self._change: EnsembleChange | None = None
         self._merge: PartitionRecord | None = None
         self._filling = ""  # the replica that is being backfilled
@@ -129,7 +129,7 @@ class LogWriter:
 
     @property
     def copies(self) -> int:
-        """The minimum number of copies of any committed frame. Older ranges count too, because a retry may refer to them."""
+        """The minimum number of copies of any committed frame, including old frames, which a retry may refer to."""
         return min([len(one.members) for one in self.record.ranges])
 
     @property
@@ -144,7 +144,7 @@ class LogWriter:
 
     @property
     def is_at_rest(self) -> bool:
-        """True if all frames are committed and all replicas are connected and complete. Ticks may then be rarer."""
+        """True if all frames are committed, all replicas are connected, and no ensemble change or backfill is running."""
         is_settled = self._change is None and self._merge is None and not self._filling
         return self.last_index == self.committed and is_settled and not self.missing
 
@@ -205,7 +205,7 @@ class LogWriter:
             case WriterTickEvent(now_ms):
                 return self._on_tick(now_ms)
             case _:
-                return []  # The event is meant for an earlier stage.
+                return []  # The event is meant for the takeover or partition creation, which has finished.
 
     # ------------------------------------------------------------------ frames
 
@@ -276,7 +276,7 @@ class LogWriter:
         if self.last_index != self.committed or self.committed == self._announced_upto:
             return []
         effect = SendFrames(self.connected, [self.propose(pack_records([]), 0)])
-        self._announced_upto = self.last_index  # The empty frame does not need an announcement of its own.
+        self._announced_upto = self.last_index  # The empty frame's own commit need not be announced by another frame.
         return [effect]
 
     # ------------------------------------------------------------------ store connections
@@ -324,7 +324,7 @@ class LogWriter:
         return [*self._send_from(store, match), *self._commit_if_all(), *self._consider()]
 
     def _matching(self, match: int, held: dict[int, int]) -> int:
-        """Return the last frame that a store has in common with this log, given that they agree up to `match`."""
+        """Return the last frame that a store has in common with this log, given that both agree up to frame `match`."""
         for frame in self._frames:
             if frame.frame_index > match:
                 if held.get(frame.frame_index) != frame.crc:
@@ -439,7 +439,7 @@ class LogWriter:
         return [*self._commit_if_all(), *self._consider()]
 
     def _fill_or_merge(self) -> list[Effect]:
-        """Backfill older frames to one replica at a time. When all replicas have them, merge the last two ranges."""
+        """Backfill older frames to one replica at a time. When all have them, merge the record's last two frame ranges."""
         ranges = self.record.ranges
         if len(ranges) < 2 or self._filling or self.committed < self.open_at:
             return []
@@ -450,7 +450,7 @@ class LogWriter:
             base = self._bases.get(key, ranges[-1].first)
             if base > older.first:
                 holders, exact = {m.store for m in older.members}, {m.key for m in older.members}
-                # A source that lost its tail may lack frames or hold superseded ones, so the receiver checks the CRCs.
+                # A source store that lost its last frames may lack some or hold superseded ones, so the receiver checks CRCs.
                 sources = tuple(
                     sorted((k for k, m in self._up.items() if m.store in holders and k != key), key=lambda k: k not in exact)
                 )

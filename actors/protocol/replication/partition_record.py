@@ -20,7 +20,7 @@ Identity = tuple[str, int]
 
 
 class Replica(NamedTuple):
-    """One replica of a range. (`store`, `incarnation`) identify it, and `name` locates it."""
+    """A store that holds a range of frames. (`store`, `incarnation`) is its identity, and `name` is used to find it."""
 
     name: str
     store: str
@@ -64,7 +64,7 @@ def is_member(member: Replica, identity: Identity) -> bool:
 
 
 def recorded_intervals(ranges: tuple[Range, ...], store: str, incarnation: int) -> list[tuple[int, int]]:
-    """Return the frames that this store certainly holds, as sorted inclusive intervals: the closed ranges that list it."""
+    """Return the frames that the record guarantees this store to hold, as sorted inclusive intervals."""
     found: list[tuple[int, int]] = []
     for range_, following in pairwise(ranges):
         if any(is_member(member, (store, incarnation)) for member in range_.members):
@@ -108,7 +108,7 @@ def _range(fields: Any) -> Range:
             made = tuple(map(_member, members))
             if len({member.store for member in made}) == len({member.name for member in made}) == len(made):
                 return Range(first, made)
-    raise ProtocolError("a range of a partition's record has an unknown shape")
+    raise ProtocolError("a frame range in a partition's record has an unknown shape")
 
 
 def _member(fields: Any) -> Replica:

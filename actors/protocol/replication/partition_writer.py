@@ -36,20 +36,20 @@ from trilogue.actors.protocol.replication.writer_events import (
 
 
 class Inspect(NamedTuple):
-    """Query the store for what it has seen of the partition. The response is `InspectedEvent`."""
+    """Query the store for its highest epoch and last frame of the partition. The response is `InspectedEvent`."""
 
     store: str
 
 
 class InspectedEvent(NamedTuple):
-    """The store has reported what it has seen of the partition."""
+    """The store has reported its highest epoch and last frame of the partition."""
 
     store: str
     view: StoreView
 
 
 class RecoveredEffect(NamedTuple):
-    """The partition can open: all that earlier epochs may have committed is committed, and a replica holds the whole log."""
+    """The partition can open: the frames inherited from earlier writers are committed, and a replica holds the whole log."""
 
     upto: int
 
@@ -59,7 +59,7 @@ Effect = takeover.Effect | Inspect | writer_events.Effect | RecoveredEffect
 
 
 class PartitionWriter:
-    """One writer's attempt to own a partition. Call `begin`, then `handle` for every event. The second stage sets `log`."""
+    """One writer's attempt to own a partition. Call `begin`, then `handle` for every event. `log` is set after takeover."""
 
     def __init__(
         self,
@@ -85,7 +85,7 @@ class PartitionWriter:
         )
         self._stage: Takeover | PartitionCreation | LogWriter = self._taking
         self._up: dict[str, StoreUpEvent] = {}
-        self._lost: set[str] = set()  # stores lost before the log exists; the log replaces them without a grace period
+        self._lost: set[str] = set()  # stores lost during the takeover; the `LogWriter` replaces them immediately
         self._options_changed: tuple[OptionsChangedEvent, ...] = ()
         self._now_ms = 0
 

@@ -152,13 +152,13 @@ class Takeover:
         self._record: PartitionRecord | None = None
         self._heard: dict[str, HeartbeatReportEvent] = {}
         self._answers: dict[str, FenceResponse] = {}
-        self._filled: set[str] = set()  # stores that were backfilled with tail frames from other stores (rule 4)
+        self._filled: set[str] = set()  # stores whose uncommitted frames were backfilled from other stores (rule 4)
         self._now_ms = self._since_ms = 0
-        self._source = ""  # the store whose tail was chosen
+        self._source = ""  # the store whose uncommitted frames were chosen as the end of the log
         self._silent: dict[str, int] = {}  # connected but unresponsive replicas: {key: since when, in ms}
-        self._unable: set[str] = set()  # stores that hold the tail but cannot read it
+        self._unable: set[str] = set()  # stores that hold the chosen uncommitted frames but cannot read them
         self._committed = self._committed_crc = self._last_index = 0
-        self._chosen: dict[int, int] = {}  # the CRCs of the chosen tail, by index
+        self._chosen: dict[int, int] = {}  # the CRCs of the chosen uncommitted frames, by index
         self._frames: list[Frame] = []
 
     @property
@@ -239,7 +239,7 @@ class Takeover:
         return []
 
     def _is_last_replica(self, member: Replica) -> bool:
-        """Return whether the store is a replica of the last range, under any incarnation."""
+        """Return whether the store, under any incarnation, is a replica of the record's newest frame range."""
         return any(member.store == one.store for one in self._members)
 
     def _reachable(self) -> list[Replica]:
@@ -308,7 +308,7 @@ class Takeover:
     # ------------------------------------------------------------------ choosing the tail, once
 
     def _decide_if_enough(self) -> list[Effect]:
-        """Choose the tail once all reachable replicas have responded, or after `fence_wait_ms` without the slow ones."""
+        """Choose which store's log end to adopt, once all reachable replicas have responded or `fence_wait_ms` has passed."""
         if self._phase is not _TakeoverPhase.FENCE or not self._answers:
             return []
         keys = {member.key for member in self._members}
@@ -339,7 +339,7 @@ class Takeover:
 
     def _decide(self, sure: dict[str, FenceResponse]) -> list[Effect]:
         self._committed = max(self._last.first - 1, *(answer.committed_upto for answer in sure.values()))
-        # A hole that no store could backfill is a torn write on all of them, so the log ends below it.
+        # A frame that no store could backfill was torn on all of them, so the log ends before that frame.
         reaching = {store: answer for store, answer in sure.items() if answer.base <= self._committed + 1} or sure
         self._source = max(reaching, key=lambda store: _end_of(sure[store]))
         best = sure[self._source]
@@ -391,13 +391,13 @@ class Takeover:
             index, crc = (self._frames[-1][:2]) if self._frames else (self._committed, self._committed_crc)
             here = (header.log_id, header.partition) == (self._log_id, self._partition)
             if not here or header.index != index + 1 or header.prev_crc != crc or self._chosen[index + 1] != header.header_crc:
-                raise ProtocolError(f"frame {header.index} was returned where {index + 1} of the chosen tail was requested")
+                raise ProtocolError(f"frame {header.index} was returned where {index + 1} was requested during the takeover")
             self._frames.append(Frame(header.index, header.header_crc, data))
         return self._fetch_or_finish()
 
 
 def _end_of(answer: FenceResponse) -> tuple[int, int, int]:
-    """Return (epoch, index, CRC) of the last frame, which is the key for comparing tails."""
+    """Return (epoch, index, CRC) of the store's last frame. The highest such tuple marks the most recent log."""
     if not answer.tail:
         return (0, 0, 0)
     last = answer.tail[-1]

@@ -123,7 +123,8 @@ class SendFenceEffect(NamedTuple):
 
 
 class SendJoinEffect(NamedTuple):
-    """Request the store to join at frame `first`; the response is `JoinedEvent`. The record credits it with `intervals`."""
+    """Request the store to become a replica from frame `first`. `intervals` are the frames that the partition record lists for
+    the store. The response is `JoinedEvent`."""
 
     store: str
     number: int
@@ -140,7 +141,7 @@ class WriteRecordEffect(NamedTuple):
 
 
 class Backfill(NamedTuple):
-    """Copy frames `first` … `last`, newest first, from the first source with them. The response is `BackfillDoneEvent`."""
+    """Copy frames `first` … `last` to a store from other stores, newest first. The response is `BackfillDoneEvent`."""
 
     number: int
     store: str
@@ -150,7 +151,7 @@ class Backfill(NamedTuple):
 
 
 class WriterStoppedEffect(NamedTuple):
-    """The writer has stopped for the reason in `text`. If it has a log, its process must exit."""
+    """The writer has stopped for the reason in `text`. If it had completed its takeover, its process must exit."""
 
     text: str
 

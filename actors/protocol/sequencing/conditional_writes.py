@@ -1,9 +1,9 @@
-"""Conditional writes: runs with numbers chosen by the writer, under an identity that several writers may share.
+"""Conditional writes: runs with numbers chosen by the caller, under an identity that several clients may share.
 
-The sequencer treats them like any other runs: each number is stored once, permanently (G5). If two writers use the same number,
+The sequencer treats them like any other runs: each number is stored once, permanently (G5). If two clients use the same number,
 one is refused. Rules:
 
-1. Each WRITE is a separate source, so the responses to two writers on one connection are never mixed up.
+1. Each WRITE is a separate `Source`, so the responses to two callers on one connection are never mixed up.
 2. A WRITE has at most one run per sender and session, and gets its response when all its messages have an outcome.
 3. A run counts as refused if any of its messages is refused, and as a duplicate if any was stored before.
 """
@@ -18,7 +18,7 @@ from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS
 from trilogue.actors.protocol.sequencing.sequencer_events import AckedEffect, RefusedEffect, RunRefusal
 
 SHARED_ID: Final = "0" * OUTBOX_ID_HEX_DIGITS
-"""Replaces the outbox id in the sender_id of all writers that share one name."""
+"""Takes the place of the outbox id in conditional writes, so that all clients with one sender name share a sender_id."""
 
 
 class Written(NamedTuple):
@@ -41,7 +41,7 @@ class PendingWrite:
         self._places = {(run[0], run[1]): k for k, run in enumerate(runs)}
         self._left = sum([len(run[4]) for run in runs])
         if not 0 < len(self._places) == len(runs):
-            raise ProtocolError("a WRITE has no run, or two of one sender in one session")
+            raise ProtocolError("a WRITE must have at least one run, and at most one per sender and session")
 
     def take(self, answer: AckedEffect | RefusedEffect) -> bool:
         """Record a response, and return whether all runs now have an outcome."""

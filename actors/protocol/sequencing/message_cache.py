@@ -32,15 +32,15 @@ TAIL_MESSAGES_MAX: Final = 1_000
 """A read that starts more than this many messages before the session's end is not cached."""
 
 TAIL_MESSAGES_MIN: Final = 16
-"""The minimum depth of a tail, which serves readers that poll for new messages."""
+"""The minimum number of messages cached per session, so that readers that poll for new messages hit the cache."""
 
 LEASE_US: Final = 250_000
 LEASE_WAIT_S: Final = 2 * LEASE_US / 1_000_000
-"""Twice the lease, because the log time of the previous writer may run slow."""
+"""A new writer's wait for its predecessor's cache lease to expire. It is doubled because log time may run slow."""
 
 TAIL_OVERHEAD_BYTES: Final = 1024
 RUN_OVERHEAD_BYTES: Final = 96
-"""The memory overhead of a tail, including its session name, and of each run in addition to its encoding."""
+"""The estimated memory overhead per cached session (including its name), and per cached run beyond its encoding."""
 
 _pack = msgpack.Packer(use_bin_type=True, autoreset=True).pack
 
@@ -66,7 +66,7 @@ class SessionTail:
 
 
 class Tails:
-    """The tails of one partition's sessions."""
+    """The cache of recent messages for all sessions of one partition, with one `SessionTail` per session."""
 
     def __init__(
         self,
@@ -117,8 +117,8 @@ class Tails:
         return Hit(runs, upto - after, head)
 
     def admit(self, session: str, head: int, depth: int) -> SessionTail | None:
-        """Start caching the newest `depth` messages of a session whose last committed seq is currently `head`. Return the tail
-        to pass to `fill`, or None if `depth` is too large."""
+        """Start caching the newest `depth` messages of a session whose last committed seq is `head`. Return the cache entry to
+        pass to `fill`, or None if `depth` is too large."""
         if depth > TAIL_MESSAGES_MAX:
             return None
         tail = self._tails.get(session)
@@ -131,7 +131,7 @@ class Tails:
         return tail
 
     def fill(self, session: str, tail: SessionTail, page: Sequence[Sequence[Any]]) -> None:
-        """Prepend a store's page to the tail. The page must have been requested after `admit` returned the tail."""
+        """Prepend a store's page to the cache entry `tail`. The page must have been requested after `admit` returned `tail`."""
         if self._tails.get(session) is not tail:
             return
         after, size_bytes = tail.bounds[0], 0
@@ -150,7 +150,7 @@ class Tails:
         self._evict()
 
     def extend(self, runs: Sequence[Run]) -> None:
-        """Append newly committed runs, which may be plain tuples, to the tails of their sessions."""
+        """Append newly committed runs, which may be plain tuples, to their sessions' cache entries."""
         tails, self._confirmed_us = self._tails, runs[-1][5]
         if not tails:
             return
@@ -174,17 +174,17 @@ class Tails:
         self._evict()
 
     def drop(self, session: str) -> None:
-        """Drop the session's tail, because some of its messages were changed or removed."""
+        """Drop the session's cached messages, because some of them were changed or removed."""
         if (tail := self._tails.pop(session, None)) is not None:
             self.size_bytes -= tail.size_bytes + TAIL_OVERHEAD_BYTES
 
     def clear(self) -> None:
-        """Drop all tails."""
+        """Drop the cached messages of all sessions."""
         self._tails.clear()
         self.size_bytes = 0
 
     def _grow(self, tail: SessionTail, size_bytes: int) -> None:
-        """Account for bytes added to a tail, and remove its oldest runs according to rule 3."""
+        """Account for bytes added to a session's cache entry, and evict its oldest runs if it is too large (rule 3)."""
         runs, bounds = tail.runs, tail.bounds
         needed_after = bounds[-1] - tail.depth
         while runs and (bounds[1] <= needed_after or tail.size_bytes + size_bytes > self._session_bytes_max):

@@ -85,7 +85,7 @@ class MutationResult(NamedTuple):
 
 
 def number_of(epoch: int, count: int) -> int:
-    """Return the number of the mutation that has `count` predecessors in `epoch`."""
+    """Return the sender number (n) of a producer's mutation, given its `epoch` and the `count` of earlier ones in it."""
     return epoch * EPOCH_NUMBERS + count + 1
 
 

@@ -85,7 +85,7 @@ MESSAGE_OVERHEAD_BYTES = 16
 RUN_ITEMS = 5
 """The length of a submitted run without keys. A run with keys has more items, and an abandoned number has fewer."""
 
-_MUTATION = object()  # the source of a mutation's records, which get no acks
+_MUTATION = object()  # the placeholder `Source` of a mutation's records, which get no acks
 _new = tuple.__new__
 
 
@@ -120,7 +120,7 @@ class Sequencer:
         self.waiting_bytes = 0
         self._in_frames: deque[tuple[int, list[tuple[Any, ...]], list[Source]]] = deque()
         self._last_cut = self._committed = committed
-        self._cut_records = self._committed_records = 0  # counts of the records cut into frames, and of those committed
+        self._cut_records = self._committed_records = 0  # counts of the records put into frames, and of those committed
         self._last_stored_at_us = last_stored_at_us  # never decreases within a log
         self._jumps = jumps
         self._retries: dict[tuple[Source, str, str, int], tuple[int, Retry]] = {}
@@ -257,7 +257,7 @@ class Sequencer:
         return effects
 
     def submit_any(self, source: Source, runs: list[list[Any]], now_us: int) -> list[Effect]:
-        """Like `submit`, but also accept runs with keys."""
+        """Assign seqs to runs that may have idempotency keys. `submit` is the faster path for runs without keys."""
         effects: list[Effect] = []
         for keyed, row in groupby(runs, lambda run: len(run) > RUN_ITEMS):
             if not keyed:
@@ -373,7 +373,7 @@ class Sequencer:
     ) -> SessionState | None:
         """Handle a run or abandoned number whose session, sender or keys are not cached or are being looked up.
 
-        Return the state if it is usable now, because the sender is new. Otherwise refuse invalid names, or park the item.
+        If the sender is known to be new, return the session's state. Otherwise refuse invalid names, or queue the item.
         """
         session, sender_id = item[0], item[1]
         if (refusal := invalid_names_refusal(session, sender_id, item[2], count, self.owns, self._partitions)) is not None:
@@ -462,7 +462,7 @@ class Sequencer:
     # ------------------------------------------------------------------ frames
 
     def is_frame_due(self, frames_in_flight: int) -> bool:
-        """Return whether to cut a frame. Frames have a high fixed cost, so only full ones follow a frame in flight."""
+        """Return whether to build a frame now. Frames are costly, so while one is in flight, only full frames are built."""
         return self.waiting_bytes >= self._limits.frame_bytes_target if frames_in_flight else self.waiting_bytes > 0
 
     def cut_frame(self, index: int) -> list[tuple[Any, ...]]:
@@ -556,7 +556,7 @@ class Sequencer:
     # ------------------------------------------------------------------ retries
 
     def _answer_retries(self, records: Sequence[tuple[Any, ...]], sources: Sequence[Source]) -> None:
-        """Drop the pending retries that these records' acks already cover: those with the same source and bodies."""
+        """Drop pending retries that these records' acks already answer: those from the same connection with the same bodies."""
         retries = self._retries
         for record, source in zip(records, sources, strict=True):
             if record[0] not in (RUN, KEYED):
@@ -575,7 +575,7 @@ class Sequencer:
 
     def _retry(self, retry: Retry) -> list[Effect]:
         """Resolve the retry once everything numbered so far is committed. Identical retries share one response."""
-        if has_epochs(retry.sender_id):  # Numbers with epochs have gaps, so the log may not contain this one.
+        if has_epochs(retry.sender_id):  # A mutation sender's numbers can have gaps, so the log may lack this n.
             text = "this outbox id is reserved for gateways: use a random one"
             refusal = RunRefusal(retry.session, retry.sender_id, retry.first_n, len(retry.bodies), Code.INVALID_SENDER, text, 0)
             return [RefusedEffect(retry.source, [refusal])]
@@ -592,7 +592,7 @@ class Sequencer:
 
 
 def _group_parked(parked: list[tuple[Source, Any]]) -> Iterator[tuple[Source, type, list[Any]]]:
-    """Group consecutive parked items by source and by kind (run, abandoned number or mutation), preserving their order."""
+    """Group consecutive waiting items by source and by kind (run, abandoned number or mutation), preserving their order."""
 
     def kind_of(item: Any) -> type:
         return Mutation if isinstance(item, Mutation) else SubmittedEvent if len(item) >= RUN_ITEMS else NumbersAbandonedEvent

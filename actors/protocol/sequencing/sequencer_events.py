@@ -123,7 +123,7 @@ class ReadableEffect(NamedTuple):
 
 
 class LookupEffect(NamedTuple):
-    """Query a store with the log up to `upto` for session states. Their submissions wait for `LookupResultEvent`."""
+    """Load session states from a store that has the log up to frame `upto`. The response is `LookupResultEvent`."""
 
     upto: int
     asked: list[SessionStateQuery]
@@ -143,7 +143,7 @@ class Retry(NamedTuple):
     session: str
     sender_id: str
     first_n: int
-    bodies: list[bytes] | list[None]  # None if the sender abandons the number
+    bodies: list[bytes] | list[None]  # None if the sender abandoned this message number
 
     @property
     def last_n(self) -> int:

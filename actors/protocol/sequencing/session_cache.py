@@ -49,7 +49,7 @@ class SessionState:
         self.keys: dict[str, KnownKey] | None = None  # allocated on first use, because most sessions have no keys
         self.keys_whole = keys_whole
         self.last_record = 0  # the ordinal of the session's newest record among all records that this process has logged
-        self.held = 0  # the number of waiters that pin this state while they wait for other sessions
+        self.held = 0  # the number of requests that keep this state cached while their other sessions load
 
 
 class InMemory(NamedTuple):
@@ -61,7 +61,7 @@ class InMemory(NamedTuple):
 
 
 class _Waiter:
-    """A request that waits until all of its sessions are hot at the same time."""
+    """A request that waits until all of its sessions are cached at the same time."""
 
     __slots__ = ("held", "missing", "over", "sessions", "waiter")
 
@@ -91,7 +91,7 @@ class SessionStates:
     def __init__(self, limits: Limits, covers_upto: int = 0) -> None:
         self.hot: OrderedDict[str, SessionState] = OrderedDict()  # least recently used first
         self.awaited: dict[str, _Awaited] = {}
-        self.to_ask: deque[str] = deque()  # awaited sessions whose lookup has not been sent yet
+        self.to_ask: deque[str] = deque()  # sessions whose lookup is queued but has not been sent yet
         self.crowded: set[str] = set()  # sessions that exceed the sender limit
         self.full_of_keys: set[str] = set()  # sessions that exceed the key limit
         self.covers_upto = covers_upto
@@ -120,7 +120,7 @@ class SessionStates:
         self.parked_bytes += size_bytes
 
     def want(self, waiter: Any, sessions: list[str]) -> list[HeadsLoadedEffect]:
-        """Request each session's last readable seq for `waiter`. The result is immediate if all are hot; else see `loaded`."""
+        """Request each session's last readable seq for `waiter`. Uncached sessions defer the result until `loaded`."""
         missing = [session for session in dict.fromkeys(sessions) if session not in self.hot]
         one = _Waiter(waiter, sessions)
         if not missing:
@@ -164,7 +164,7 @@ class SessionStates:
     def told(
         self, asked: list[SessionStateQuery], told: list[StoredSessionState]
     ) -> tuple[list[tuple[Source, Any]], list[_Waiter]]:
-        """Apply a store's lookup results. Return the parked submissions in order, and the waiters that are now ready."""
+        """Apply a store's lookup results. Return the submissions that waited for them, in order, and the ready waiters."""
         parked: list[tuple[Source, Any]] = []
         ready: list[_Waiter] = []
         for (session, senders, keys), answer in zip(asked, told, strict=True):
@@ -202,7 +202,7 @@ class SessionStates:
         return parked, ready
 
     def lookup_failed(self, asked: list[SessionStateQuery]) -> tuple[list[tuple[Source, Any]], list[HeadsLoadedEffect]]:
-        """Handle a failed lookup. Return the parked submissions, and failure results for the waiters."""
+        """Handle a failed lookup. Return the submissions that waited for it, and failure results for the waiters."""
         parked: list[tuple[Source, Any]] = []
         failed: list[HeadsLoadedEffect] = []
         for session, _, _ in asked:
@@ -215,7 +215,7 @@ class SessionStates:
         return parked, failed
 
     def loaded(self, ready: Iterable[_Waiter]) -> list[HeadsLoadedEffect]:
-        """Return the results for waiters whose sessions are all hot."""
+        """Return the results for waiters whose sessions are all cached."""
         return [self._loaded(one) for one in ready]
 
     def _answered(self, session: str) -> _Awaited:

@@ -8,7 +8,7 @@ The running store and the journal scan share this code, so a replay reproduces t
 2. A frame is accepted if it carries its predecessor's CRC, either at `last_index + 1` or at an index within the chain. In the
    latter case it *supersedes* that frame and all later ones. It never supersedes a frame that is known to be committed, was
    written under the current fence, or has the same epoch. Its epoch may be *older* than the superseded frame's: a takeover
-   needs only one certain response, so a newer frame that reached fewer stores may lose.
+   needs only one response from an undamaged store, so a newer frame that reached fewer stores may lose.
 3. `committed_upto` is the highest value that any frame of the chain has carried. Truncation does not lower it.
 4. Each fence is higher than the previous one, or identical to it. A higher fence restarts join numbers at 1.
 5. A join names a new base; each join number is applied once per fence. If the chain contains that position, nothing is
@@ -135,7 +135,7 @@ class FrameChain:
 
     @property
     def last(self) -> int:
-        """The index of the last frame, or `first - 1` if the piece is empty."""
+        """The index of the last frame, or `first - 1` if the chain is empty."""
         return self.first + len(self.crcs) - 1
 
     @property
@@ -149,18 +149,18 @@ class FrameChain:
         self.epochs.append(header.epoch)
 
     def part(self, first: int, last: int) -> FrameChain:
-        """Return the non-empty range of frames `first` … `last` as a new piece."""
+        """Return frames `first` … `last` (at least one) as a new `FrameChain`."""
         start, end = first - self.first, last - self.first + 1
         prev_crc = self.crcs[start - 1] if start else self.prev_crc
         return FrameChain(first, prev_crc, self.crcs.part(start, end), self.epochs.part(start, end))
 
     def put_behind(self, piece: FrameChain) -> None:
-        """Append the piece that directly follows this one."""
+        """Append `piece`, whose frames directly follow this chain's."""
         self.crcs.put_behind(piece.crcs)
         self.epochs.put_behind(piece.epochs)
 
     def put_before(self, piece: FrameChain) -> None:
-        """Prepend the piece that directly precedes this one, in time proportional only to the length of `piece`."""
+        """Prepend `piece`, whose frames directly precede this chain's, in time proportional only to the length of `piece`."""
         self.crcs.put_before(piece.crcs)
         self.epochs.put_before(piece.epochs)
         self.first, self.prev_crc = piece.first, piece.prev_crc
@@ -181,7 +181,7 @@ class PartitionState:
         self.last_index = 0  # the chain's last frame, or `base - 1` if the chain is empty
         self.last_crc = 0  # the `prev_crc` that the next frame must carry
         self.last_epoch = 0  # the epoch of the chain's last frame, or 0 if the chain is empty
-        self.older: list[FrameChain] = []  # pieces below the base, in order, separated by holes
+        self.older: list[FrameChain] = []  # frames below `base`, as ordered chains separated by gaps
         self.bad: set[int] = set()  # indexes of the chain's corrupted frames
         self.committed_upto = 0
         self.own_from = NOTHING_YET  # the first index written under the current fence
@@ -191,12 +191,12 @@ class PartitionState:
 
     @property
     def base(self) -> int:
-        """The index of the chain's first frame. It is defined even if the chain is empty."""
+        """The index at which the store's contiguous chain of frames starts. It is defined even if the chain is empty."""
         return self.chain.first
 
     @property
     def base_prev(self) -> int:
-        """The CRC of the frame before the base."""
+        """The CRC of the frame just before the chain's first frame."""
         return self.chain.prev_crc
 
     @property
@@ -312,11 +312,11 @@ class PartitionState:
             self.committed_upto = committed_upto
 
     def run_problem(self, first: int, prev_crc: int, epochs: array[int], crcs: array[int]) -> str:
-        """Like `problem`, for consecutive frames that form a chain and of which none claims to be committed itself."""
+        """Return why these consecutive frames cannot be accepted next, or "". None of them may declare itself committed."""
         return self.problem(_FIRST._replace(index=first, prev_crc=prev_crc, epoch=epochs[0], header_crc=crcs[0]))
 
     def take_run(self, first: int, prev_crc: int, committed_upto: int, epochs: array[int], crcs: array[int]) -> None:
-        """Like `take`, for a chain of consecutive frames. `committed_upto` is the highest value that they carry."""
+        """Add several consecutive frames at once. `committed_upto` is the highest such value in their headers."""
         problem = self.run_problem(first, prev_crc, epochs, crcs)
         require(not problem, problem)
         chain = self.chain
@@ -340,7 +340,7 @@ class PartitionState:
     # ------------------------------------------------------------------ joins and older frames
 
     def join(self, number: int, first: int, prev_crc: int, intervals: Iterable[Interval]) -> list[Interval] | None:
-        """Apply a join (rule 5). Return the intervals kept below `first`, or None if nothing was truncated."""
+        """Restart the chain at `first` for a join (rule 5). Return the frame intervals kept, or None if nothing was cut."""
         require(number > self.joins, "join {} of epoch {} comes after join {}", number, self.fence.epoch, self.joins)
         self.joins = number
         self.certain = True
@@ -381,15 +381,15 @@ class PartitionState:
         return None
 
     def wants(self, header: Header) -> bool:
-        """Return whether this is the missing frame directly below the base, or an intact copy of a corrupted frame."""
+        """Return whether this is the missing frame just before the chain, or an intact copy of a corrupted frame."""
         index = header.index
         if index == self.base - 1:
             return header.header_crc == self.chain.prev_crc
         return index in self.bad and header.header_crc == self.crc_at(index)
 
     def fill(self, header: Header) -> bool:
-        """Accept a frame below the base, replacing any frame at its index, or a fresh copy of a frame that is already held. For
-        any other frame, change nothing and return False."""
+        """Accept a backfilled frame: one below the chain, which replaces any frame at its index, or a fresh copy of a stored
+        frame. For any other frame, change nothing and return False."""
         index = header.index
         if self.crc_at(index) != header.header_crc:
             if not 1 <= index < self.base or header.committed_upto >= index:
@@ -402,8 +402,8 @@ class PartitionState:
         return True
 
     def fill_run(self, first: int, prev_crc: int, committed_upto: int, epochs: array[int], crcs: array[int]) -> None:
-        """Like `fill`, for consecutive frames that lie above all older frames and end directly below the base of a non-empty
-        chain. `committed_upto` is the highest value that they carry."""
+        """Accept several consecutive backfilled frames. They must lie above all `older` frames and end just before a non-empty
+        chain. `committed_upto` is the highest such value in their headers."""
         piece = FrameChain(first, prev_crc, TwoEndedArray(crcs), TwoEndedArray(epochs))
         is_above = not self.older or self.older[-1].last < first
         require(is_above and (piece.last, piece.last_crc) == self.lacks, "frames from {} on do not lead to the base", first)
@@ -412,7 +412,7 @@ class PartitionState:
         self.committed_upto = max(self.committed_upto, committed_upto)
 
     def absorb(self) -> None:
-        """Move the older frames that connect to the base into the chain (rule 6)."""
+        """Move frames from `older` into the chain once no gap separates them from its first frame (rule 6)."""
         chain, older = self.chain, self.older
         while older and older[-1].last == chain.first - 1 and older[-1].last_crc == chain.prev_crc:
             chain.put_before(older.pop())
@@ -435,7 +435,7 @@ class PartitionState:
         self._connect(at)
 
     def _connect(self, at: int) -> None:
-        """Merge `older[at]` with the next piece if the two form a chain."""
+        """Merge `older[at]` with `older[at + 1]` if their frames are consecutive and their CRCs link."""
         piece, *rest = self.older[at : at + 2]
         if not rest or piece.last != rest[0].first - 1 or piece.last_crc != rest[0].prev_crc:
             return
@@ -447,7 +447,7 @@ class PartitionState:
             del self.older[at + 1]
 
     def _piece_from(self, index: int) -> int:
-        """Return the position of the last older piece that starts at or below `index`, or -1 if there is none."""
+        """Return the position in `older` of the last chain that starts at or below frame `index`, or -1 if there is none."""
         return bisect_right(self.older, index, key=lambda piece: piece.first) - 1
 
 

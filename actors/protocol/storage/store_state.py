@@ -49,7 +49,8 @@ class FenceRequestEvent(NamedTuple):
 
 
 class JoinRequestEvent(NamedTuple):
-    """A writer's request that the store become a replica from frame `first` onward. The record credits it with `intervals`."""
+    """A writer's request that the store become a replica from frame `first` onward. `intervals` are the frames that the
+    partition record lists for the store."""
 
     source: Any
     request_id: int
@@ -90,8 +91,8 @@ class WriteFence(NamedTuple):
 
 
 class WriteJoin(NamedTuple):
-    """Append the join to the journal. Below `first`, only the frames in `kept` remain, or all frames if `kept` is None.
-    Afterwards the chain starts at `base`."""
+    """Append the join to the journal. Below `first`, only the frames in `kept` remain, or all frames if `kept` is None. The
+    store's contiguous log then starts at frame `base`."""
 
     partition: int
     fence: Fence
@@ -104,7 +105,7 @@ class WriteJoin(NamedTuple):
 
 
 class WriteFill(NamedTuple):
-    """Append a backfilled frame to the journal. Afterwards the chain starts at `base`."""
+    """Append a backfilled frame to the journal. The store's contiguous log then starts at frame `base`."""
 
     partition: int
     frame_index: int
@@ -236,7 +237,7 @@ class StoreState:
         return [*effects, self._answer(event, self.lacks(event.partition))]
 
     def lacks(self, partition: int) -> list[int]:
-        """Return the response to LACKS and FILL: [chain base, index and CRC of the next missing frame, or 0 and 0 if none]."""
+        """Return the response to LACKS and FILL: [first contiguous frame, next missing frame's index and CRC (0 if none)]."""
         state = self.partition(partition)
         return [state.base, *(state.lacks or (0, 0))]
 

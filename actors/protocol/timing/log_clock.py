@@ -23,7 +23,8 @@ from trilogue.actors.protocol.format.records import JUMPS, ClockJumps
 from trilogue.actors.protocol.limits import Limits
 
 AHEAD_SLOWER: Final = 20
-"""A lead of one hour is absorbed in 20 hours. Meanwhile a key is honoured for 25 h 16 min instead of 24 h, never for less."""
+"""While log time is ahead of the clock it runs 1/20 slower, so a lead of one hour is gone in 20 hours. Meanwhile an idempotency
+key is valid for 25 h 16 min instead of 24 h, never for less."""
 
 Times = Sequence[Sequence[int]]
 """Clock jumps as [from_us, to_us] pairs, earliest first."""
@@ -40,7 +41,7 @@ def ago(jumps: Times, now_us: int, age_us: int) -> int:
 
 
 def expiry_cutoff_us(jumps: Times, last_us: int, wall_us: int, age_us: int) -> int:
-    """Like `ago`, for a store that permanently deletes older data. `last_us` is the time of the store's last known record.
+    """Return the log time before which a store may delete data of age `age_us`. `last_us` is its last record's time.
 
     If `last_us` is ahead of the wall clock and no writer has logged a clock jump yet, the wall clock is used instead.
     """

@@ -1,6 +1,6 @@
 """Simulate a whole partition under faults from one seed (G1–G7, G9–G11), and verify that planted bugs are detected.
 
-A seeded run takes about 50 ms of one core, and the tests use two processes. `make soak` runs seeds for hours.
+The tests use two processes. `make soak` runs seeds for hours.
 """
 
 from __future__ import annotations

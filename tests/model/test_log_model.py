@@ -21,7 +21,7 @@ def test_every_committed_frame_is_recovered_or_reported_as_lost() -> None:
 
 
 @pytest.mark.parametrize("rule", FOUND)
-def test_each_rule_is_needed(rule: str) -> None:
+def test_model_fails_when_any_one_protocol_rule_is_left_out(rule: str) -> None:
     """The recorded seed still fails without the rule. If it stops failing, `explore.py --all` finds a new seed."""
     with pytest.raises(Broken):
         Schedule(FOUND[rule], left_out=rule).play()
@@ -172,11 +172,11 @@ STORIES: dict[str, Callable[[str], None]] = {
 
 
 @pytest.mark.parametrize("rule", STORIES)
-def test_scripted_scenario_passes_only_with_its_rule(rule: str) -> None:
+def test_scripted_scenario_fails_when_its_protocol_rule_is_left_out(rule: str) -> None:
     STORIES[rule]("")
     with pytest.raises(Broken):
         STORIES[rule](rule)
 
 
-def test_every_rule_has_a_seed_or_a_scripted_scenario() -> None:
+def test_every_protocol_rule_has_a_failing_seed_or_a_scripted_scenario() -> None:
     assert FOUND.keys() | STORIES.keys() == RULES.keys()

@@ -8,7 +8,7 @@ from trilogue.actors.text_files import TextFileError, read_text
 @pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
 @pytest.mark.parametrize("mark", ["", "\ufeff"])
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"])
-def test_encoding_mark_and_line_ends_do_not_change_the_text(tmp_path, encoding, mark, newline):
+def test_byte_order_mark_and_line_endings_do_not_change_the_text(tmp_path, encoding, mark, newline):
     (tmp_path / "file").write_bytes(f"{mark}first{newline}{newline}zwölf 🙂{newline}".encode(encoding))
     assert read_text(tmp_path / "file") == "first\n\nzwölf 🙂\n"
 
@@ -21,7 +21,7 @@ def test_encoding_mark_and_line_ends_do_not_change_the_text(tmp_path, encoding, 
         (b"secret" * 20, "larger than 100 bytes"),
     ],
 )
-def test_other_files_are_refused_by_name_without_quoting_them(tmp_path, data, cause):
+def test_error_for_an_invalid_text_file_has_its_path_but_not_its_contents(tmp_path, data, cause):
     (tmp_path / "token").write_bytes(data)
     with pytest.raises(TextFileError, match=cause) as caught:
         read_text(tmp_path / "token", max_bytes=100)

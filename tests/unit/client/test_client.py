@@ -186,7 +186,7 @@ async def test_nothing_is_submitted_before_open_and_the_reason_is_reported() -> 
 
 
 @in_loop
-async def test_proof_of_loss_stops_the_sender_and_advises_verify() -> None:
+async def test_detected_data_loss_stops_the_sender_and_the_error_suggests_verify() -> None:
     async with system() as (client, actor):
         await client.send("room", b"1")
         actor.cluster.sessions.clear()

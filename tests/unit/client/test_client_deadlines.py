@@ -84,7 +84,7 @@ async def test_an_unanswered_message_is_reported_as_maybe_stored_and_settles_lat
 
 @in_loop
 @pytest.mark.guarantee("G8")
-async def test_a_message_whose_submission_was_lost_is_settled_by_a_skip() -> None:
+async def test_a_message_lost_in_transit_is_reported_as_not_stored_after_its_deadline() -> None:
     async with system() as (client, actor):
         await client.send("room", b"0")
         actor.silent = True
@@ -119,7 +119,7 @@ async def test_a_deadline_still_applies_after_its_future_is_cancelled() -> None:
 
 
 @in_loop
-async def test_flush_raises_given_up_once_the_message_is_settled() -> None:
+async def test_flush_raises_the_given_up_error_once_the_outcome_of_the_message_is_known() -> None:
     async with system() as (client, actor):
         await shut(client, actor)
         future = client.post("room", b"1", deadline_s=SOON_S)
@@ -210,7 +210,7 @@ async def test_close_does_not_count_cancelled_messages_as_unsent() -> None:
 
 @in_loop
 @pytest.mark.guarantee("G10")
-async def test_the_next_client_does_not_send_messages_that_were_given_up(tmp_path: Path) -> None:
+async def test_the_next_client_does_not_send_abandoned_messages(tmp_path: Path) -> None:
     path = tmp_path / "ann.db"
     async with system(outbox=path) as (client, actor):
         await shut(client, actor)
@@ -238,7 +238,7 @@ async def test_the_next_client_does_not_send_messages_that_were_given_up(tmp_pat
 
 @in_loop
 @pytest.mark.guarantee("G10")
-async def test_given_up_is_raised_only_after_it_is_recorded_in_the_file(tmp_path: Path) -> None:
+async def test_given_up_error_is_raised_only_after_it_is_recorded_in_the_outbox_file(tmp_path: Path) -> None:
     path = tmp_path / "ann.db"
     async with system(outbox=path) as (client, actor):
         await shut(client, actor)

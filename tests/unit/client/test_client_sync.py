@@ -133,7 +133,7 @@ def test_closing_raises_unsent_but_does_not_mask_an_exception_from_the_block(act
     assert "1 message was not acked" in raised.value.__notes__[0]
 
 
-def test_opening_raises_in_the_caller(actor: FakeSessionActor) -> None:
+def test_an_error_while_opening_is_raised_in_the_calling_thread(actor: FakeSessionActor) -> None:
     with pytest.raises(NotAuthorized), SyncClient("ann", address=actor.server.address, token="wrong"):
         pass
 

@@ -168,7 +168,7 @@ def test_no_interrupt_loses_a_buffered_message(actor: FakeSessionActor) -> None:
         assert seqs == list(range(1, 101))
 
 
-def test_an_interrupted_wait_for_a_state_returns_it_on_the_next_call(actor: FakeSessionActor) -> None:
+def test_an_interrupted_states_iterator_returns_the_state_on_the_next_call(actor: FakeSessionActor) -> None:
     with opened(actor) as client:
 
         def look(step: int) -> bool:

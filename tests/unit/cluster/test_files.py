@@ -195,7 +195,7 @@ def test_failed_write_keeps_the_old_content_and_leaves_no_temporary_file(tmp_pat
     assert [entry.name for entry in tmp_path.iterdir()] == ["file"]
 
 
-def test_session_id_from_another_boot_or_with_a_foreign_leader_matches_no_process() -> None:
+def test_process_session_id_from_another_boot_or_program_matches_no_process() -> None:
     own = os.getsid(0)
     assert members(RayRun("", "/tmp/trilogue-1", own, "another boot")) == []
     assert members(RayRun("", "/tmp/trilogue-1", own, boot_mark())) == [] or not os.path.exists(f"/proc/{own}")
@@ -203,7 +203,7 @@ def test_session_id_from_another_boot_or_with_a_foreign_leader_matches_no_proces
     assert members(RayRun("", "", 1, boot_mark())) == []
 
 
-def test_head_is_found_while_ray_start_is_still_running() -> None:
+def test_ray_head_is_found_while_ray_start_is_still_running() -> None:
     """The session leader is still alive, and is recognized by the temporary directory in its command line."""
     command = [sys.executable, "-c", "import sys; sys.stdin.read()", "--temp-dir=/tmp/trilogue-1a2b3c4d"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, start_new_session=True) as leader:
@@ -316,7 +316,7 @@ def test_down_with_another_systems_token_stops_nothing(tmp_path: Path, monkeypat
     assert ended == [known.data]
 
 
-def test_session_with_a_zombie_leader_is_still_recognized_as_ours(tmp_path: Path) -> None:
+def test_process_session_with_a_zombie_leader_is_still_recognized_as_ours(tmp_path: Path) -> None:
     program = "import subprocess, sys; print(subprocess.Popen(['sleep', '60'], stdout=subprocess.DEVNULL).pid, flush=True)"
     with subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE, start_new_session=True) as leader:
         assert leader.stdout is not None

@@ -59,7 +59,7 @@ STORE = StoreConfig("store-1", "/data/store-1", "c", 7, 2, "secret", "127.0.0.1:
 
 
 @pytest.mark.parametrize("module", CROSSES_RAY)
-def test_what_crosses_ray_keeps_its_module_name_and_arguments(module: str) -> None:
+def test_names_pickled_through_ray_keep_their_module_and_arguments(module: str) -> None:
     for entry in CROSSES_RAY[module].split():
         name, _, arguments = entry.removesuffix(")").partition("(")
         if module == "cluster.export.datasource":  # It imports Ray, which unit tests cannot, so only its source is read.

@@ -36,7 +36,7 @@ def resave(request):
     return save
 
 
-def test_a_token_file_is_read_however_it_was_saved(tmp_path, resave):
+def test_a_token_file_is_read_in_any_common_text_encoding(tmp_path, resave):
     (tmp_path / "token").write_text("new\nold\n")
     resave(tmp_path / "token")
     assert Trust(read_token(tmp_path / "token")).tokens() == ["new", "old"]
@@ -46,14 +46,14 @@ def test_byte_order_marks_in_a_token_string_are_ignored():
     assert Trust("\ufeffnew\r\n\ufeffold\r\n").tokens() == ["new", "old"]
 
 
-def test_the_redis_password_file_is_read_however_it_was_saved(tmp_path, resave, monkeypatch):
+def test_the_redis_password_file_is_read_in_any_common_text_encoding(tmp_path, resave, monkeypatch):
     (tmp_path / "password").write_text("pass wörd\n")
     resave(tmp_path / "password")
     monkeypatch.setenv("TRILOGUE_REDIS_PASSWORD_FILE", str(tmp_path / "password"))
     assert redis_credentials().password == "pass wörd"
 
 
-def test_the_cluster_record_and_the_token_are_read_however_they_were_saved(tmp_path, resave):
+def test_the_cluster_record_and_the_token_are_read_in_any_common_text_encoding(tmp_path, resave):
     before = open_data(settings_of(data=tmp_path))
     resave(tmp_path / "cluster.json", tmp_path / "token")
     assert open_data(settings_of(data=tmp_path)) == before
@@ -65,7 +65,7 @@ def test_a_syntax_error_in_the_cluster_record_is_reported_with_its_line_number(t
         read_record(tmp_path)
 
 
-def test_commands_and_clients_read_the_run_file_however_it_was_saved(tmp_path, resave, monkeypatch):
+def test_commands_and_clients_read_the_run_file_in_any_common_text_encoding(tmp_path, resave, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.delenv("TRILOGUE_TOKEN_FILE", raising=False)
     (tmp_path / "token").write_text("secret\n")
@@ -76,7 +76,7 @@ def test_commands_and_clients_read_the_run_file_however_it_was_saved(tmp_path, r
     assert asyncio.run(find("127.0.0.1:1", None)).token == "secret"
 
 
-def test_certificates_and_keys_can_be_used_and_renewed(tmp_path, resave):
+def test_tls_files_work_and_renew_in_any_common_text_encoding(tmp_path, resave):
     system = issue(tmp_path)
     (system / "name").write_text("trilogue\n")
     resave(*system.iterdir(), *(tmp_path / "authority").iterdir())
@@ -93,7 +93,7 @@ def test_a_certificate_may_have_a_comment_in_another_encoding(tmp_path):
 
 
 @pytest.mark.parametrize("pack", [bytes, gzip.compress])
-def test_a_replay_file_is_read_however_it_was_saved(tmp_path, resave, pack):
+def test_a_replay_file_is_read_in_any_common_text_encoding(tmp_path, resave, pack):
     texts = ["grüß 👩\u200d💻", "a\u2028b\r\n", ""]
     lines = [json.dumps({"session": "room", "sender": "ann", "sent_at": 1, "text": text}, ensure_ascii=False) for text in texts]
     (path := tmp_path / "talk").write_text("\n".join(lines) + "\n")

@@ -62,7 +62,7 @@ def test_the_newest_voter_set_is_reported() -> None:
         (2, 0, 3, 3, 3, (0, 0), (1, 1)),  # fewer replicas than `min_copies`
     ],
 )
-def test_margins_follow_from_replicas_spares_and_voters(
+def test_tolerable_store_losses_are_computed_from_replicas_spares_and_voters(
     members: int, spares: int, min_copies: int, answering: int, there: int, acks: tuple[int, int], of_register: tuple[int, int]
 ) -> None:
     found = margins([partition(members, spares), partition(3, 3)], register(answering), there, min_copies)
@@ -70,7 +70,7 @@ def test_margins_follow_from_replicas_spares_and_voters(
     assert (found["register"]["at_once"], found["register"]["in_turn"]) == of_register
 
 
-def test_a_stopped_partition_or_register_has_no_margin() -> None:
+def test_a_stopped_partition_or_metadata_quorum_reports_no_tolerable_loss_count() -> None:
     found = margins([partition(state="waiting: …")], register(1), 4, 3)
     assert found == {"acks": {"at_once": None, "in_turn": None}, "register": {"at_once": None, "in_turn": None}}
     assert "already stopped" in margins_in_words(found)
@@ -78,7 +78,7 @@ def test_a_stopped_partition_or_register_has_no_margin() -> None:
     assert margins([], register(3), 4, None)["acks"]["at_once"] is None
 
 
-def test_margins_are_described_in_one_line() -> None:
+def test_tolerable_store_losses_are_described_in_one_line() -> None:
     found = margins([partition()], register(3), 4, 3)
     assert (
         margins_in_words(found) == "before acks stop: 1 one after another, 1 at once; "
@@ -205,7 +205,7 @@ def test_a_lost_ray_head_is_reported_before_ray_stops_the_actors() -> None:
     assert not healthy({**own, "missing": [], "partitions": [], "stores": []})
 
 
-def test_a_register_without_a_majority_is_reported_with_the_exact_rescue_command() -> None:
+def test_a_lost_metadata_quorum_is_reported_with_the_exact_rescue_command() -> None:
     printed = register_in_words(register(1) | {"gone": {}}, ["session-1", "store-4"], ("--data", "/my data"))
     assert printed is not None
     assert printed.endswith("`trilogue rescue --data '/my data' --lost store-2 --lost store-3 --lost store-4`")

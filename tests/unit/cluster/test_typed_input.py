@@ -31,7 +31,7 @@ DAY = 86_400
         ("1500ms", 2), ("P30D", 30 * DAY), ("P1DT90M", 91_800), (" Forever ", 0),
     ],
 )  # fmt: skip
-def test_a_duration_is_understood(tmp_path, typed, seconds):
+def test_valid_durations_are_parsed(tmp_path, typed, seconds):
     assert settings_of(data=tmp_path, keep_for=typed).keep_s == seconds
 
 
@@ -42,7 +42,7 @@ def test_a_duration_is_understood(tmp_path, typed, seconds):
         ("1 GibiByte", 1 << 30), ("4.1GB", 4_100_000_000), ("1P", 10**15), ("2_000_000", 2_000_000), (50e9, 50 * 10**9),
     ],
 )  # fmt: skip
-def test_a_size_is_understood(tmp_path, typed, size):
+def test_valid_sizes_are_parsed(tmp_path, typed, size):
     settings = settings_of(data=tmp_path, keep_bytes=typed, memory=typed)
     assert (settings.keep_bytes, settings.memory) == (size, size)
 

@@ -122,7 +122,7 @@ def record(sender_id: str, n: int, seq: int, *bodies: bytes) -> list[Any]:
     return [1, "room", sender_id, n, seq, 5, [4] * len(bodies), list(bodies)]
 
 
-def test_a_good_history_has_no_anomaly(run: GoodRun) -> None:
+def test_a_valid_history_has_no_anomaly(run: GoodRun) -> None:
     assert check_history(run.history, run.stores) == []
 
 
@@ -202,7 +202,7 @@ def test_a_message_stored_at_another_seq_than_in_its_ack_is_reordered(run: GoodR
     assert run.kinds() == {Kind.REORDERED}
 
 
-def test_a_reader_that_goes_back_has_read_out_of_order(run: GoodRun) -> None:
+def test_a_reader_whose_seqs_decrease_is_reported_as_reading_out_of_order(run: GoodRun) -> None:
     reads = run.history.readings[0].reads
     reads[2], reads[3] = reads[3], reads[2]
     assert run.kinds() == {Kind.REORDERED, Kind.CURSOR_SKIPPED}
@@ -252,7 +252,7 @@ def test_a_number_stored_after_a_higher_one_violates_sender_order(run: GoodRun) 
     assert run.kinds() == {Kind.SENDER_ORDER}
 
 
-def test_a_message_stored_before_one_acked_before_it_was_sent_violates_real_time_order(run: GoodRun) -> None:
+def test_storing_a_later_send_before_an_already_acked_message_violates_real_time_order(run: GoodRun) -> None:
     late = run.history.handed[1]
     run.history.handed[1] = late._replace(at_ns=351, outbox="another.db")
     run.history.acked[1] = run.history.acked[1]._replace(at_ns=400)
@@ -468,7 +468,7 @@ def test_missing_numbers_between_compacted_messages_are_a_gap(run: GoodRun) -> N
     assert Kind.GAP in run.kinds()
 
 
-def test_a_reader_notified_of_a_trim_has_skipped_nothing(run: GoodRun) -> None:
+def test_a_reader_notified_of_a_trim_is_not_reported_as_skipping_messages(run: GoodRun) -> None:
     run.append_to_all(TRIM_BELOW_4)
     reading = run.history.readings[0]
     del reading.reads[:3]
@@ -485,7 +485,7 @@ def test_reporting_more_as_trimmed_than_was_trimmed_is_a_loss(run: GoodRun) -> N
     assert run.kinds() == {Kind.LOST}
 
 
-def test_a_saved_message_without_a_recorded_ack_may_match_an_unidentified_compacted_message(run: GoodRun) -> None:
+def test_a_compacted_message_may_account_for_a_saved_message_that_has_no_recorded_ack(run: GoodRun) -> None:
     run.append_to_all(TRIM_BELOW_4)
     give_up(run, 2)
     run.history.readings = []
@@ -555,7 +555,7 @@ def test_a_new_replica_without_the_first_frames_of_its_range_is_a_disagreement(r
     assert run.kinds() == {Kind.STORES_DISAGREE}
 
 
-def test_a_closed_range_survives_the_loss_of_some_replicas_but_not_all(run: GoodRun) -> None:
+def test_an_older_frame_range_is_reported_lost_only_if_all_its_replicas_are_lost(run: GoodRun) -> None:
     run.stores.append(filled_from(run, 4))
     run.stores[1] = filled_from(run, 4)
     run.stores[1].name, run.stores[1].identity = "store-2", ("id of store-2", 1)
@@ -567,7 +567,7 @@ def test_a_closed_range_survives_the_loss_of_some_replicas_but_not_all(run: Good
     assert Kind.LOST in run.kinds()
 
 
-def test_frames_held_only_by_a_store_outside_the_range_are_lost(run: GoodRun) -> None:
+def test_frames_held_only_by_a_store_that_is_not_their_replica_count_as_lost(run: GoodRun) -> None:
     run.declare_ranges((1, "123"))
     run.history.readings = []
     run.stores.append(run.store("store-4"))
@@ -618,7 +618,7 @@ def test_a_register_without_a_majority_is_reported(run: GoodRun) -> None:
     assert run.kinds() == {Kind.DAMAGED}
 
 
-def test_an_ack_from_an_epoch_below_the_storing_epoch_is_from_a_deposed_writer(run: GoodRun) -> None:
+def test_an_ack_from_an_older_epoch_than_its_frame_is_reported_as_a_deposed_writer(run: GoodRun) -> None:
     run.history.acked[:] = [ack._replace(epoch=1, by="alice.1") for ack in run.history.acked]
     assert run.kinds() == set()
     for store in run.stores:
@@ -629,7 +629,7 @@ def test_an_ack_from_an_epoch_below_the_storing_epoch_is_from_a_deposed_writer(r
     assert run.kinds() == set(), "a later writer may ack a message that an earlier one stored"
 
 
-def test_a_client_that_accepts_a_decreasing_epoch_has_accepted_a_deposed_writer(run: GoodRun) -> None:
+def test_a_client_that_accepts_a_decreasing_epoch_is_reported(run: GoodRun) -> None:
     acked = run.history.acked
     acked[:] = [ack._replace(epoch=1, by="alice.1") for ack in acked]
     acked[3] = acked[3]._replace(epoch=2)
@@ -661,7 +661,7 @@ def test_a_history_is_loaded_from_its_files_in_incarnation_order(tmp_path: Path)
     assert history.flushed == set()
 
 
-def test_a_flush_counts_only_until_the_next_send(tmp_path: Path) -> None:
+def test_an_outbox_counts_as_flushed_only_until_the_next_send(tmp_path: Path) -> None:
     handed = {"e": "handed", "session": "room", "sender": "alice"}
     write_lines(tmp_path / "alice.1.jsonl", {**handed, "mark": "m1", "t": 1}, {"e": "flushed"})
     assert load(tmp_path).flushed == {"alice"}
@@ -688,7 +688,7 @@ def test_an_event_of_unknown_kind_is_refused(tmp_path: Path) -> None:
         load(tmp_path)
 
 
-def test_two_messages_with_the_same_mark_are_a_recorder_error(run: GoodRun) -> None:
+def test_two_messages_with_the_same_test_id_are_a_recorder_error(run: GoodRun) -> None:
     run.history.handed.append(run.history.handed[0])
     with pytest.raises(ValueError, match="the same mark"):
         check_history(run.history, run.stores)

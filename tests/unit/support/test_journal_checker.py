@@ -189,7 +189,7 @@ def held(tmp_path: Path) -> Holding:
     return contents.partitions[0]
 
 
-def test_a_store_that_joined_has_the_frames_from_its_base_on(journal: Journal, tmp_path: Path) -> None:
+def test_a_store_that_joined_has_the_frames_from_its_join_index_on(journal: Journal, tmp_path: Path) -> None:
     frames = frames_of(6)
     journal.append([join(3, 4, crc_of(frames[2])), *frames[3:]])
     holding = held(tmp_path)
@@ -198,7 +198,7 @@ def test_a_store_that_joined_has_the_frames_from_its_base_on(journal: Journal, t
     assert holding.at(5) is not None
 
 
-def test_backfilled_frames_join_the_chain_once_they_connect_to_the_base(journal: Journal, tmp_path: Path) -> None:
+def test_backfilled_frames_join_the_chain_once_they_reach_the_join_index(journal: Journal, tmp_path: Path) -> None:
     frames = frames_of(6)
     journal.append([FenceRecord(0, 1, WRITER, WHERE), frames[0], join(2, 4, crc_of(frames[2]), (1, 1)), *frames[3:]])
     holding = held(tmp_path)
@@ -209,9 +209,7 @@ def test_backfilled_frames_join_the_chain_once_they_connect_to_the_base(journal:
     assert [frame.crc for frame in holding.chain] == [crc_of(frame) for frame in frames]
 
 
-def test_a_join_inside_the_chain_drops_nothing_and_any_other_join_drops_unconfirmed_frames(
-    journal: Journal, tmp_path: Path
-) -> None:
+def test_a_join_drops_uncommitted_frames_only_if_it_is_beyond_the_stored_log(journal: Journal, tmp_path: Path) -> None:
     frames = frames_of(6)
     journal.append([FenceRecord(0, 1, WRITER, WHERE), *frames[:5]])
     journal.append([join(2, 3, crc_of(frames[1]))])
@@ -228,7 +226,7 @@ def test_a_join_keeps_the_intervals_listed_in_its_record(journal: Journal, tmp_p
     assert sorted(held(tmp_path).older) == [2, 3]
 
 
-def test_a_needless_backfill_a_frame_above_its_fence_and_a_stale_fence_are_detected(tmp_path: Path) -> None:
+def test_needless_backfills_frames_above_the_fence_and_stale_fences_are_detected(tmp_path: Path) -> None:
     frames = frames_of(6)
     other = Writer().frame(0, run_of(1, 1, b"another"), epoch=9)
     write_journal(tmp_path, frames[:5], join(3, 8, 77), FillRecord(0, other))

@@ -135,7 +135,7 @@ def test_corrupted_row_is_never_used(tmp_path: Path, change: str) -> None:
         ask()
 
 
-def test_missing_last_part_is_detected_by_the_entries_that_follow(tmp_path: Path) -> None:
+def test_deleted_last_index_row_of_a_session_is_detected_as_a_hole(tmp_path: Path) -> None:
     log = Log(STEPS)
     written(log, tmp_path, 20)
     with sqlite3.connect(tmp_path / FILE) as database:
@@ -236,7 +236,7 @@ def test_no_query_scans_a_potentially_large_table(name: str) -> None:
     assert not any("TEMP B-TREE FOR GROUP BY" in step for step in plan)
 
 
-def test_trimmed_sessions_are_listed_by_name_with_their_highest_trim() -> None:
+def test_trimmed_sessions_are_listed_by_name_with_their_latest_trim_point() -> None:
     on_disk = DiskIndex.open(None, "m")
     rows = {1: ["a", "c", "e", "g"], 2: ["a", "b", "c"], 3: ["c", "f"], 4: ["d"]}
     for segment, names in rows.items():

@@ -55,7 +55,7 @@ def test_each_session_is_found_across_merges_restarts_and_evicted_filters(tmp_pa
     store.keeper.close()
 
 
-def test_few_unknown_sessions_cost_a_query(tmp_path: Path) -> None:
+def test_filters_avoid_the_database_query_for_most_unknown_sessions(tmp_path: Path) -> None:
     store, queries = Store(tmp_path, 64), list[str]()
     there = [[f"{part}-{k}" for k in range(400)] for part in range(3)]
     for names in there:

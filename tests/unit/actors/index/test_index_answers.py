@@ -230,7 +230,7 @@ def test_unknown_session_has_no_runs_and_no_records() -> None:
 
 
 @pytest.mark.guarantee("G5")
-def test_last_number_of_one_of_many_senders_is_found_in_any_part_of_the_index() -> None:
+def test_last_n_of_a_sender_is_found_in_the_in_memory_and_on_disk_index() -> None:
     log = Log([(0, 1, 1), (0, 0, 1), (0, 1, 1), (0, 0, 1), (0, 1, 1), (0, 0, 1)])
     keeper = log.keeper()
     for upto, last_n in ((1, 1), (2, 1), (3, 2), (4, 2), (5, 3)):
@@ -256,7 +256,7 @@ def test_two_senders_whose_ids_have_the_same_crc_are_distinguished(monkeypatch: 
 
 
 @pytest.mark.guarantee("G3")
-def test_gap_in_a_sessions_seqs_breaks_an_invariant() -> None:
+def test_gap_in_the_seqs_of_a_session_breaks_an_invariant() -> None:
     log = Log([(0, 0, 1), (0, 0, 1)])
     keeper = log.keeper()
     with pytest.raises(InvariantBroken, match="gap at seq 2"):

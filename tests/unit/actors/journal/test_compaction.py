@@ -68,7 +68,7 @@ def test_a_segment_can_be_compacted_repeatedly(store: Store) -> None:
 
 
 @pytest.mark.guarantee("G2")
-def test_a_compacted_segment_that_became_the_last_is_never_appended_to(store: Store) -> None:
+def test_compacted_segment_is_not_appended_to_when_later_segments_are_lost(store: Store) -> None:
     files, last = dict(store.whole()), store.segments
     end = len(files[segment_name(last - 1)].rstrip(b"\0"))
     del files[segment_name(last)]
@@ -114,7 +114,7 @@ def test_a_backfilled_compacted_frame_is_replayed(make_store: Callable[..., Stor
 
 @pytest.mark.parametrize("times", [0, 2])
 @pytest.mark.guarantee("G2")
-def test_a_new_segment_with_an_extra_or_missing_frame_does_not_replace_the_old_one(
+def test_compaction_fails_if_its_output_has_an_extra_or_missing_frame(
     store: Store, monkeypatch: pytest.MonkeyPatch, times: int
 ) -> None:
     assert store.medium is not None

@@ -102,7 +102,7 @@ def test_more_buffers_than_one_system_call_takes_are_appended_at_once(make_store
     assert store.opened.status()["files"] == 1
 
 
-def test_rolling_keeps_everything_and_repeats_the_current_fences(make_store: Callable[..., Store]) -> None:
+def test_segment_rollover_keeps_all_records_and_rewrites_the_current_fences(make_store: Callable[..., Store]) -> None:
     store = make_store(file_bytes=2048)
     store.open()
     store.append(FenceRecord(0, 1, "writer-a", "127.0.0.1:1"))
@@ -118,7 +118,7 @@ def test_rolling_keeps_everything_and_repeats_the_current_fences(make_store: Cal
     assert [store.opened.read(w.position)[:4] for w in store.book if w.key[0] == "frame"] == [b"\x7fTRL"] * 120
 
 
-def test_append_larger_than_a_file_gets_a_larger_file(make_store: Callable[..., Store]) -> None:
+def test_append_larger_than_the_segment_size_gets_a_larger_segment_file(make_store: Callable[..., Store]) -> None:
     store = make_store(file_bytes=1024)
     store.open()
     store.append(FenceRecord(0, 1, "writer-a", "127.0.0.1:1"))
@@ -145,7 +145,7 @@ def test_read_refuses_a_control_record_and_an_out_of_range_position(small: Store
 
 
 @ON_FILES
-def test_disk_read_error_raises_corrupt(small: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_disk_read_error_is_raised_as_corruption(small: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "pread", fails_with(errno.EIO))
     with pytest.raises(Corrupt, match="cannot be read"):
         small.opened.read(small.book[2].position)
@@ -239,7 +239,7 @@ def test_opening_syncs_each_file_and_drops_its_cached_pages_before_it_reads_it(
 
 
 @ON_FILES
-def test_failed_sync_while_rolling_breaks_the_journal(
+def test_failed_sync_during_segment_rollover_breaks_the_journal(
     make_store: Callable[..., Store], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = make_store(file_bytes=512)
@@ -256,7 +256,7 @@ def test_failed_sync_while_rolling_breaks_the_journal(
 @ON_FILES
 @pytest.mark.parametrize("number", [errno.ENOSPC, errno.EDQUOT])
 @pytest.mark.parametrize("written", [0, 1, 50, 100])
-def test_no_space_for_a_write_leaves_a_clean_end_and_serves_reads(
+def test_write_on_a_full_disk_leaves_no_partial_record_and_reads_still_work(
     small: Store, monkeypatch: pytest.MonkeyPatch, number: int, written: int
 ) -> None:
     room = [written]
@@ -289,7 +289,7 @@ def test_no_space_during_sync_stops_all_writes(small: Store, monkeypatch: pytest
 
 
 @ON_FILES
-def test_rolling_on_a_full_disk_succeeds_once_space_is_freed(
+def test_segment_rollover_on_a_full_disk_succeeds_once_space_is_freed(
     make_store: Callable[..., Store], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = make_store(file_bytes=512)

@@ -158,7 +158,7 @@ def test_an_unreadable_sector_is_a_hole_and_never_the_end_of_the_log(
     ids=["believes any payload", "cuts what was committed", "says nothing", "follows no chain"],
 )
 @pytest.mark.parametrize("kind", ["memory"], indirect=True)
-def test_the_checker_catches_a_scan_that_breaks_its_rules(
+def test_checker_detects_a_journal_scan_that_breaks_the_recovery_rules(
     small: Store, monkeypatch: pytest.MonkeyPatch, bug: tuple[Any, str, Callable[..., object]]
 ) -> None:
     files = small.whole()
@@ -176,7 +176,7 @@ def test_the_checker_catches_a_scan_that_breaks_its_rules(
 
 
 @pytest.mark.guarantee("G2")
-def test_only_damage_that_may_hide_a_fence_a_join_or_the_end_raises_the_incarnation(log: Store) -> None:
+def test_incarnation_rises_only_if_a_fence_join_or_uncommitted_frame_may_be_lost(log: Store) -> None:
     files = log.whole()
     last, ends = log.segments, log.truth.partitions
     for (key, _), (number, start, _) in zip(log.book, log.extents, strict=True):

@@ -37,7 +37,7 @@ def reopen(store: Store, cluster: str = CLUSTER, log_id: int = LOG_ID) -> Identi
     return open_identity(store.medium, cluster=cluster, log_id=log_id, fresh_store="cd" * 16, jump=1000)
 
 
-def test_new_location_becomes_a_store_and_keeps_its_identity(small: Store) -> None:
+def test_empty_location_is_initialized_as_a_store_and_keeps_its_identity(small: Store) -> None:
     assert reopen(small) == Identity(STORE, 1, CLUSTER, LOG_ID)
     written = json.loads(small.place.snapshot()[IDENTITY])
     assert {key: written[key] for key in ("format", "store", "incarnation", "cluster", "log_id")} == {
@@ -66,7 +66,7 @@ def test_bit_flip_in_any_byte_of_the_identity_keeps_the_store_and_raises_its_inc
 
 @pytest.mark.parametrize("said", [None, b"", b"[]", b'{"format": 1}'])
 @pytest.mark.guarantee("G2")
-def test_a_lost_identity_is_recovered_from_the_log_with_a_raised_incarnation(small: Store, said: bytes | None) -> None:
+def test_a_lost_identity_is_recovered_from_the_log_with_a_higher_incarnation(small: Store, said: bytes | None) -> None:
     small.restore({name: data for name, data in small.place.snapshot().items() if name != IDENTITY})
     if said is not None:
         small.restore({**small.place.snapshot(), IDENTITY: said})
@@ -76,7 +76,7 @@ def test_a_lost_identity_is_recovered_from_the_log_with_a_raised_incarnation(sma
 
 
 @pytest.mark.guarantee("G2")
-def test_a_store_without_any_log_is_a_new_one(small: Store) -> None:
+def test_a_store_without_a_log_is_treated_as_a_new_store(small: Store) -> None:
     small.restore({IDENTITY: small.place.snapshot()[IDENTITY]})
     assert reopen(small) == Identity("cd" * 16, 0, CLUSTER, LOG_ID)
 
@@ -106,7 +106,7 @@ def test_a_segment_of_another_store_is_skipped(make_store: Callable[..., Store],
 
 
 @pytest.mark.guarantee("G2")
-def test_a_restored_old_identity_gets_an_incarnation_above_the_logs(small: Store) -> None:
+def test_restoring_an_old_identity_gives_a_higher_incarnation_than_the_log_records(small: Store) -> None:
     old = small.place.snapshot()[IDENTITY]
     small.overwrite(1, small.book[-1].position.offset + 70, b"\xff")
     small.open()
@@ -116,7 +116,7 @@ def test_a_restored_old_identity_gets_an_incarnation_above_the_logs(small: Store
         assert small.open()[-1] == ("incarnation", 3)
 
 
-def test_crash_between_the_first_segment_and_its_identity_is_no_loss(
+def test_crash_before_the_identity_is_first_written_does_not_count_as_data_loss(
     make_store: Callable[..., Store], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = make_store()
@@ -209,7 +209,7 @@ def test_tmpfs_is_refused_unless_it_is_allowed(tmp_path: Path, monkeypatch: pyte
 
 
 @pytest.mark.skipif(not Path("/dev/shm").is_dir(), reason="NOT TESTED on a real tmpfs: there is no /dev/shm")
-def test_real_tmpfs_is_noticed(make_store: Callable[..., Store], tmp_path: Path) -> None:
+def test_real_tmpfs_mount_is_detected(make_store: Callable[..., Store], tmp_path: Path) -> None:
     with pytest.raises(DirectoryUnusable, match="tmpfs"):
         try_lock(make_store().directory)
 

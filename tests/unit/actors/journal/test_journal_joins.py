@@ -18,7 +18,7 @@ def test_joins_and_backfilled_frames_are_replayed_as_they_were_appended(joined: 
     assert (kinds.count("join"), kinds.count("filled")) == (2, 3)
 
 
-def test_position_of_a_backfilled_frame_excludes_its_fill_header(joined: Store) -> None:
+def test_position_of_a_backfilled_frame_excludes_the_backfill_record_header(joined: Store) -> None:
     for key, position in joined.book:
         if key[0] == "filled":
             assert decode_frame(joined.opened.read(position), 1000).index == key[2]
@@ -41,7 +41,7 @@ def test_torn_backfilled_frame_is_truncated_regardless_of_its_contents(store: St
 
 
 @pytest.mark.guarantee("G9")
-def test_fence_and_number_of_a_join_carry_over_to_the_next_segment(
+def test_fence_and_join_number_carry_over_to_the_next_segment(
     make_store: Callable[..., Store],
 ) -> None:
     store = make_store(file_bytes=1024)

@@ -63,7 +63,7 @@ def says(contents: StoreContents) -> Any:
     ]  # fmt: skip
 
 
-def test_closed_files_are_not_read_and_the_newest_is(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_the_newest_segment_is_scanned_on_open(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     whole, every = opened(store, monkeypatch, summaries=False)
     short, read = opened(store, monkeypatch)
     assert len(every) >= 4
@@ -81,7 +81,7 @@ def flipped(data: bytes) -> bytes:
 
 
 @pytest.mark.parametrize("damage", ["torn", "flipped", "missing", "empty"])
-def test_segment_whose_summary_is_damaged_or_missing_is_read(
+def test_segment_is_scanned_if_its_summary_is_damaged_or_missing(
     store: Store, monkeypatch: pytest.MonkeyPatch, damage: str
 ) -> None:
     files = store.place.snapshot()
@@ -96,7 +96,7 @@ def test_segment_whose_summary_is_damaged_or_missing_is_read(
 
 
 @pytest.mark.parametrize("other", ["a longer segment", "another segment's summary"])
-def test_segment_that_does_not_match_its_summary_is_read(store: Store, monkeypatch: pytest.MonkeyPatch, other: str) -> None:
+def test_segment_is_scanned_if_it_does_not_match_its_summary(store: Store, monkeypatch: pytest.MonkeyPatch, other: str) -> None:
     files = store.place.snapshot()
     if other == "a longer segment":
         files[segment_name(2)] += bytes(8)

@@ -22,7 +22,7 @@ LOG_ID = 0x1122334455667788
 
 @pytest.mark.parametrize("kind", ["memory", "redis"], indirect=True)
 @pytest.mark.guarantee("G9")
-def test_a_former_owner_cannot_write(small: Store) -> None:
+def test_a_process_that_no_longer_owns_the_storage_backend_cannot_write(small: Store) -> None:
     """For files, the directory lock excludes the second owner."""
     medium = small.place.medium(small.file_bytes)
     identity = open_identity(medium, cluster=CLUSTER, log_id=LOG_ID, fresh_store="")

@@ -124,7 +124,7 @@ async def test_parquet_manifest_of_format_1_is_verified_and_continued(old):
 
 
 @in_loop
-async def test_files_that_an_interrupted_export_left_are_replaced(old):
+async def test_files_left_by_an_interrupted_export_are_replaced(old):
     shutil.copy(old.with_name("first") / JSON_MANIFEST, old / JSON_MANIFEST)
     (old / "_trilogue" / "manifest.json.writing").write_bytes(b"{")
     async with system() as known:
@@ -149,7 +149,7 @@ class SnapshotFileSystem:
 
 
 @in_loop
-async def test_migration_that_is_killed_at_any_file_operation_is_continued(old, any_file_system, monkeypatch):
+async def test_migration_resumes_after_a_kill_at_any_file_operation(old, any_file_system, monkeypatch):
     """A killed process cleans nothing up, so it leaves exactly what a snapshot has."""
     snapshots, numbers = [], itertools.count()
 

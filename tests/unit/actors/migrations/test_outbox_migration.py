@@ -87,7 +87,7 @@ def test_outbox_that_an_earlier_client_has_locked_is_not_changed(old, state):
     assert {file.name: file.read_bytes() for file in (old / state).iterdir()} == before
 
 
-def test_removed_log_of_a_crashed_outbox_is_noticed(old):
+def test_deleted_wal_file_of_a_crashed_outbox_is_detected(old):
     path = old / "2-closed" / "outbox.db"
     shutil.copy(old / "2-crashed" / "outbox.db-shm", path.parent)
     assert load(path).log_is_lost

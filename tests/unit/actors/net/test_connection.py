@@ -209,7 +209,7 @@ def test_buffered_frames_are_handled_in_order_in_bounded_batches_while_reading_i
     run(check())
 
 
-def test_end_turn_pauses_reading_even_if_the_next_frame_is_incomplete() -> None:
+def test_yield_to_loop_pauses_reading_even_if_the_next_frame_is_incomplete() -> None:
     async def check() -> None:
         acceptor, connector = End({"name": "session-0"}, on_message=Connection.yield_to_loop), End(None)
         flow(acceptor, connector)
@@ -257,7 +257,7 @@ def test_wrong_token_is_refused_with_advice_and_no_token_is_transmitted(piece: i
     check()
 
 
-def test_acceptor_that_does_not_know_the_token_is_detected() -> None:
+def test_server_that_does_not_know_the_token_is_detected() -> None:
     @in_loop
     def check() -> None:
         connector = End(None)
@@ -269,7 +269,7 @@ def test_acceptor_that_does_not_know_the_token_is_detected() -> None:
     check()
 
 
-def test_replayed_proof_from_another_connection_is_rejected() -> None:
+def test_handshake_proof_replayed_from_another_connection_is_rejected() -> None:
     @in_loop
     def check() -> None:
         acceptor, connector = End({}), End(None)
@@ -369,7 +369,7 @@ def test_no_message_is_delivered_from_an_unauthenticated_peer(answer: list[Any])
     check()
 
 
-def test_frame_size_limit_is_small_before_the_handshake_and_wire_bytes_max_after_it() -> None:
+def test_frame_size_limit_is_raised_to_wire_bytes_max_only_after_the_handshake() -> None:
     @in_loop
     def check() -> None:
         stranger = End({})
@@ -432,7 +432,7 @@ def test_nothing_is_sent_or_delivered_after_close() -> None:
 # ---------------------------------------------------------------------- back-pressure and requests
 
 
-def test_writer_waits_while_the_buffer_is_full_and_every_waiter_wakes() -> None:
+def test_sending_waits_while_the_buffer_is_full_and_all_waiters_are_woken() -> None:
     async def check() -> None:
         acceptor, _ = pair()
         connection = acceptor.connection

@@ -66,7 +66,7 @@ def test_wrong_token_is_reported_instead_of_a_version_mismatch() -> None:
         ("the token is wrong: use the token file that `trilogue up` wrote", NotAuthorized),
     ],
 )
-def test_verdicts_of_released_acceptors_map_to_the_right_error_type(text: str, error: type[Exception]) -> None:
+def test_handshake_refusals_from_earlier_releases_map_to_the_right_error_type(text: str, error: type[Exception]) -> None:
     connector = Handshake("token", None)
     connector.take(Handshake("token", {}).challenge(), lambda _: None, STORE)
     with pytest.raises(NotAuthorized) as raised:

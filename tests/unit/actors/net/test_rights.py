@@ -133,7 +133,7 @@ async def test_message_that_would_poison_the_log_or_hang_the_parser_closes_the_c
 
 @in_system
 @pytest.mark.guarantee("G5")
-async def test_a_small_retry_of_large_messages_is_answered_in_parts_that_fit_the_wire(system: System) -> None:
+async def test_retry_with_empty_bodies_of_ten_large_messages_is_refused_as_a_conflict(system: System) -> None:
     for n in range(1, 11):
         ack = await system.client.write("room", bytes(MIB), n=n, sender="eve")
     retry = ["room", ack.sender_id, 1, [5] * 10, [b""] * 10]

@@ -141,7 +141,7 @@ async def test_retiring_a_token_disconnects_only_peers_without_a_new_token(tmp_p
 
 
 @in_loop
-async def test_a_connection_outlives_its_token_only_with_a_new_one_of_the_same_rights(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_connection_survives_token_expiry_only_if_renewed_with_the_same_rights(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handshake, "wall_us", lambda: 99_000_000)
     server, token = await echo("t"), new_token("t", Rights("ann", read=["*"], expires_s=100))
     idle, renews, shrinks = trusts = [Trust(token) for _ in range(3)]

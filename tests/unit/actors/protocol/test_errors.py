@@ -46,7 +46,7 @@ def test_count_of_unsent_messages_survives_pickling() -> None:
     assert "outbox=FILE" in str(twin)
 
 
-def test_sessions_of_history_trimmed_survive_pickling() -> None:
+def test_history_trimmed_error_keeps_its_sessions_when_pickled() -> None:
     twin = pickle.loads(pickle.dumps(HistoryTrimmed("room", 5, 7, {"room": 7, "hall": 3})))  # noqa: S301
     assert (twin.session, twin.first_available, twin.gone) == ("room", 7, {"room": 7, "hall": 3})
     assert "after=6; so are messages of 1 other session" in str(twin)
@@ -75,7 +75,7 @@ def test_tree_in_the_docstring_matches_the_class_hierarchy() -> None:
     assert drawn == real
 
 
-def test_final_codes_are_those_that_can_never_succeed() -> None:
+def test_final_error_codes_are_those_for_which_a_retry_can_never_succeed() -> None:
     final = {code.name for code in Code if code.final}
     assert final == {
         "FORBIDDEN",

@@ -35,7 +35,7 @@ NAMES = st.text(st.characters(exclude_categories=["Cs", "Cc"]), min_size=1, max_
 
 
 @pytest.mark.parametrize(("session", "slot"), SLOT_VECTORS.items())
-def test_slot_matches_the_test_vector(session: str, slot: int) -> None:
+def test_hash_slot_of_a_session_matches_the_test_vector(session: str, slot: int) -> None:
     assert slot_of(session) == slot
 
 

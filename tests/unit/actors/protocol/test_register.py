@@ -116,7 +116,7 @@ def test_ballots_of_an_acceptor_never_decrease(asked: list[tuple[bool, Ballot]])
         promised = cell.promised
 
 
-def test_drawn_ballots_are_unique_and_above_all_ballots_seen() -> None:
+def test_generated_ballots_are_unique_and_above_all_ballots_seen() -> None:
     drawer = Ballots("p")
     first = drawer.draw()
     drawer.seen(Ballot(9, "q"))
@@ -225,7 +225,7 @@ def test_first_three_stores_are_the_initial_voters() -> None:
     assert founders_of(["a"]) == ("a",)
 
 
-def test_rescue_starts_the_next_era_and_retires_all_earlier_voter_sets() -> None:
+def test_rescue_starts_a_new_generation_of_voter_sets_and_retires_all_earlier_sets() -> None:
     first = rescued(7, {A: "id a"})
     assert first == VoterSet(ERA, {A: "id a"})
     assert rescued(ERA + 3, {A: "id a"}).number == 2 * ERA
@@ -314,7 +314,7 @@ def test_compare_and_set_needs_a_majority_in_both_phases() -> None:
     assert talk.cells[1, "k", A].value == X1
 
 
-def test_one_vote_of_three_is_not_an_outcome() -> None:
+def test_one_vote_of_three_does_not_decide_an_operation() -> None:
     talk = Talk(RegisterCompareAndSet(0, b"x")).start().hear(A, B).hear(A)
     assert talk.outcome is None
     assert talk.hear(A).outcome is None  # A repeated vote counts once.
@@ -340,7 +340,7 @@ def test_same_data_at_another_version_is_not_a_success() -> None:
     assert talk.rounds(A, B) == VersionConflict(7, b"x", False)
 
 
-def test_timeout_causes_another_round_and_is_never_an_outcome() -> None:
+def test_timeout_starts_another_round_and_never_decides_an_operation() -> None:
     talk = Talk(RegisterCompareAndSet(0, b"x")).start().hear(A, B).miss(A, B)
     assert talk.outcome is None
     assert talk.again == RetryRoundEffect(False)
@@ -430,7 +430,7 @@ def test_moved_key_is_followed_to_the_successor_voter_set() -> None:
     assert talk.cells[1, "k", A].value == MOVED
 
 
-def test_moved_mark_on_one_acceptor_is_committed_before_it_is_followed() -> None:
+def test_moved_marker_on_one_acceptor_is_committed_before_the_next_voter_set_is_used() -> None:
     talk = decided(Talk(RegisterRead(), a=held(MOVED)))
     assert talk.rounds(A, B) == ValueFound(1, b"x")
     assert talk.cells[1, "k", B].value == MOVED
@@ -496,7 +496,7 @@ def test_round_that_fails_during_the_lookup_of_the_next_voter_set_is_retried() -
     assert talk.rounds(A, B) == ValueFound(1, b"x")
 
 
-def test_only_operations_on_the_next_voter_set_are_pinned() -> None:
+def test_only_operations_that_choose_the_next_voter_set_are_pinned_to_a_voter_set() -> None:
     with pytest.raises(InvariantBroken):
         Talk(RegisterRead(), key="k", pinned=1)
     with pytest.raises(InvariantBroken):

@@ -65,6 +65,6 @@ print(ray_has_token(), enable_token(), ray_has_token())
     assert output.split() == ["False", "True", "True"]
 
 
-def test_our_ray_does_not_kill_actors_under_memory_pressure(tmp_path):
+def test_ray_started_by_trilogue_does_not_kill_actors_under_memory_pressure(tmp_path):
     environment = ray_head.head_environment(tmp_path / "token")
     assert (environment["RAY_memory_monitor_refresh_ms"], environment["RAY_worker_oom_score_adjustment"]) == ("0", "0")

@@ -62,7 +62,7 @@ async def test_failed_task_is_reported_and_cancelled_task_is_not() -> None:
 
 
 @in_loop
-async def test_end_cancels_all_tasks_and_raises_its_error_in_waiters() -> None:
+async def test_ending_a_task_group_cancels_all_tasks_and_raises_its_error_in_waiters() -> None:
     tasks = tasks_that_live()
     sleeper = tasks.spawn(asyncio.sleep(60.0), "sleeper")
     waiting = asyncio.create_task(tasks.share("work", lambda: asyncio.sleep(60.0)))

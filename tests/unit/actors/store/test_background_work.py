@@ -35,13 +35,13 @@ def under_load(load: float, backlog: float, seconds: float) -> tuple[float, floa
 
 @pytest.mark.parametrize("load", [0.1, 0.3, 0.6, 0.9])
 @pytest.mark.parametrize("seconds", [10, 100])
-def test_backlog_of_a_warm_index_does_not_grow_with_the_log(load: float, seconds: float) -> None:
+def test_indexing_backlog_does_not_grow_with_the_log_under_steady_load(load: float, seconds: float) -> None:
     share, backlog = under_load(load, 0, seconds)
     assert backlog < 0.6 * FRAMES_PER_S
     assert share <= load
 
 
-def test_index_that_has_just_become_warm_catches_up_and_leaves_half_of_the_time_to_appends() -> None:
+def test_indexer_catches_up_on_a_backlog_using_at_most_half_of_the_time() -> None:
     assert under_load(0.1, 10 * FRAMES_PER_S, 0.4)[0] == pytest.approx(0.25)
     assert 0.45 < under_load(0.1, 10 * FRAMES_PER_S, 10)[0] <= 0.5
     assert under_load(0.1, 10 * FRAMES_PER_S, 30)[1] < 0.1 * FRAMES_PER_S
@@ -68,7 +68,7 @@ def test_closed_files_are_summarised_while_the_index_is_behind(tmp_path: Path, m
     store.close()
 
 
-def test_frames_for_another_store_are_read_together(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_frames_for_another_store_take_one_disk_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = filled(tmp_path, 10)
     frames, reads, read = [store.frame(index) for index in range(1, 11)], [], store.medium.read
     monkeypatch.setattr(store.medium, "read", lambda *place: reads.append(place) or read(*place))
@@ -88,7 +88,7 @@ def test_frames_for_another_store_are_read_together(tmp_path: Path, monkeypatch:
         ([0, 800, 400], 2),
     ],
 )
-def test_one_read_covers_frames_that_lie_close_together(offsets: list[int], together: int) -> None:
+def test_nearby_frames_are_fetched_in_one_disk_read(offsets: list[int], together: int) -> None:
     places = FramePositions()
     for index, offset in enumerate(offsets, 1):
         places.take(index, Position(1, offset, 80))

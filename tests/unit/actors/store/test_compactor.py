@@ -179,7 +179,7 @@ def test_a_restart_does_not_rewrite_compacted_segments(
     again.journal.close()
 
 
-def test_a_further_trim_after_a_restart_is_counted_from_the_previous_trim(tmp_path: Path, rewritten: list[int]) -> None:
+def test_small_further_trim_after_a_restart_does_not_trigger_another_compaction(tmp_path: Path, rewritten: list[int]) -> None:
     store = small_messages(tmp_path / "store")
     store.catch_up()
     store.write_index()  # The index holds the sizes from before compaction.
@@ -206,7 +206,7 @@ def test_failed_compaction_is_retried_after_a_restart(store: Store, monkeypatch:
     again.journal.close()
 
 
-def test_counts_older_than_the_on_disk_index_are_discarded(store: Store) -> None:
+def test_trim_counts_older_than_the_on_disk_index_are_discarded(store: Store) -> None:
     """After a crash between the two writes, the trims in the newest index segment would otherwise never be counted."""
     store.thin()
     store.append((TRIM, "s", 401, 9))
@@ -398,7 +398,7 @@ def test_remaining_records_are_preserved_byte_for_byte(tmp_path: Path) -> None:
     store.journal.close()
 
 
-def test_an_idle_partition_gets_no_further_low_watermark(store: Store) -> None:
+def test_idle_partition_does_not_keep_writing_low_watermark_records(store: Store) -> None:
     """Regression: a low watermark is itself a frame that expires, so an idle partition wrote one every ten seconds."""
     reader = StoreReader(store.journal, store.held, store.indexes, lambda *_: None, SMALL)
 

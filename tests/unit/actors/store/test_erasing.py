@@ -116,7 +116,7 @@ def test_a_trim_frees_the_space_of_replacement_bodies(tmp_path: Path) -> None:
     assert compact(store).count(b"replaced") < 40
 
 
-def test_verify_finds_a_message_after_the_end_a_missing_revision_and_a_jump_of_an_outbox(tmp_path: Path) -> None:
+def test_verify_reports_a_message_after_close_a_missing_revision_and_a_gap_in_n(tmp_path: Path) -> None:
     store = Store(tmp_path)
     store.append((REVISED, "s", Properties(closed=True, revision=2), 5), run("s", 1))
     store.append((SKIP, "s", producer_id_of("ann", "p", 0), 2**32 + 1, 5), (SKIP, "s", ANN, 2**32 + 1, 5))

@@ -56,7 +56,7 @@ def test_a_frame_relocated_in_the_meantime_stays_while_its_neighbours_move() -> 
     assert found[98:101:2] == [Position(1, 40 * 99, 40), Position(1, 40 * 101, 40)]
 
 
-def test_moves_of_frames_that_are_not_held_are_ignored() -> None:
+def test_new_positions_for_frames_that_the_store_does_not_hold_are_ignored() -> None:
     made = places()
     before = move(made, [])
     assert move(made, [(index, 80 * index, 40, 40) for index in range(FRAMES + 1, FRAMES + 5)]) == before

@@ -136,7 +136,7 @@ def test_a_search_resumes_where_the_previous_one_hit_its_deadline(looking: Looki
     assert looks >= 10
 
 
-def test_the_last_frame_beyond_the_size_limit_is_found_in_a_store(tmp_path: Path) -> None:
+def test_search_finds_the_newest_frame_that_falls_outside_the_retention_size_limit(tmp_path: Path) -> None:
     looking = Looking(filled(tmp_path / "store"))
     last = looking.store.places.last_index
     size = looking.store.places.at(last)

@@ -56,7 +56,7 @@ def keys(targets: Sequence[ScrubTarget]) -> list[tuple[int, int]]:
 # ---------------------------------------------------------------------- scheduling
 
 
-def test_every_frame_including_new_ones_is_read_once_per_round() -> None:
+def test_every_frame_including_new_ones_is_read_once_per_scrub_pass() -> None:
     stored = made_up((0, 1, 100), (0, 2, 100), (3, 5, 100), (3, 9, 100))
     scrub = Round(stored, LIMITS)
     assert keys(scrub.take(0.0)) == [(0, 1), (0, 2), (3, 5), (3, 9)]
@@ -99,7 +99,7 @@ class FixedPlaces:
         return Position(1, index * 100, 100)
 
 
-def test_a_running_store_offers_only_the_committed_frames_of_its_chain() -> None:
+def test_only_committed_frames_of_a_running_store_are_scrubbed() -> None:
     state = PartitionState(certain=True)
     crcs = {}
 

@@ -75,7 +75,7 @@ def test_trilogue_name_selects_the_ray_namespace(monkeypatch: pytest.MonkeyPatch
     assert found().source == "the Supervisor"
 
 
-def test_the_run_file_gives_its_token_only_for_its_own_addresses(tmp_path: Path) -> None:
+def test_the_token_in_the_run_file_is_used_only_for_the_addresses_in_that_file(tmp_path: Path) -> None:
     write_run_file(tmp_path, ["run:1", "run:2"])
     assert found("run:2").token == "token of the run file"
     with pytest.raises(NotAuthorized, match=r"token=.*TRILOGUE_TOKEN_FILE"):

@@ -168,7 +168,7 @@ async def test_the_client_disconnects_from_an_actor_that_owns_another_partition(
 
 
 @in_loop
-async def test_the_client_leaves_a_waiting_owner_after_a_takeover() -> None:
+async def test_the_client_leaves_an_owner_that_is_not_open_yet_after_a_takeover() -> None:
     async with owner_and_spare() as (client, owner, spare):
         owner.wait("store-1, store-2 (unreachable)")
         await until(lambda: client.trouble, "the reason")

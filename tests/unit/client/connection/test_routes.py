@@ -99,7 +99,7 @@ async def test_accumulated_stale_addresses_do_not_delay_a_look_up() -> None:
 
 
 @in_loop
-async def test_a_late_where_response_updates_the_route_and_wakes_waiters() -> None:
+async def test_a_late_route_lookup_response_updates_the_route_and_wakes_waiters() -> None:
     cluster, old = Cluster(), Cluster()
     old.writers[0] = (1, "10.0.0.1:1")
     async with actors(old, cluster) as [behind, late], routes_to(behind.server.address, late.server.address) as routes:

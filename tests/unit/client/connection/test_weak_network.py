@@ -178,7 +178,7 @@ async def test_the_state_stays_connecting_while_the_actor_waits_for_a_store() ->
 
 
 @in_loop
-async def test_a_slow_watcher_sees_the_newest_state_and_nothing_queues() -> None:
+async def test_a_slow_state_watcher_gets_only_the_newest_state() -> None:
     shown = ClientStateTracker(lambda: 7, "not open", DEFAULT_LIMITS)
     shown.begin()
     states = States(shown, lambda: None)

@@ -12,7 +12,7 @@ from trilogue.client import ClientClosed, ConflictingRetry, InvalidRange, Invali
 
 @in_system
 @pytest.mark.guarantee("G5", "G8")
-async def test_exactly_one_concurrent_writer_of_a_number_succeeds(system: System) -> None:
+async def test_exactly_one_of_several_concurrent_writes_with_the_same_n_succeeds(system: System) -> None:
     async with system.new_client() as other:
         writes = [client.write("s", b"%d" % k, n=1) for k, client in enumerate([system.client, other] * 10)]
         outcomes = await asyncio.gather(*writes, return_exceptions=True)
@@ -22,7 +22,7 @@ async def test_exactly_one_concurrent_writer_of_a_number_succeeds(system: System
 
 
 @in_system
-async def test_send_and_other_senders_have_separate_numbering(system: System) -> None:
+async def test_conditional_writes_are_numbered_separately_from_sends_and_other_senders(system: System) -> None:
     client = system.client
     await client.write("s", b"a", n=1)
     await client.send("s", b"b")
@@ -52,7 +52,7 @@ async def test_a_repeated_write_is_a_duplicate_until_its_message_is_trimmed(syst
 
 
 @in_system
-async def test_invalid_writes_and_changes_to_reserved_sessions_are_refused(system: System) -> None:
+async def test_invalid_writes_and_changes_to_internal_sessions_are_refused(system: System) -> None:
     client, reserved = system.client, "$trilogue/commits/g/s~0"
     for call in (client.send(reserved, b""), client.write(reserved, b"", n=1), client.trim(reserved, before=1)):
         with pytest.raises(InvalidSession, match="reserved for handlers"):

@@ -47,7 +47,7 @@ async def test_an_erase_wins_over_a_concurrent_replace(system: System) -> None:
 @pytest.mark.parametrize(("count", "size"), [(10, 1 << 20), (300, 3)])
 @in_system
 @pytest.mark.guarantee("G7")
-async def test_more_edits_in_one_run_than_a_page_holds_are_all_read(system: System, count: int, size: int) -> None:
+async def test_all_edits_are_read_even_if_one_run_has_more_than_fit_in_a_page(system: System, count: int, size: int) -> None:
     client, bodies = system.client, [b"%*d" % (size, k) for k in range(count)]
     await asyncio.gather(*(client.post("s", b"") for _ in bodies))
     for seq, body in enumerate(bodies, 1):
@@ -71,7 +71,7 @@ async def test_on_change_is_called_on_subscribing_and_after_an_edit(system: Syst
 
 
 @in_system
-async def test_a_token_edits_only_its_own_messages_and_has_only_its_own_positions(system: System) -> None:
+async def test_a_token_can_edit_only_its_own_messages_and_use_only_its_own_read_positions(system: System) -> None:
     await system.client.send("s", b"of alice")
     await system.client.read("s", 0)
     token = new_token(TOKEN, Rights("eve", read=["*"], write=["*"]))
@@ -90,7 +90,7 @@ async def test_a_token_edits_only_its_own_messages_and_has_only_its_own_position
 
 
 @in_system
-async def test_unread_is_the_head_minus_a_position_that_never_decreases(system: System) -> None:
+async def test_unread_count_is_the_last_seq_minus_a_read_position_that_never_decreases(system: System) -> None:
     client = system.client
     await asyncio.gather(*(client.post("s", b"") for _ in range(5)))
     for junk in (b"\xff", b"[1]", b'{"": 1, "x": "y", "z": true}'):
@@ -103,7 +103,7 @@ async def test_unread_is_the_head_minus_a_position_that_never_decreases(system: 
 
 
 @in_system
-async def test_compacting_positions_under_three_writers_loses_and_resurrects_none(system: System) -> None:
+async def test_compacting_read_positions_under_three_clients_neither_loses_nor_revives_any(system: System) -> None:
     async def change(name: str) -> None:
         async with system.new_client(Limits(positions_messages_max=8, positions_message_sessions_max=10)) as client:
             for k in range(40):

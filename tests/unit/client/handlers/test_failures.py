@@ -89,7 +89,7 @@ async def test_steps_run_once_during_a_deploy_and_other_sessions_do_not_wait(
 
 
 @in_system
-async def test_deploys_that_cut_a_long_step_short_are_not_deaths(system: System) -> None:
+async def test_deploys_that_interrupt_a_long_step_do_not_count_as_worker_crashes(system: System) -> None:
     charges: list[str] = []
     await system.client.send("s", b"1000")
     for _ in range(6):
@@ -144,7 +144,7 @@ async def test_retries_outlast_an_outage_and_a_restart_and_show_in_the_status(sy
 
 
 @in_system
-async def test_a_session_parks_after_its_last_attempt_and_a_retry_starts_over(system: System) -> None:
+async def test_a_session_is_parked_after_its_last_attempt_and_a_retry_resets_the_attempts(system: System) -> None:
     attempts = []
     async with system.working(app := app_of(lambda *_: attempts.append(1) or 1 / 0, attempts=5, first_delay_s=0.01)):
         for total in (5, 10):
@@ -234,7 +234,7 @@ async def test_an_attempt_that_times_out_fails_and_shows_where_it_waited(system:
 
 
 @in_system
-async def test_a_message_that_kills_its_workers_is_parked_and_bystanders_are_not(system: System) -> None:
+async def test_a_message_that_kills_its_workers_parks_only_its_own_session(system: System) -> None:
     async def handle(event: Event, ctx: Context) -> None:
         await asyncio.sleep(0.01 if event.body == b"deadly" else 0.02 * (event.session != "s"))
         if event.body == b"deadly":
@@ -312,7 +312,7 @@ async def await_tasks(event: Event, ctx: Context) -> None:
     ],
 )
 @in_system
-async def test_a_mistake_at_run_time_is_reported_once(system: System, caplog: Any, function: Any, warning: str | None) -> None:
+async def test_a_handler_mistake_is_reported_once(system: System, caplog: Any, function: Any, warning: str | None) -> None:
     async with system.working(app := app_of(function)):
         await handled(system, app, b"", b"")
         await asyncio.sleep(3)

@@ -114,7 +114,7 @@ async def test_sessions_with_unusual_names_are_handled_and_listings_omit_commit_
 
 
 @in_system
-async def test_a_late_worker_reads_thousands_of_cold_sessions_in_a_few_requests(system: System) -> None:
+async def test_a_worker_catches_up_on_thousands_of_uncached_sessions_in_a_few_requests(system: System) -> None:
     sessions, reads, read = [f"s{k}" for k in range(2_000)], [], PartitionAccess.read
     app = app_of(lambda event, ctx: ctx.state.update(count=ctx.state.get("count", 0) + 1))
     with pytest.MonkeyPatch.context() as patch:

@@ -126,7 +126,7 @@ async def swallowed(once):
 
 @pytest.mark.parametrize("handler", [by_argument, by_closure, by_mutation, at_once, swallowed])
 @in_loop
-async def test_a_name_that_is_reused_for_other_work_fails_each_attempt(handler):
+async def test_reusing_a_step_name_for_a_different_call_fails_every_attempt(handler):
     disk = Disk()
     for _ in range(2):
         with pytest.raises(UsageError, match="'pay' was already used"):
@@ -134,7 +134,7 @@ async def test_a_name_that_is_reused_for_other_work_fails_each_attempt(handler):
 
 
 @in_loop
-async def test_the_same_work_under_one_name_runs_once():
+async def test_repeating_the_same_call_under_one_step_name_runs_it_once():
     calls = []
 
     async def handler(once):
@@ -150,7 +150,7 @@ async def test_the_same_work_under_one_name_runs_once():
 
 
 @in_loop
-async def test_no_two_crashes_make_a_handler_take_both_branches():
+async def test_handler_takes_only_one_of_two_branches_despite_any_two_crashes():
     async def scenario(*crashes):
         paid, card, mail = Counter(), failing(Declined(code=51)), failing(OSError())
 
@@ -197,7 +197,7 @@ async def test_a_retry_loop_runs_the_step_again_and_replays_the_same_way():
 
 
 @in_loop
-async def test_a_failure_is_not_recorded_unless_it_is_caught_and_another_step_follows():
+async def test_a_step_failure_is_recorded_only_if_it_is_caught_and_another_step_follows():
     first, second, disk = failing(OSError(), OSError(), OSError()), failing(OSError()), Disk()
 
     async def twice(once):

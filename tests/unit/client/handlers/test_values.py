@@ -185,7 +185,7 @@ def test_subclasses_zones_and_init_false_fields_survive_in_declared_fields():
     assert restarted(Dog, dog).visits == 3
 
 
-def test_the_first_release_reads_the_dict_states_that_it_could_store_and_refuses_the_others():
+def test_the_first_release_reads_only_the_dict_states_that_it_could_itself_store():
     state = {"level": Level.HIGH, "counts": Counter("aa"), "pair": (1, 2)}
     packed, following = StateCodec(dict).save(state)
     assert described(msgpack.unpackb(packed, strict_map_key=False)) == described(
@@ -283,7 +283,7 @@ def test_custom_serializers_are_used_only_if_they_lose_nothing():
     assert restarted(Stamped, Stamped(at=datetime(2026, 1, 1, 5))).at.hour == 5
 
 
-def test_stored_data_imports_nothing_and_runs_no_code_of_the_class_that_it_names():
+def test_loading_a_stored_value_imports_nothing_and_runs_no_code_of_its_class():
     calls = []
 
     @dataclass

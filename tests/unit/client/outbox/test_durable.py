@@ -37,7 +37,7 @@ def test_a_conflict_for_a_message_of_a_previous_process_is_reported(caplog: pyte
 
 
 @pytest.mark.guarantee("G10")
-def test_a_renumbered_queue_is_committed_whole_with_the_end_of_its_old_numbering() -> None:
+def test_a_renumbered_queue_is_saved_in_one_commit_that_also_ends_its_old_numbering() -> None:
     limits = Limits(outbox_commit_bytes_max=30, in_flight_messages_max=1)
     commits: list[OutboxCommit] = []
     ids = itertools.count(1)
@@ -285,7 +285,7 @@ def queue_of(messages: int, saved: int) -> SenderQueue:
 
 
 @pytest.mark.guarantee("G10")
-def test_a_given_up_number_is_never_written_before_its_message() -> None:
+def test_a_cancellation_is_never_written_before_the_message_that_it_cancels() -> None:
     outcomes: list[TrilogueError | None] = []
     numbers, queue = GivenUpNumbers(), queue_of(messages=5, saved=1)
     for n in (1, 3, 5):
@@ -313,7 +313,7 @@ def test_a_disk_failure_is_reported_to_all_waiters() -> None:
     assert outcomes == [failure, failure]
 
 
-def test_given_up_rows_are_deleted_when_their_numbers_are_settled() -> None:
+def test_rows_of_abandoned_messages_are_deleted_once_their_outcome_is_known() -> None:
     numbers = GivenUpNumbers()
     numbers.found([("room", "ann", ID, 3), ("room", "ann", ID, 7), ("room", "bob", ID, 1)])
     assert numbers.settled([("room", "ann", ID, 5, 0), ("room", "ann", OTHER, 9, 0)]) == (("room", "ann", ID, 5),)
@@ -321,7 +321,7 @@ def test_given_up_rows_are_deleted_when_their_numbers_are_settled() -> None:
     assert numbers.settled([("room", "ann", ID, 9, 0)]) == ()
 
 
-def test_given_up_numbers_are_adjusted_when_their_queue_is_renumbered() -> None:
+def test_abandoned_message_numbers_are_adjusted_when_their_queue_is_renumbered() -> None:
     outcomes: list[TrilogueError | None] = []
     numbers, queue = GivenUpNumbers(), queue_of(messages=3, saved=0)
     queue.first_n = 5

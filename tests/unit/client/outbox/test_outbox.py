@@ -233,7 +233,7 @@ def test_a_permanently_refused_message_is_never_resubmitted() -> None:
 
 
 @pytest.mark.guarantee("G8")
-def test_a_given_up_message_that_turns_out_to_be_stored_is_acked() -> None:
+def test_an_abandoned_message_that_turns_out_to_be_stored_is_acked() -> None:
     bench = OutboxHarness()
     callers = bench.post(b"one")
     bench.submitted()
@@ -255,7 +255,7 @@ def test_a_refused_sender_name_stops_only_that_senders_queue() -> None:
     assert isinstance(bench.queue.stopped, InvalidSender)
 
 
-def test_a_server_that_expects_an_acked_number_is_proof_of_loss() -> None:
+def test_a_server_that_expects_an_already_acked_n_is_reported_as_data_loss() -> None:
     bench = OutboxHarness()
     callers = bench.post(b"1", b"2", b"3")
     bench.submitted()

@@ -20,7 +20,7 @@ def sizes(actor):
 
 
 @in_loop
-async def test_callers_that_start_at_different_times_end_up_in_one_submission():
+async def test_callers_that_start_at_different_times_are_batched_into_one_submission():
     async with system() as (client, actor):
         await client.send("warm-up", b"")
 
@@ -46,7 +46,7 @@ async def test_a_program_that_posts_in_every_iteration_of_the_loop_gets_large_ba
 
 
 @in_loop
-async def test_a_submission_without_a_response_delays_a_send_by_the_linger_at_most():
+async def test_an_unanswered_submission_delays_the_next_send_only_by_the_linger_time():
     async with system() as (client, actor):
         await client.send("room", b"")
         actor.holding = True
@@ -61,7 +61,7 @@ async def test_a_submission_without_a_response_delays_a_send_by_the_linger_at_mo
         assert [(await first).seq, (await second).seq] == [2, 1]
 
 
-def test_the_delay_has_a_bound_even_while_messages_keep_coming():
+def test_the_batching_delay_is_bounded_even_while_messages_keep_coming():
     timers = []
     pacer = Pacer(1.0, 10.0, timers.append)
     pacer.submitted(100.0)
@@ -71,7 +71,7 @@ def test_the_delay_has_a_bound_even_while_messages_keep_coming():
     assert timers == [110.0]
 
 
-def test_only_a_full_frame_is_due_while_another_is_in_flight():
+def test_only_a_full_frame_is_written_while_another_frame_is_in_flight():
     sequencer, sender = Sequencer(0, 1, DEFAULT_LIMITS), f"ann/{0:032x}"
     assert not sequencer.is_frame_due(0)
     [look_up] = sequencer.submit("client", [["room", sender, 1, [0], [b"small"]]], 1)

@@ -96,7 +96,7 @@ async def test_heads_of_many_sessions_are_requested_in_chunks() -> None:
 
 
 @in_loop
-async def test_a_head_below_an_acked_seq_is_requested_again() -> None:
+async def test_a_last_seq_below_an_already_acked_seq_is_requested_again() -> None:
     async with system(5) as (client, actor):
         assert (await client.send("room", b"6")).seq == 6
         behind = [4, 5]

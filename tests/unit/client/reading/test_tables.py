@@ -291,7 +291,7 @@ def test_every_requested_message_is_returned_once_in_order_for_any_page_size(
     assert read_all(plan, store, ahead, page_runs, gone) == wanted
 
 
-def test_trimmed_messages_raise_unless_the_plan_skips_them() -> None:
+def test_trimmed_messages_raise_unless_the_planner_is_set_to_skip_them() -> None:
     runs = runs_from("s", [3, 3, 3])
     strict, lenient = ReadPlanner(10_000, sessions_max=10), ReadPlanner(10_000, sessions_max=10, passes_over_gone=True)
     for plan in (strict, lenient):
@@ -316,7 +316,7 @@ def test_runs_after_a_gap_are_discarded_and_requested_again() -> None:
     assert plan.match(again, RecordsPage([second, third], 100, None)) == ([second, third], [])
 
 
-def test_a_page_without_its_first_run_is_distinguished_from_an_empty_window() -> None:
+def test_a_page_missing_its_first_run_is_distinguished_from_a_valid_empty_page() -> None:
     whole, part = [Window(HistoryRange("s", 4, 9, True), 9)], [Window(HistoryRange("s", 4, 9, False), 9)]
     first, second = runs_from("s", [3, 6])
     assert page_problem(whole, RecordsPage([second], 1, None)) is None

@@ -198,7 +198,7 @@ async def test_a_subscription_raises_below_the_first_available_seq_and_is_comple
 
 
 @in_loop
-async def test_history_trimmed_is_raised_by_the_iteration_and_not_by_async_with() -> None:
+async def test_history_trimmed_error_is_raised_by_iteration_and_not_by_async_with() -> None:
     async with system({ROOM: 9}, {ROOM: 5}) as (client, actors, _), client.subscribe(ROOM) as messages:
         await until(lambda: not owner(actors, ROOM).subscriptions, "the end there")
         for _ in range(2):
@@ -208,7 +208,7 @@ async def test_history_trimmed_is_raised_by_the_iteration_and_not_by_async_with(
 
 @in_loop
 @pytest.mark.guarantee("G7")
-async def test_a_slow_reader_gets_its_buffered_messages_before_history_trimmed() -> None:
+async def test_a_slow_reader_gets_its_buffered_messages_before_the_history_trimmed_error() -> None:
     async with system({ROOM: 20_000}) as (client, _, cluster), client.subscribe(ROOM) as messages:
         first = await anext(messages)
         cluster.trimmed[ROOM] = 19_000
@@ -251,7 +251,7 @@ async def test_a_delivery_gap_that_was_trimmed_raises_history_trimmed() -> None:
 
 @in_loop
 @pytest.mark.guarantee("G7")
-async def test_history_trimmed_names_the_right_session_and_ends_a_multi_session_subscription() -> None:
+async def test_history_trimmed_error_names_its_session_and_ends_a_multi_session_subscription() -> None:
     """G8: this holds even while other sessions keep receiving messages."""
     async with system({ROOM: 9, ELSEWHERE: 5}, {ROOM: 5}) as (client, actors, cluster):
         cursors = {ROOM: 9, ELSEWHERE: 0}
@@ -317,7 +317,7 @@ async def test_a_permanent_error_while_fetching_a_gap_reaches_the_reader() -> No
 
 
 @in_loop
-async def test_a_cursor_in_the_trimmed_range_raises_until_the_error_is_confirmed(tmp_path: Path) -> None:
+async def test_a_cursor_at_trimmed_messages_raises_until_the_reader_confirms_the_error(tmp_path: Path) -> None:
     """G7, G8: a cursor skips trimmed messages only after the reader acknowledges the gap."""
     async with system({ROOM: 9}, outbox=tmp_path / "bob.db") as (client, _, _):
         async with client.subscribe(ROOM, cursor="ui") as messages:
@@ -360,7 +360,7 @@ async def test_sync_reports_all_trimmed_sessions_at_the_end_and_a_second_call_co
 
 @in_loop
 @pytest.mark.guarantee("G7")
-async def test_sync_falls_back_to_pages_after_a_trimmed_session() -> None:
+async def test_sync_falls_back_to_history_requests_after_a_trimmed_session() -> None:
     rooms = {ROOM: 9} | {f"room-{k}": 500 for k in range(40)}
     async with system(rooms, {ROOM: 4}) as (client, actors, cluster):
         at = dict.fromkeys(rooms, 0)

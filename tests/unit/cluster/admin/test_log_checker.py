@@ -139,14 +139,14 @@ def test_a_wrong_prev_crc_breaks_the_chain() -> None:
     assert kinds(judged(bad, bad)) == ["chain", "chain"]
 
 
-def test_a_stale_frame_of_another_history_breaks_the_chain() -> None:
+def test_a_stale_frame_from_a_diverged_log_breaks_the_crc_chain() -> None:
     good, other = chain(RIGHT), chain([[run(1, 1, 3)], [run(1, 4, 2, BOB), run(4, 6, 1, ALICE)], [run(5, 7)]])
     found = kinds(judged([*good[:2], other[2], *good[3:]]))
     assert "chain" in found
 
 
 @pytest.mark.parametrize("change", [{"partition": PARTITION + 1}, {"log_id": LOG + 1}, {"index": 9}])
-def test_a_frame_that_belongs_elsewhere_is_misplaced(change: dict[str, Any]) -> None:
+def test_a_frame_that_belongs_elsewhere_is_reported_as_misplaced(change: dict[str, Any]) -> None:
     assert kinds(judged(chain(RIGHT, **change))) == ["misplaced"]
 
 
@@ -236,7 +236,7 @@ def alias(n: int, seq: int, at_us: int = 1, body: bytes = b"x") -> list[Any]:
 
 
 @pytest.mark.guarantee("G5")
-def test_a_key_expired_by_a_wrong_clock_may_be_honoured_again_after_the_jump_is_recorded() -> None:
+def test_key_expired_by_a_wrong_clock_may_deduplicate_again_once_the_jump_is_logged() -> None:
     year_us = 365 * DAY_US
     jumps = [JUMPS, [[2, year_us]], year_us]
     records = [keyed(1, 1, "k"), keyed(2, 2, "l", year_us), jumps, alias(3, 1, year_us + 1), keyed(4, 3, "m", year_us + 1)]
@@ -273,7 +273,7 @@ def test_an_invalid_key_or_alias_is_reported(kind: str, records: list[Any]) -> N
     ("behind", "found"), [([TRIM, SESSION, 4, 9], []), ([TRIM, SESSION, 3, 9], ["gone"]), ([FLOOR, 1, 9], [])]
 )
 @pytest.mark.guarantee("G8")
-def test_the_trim_for_deleted_messages_may_come_after_the_checked_frames(behind: list[Any], found: list[str]) -> None:
+def test_trim_record_for_compacted_messages_is_also_found_after_the_checked_frames(behind: list[Any], found: list[str]) -> None:
     gone = [GONE, SESSION, ALICE, 1, 1, 1, 3, []]
     checked_frame, *more = chain([[gone], [run(4, 4)], [behind, run(9, 9)]])
     findings = Findings()

@@ -65,7 +65,7 @@ def test_the_longest_log_of_the_highest_epoch_wins_and_shorter_logs_are_left_out
 
 
 @pytest.mark.guarantee("G8")
-def test_frames_that_the_chosen_log_lacks_are_in_doubt() -> None:
+def test_frames_missing_from_the_chosen_log_are_reported_as_possibly_committed() -> None:
     found = decide(holding(A, (1, 5), (4, 6)), holding(B, (1, 5), (5, 6), (5, 7)))
     assert (found.source, found.last) == ("store-2", 7)
     (doubt,) = found.doubts
@@ -73,7 +73,7 @@ def test_frames_that_the_chosen_log_lacks_are_in_doubt() -> None:
 
 
 @pytest.mark.guarantee("G2")
-def test_a_frame_that_conflicts_with_a_committed_one_is_not_in_doubt() -> None:
+def test_a_frame_that_conflicts_with_a_committed_frame_is_not_reported_as_in_doubt() -> None:
     found = decide(holding(A, (1, 5), (4, 6), committed=5), holding(B, (5, 6), (5, 7), committed=6))
     assert (found.source, found.doubts) == ("store-2", ())
 
@@ -93,7 +93,7 @@ def test_a_committed_frame_with_two_versions_or_none_is_a_conflict(tail: list[tu
     assert "frame 6 is known to be committed" in decide(one, other).conflict
 
 
-def test_a_store_with_an_uncertain_tail_is_chosen_only_as_a_last_resort() -> None:
+def test_a_store_that_may_have_lost_its_last_frames_is_chosen_only_as_a_last_resort() -> None:
     unsure = holding(A, (1, 5), (1, 6), certain=False)
     found = decide(unsure, holding(B, (1, 5)))
     assert found.source == "store-2"
@@ -111,13 +111,13 @@ def test_older_frames_come_from_a_store_whose_chain_leads_to_the_newer_ones() ->
 
 
 @pytest.mark.guarantee("G2")
-def test_replicas_with_different_bases_share_the_last_range_from_the_highest_base() -> None:
+def test_last_frame_range_starts_at_the_first_frame_that_all_its_replicas_hold() -> None:
     found = decide(holding(A, (2, 12), committed=12), holding(B, (2, 12), base=8, committed=12), min_copies=2)
     assert found.ranges == (Range(1, (A,)), Range(8, (A, B)))
 
 
 @pytest.mark.guarantee("G8")
-def test_frames_that_no_store_has_become_a_range_with_only_a_vacancy() -> None:
+def test_frames_that_no_store_has_get_a_range_with_only_a_placeholder_replica() -> None:
     late = holding(A, (2, 11), base=11)
     other = holding(B, (3, 9))  # It lacks frame 10, so its chain does not reach frame 11.
     found = decide(late, other)
@@ -133,7 +133,7 @@ def test_a_diverging_chain_is_not_used_for_the_older_frames() -> None:
 
 
 @pytest.mark.guarantee("G1")
-def test_a_range_with_fewer_than_min_copies_gets_a_vacancy() -> None:
+def test_a_frame_range_with_fewer_than_min_copies_gets_a_placeholder_replica() -> None:
     found = decide(holding(A, (1, 5)), min_copies=2)
     assert found.ranges == (Range(1, (A, NONE)),)
     assert is_vacant(found.ranges[-1].members[1])
@@ -146,7 +146,7 @@ def test_an_empty_partition_resumes_empty() -> None:
 
 
 @pytest.mark.guarantee("G8")
-def test_the_smallest_ensemble_does_not_count_vacancies() -> None:
+def test_the_smallest_ensemble_size_excludes_placeholder_replicas() -> None:
     assert least_ensemble(3, []) == 3
     assert least_ensemble(3, [Range(1, (A, B))]) == 2
     assert least_ensemble(3, [Range(1, (A, NONE)), Range(1, (A, B, C))]) == 1
@@ -184,7 +184,7 @@ def test_a_compacted_frame_gives_a_rescue_the_same_header_as_the_original() -> N
         ),
     ],
 )
-def test_rescue_is_refused_unless_a_current_supervisor_has_also_lost_the_store(
+def test_rescue_is_refused_unless_an_up_to_date_supervisor_also_cannot_reach_the_store(
     supervisor: dict[str, Any], printed: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The command may be partitioned from a store that others can reach, and this machine's list of stores may be stale."""

@@ -199,7 +199,7 @@ def test_an_interrupted_command_reports_the_interruption_without_a_traceback(
     assert capsys.readouterr().err.splitlines()[-1] == "trilogue: interrupted while querying the actors' status"
 
 
-def test_a_bugs_traceback_bypasses_rays_excepthook(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_traceback_of_a_bug_bypasses_the_ray_excepthook(monkeypatch: pytest.MonkeyPatch) -> None:
     def broken(*_: object) -> None:
         raise ImportError("a package is missing")
 

@@ -212,5 +212,5 @@ def test_two_supervisors_run_on_different_machines_if_possible() -> None:
         ("ab", "abc", "a", ["supervisor"]), ("ab", "abc", "ab", ["supervisor-2"]),
     ],
 )  # fmt: skip
-def test_both_supervisors_pick_the_same_single_supervisor_to_move(at: str, homes: str, drained: str, moves: list[str]) -> None:
+def test_both_supervisors_agree_on_which_of_them_must_move(at: str, homes: str, drained: str, moves: list[str]) -> None:
     assert misplaced_supervisor({"supervisor": at[0], "supervisor-2": at[1]}, homes, drained) == moves

@@ -123,7 +123,7 @@ def test_listen_address_is_a_host_with_an_optional_port(listen: str, expected: t
     assert split_listen(listen) == expected
 
 
-def test_data_is_created_once_and_keeps_its_settings(tmp_path: Path) -> None:
+def test_data_directory_is_created_once_and_keeps_its_settings(tmp_path: Path) -> None:
     record, token = open_data(settings_of(data=tmp_path / "data", partitions=8))
     assert (record.partitions, record.copies, record.stores, record.min_copies, record.spare_sessions) == (8, 3, 4, 3, 1)
     assert 0 < record.log_id < 2**63
@@ -139,7 +139,7 @@ def test_default_partition_count_grows_with_the_cluster_up_to_a_limit(machines: 
     assert partitions_for(machines, cores) == partitions
 
 
-def test_only_new_data_is_sized_for_the_usable_machines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cluster_size_sets_partitions_only_for_new_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     nodes = [RayNode(f"n{k}", f"10.0.0.{k // 2}", frozenset(["disk=ssd"] * (k < 8)), cpus=4) for k in range(20)]
     monkeypatch.setattr(starting, "living_nodes", lambda: nodes)
 
@@ -210,7 +210,7 @@ def test_changed_settings_are_saved_only_after_the_start_checks_pass(tmp_path: P
 
 
 @pytest.mark.guarantee("G11")
-def test_new_data_gets_enough_stores_per_node_to_survive_the_loss_of_any_node(tmp_path: Path) -> None:
+def test_new_system_gets_enough_stores_per_node_to_survive_the_loss_of_any_node(tmp_path: Path) -> None:
     assert start(settings_of(data=tmp_path / "one"), nodes=1).stores == 4
     assert start(settings_of(data=tmp_path / "two"), nodes=2).stores == 4, "a spare one: a lost node can take a majority along"
     assert start(settings_of(data=tmp_path / "three"), nodes=3).stores == 6
@@ -313,7 +313,7 @@ def test_unusable_cluster_file_is_left_unchanged(tmp_path: Path, content: str) -
         {"urls": [None, "", ""]}, {"urls": None}, {"places": {}}, {"places": 7},
     ],
 )  # fmt: skip
-def test_damaged_record_is_refused(tmp_path: Path, damage: dict[str, Any]) -> None:
+def test_damaged_cluster_record_is_refused(tmp_path: Path, damage: dict[str, Any]) -> None:
     start(settings_of(data=tmp_path, stores=3))
     path = tmp_path / "cluster.json"
     path.write_text(json.dumps(json.loads(path.read_bytes()) | damage))
@@ -321,7 +321,7 @@ def test_damaged_record_is_refused(tmp_path: Path, damage: dict[str, Any]) -> No
         read_record(tmp_path)
 
 
-def test_record_from_an_old_backup_must_not_send_stores_to_empty_directories(tmp_path: Path) -> None:
+def test_cluster_record_with_more_store_locations_than_stores_is_refused_as_damaged(tmp_path: Path) -> None:
     """G2: the record's `places` list more stores than the record itself."""
     record = start(settings_of(data=tmp_path, stores=4))
     write_record(tmp_path, record._replace(stores=3, first_stores=3))

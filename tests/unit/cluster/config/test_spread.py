@@ -27,19 +27,19 @@ def start(data: Path, nodes: list[RayNode], **options) -> ClusterRecord:
     return record
 
 
-def test_no_spread_keeps_all_stores_on_this_machine(tmp_path: Path) -> None:
+def test_spread_false_keeps_all_stores_on_this_machine(tmp_path: Path) -> None:
     assert [*start(tmp_path, NODES, spread=False).places.hosts.values()] == [HERE.host] * 4
     record = start(tmp_path, NODES, spread=False, stores=5)
     assert [*record.places.hosts.values()] == [HERE.host] * 5
 
 
-def test_no_spread_adds_no_stores_on_other_machines_later(tmp_path: Path) -> None:
+def test_spread_false_adds_no_stores_on_other_machines_later(tmp_path: Path) -> None:
     record, growth = start(tmp_path, NODES, spread=False), Growth(DEFAULT_LIMITS)
     for now_ms in (0, 3_600_000):
         assert growth.update(record, [node.host for node in NODES], now_ms) == record
 
 
-def test_spread_uses_every_machine_and_no_spread_moves_nothing_back(tmp_path: Path) -> None:
+def test_spread_true_uses_every_machine_and_turning_it_off_moves_no_stores_back(tmp_path: Path) -> None:
     hosts = start(tmp_path, NODES, spread=True).places.hosts
     assert set(hosts.values()) == {node.host for node in NODES}
     assert start(tmp_path, NODES, spread=False).places.hosts == hosts

@@ -103,7 +103,7 @@ def test_cold_start_assigns_each_partition_to_the_same_numbered_actor_once_all_h
     assert harness.passes(TAKE_MS // 2) == []
 
 
-def test_missing_actor_is_awaited_only_briefly_and_then_a_spare_serves_instead() -> None:
+def test_spare_takes_the_partition_of_a_missing_actor_after_a_short_wait() -> None:
     """G11."""
     harness = AssignmentHarness(3)
     assert harness.all_spare(["session-0", "session-2", "session-3"]) == []
@@ -117,12 +117,12 @@ def test_missing_actor_is_awaited_only_briefly_and_then_a_spare_serves_instead()
     assert harness.machine.spares() == ["session-1"]
 
 
-def test_no_order_is_issued_before_any_actor_has_responded() -> None:
+def test_no_takeover_is_ordered_before_any_actor_has_responded() -> None:
     harness = AssignmentHarness()
     assert harness.passes(3 * GRACE_MS) == []
 
 
-def test_restarted_supervisor_learns_the_owners_before_issuing_orders() -> None:
+def test_restarted_supervisor_learns_the_owners_before_ordering_takeovers() -> None:
     """G9: an owner keeps its partition even if it is the last to respond."""
     harness = AssignmentHarness(2)
     for store in STORES:
@@ -159,7 +159,7 @@ def test_takeover_ordered_by_a_previous_supervisor_is_not_interrupted() -> None:
 # ---------------------------------------------------------------------- replacing
 
 
-def test_disconnected_owner_is_replaced_at_once_by_an_order_with_its_epoch() -> None:
+def test_disconnected_owner_is_replaced_at_once_by_a_takeover_that_names_its_epoch() -> None:
     """G11: the order is issued in the same step, without waiting for a tick."""
     harness = AssignmentHarness(2).started()
     harness.passes(5_000)
@@ -223,7 +223,7 @@ def test_owner_with_the_higher_epoch_wins_and_the_lower_is_never_restored() -> N
     assert harness.machine.serving()[0].owner == ""
 
 
-def test_disconnected_or_unresponsive_spare_gets_no_order_until_it_returns() -> None:
+def test_no_takeover_is_assigned_to_a_disconnected_or_unresponsive_spare() -> None:
     harness = AssignmentHarness(1, spares=2).started()
     harness.lost("session-1")
     del harness.pinging["session-2"]
@@ -262,14 +262,14 @@ def test_supervisor_pause_does_not_count_towards_heartbeat_timeouts() -> None:
 # ---------------------------------------------------------------------- failed orders
 
 
-def test_refused_order_goes_to_another_spare_at_once_and_the_stores_are_queried() -> None:
+def test_refused_takeover_goes_to_another_spare_at_once_and_the_stores_are_queried() -> None:
     """G11."""
     harness = AssignmentHarness(1, spares=2).started()
     (order,) = harness.lost("session-0")
     assert harness.refuses(order) == [QueryEpochsEffect(), OrderTakeoverEffect("session-2", 0, 1)]
 
 
-def test_sole_spare_that_refuses_is_ordered_again_after_a_delay() -> None:
+def test_only_spare_is_asked_again_after_a_delay_if_it_refuses_a_takeover() -> None:
     """G11: the spare may have refused because the stores had only just heard from the old writer."""
     harness = AssignmentHarness(1).started()
     (order,) = harness.lost("session-0")
@@ -279,7 +279,7 @@ def test_sole_spare_that_refuses_is_ordered_again_after_a_delay() -> None:
     assert harness.passes(STEP_MS) == [order]
 
 
-def test_spare_that_starts_and_gives_up_between_two_pings_is_ordered_again_soon() -> None:
+def test_takeover_that_starts_and_fails_between_two_pings_is_retried_soon() -> None:
     """G11: the first takeover fails because the stores still hear from the old writer, but a later one can succeed."""
     harness = AssignmentHarness(1).started()
     (order,) = harness.lost("session-0")
@@ -287,7 +287,7 @@ def test_spare_that_starts_and_gives_up_between_two_pings_is_ordered_again_soon(
     assert harness.passes(2 * STEP_MS + AGAIN_MS) == [order]
 
 
-def test_higher_epoch_reported_by_a_store_is_used_in_the_order() -> None:
+def test_higher_epoch_reported_by_a_store_is_used_in_the_takeover_order() -> None:
     harness = AssignmentHarness(1).started()
     harness.store_reports("store-1", {0: 9, 7: 1})
     assert harness.passes(STEP_MS) == []
@@ -297,7 +297,7 @@ def test_higher_epoch_reported_by_a_store_is_used_in_the_order() -> None:
     assert harness.machine.serving()[0].epoch == 9
 
 
-def test_order_is_withdrawn_from_a_spare_that_does_not_take_over_in_time() -> None:
+def test_takeover_order_is_withdrawn_from_a_spare_that_does_not_finish_in_time() -> None:
     """G11: this holds whether the spare reports nothing or keeps reporting that it is trying."""
     harness = AssignmentHarness(1, spares=2).started()
     assert harness.lost("session-0") == [OrderTakeoverEffect("session-1", 0, 1)]
@@ -309,7 +309,7 @@ def test_order_is_withdrawn_from_a_spare_that_does_not_take_over_in_time() -> No
     assert harness.machine.serving()[0].owner == "session-2"
 
 
-def test_another_spare_is_ordered_if_the_first_disconnects_hangs_or_gives_up() -> None:
+def test_takeover_goes_to_another_spare_if_the_first_disconnects_hangs_or_gives_up() -> None:
     """G11."""
     harness = AssignmentHarness(1, spares=4).started()
     assert harness.lost("session-0") == [OrderTakeoverEffect("session-1", 0, 1)]
@@ -320,7 +320,7 @@ def test_another_spare_is_ordered_if_the_first_disconnects_hangs_or_gives_up() -
     assert harness.passes(SILENT_MS) == [OrderTakeoverEffect("session-4", 0, 1)]
 
 
-def test_report_sent_before_the_order_arrived_does_not_cancel_the_order() -> None:
+def test_status_report_sent_before_a_takeover_order_arrived_does_not_cancel_it() -> None:
     harness = AssignmentHarness(1, spares=2).started()
     assert harness.lost("session-0") == [OrderTakeoverEffect("session-1", 0, 1)]
     assert harness.reports("session-1") == []
@@ -432,7 +432,7 @@ def ends(effects: list[Effect]) -> list[str]:
 
 
 @pytest.mark.guarantee("G11")
-def test_leaving_spares_stop_at_once_and_leaving_owners_one_by_one_while_a_spare_exists() -> None:
+def test_draining_stops_spares_at_once_and_owners_one_by_one_while_a_spare_exists() -> None:
     harness = AssignmentHarness(2, spares=2).started()
     machine, wanted = harness.machine, tuple(harness.sessions)
     assert ends(

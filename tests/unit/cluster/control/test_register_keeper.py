@@ -95,7 +95,7 @@ def test_two_unresponsive_voters_do_not_count_as_lost_before_the_timeout() -> No
     assert not one.health.lost
 
 
-def test_single_voter_set_grows_to_three_as_stores_are_added() -> None:
+def test_voter_set_grows_from_one_to_three_voters_as_stores_are_added() -> None:
     one = watch()
     alone = VoterSet(1 << 20, {"store-3": IDS["store-3"]})
     assert one.update(alone, {"store-3": IDS["store-3"]}, STEP_MS) is None

@@ -201,7 +201,7 @@ def test_partition_is_assigned_once_all_actors_are_up_and_goes_to_the_spare_when
     in_world(test)
 
 
-def test_unresponsive_owner_is_replaced_and_a_spare_that_refuses_is_ordered_again() -> None:
+def test_unresponsive_owner_is_replaced_and_a_refused_takeover_is_ordered_again() -> None:
     """G11: the owner's connections stay open, like those of a paused process."""
 
     async def test(world: World, supervisor: Supervisor) -> None:
@@ -254,7 +254,7 @@ def test_actor_creation_failure_is_reported_in_one_line_and_retried() -> None:
     in_world(test)
 
 
-def test_where_request_is_forwarded_to_a_store_and_the_supervisor_keeps_no_messages() -> None:
+def test_route_lookup_is_forwarded_to_a_store_and_the_supervisor_keeps_no_messages() -> None:
     async def test(world: World, supervisor: Supervisor) -> None:
         await until(all_connected, supervisor)
         async with connection_to(await supervisor.ready(), TOKEN) as connection:
@@ -270,7 +270,7 @@ def test_where_request_is_forwarded_to_a_store_and_the_supervisor_keeps_no_messa
     in_world(test)
 
 
-def test_without_a_store_the_where_response_lists_other_addresses_and_no_writer() -> None:
+def test_route_lookup_without_a_store_lists_other_addresses_and_no_writer() -> None:
     async def test(world: World, supervisor: Supervisor) -> None:
         await until(served_by("session-0"), supervisor)
         world.fails = True
@@ -342,7 +342,7 @@ def test_changing_a_running_system_notifies_its_session_actors() -> None:
     in_world(test)
 
 
-def test_restarted_supervisor_loads_the_changed_record_before_creating_actors() -> None:
+def test_restarted_supervisor_loads_the_changed_cluster_record_before_creating_actors() -> None:
     async def test(world: World, _: Supervisor) -> None:
         world.written = replace(world.written, record=world.written.record._replace(stores=3, changes=7))
         again = Supervisor(desired(), world, world)

@@ -391,7 +391,7 @@ def runs() -> Iterator[Run]:
         yield Run(RUN, session, f"ann/{'0' * 32}", 1, first, 1, [1] * count, [b""] * count)
 
 
-def test_ranges_split_at_session_boundaries_and_trimmed_gaps() -> None:
+def test_exported_seq_ranges_split_at_session_boundaries_and_trimmed_gaps() -> None:
     ranges = Ranges()
     for run in runs():
         ranges.take([run])
@@ -644,7 +644,7 @@ def test_invalid_destinations_and_manifests_are_refused_in_one_line(tmp_path: Pa
 
 
 @in_loop
-async def test_messages_skipped_by_after_are_a_note_but_gaps_between_files_are_a_problem(tmp_path: Path) -> None:
+async def test_messages_skipped_by_the_after_option_are_noted_and_gaps_between_files_fail(tmp_path: Path) -> None:
     async with system({"a": 30, "b": 5}) as (known, actor):
         await export(known, str(tmp_path), ExportSelection([], None, 20), silent)
         await export(known, str(tmp_path), EVERYTHING, silent)

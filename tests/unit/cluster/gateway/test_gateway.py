@@ -141,7 +141,7 @@ async def test_session_written_by_python_is_visible_and_refuses_python_sends_whi
 
 
 @in_system
-async def test_number_skipped_by_a_new_epoch_is_refused_on_the_native_port_without_crashing_an_actor(system: System) -> None:
+async def test_n_skipped_by_a_new_producer_epoch_is_refused_on_the_native_port_without_a_crash(system: System) -> None:
     async with serving(system) as http:
         await http("POST", "stream/s", 1, **producer(0, epoch=3))
     [message] = await system.client.history("s")
@@ -192,7 +192,7 @@ async def test_bodies_above_one_mib_are_refused_until_the_writer_and_its_stores_
 
 
 @in_system
-async def test_no_refusal_makes_an_official_producer_retry_at_once(system: System) -> None:
+async def test_no_refusal_triggers_an_immediate_retry_in_the_official_producer_clients(system: System) -> None:
     """The official producers retry after any 403, and after a 409 whose Producer-Expected-Seq (default 0) is below theirs."""
     ann, clock = bearer("ann", trim=["*"]), asyncio.get_running_loop().time
     async with serving(system, has_key=True) as http:
@@ -408,7 +408,7 @@ async def test_extra_readers_queue_within_a_bound_and_do_not_block_writes(system
 
 
 @in_system
-async def test_without_a_key_no_other_machine_and_no_other_web_page_is_served(system: System) -> None:
+async def test_without_a_jwt_key_remote_hosts_proxies_and_unlisted_origins_are_refused(system: System) -> None:
     proxied = [{name: "192.0.2.7"} for name in ("forwarded", "via", "x_real_ip", "x_forwarded_for", "x_forwarded_host")]
     async with serving(system, origins=["https://friend.example"]) as http:
         for stranger in ({"peer": "10.0.0.1"}, {"host": "evil.example:4437"}, {"origin": "https://evil.example"}, *proxied):

@@ -93,7 +93,7 @@ def test_without_a_configured_audience_a_token_with_aud_is_accepted_only_from_a_
 
 
 @pytest.mark.parametrize(("leeway_s", "wanted"), [(None, [1, 0, 0, 0]), (0, [0, 0, 0, 0]), (200, [1, 1, 1, 0])])
-def test_clock_leeway(tmp_path: Path, leeway_s: float | None, wanted: list[int]) -> None:
+def test_jwt_clock_leeway(tmp_path: Path, leeway_s: float | None, wanted: list[int]) -> None:
     members, now_s = members_with(tmp_path / "key", SECRET, leeway_s=leeway_s), time.time()
     tokens = token(nbf=now_s + 50, iat=now_s + 50), token(nbf=now_s + 150), token(exp=now_s - 20), token(exp=now_s - 250)
     assert [accepts(members, one) for one in tokens] == wanted

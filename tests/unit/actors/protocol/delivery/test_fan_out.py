@@ -220,7 +220,7 @@ def test_readers_of_other_sessions_get_nothing() -> None:
     assert (readers.machine.follows("s"), readers.machine.follows("t")) == (True, False)
 
 
-def test_ended_subscription_is_removed_with_its_pending_page() -> None:
+def test_ended_subscription_is_removed_with_its_pending_page_read() -> None:
     readers = Readers()
     readers.commit(3)
     readers.subscribe(1, 0, 10)
@@ -232,7 +232,7 @@ def test_ended_subscription_is_removed_with_its_pending_page() -> None:
     assert (readers.machine.has("c", 1), readers.machine.count("c"), readers.machine.count()) == (False, 0, 0)
 
 
-def test_page_of_an_ended_subscription_is_not_given_to_a_new_one_with_the_same_number() -> None:
+def test_page_read_for_an_ended_subscription_is_not_sent_to_one_that_reuses_its_number() -> None:
     readers = Readers()
     readers.commit(3)
     readers.subscribe(1, 0, 10)
@@ -345,7 +345,7 @@ def test_sessions_can_be_added_to_an_existing_subscription() -> None:
     assert (readers.machine.empty, readers.machine.follows("t")) == (True, False)
 
 
-def test_blocked_source_is_sent_nothing_and_loses_nothing() -> None:
+def test_blocked_connection_is_sent_nothing_and_loses_no_message() -> None:
     readers = Readers()
     readers.subscribe(1, 0, 100)
     readers.machine.handle(SourceBlockedEvent("c"))

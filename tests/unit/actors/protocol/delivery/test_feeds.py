@@ -51,7 +51,7 @@ def test_unresponsive_worker_loses_ownership_and_is_notified_before_regaining_it
     assert [turns(ask(feeds, "a", now_ms=silent_ms)) for _ in range(2)] == [{"a": FeedOwnership.OFF}, {"a": FeedOwnership.ON}]
 
 
-def test_feed_includes_alarms_but_not_commits() -> None:
+def test_worker_feed_includes_the_timer_index_session_but_not_commit_sessions() -> None:
     feeds = Feeds(0, DEFAULT_LIMITS)
     ask(feeds, "a")
     ask(feeds, "a", 0)

@@ -110,7 +110,7 @@ def partition(request: pytest.FixtureRequest) -> Partition:
 
 
 @pytest.mark.guarantee("G4", "G5")
-def test_repeated_key_is_logged_as_an_alias_and_the_next_number_follows(partition: Partition) -> None:
+def test_repeated_key_is_logged_as_an_alias_record_that_uses_up_its_n(partition: Partition) -> None:
     assert partition.submit(ANN, 1, (b"pay", "k")) == [("s", ANN, 1, 1, 1, False)]
     heard = partition.submit(ANN, 2, (b"pay", "k"), (b"next", None))
     assert heard == [("s", ANN, 2, 1, 1, REPEATED_KEY), ("s", ANN, 3, 1, 2, False)]
@@ -119,7 +119,7 @@ def test_repeated_key_is_logged_as_an_alias_and_the_next_number_follows(partitio
     assert partition.log[1][3:5] == [2, 1]
 
 
-def test_scope_of_a_key_is_its_session(partition: Partition) -> None:
+def test_idempotency_key_is_scoped_to_its_session(partition: Partition) -> None:
     partition.submit(ANN, 1, (b"pay", "k"))
     assert partition.submit(ANN, 1, (b"pay", "k"), session="t") == [("t", ANN, 1, 1, 1, False)]
 
@@ -129,7 +129,7 @@ def test_key_repeated_within_one_run_is_stored_once(partition: Partition) -> Non
     assert [ack[2:] for ack in heard] == [(1, 2, 1, False), (3, 1, 1, REPEATED_KEY), (4, 1, 3, False), (5, 1, 3, REPEATED_KEY)]
 
 
-def test_key_of_an_uncommitted_message_is_honoured_and_its_alias_commits_after_it(partition: Partition) -> None:
+def test_repeat_of_an_uncommitted_key_is_deduplicated_and_commits_after_the_original(partition: Partition) -> None:
     partition.submit(ANN, 1, (b"0", None))
     partition.submit(BOB, 1, (b"0", None))
     for sender_id in (ANN, BOB):
@@ -157,7 +157,7 @@ def test_conflicting_key_is_refused_permanently_and_later_messages_are_out_of_or
 
 
 @pytest.mark.guarantee("G5")
-def test_retry_of_an_alias_gets_the_same_seq_and_a_different_body_is_a_conflict(partition: Partition) -> None:
+def test_retry_of_a_deduplicated_message_gets_the_same_seq_unless_its_body_differs(partition: Partition) -> None:
     partition.submit(ANN, 1, (b"pay", "k"))
     partition.submit(ANN, 2, (b"pay", "k"))
     partition.take_over()
@@ -201,7 +201,7 @@ def test_key_expires_exactly_after_its_lifetime_under_any_writer(partition: Part
     assert partition.submit(ANN, 5, (b"other", "k"))[0].code == Code.CONFLICTING_KEY
 
 
-def test_backward_clock_jump_does_not_extend_a_key(partition: Partition) -> None:
+def test_backward_clock_jump_does_not_extend_the_lifetime_of_a_key(partition: Partition) -> None:
     partition.submit(ANN, 1, (b"pay", "k"))
     partition.now_us += HONOURED_US
     partition.submit(ANN, 2, (b"later", None))
@@ -224,7 +224,7 @@ def test_new_upto_stops_before_the_first_duplicate(keys: list[str | None], at: i
 # ---------------------------------------------------------------------- memory
 
 
-def test_store_is_queried_once_for_a_session_with_few_keys_and_per_new_key_for_one_with_many() -> None:
+def test_key_lookup_runs_once_if_a_session_has_few_keys_and_per_key_if_it_has_many() -> None:
     few, many = Partition(tells_all=True), Partition(tells_all=False)
     for partition in (few, many):
         for n in range(1, 6):

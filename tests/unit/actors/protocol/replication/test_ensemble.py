@@ -58,7 +58,7 @@ def test_replica_that_has_not_connected_yet_is_not_replaced() -> None:
     assert wanted(ABC, up=(A, B, D)) is None
 
 
-def test_full_replica_is_replaced_although_it_is_connected() -> None:
+def test_replica_with_a_full_disk_is_replaced_although_it_is_connected() -> None:
     assert wanted(ABC, up=(A, B, C, D), failed=[C]) == {A, B, D}
 
 
@@ -138,12 +138,12 @@ def test_permanently_replaced_replica_does_not_count_as_unreachable() -> None:
     assert wanted(ABC, up=(A, emptied(B), emptied(C)), failed=[B, C]) == {A, emptied(B), emptied(C)}
 
 
-def test_full_replicas_count_as_reachable() -> None:
+def test_replicas_with_full_disks_count_as_reachable() -> None:
     assert wanted(ABC, up=(A, B, C, D, E), failed=[B, C]) == {A, D, E}
 
 
 @pytest.mark.guarantee("G11")
-def test_ensemble_is_declared_again_after_all_replicas_lost_their_data() -> None:
+def test_new_replica_set_is_chosen_after_all_replicas_lost_their_data() -> None:
     restarted = (damaged(A), damaged(B), damaged(C))
     assert wanted(ABC, up=restarted, failed=ABC) == set(restarted)
 
@@ -203,16 +203,16 @@ def test_partition_waits_if_no_spare_is_available() -> None:
     assert wanted(ABC, up=(A, B), failed=[C]) is None
 
 
-def test_smaller_ensemble_is_declared_if_min_copies_allows_it() -> None:
+def test_replica_set_shrinks_if_min_copies_allows_it() -> None:
     assert wanted(ABC, up=(A, B), failed=[C], options=REDUCED) == {A, B}
 
 
-def test_smaller_ensemble_is_never_below_min_copies() -> None:
+def test_replica_set_never_shrinks_below_min_copies() -> None:
     assert wanted((A, B), up=(A,), failed=[B], options=REDUCED) is None
     assert wanted((A, B), up=(A, D), failed=[B], options=REDUCED) == {A, D}
 
 
-def test_smaller_ensemble_grows_back_as_soon_as_a_store_is_available() -> None:
+def test_reduced_replica_set_grows_back_as_soon_as_a_store_is_available() -> None:
     assert wanted((A, B), up=(A, B), options=REDUCED) is None
     assert wanted((A, B), up=(A, B, C), options=REDUCED) == {A, B, C}
     assert wanted((A, B), up=(A, B, C), slow=[C], options=REDUCED) == {A, B, C}, "a slow copy is better than none"
@@ -326,17 +326,17 @@ def test_ensemble_changes_converge_without_further_events(it: dict[str, Any]) ->
 # ---------------------------------------------------------------------- ranges
 
 
-def test_new_range_is_appended_after_a_last_range_with_committed_frames() -> None:
+def test_new_frame_range_is_appended_if_the_last_range_has_committed_frames() -> None:
     assert with_range((Range(1, ABC),), 11, (A, B, D)) == (Range(1, ABC), Range(11, (A, B, D)))
 
 
-def test_new_range_replaces_a_last_range_that_starts_at_or_after_it() -> None:
+def test_new_frame_range_replaces_a_last_range_that_does_not_start_before_it() -> None:
     ranges = (Range(1, ABC), Range(11, (A, B, D)))
     assert with_range(ranges, 11, (A, B, E)) == (Range(1, ABC), Range(11, (A, B, E)))
     assert with_range((Range(1, ABC),), 1, (A, B, D)) == (Range(1, (A, B, D)),)
 
 
-def test_merged_range_has_the_start_of_the_older_and_the_replicas_of_the_newer() -> None:
+def test_merged_frame_range_has_the_older_start_and_the_newer_replicas() -> None:
     ranges = (Range(1, ABC), Range(11, (A, B, D)), Range(21, (A, D, E)))
     assert merged(ranges) == (Range(1, ABC), Range(11, (A, D, E)))
     assert merged(merged(ranges)) == (Range(1, (A, D, E)),)
@@ -374,5 +374,5 @@ def test_ranges_stay_in_order_through_all_changes_and_merges(steps: list[tuple[i
         ({"a": 5, "b": 4, "c": 4, "d": 4, "e": 6}, ""),
     ],
 )
-def test_laggards_are_the_minority_that_all_other_replicas_wait_for(stored: dict[str, int], who: str) -> None:
+def test_only_a_minority_of_replicas_that_is_behind_all_others_counts_as_lagging(stored: dict[str, int], who: str) -> None:
     assert laggards(stored) == set(who)

@@ -133,7 +133,7 @@ def driver() -> Driver:
 # ---------------------------------------------------------------------- rule 1: commits
 
 
-def test_frame_chains_to_the_previous_frame_and_carries_committed_upto(driver: Driver) -> None:
+def test_frame_has_the_crc_of_the_previous_frame_and_the_commit_index(driver: Driver) -> None:
     first, second = (head(driver.propose()) for _ in range(2))
     assert (first.index, first.epoch, first.prev_crc, first.committed_upto) == (11, EPOCH, LAST_CRC, 10)
     assert (second.index, second.prev_crc, second.committed_upto) == (12, first.header_crc, 10)
@@ -236,7 +236,7 @@ def test_unanswered_compare_and_set_is_never_treated_as_failed() -> None:
     assert driver.log.committed == 10
 
 
-def test_outcome_without_a_compare_and_set_breaks_an_invariant(driver: Driver) -> None:
+def test_compare_and_set_result_without_a_pending_request_breaks_an_invariant(driver: Driver) -> None:
     with pytest.raises(InvariantBroken, match="never asked for"):
         driver.settled()
 
@@ -315,7 +315,7 @@ def test_fence_response_from_a_disconnected_store_is_ignored(driver: Driver) -> 
 # ---------------------------------------------------------------------- rule 3: a bounded window
 
 
-def test_window_is_bounded_and_commits_free_it(driver: Driver) -> None:
+def test_frames_in_flight_are_bounded_and_commits_make_room_for_more(driver: Driver) -> None:
     frames = [driver.propose() for _ in range(LIMITS.frames_in_flight_max)]
     assert not driver.log.has_room
     with pytest.raises(InvariantBroken, match="beyond the window"):
@@ -335,7 +335,7 @@ def test_lost_replica_is_replaced_by_a_spare_that_joins_at_the_first_uncommitted
 
 
 @pytest.mark.parametrize(("spare", "intervals"), [(D, [(1, 3), (6, 7)]), (damaged(D), []), (E, [])])
-def test_join_lists_exactly_the_intervals_that_the_record_credits_to_the_store(
+def test_join_request_lists_the_frames_that_the_partition_record_says_the_store_has(
     spare: Replica, intervals: list[tuple[int, int]]
 ) -> None:
     driver = Driver(ranges=(Range(1, (A, D)), Range(4, (B, C)), Range(6, (C, D)), Range(8, ABC)))
@@ -343,7 +343,7 @@ def test_join_lists_exactly_the_intervals_that_the_record_credits_to_the_store(
     assert driver.lost(C) == [SendJoinEffect(spare.key, 1, 11, LAST_CRC, intervals)]
 
 
-def test_compare_and_set_follows_the_join(driver: Driver) -> None:
+def test_compare_and_set_is_sent_only_after_the_new_store_has_joined(driver: Driver) -> None:
     driver.up(D)
     assert kinds(driver.lost(C)) == ["SendJoinEffect"]
     asked = WriteRecordEffect(VERSION, driver.record._replace(ranges=(Range(1, ABC), Range(11, (A, B, D)))))
@@ -382,7 +382,7 @@ TAKEN = [*TAIL, OWN]
 
 
 @pytest.mark.guarantee("G2")
-def test_store_becomes_a_replica_only_when_it_holds_all_that_an_earlier_epoch_may_have_committed() -> None:
+def test_store_becomes_a_replica_only_after_storing_every_possibly_committed_frame() -> None:
     driver = Driver(tail=TAIL)
     driver.up(D)
     assert driver.lost(C) == [SendJoinEffect(D.key, 1, 11, LAST_CRC, [])]
@@ -399,7 +399,7 @@ def test_frames_that_a_joining_store_already_holds_count_as_confirmed() -> None:
     assert kinds(driver.joined(D, 1, [*HISTORY, *TAKEN], base=1)) == ["WriteRecordEffect"]
 
 
-def test_new_range_replaces_a_last_range_without_committed_frames() -> None:
+def test_new_frame_range_replaces_a_last_range_that_has_no_committed_frames() -> None:
     driver = Driver(ranges=(Range(1, ABC), Range(11, (A, B, D))))
     driver.up(E)
     driver.lost(D)
@@ -539,13 +539,13 @@ def test_store_with_a_new_identity_is_not_the_replica_but_may_replace_it_immedia
     assert driver.up(restarted) == [SendJoinEffect(restarted.key, 1, 11, LAST_CRC, [])]
 
 
-def test_full_replica_is_replaced_and_a_refusal_for_an_earlier_epoch_is_ignored(driver: Driver) -> None:
+def test_replica_with_a_full_disk_is_replaced_unless_it_refused_an_earlier_epoch(driver: Driver) -> None:
     driver.up(D)
     assert driver.told(FramesRefusedEvent(A.key, EPOCH - 1, Code.DEPOSED, "old")) == []
     assert asks_join(driver.told(FramesRefusedEvent(A.key, EPOCH, Code.FULL, "no room"))) == [(D.key, 1)]
 
 
-def test_writer_waits_for_a_full_replica_if_there_is_no_spare(driver: Driver) -> None:
+def test_writer_waits_for_a_replica_with_a_full_disk_if_there_is_no_spare(driver: Driver) -> None:
     assert driver.told(FramesRefusedEvent(A.key, EPOCH, Code.FULL, "no room")) == []
     assert driver.log.members == ABC
 
@@ -599,7 +599,7 @@ def test_replica_that_does_not_respond_to_the_fence_counts_as_lagging(driver: Dr
 
 
 @pytest.mark.parametrize(("later_ms", "joins"), [(LIMITS.member_grace_ms - 1, [(D.key, 1)]), (LIMITS.member_grace_ms, [])])
-def test_slow_mark_of_a_store_expires(driver: Driver, later_ms: int, joins: list[tuple[str, int]]) -> None:
+def test_slow_status_of_a_store_expires(driver: Driver, later_ms: int, joins: list[tuple[str, int]]) -> None:
     driver.lost(C)
     driver.up(C)
     driver.tick(0)
@@ -635,7 +635,7 @@ def test_partition_waits_for_a_lost_replica_if_there_is_no_spare(driver: Driver)
     assert driver.log.missing == [C.name]
 
 
-def test_isolated_writer_does_not_churn_spares(driver: Driver) -> None:
+def test_isolated_writer_does_not_keep_swapping_in_spares(driver: Driver) -> None:
     driver.up(D)
     driver.up(E)
     assert asks_join(driver.lost(C)) == [(D.key, 1)]
@@ -649,7 +649,7 @@ def test_isolated_writer_does_not_churn_spares(driver: Driver) -> None:
     assert asks_join(driver.fenced(B)) == [(D.key, 2)]
 
 
-def test_smaller_ensemble_is_declared_without_a_join_and_acks_report_fewer_copies() -> None:
+def test_replica_set_shrinks_without_a_join_and_acks_report_fewer_copies() -> None:
     driver = Driver(options=REDUCED)
     assert range_of(driver.lost(C)) == Range(11, (A, B))
     assert driver.log.copies == 3, "not declared yet"
@@ -677,7 +677,7 @@ def test_smaller_ensemble_grows_back_when_a_store_becomes_available() -> None:
 
 
 @pytest.mark.guarantee("G2", "G11")
-def test_ensemble_that_lost_all_its_data_is_declared_again_from_the_writers_tail() -> None:
+def test_writer_restores_its_uncommitted_frames_after_all_replicas_lost_their_data() -> None:
     restarted = [damaged(member) for member in ABC]
     driver = Driver(fenced=False, tail=TAIL)
     effects = [effect for member in restarted for effect in driver.up(member)]
@@ -714,7 +714,7 @@ def test_older_frames_are_backfilled_from_the_replicas_that_hold_them() -> None:
 
 
 @pytest.mark.guarantee("G2")
-def test_backfill_prefers_sources_whose_tail_was_not_truncated() -> None:
+def test_backfill_prefers_stores_whose_log_was_not_truncated() -> None:
     driver = Driver(ranges=(Range(1, ABC), Range(11, (D, E, B))), fenced=False)
     for member in (damaged(A), D, E, B):
         driver.up(member)
@@ -723,7 +723,7 @@ def test_backfill_prefers_sources_whose_tail_was_not_truncated() -> None:
     assert copy.sources == (B.key, damaged(A).key)
 
 
-def test_ranges_merge_when_every_replica_holds_the_older_range() -> None:
+def test_frame_ranges_merge_when_every_replica_holds_the_older_range() -> None:
     driver, _ = merging()
     assert driver.log.whole == list(keys(A, B))
     (asked,) = driver.told(BackfillDoneEvent(1, D.key, 1))
@@ -733,7 +733,7 @@ def test_ranges_merge_when_every_replica_holds_the_older_range() -> None:
     assert driver.log.whole == list(keys(A, B, D))
 
 
-def test_incomplete_backfill_is_retried_and_nothing_merges() -> None:
+def test_incomplete_backfill_is_retried_and_no_frame_ranges_merge() -> None:
     driver, _ = merging()
     (copy,) = driver.told(BackfillDoneEvent(1, D.key, 6))
     assert (copy.store, copy.first, copy.last) == (D.key, 1, 5)
@@ -759,7 +759,7 @@ def test_completion_of_an_abandoned_backfill_is_ignored() -> None:
     assert driver.told(BackfillDoneEvent(1, D.key, 1)) == [], "this completes the first backfill, not the second"
 
 
-def test_no_backfill_starts_before_the_tail_is_committed() -> None:
+def test_no_backfill_starts_before_the_recovered_frames_are_committed() -> None:
     driver, effects = merging(tail=TAIL)
     assert kinds(effects) == ["SendFrames"] * 3
     assert kinds(driver.everybody_stored(OWN) + driver.tick(0)) == ["FramesCommittedEffect", "Backfill"]
@@ -782,7 +782,7 @@ def test_no_backfill_starts_while_no_store_has_the_older_frames() -> None:
     assert copy == Backfill(1, D.key, 1, 10, (damaged(C).key,)), "a damaged store is still a valid source"
 
 
-def test_ranges_merge_pairwise_newest_first() -> None:
+def test_frame_ranges_merge_pairwise_starting_with_the_newest() -> None:
     driver = Driver(ranges=(Range(1, ABC), Range(5, ABC), Range(11, ABC)), fenced=False)
     for member in ABC:
         driver.up(member)
@@ -793,7 +793,7 @@ def test_ranges_merge_pairwise_newest_first() -> None:
     assert (asked.version, asked.record.ranges) == (VERSION + 1, (Range(1, ABC),))
 
 
-def test_ensemble_change_waits_for_the_outcome_of_a_merge() -> None:
+def test_ensemble_change_waits_for_a_pending_merge_of_frame_ranges() -> None:
     driver, _ = merging()
     driver.told(BackfillDoneEvent(1, D.key, 1))
     driver.up(E)
@@ -805,7 +805,7 @@ def test_ensemble_change_waits_for_the_outcome_of_a_merge() -> None:
 
 
 @pytest.mark.guarantee("G2")
-def test_store_holds_all_committed_frames_since_its_join_before_its_range_is_declared() -> None:
+def test_joining_store_becomes_a_replica_only_with_all_frames_committed_since_its_join() -> None:
     """Otherwise ranges would merge over frames that the store lacks, and a takeover from that store alone would lose them."""
     driver = Driver(A, B, options=REDUCED)
     driver.up(C)
@@ -855,14 +855,14 @@ def test_failed_compare_and_set_of_a_merge_stops_the_writer() -> None:
     assert kinds(driver.told(RecordWriteResultEvent(9, "another writer's"))) == ["WriterStoppedEffect"]
 
 
-def test_event_for_an_earlier_stage_is_ignored(driver: Driver) -> None:
+def test_late_event_from_an_earlier_startup_stage_is_ignored(driver: Driver) -> None:
     assert driver.told(RecordReadEvent(1, None)) == []
 
 
 # ---------------------------------------------------------------------- rule 6: the tail first
 
 
-def test_tail_is_sent_unchanged_and_committed_before_the_writer_opens() -> None:
+def test_recovered_frames_are_resent_unchanged_and_committed_before_the_partition_opens() -> None:
     driver = Driver(tail=TAIL, fenced=False)
     assert (driver.log.open_at, driver.log.committed, driver.log.last_index, driver.log.has_room) == (14, 10, 14, False)
     driver.up(A)
@@ -876,7 +876,7 @@ def test_tail_is_sent_unchanged_and_committed_before_the_writer_opens() -> None:
     assert head(driver.propose()).prev_crc == head(OWN).header_crc
 
 
-def test_replica_that_holds_the_whole_tail_is_not_sent_it_again() -> None:
+def test_recovered_frames_are_not_resent_to_a_replica_that_has_them_all() -> None:
     driver = Driver(tail=TAIL, fenced=False)
     for member in ABC:
         driver.up(member)
@@ -897,7 +897,7 @@ def test_idle_writer_announces_the_last_commit_to_the_stores_once(driver: Driver
     assert driver.told(IdleEvent()) == [], "an empty frame needs no announcement"
 
 
-def test_epoch_starts_with_a_frame_even_without_writes(driver: Driver) -> None:
+def test_new_epoch_writes_a_first_frame_even_if_no_client_writes(driver: Driver) -> None:
     (sent,) = driver.told(IdleEvent())
     assert head(sent.frames[0]).epoch == EPOCH
 

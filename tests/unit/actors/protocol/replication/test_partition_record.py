@@ -78,7 +78,7 @@ def test_record_that_could_not_be_decoded_is_not_encoded() -> None:
         encode_record(GOOD._replace(ranges=(Range(1, (A, A)),)))
 
 
-def test_record_credits_a_store_with_the_closed_ranges_that_list_it() -> None:
+def test_recorded_intervals_of_a_store_are_the_closed_frame_ranges_that_list_it() -> None:
     assert recorded_intervals(GOOD.ranges, *C.identity) == [(1, 4)]
     assert recorded_intervals(GOOD.ranges, *D.identity) == [(5, 8)]
     assert recorded_intervals(GOOD.ranges[:1], *A.identity) == []
@@ -88,7 +88,7 @@ def test_adjacent_intervals_are_merged() -> None:
     assert recorded_intervals(GOOD.ranges, *A.identity) == [(1, 8)]
 
 
-def test_record_credits_another_incarnation_with_no_frames() -> None:
+def test_another_incarnation_of_a_store_has_no_recorded_intervals() -> None:
     assert recorded_intervals(GOOD.ranges, A.store, 2) == []
     assert is_member(A, (A.store, 1))
     assert not is_member(A, (A.store, 2))

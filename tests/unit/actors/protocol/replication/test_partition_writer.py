@@ -173,7 +173,7 @@ def test_replica_lost_before_the_takeover_is_replaced_without_a_grace_period() -
 
 
 @pytest.mark.guarantee("G2")
-def test_sessions_are_read_once_and_only_after_the_inherited_tail_is_committed() -> None:
+def test_sessions_are_loaded_once_and_only_after_the_recovered_frames_are_committed() -> None:
     desks = InMemoryStore(A, chain(1, 1), epoch=1), InMemoryStore(B, chain(1), epoch=1)
     calm = Calm(*desks, record=record_of((1, (A, B, C))))
     assert calm.found(RecoveredEffect) == []

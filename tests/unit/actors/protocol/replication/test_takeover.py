@@ -110,7 +110,7 @@ def test_partition_without_a_record_is_reported_as_new() -> None:
     assert attempt.read() == []
 
 
-def test_stores_of_the_last_range_are_queried_for_the_writers_heartbeat() -> None:
+def test_takeover_queries_the_latest_replicas_for_the_heartbeat_of_the_old_writer() -> None:
     attempt = Attempt(RECORD._replace(ranges=(Range(1, (B, C, D)), Range(3, ABC))))
     assert attempt.up(A, D) == [], "the record has not been read yet"
     assert attempt.read() == [QueryHeartbeatEffect(A.key)]
@@ -120,7 +120,7 @@ def test_stores_of_the_last_range_are_queried_for_the_writers_heartbeat() -> Non
 
 
 @pytest.mark.guarantee("G9")
-def test_epoch_is_above_the_record_and_all_that_the_stores_have_seen() -> None:
+def test_new_epoch_exceeds_the_recorded_epoch_and_every_epoch_seen_by_the_stores() -> None:
     attempt = Attempt()
     attempt.up(*ABC)
     attempt.read()
@@ -131,7 +131,7 @@ def test_epoch_is_above_the_record_and_all_that_the_stores_have_seen() -> None:
     assert attempt.machine.epoch == 12
 
 
-def test_claim_waits_for_every_reachable_store() -> None:
+def test_takeover_waits_for_every_reachable_store_before_claiming_the_partition() -> None:
     attempt = Attempt()
     attempt.up(*ABC)
     attempt.read()
@@ -141,7 +141,7 @@ def test_claim_waits_for_every_reachable_store() -> None:
 
 
 @pytest.mark.guarantee("G11")
-def test_claim_waits_one_heartbeat_timeout_for_an_unresponsive_replica() -> None:
+def test_takeover_waits_one_heartbeat_timeout_for_an_unresponsive_replica() -> None:
     """A machine that loses power closes no connections, and must not delay the takeover until TCP times out."""
     attempt = Attempt()
     attempt.up(*ABC)
@@ -153,7 +153,7 @@ def test_claim_waits_one_heartbeat_timeout_for_an_unresponsive_replica() -> None
 
 @pytest.mark.parametrize(("machines", "claims"), [("abh", True), ("abc", False), ("hhh", False)])
 @pytest.mark.guarantee("G11")
-def test_claim_does_not_wait_again_for_a_store_on_the_dead_writers_machine(machines: str, claims: bool) -> None:
+def test_takeover_does_not_wait_for_a_store_on_the_machine_of_the_dead_writer(machines: str, claims: bool) -> None:
     attempt = Attempt()
     for member, machine in zip(ABC, machines, strict=True):
         attempt.machine.handle(StoreUpEvent(member, machine))
@@ -162,7 +162,7 @@ def test_claim_does_not_wait_again_for_a_store_on_the_dead_writers_machine(machi
     assert [type(effect) for effect in attempt.heard(B, SILENT_MS)] == [WriteRecordEffect] * claims
 
 
-def test_claim_waits_a_limited_time_for_a_majority_of_replicas_to_connect() -> None:
+def test_takeover_waits_a_limited_time_for_a_majority_of_replicas_to_connect() -> None:
     attempt = Attempt()
     attempt.up(A)
     attempt.read()
@@ -185,7 +185,7 @@ def test_writer_with_a_recent_heartbeat_at_one_store_is_not_replaced() -> None:
 
 @pytest.mark.parametrize("silent_ms", [-1, SILENT_MS, 10 * SILENT_MS])
 @pytest.mark.guarantee("G11")
-def test_writer_that_times_out_during_the_check_is_replaced(silent_ms: int) -> None:
+def test_writer_whose_heartbeat_expires_during_the_takeover_check_is_replaced(silent_ms: int) -> None:
     attempt = Attempt()
     attempt.up(*ABC)
     attempt.read()
@@ -196,7 +196,7 @@ def test_writer_that_times_out_during_the_check_is_replaced(silent_ms: int) -> N
     assert isinstance(attempt.heard(C, silent_ms)[0], WriteRecordEffect)
 
 
-def test_store_that_was_never_fenced_does_not_count_as_hearing_a_writer() -> None:
+def test_store_that_was_never_fenced_does_not_count_as_receiving_writer_heartbeats() -> None:
     attempt = Attempt()
     attempt.up(A, B)
     attempt.read()
@@ -238,7 +238,7 @@ def test_fences_follow_the_compare_and_set_and_go_to_the_replicas_of_the_last_ra
     assert attempt.up(C) == [SendFenceEffect(C.key, 5)]
 
 
-def test_no_request_is_sent_while_the_claim_is_pending() -> None:
+def test_no_request_is_sent_while_the_compare_and_set_for_ownership_is_pending() -> None:
     attempt = Attempt()
     attempt.up(A, B)
     attempt.read()
@@ -249,7 +249,7 @@ def test_no_request_is_sent_while_the_claim_is_pending() -> None:
 
 
 @pytest.mark.guarantee("G9")
-def test_failed_compare_and_set_aborts_the_attempt() -> None:
+def test_failed_compare_and_set_aborts_the_takeover() -> None:
     attempt = Attempt()
     attempt.up(A, B)
     attempt.read()
@@ -259,7 +259,7 @@ def test_failed_compare_and_set_aborts_the_attempt() -> None:
 
 
 @pytest.mark.guarantee("G9")
-def test_refused_fence_aborts_the_attempt() -> None:
+def test_refused_fence_aborts_the_takeover() -> None:
     attempt = Attempt()
     attempt.claimed(*ABC)
     assert "epoch 7 was seen" in ended(attempt.machine.handle(FenceRefusedEvent(B.key, "epoch 7 was seen here")))
@@ -281,7 +281,7 @@ def test_takeover_waits_briefly_for_all_connected_replicas() -> None:
 
 
 @pytest.mark.guarantee("G11")
-def test_one_certain_response_is_enough() -> None:
+def test_fence_response_from_one_replica_without_data_loss_is_enough() -> None:
     attempt = Attempt()
     attempt.claimed(B)
     assert attempt.fenced(B, BASE) == [Fetch(B.key, 1, 2)]
@@ -299,7 +299,7 @@ def test_one_certain_response_is_enough() -> None:
     ids=["longer", "later epoch", "later epoch beats longer", "two are empty"],
 )
 @pytest.mark.guarantee("G2")
-def test_tail_with_the_highest_epoch_and_index_is_chosen(logs: tuple[list[bytes], ...], source: Replica) -> None:
+def test_log_with_the_highest_last_epoch_and_frame_index_is_chosen(logs: tuple[list[bytes], ...], source: Replica) -> None:
     attempt = Attempt()
     attempt.claimed(*ABC)
     effects = [effect for member, frames in zip(ABC, logs, strict=True) for effect in attempt.fenced(member, frames)]
@@ -325,7 +325,7 @@ def test_frames_in_earlier_ranges_are_not_fetched() -> None:
     assert (log.committed, log.last_index) == (3, 5)
 
 
-def test_empty_last_range_has_an_empty_tail() -> None:
+def test_no_frames_are_recovered_if_the_last_frame_range_is_empty() -> None:
     attempt = Attempt(RECORD._replace(ranges=(Range(1, (B, C, D)), Range(5, ABC))))
     attempt.claimed(A)
     log = took_over(attempt.fenced(A, LOG, base=5)).log
@@ -340,7 +340,7 @@ def test_empty_log_is_taken_over() -> None:
 
 
 @pytest.mark.guarantee("G2")
-def test_response_of_a_replica_with_a_raised_incarnation_is_not_certain() -> None:
+def test_replica_whose_incarnation_has_increased_is_assumed_to_have_lost_data() -> None:
     attempt = Attempt()
     attempt.claimed(damaged(A), B)
     assert attempt.fenced(damaged(A), LONGER, certain=False) == []
@@ -348,7 +348,7 @@ def test_response_of_a_replica_with_a_raised_incarnation_is_not_certain() -> Non
 
 
 @pytest.mark.guarantee("G2")
-def test_uncertain_replicas_are_used_only_when_all_have_responded() -> None:
+def test_replicas_that_may_have_lost_data_are_used_only_when_all_have_responded() -> None:
     attempt = Attempt()
     attempt.claimed(damaged(A), damaged(B))
     assert attempt.fenced(damaged(A), LONGER, certain=False) == attempt.fenced(damaged(B), BASE, certain=False) == []
@@ -359,7 +359,7 @@ def test_uncertain_replicas_are_used_only_when_all_have_responded() -> None:
 
 
 @pytest.mark.guarantee("G2")
-def test_uncertain_replicas_backfill_each_other_before_the_tail_is_chosen() -> None:
+def test_replicas_that_may_have_lost_data_backfill_each_other_before_a_log_is_chosen() -> None:
     a, b, c = (damaged(member) for member in ABC)
     log = chain(1, 2, 4, 4, 4)
     attempt = Attempt()
@@ -387,7 +387,7 @@ def test_new_store_with_a_replicas_name_does_not_count_as_that_replica() -> None
     assert attempt.ticked(60_000) == []
 
 
-def test_replica_in_the_record_is_certain_even_if_it_reports_uncertainty() -> None:
+def test_incarnation_in_the_partition_record_is_trusted_even_if_it_reports_possible_loss() -> None:
     """The partition's creator accepted this replica along with all others, and the record names this incarnation."""
     attempt = Attempt(RECORD._replace(ranges=(Range(1, (damaged(A), B, C)),)))
     attempt.claimed(damaged(A))
@@ -395,7 +395,7 @@ def test_replica_in_the_record_is_certain_even_if_it_reports_uncertainty() -> No
 
 
 @pytest.mark.guarantee("G9")
-def test_tail_is_chosen_once() -> None:
+def test_log_to_recover_is_chosen_only_once() -> None:
     attempt = Attempt()
     attempt.claimed(A, B)
     attempt.fenced(A, BASE)
@@ -408,7 +408,7 @@ def test_tail_is_chosen_once() -> None:
 
 
 @pytest.mark.guarantee("G8")
-def test_log_that_ends_below_a_committed_frame_is_reported_as_proof_of_loss() -> None:
+def test_log_that_ends_before_a_committed_frame_is_reported_as_data_loss() -> None:
     attempt = Attempt()
     attempt.claimed(A)
     text = ended(attempt.machine.handle(FencedEvent(A.key, FenceResponse(5, True, 1, answer(BASE).tail))))
@@ -417,7 +417,7 @@ def test_log_that_ends_below_a_committed_frame_is_reported_as_proof_of_loss() ->
 
 
 @pytest.mark.guarantee("G8")
-def test_log_that_ends_below_the_last_range_is_reported_as_proof_of_loss() -> None:
+def test_log_that_ends_before_the_last_frame_range_is_reported_as_data_loss() -> None:
     attempt = Attempt(RECORD._replace(ranges=(Range(1, ABC), Range(4, ABC))))
     attempt.claimed(A)
     assert "proof of loss" in ended(attempt.fenced(A, BASE))
@@ -434,7 +434,7 @@ def fetching() -> Attempt:
     return attempt
 
 
-def test_tail_is_read_page_by_page() -> None:
+def test_end_of_the_log_is_fetched_page_by_page() -> None:
     attempt = fetching()
     assert attempt.machine.handle(FramesFetchedEvent(LOG[1:2])) == [Fetch(A.key, 3, 4)]
     assert attempt.machine.handle(FramesFetchedEvent(LOG[2:3])) == [Fetch(A.key, 4, 4)]
@@ -470,17 +470,17 @@ def test_pages_that_do_not_chain_to_each_other_are_refused() -> None:
 
 
 @pytest.mark.guarantee("G9")
-def test_frames_that_chain_but_differ_from_the_chosen_tail_are_refused() -> None:
+def test_fetched_frames_that_chain_but_differ_from_the_chosen_log_are_refused() -> None:
     """A writer of a higher epoch may have superseded the frames since. Choosing the tail once fixes their CRCs."""
     with pytest.raises(ProtocolError):
         fetching().machine.handle(FramesFetchedEvent(chain(7, 7, 7, before=LOG[:1])[1:]))
 
 
-def test_source_that_returns_no_frames_aborts_the_attempt() -> None:
+def test_takeover_aborts_if_the_source_store_returns_no_frames() -> None:
     assert "cannot be read" in ended(fetching().machine.handle(FramesFetchedEvent([])))
 
 
-def test_losing_the_source_during_the_fetch_aborts_the_attempt() -> None:
+def test_takeover_aborts_if_the_source_store_is_lost_during_the_fetch() -> None:
     assert "lost" in ended(fetching().lost(A))
 
 
@@ -499,7 +499,7 @@ def test_unrequested_page_is_ignored() -> None:
 # ---------------------------------------------------------------------- rule 5: then an ordinary writer
 
 
-def test_writer_treats_the_tail_as_its_uncommitted_frames_and_sends_them_unchanged() -> None:
+def test_new_writer_resends_the_recovered_frames_unchanged_as_uncommitted_frames() -> None:
     attempt = fetching()
     log = took_over(attempt.machine.handle(FramesFetchedEvent(LOG[1:]))).log
     assert (log.epoch, log.version, log.record.ranges) == (5, VERSION + 1, RECORD.ranges)
@@ -508,7 +508,7 @@ def test_writer_treats_the_tail_as_its_uncommitted_frames_and_sends_them_unchang
     assert (sent.stores, sent.frames[:-1]) == ((B.key,), LOG[1:])
 
 
-def test_takeover_succeeds_with_the_longest_possible_tail() -> None:
+def test_takeover_succeeds_with_the_maximum_number_of_uncommitted_frames() -> None:
     frames = chain(*[4] * (LIMITS.frames_in_flight_max + 3))
     attempt = Attempt()
     attempt.claimed(A)

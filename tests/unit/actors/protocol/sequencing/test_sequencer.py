@@ -188,7 +188,7 @@ def test_readers_see_committed_messages_only(partition: Partition) -> None:
 
 
 @pytest.mark.guarantee("G3")
-def test_each_source_gets_its_own_acks_and_each_session_its_own_seqs(partition: Partition) -> None:
+def test_each_connection_gets_its_own_acks_and_each_session_its_own_seqs(partition: Partition) -> None:
     partition.submit(1, b"a", source="c1")
     partition.submit(1, b"b", session="t", source="c2")
     partition.submit(2, b"c", source="c1")
@@ -200,7 +200,7 @@ def test_each_source_gets_its_own_acks_and_each_session_its_own_seqs(partition: 
     }
 
 
-def test_stored_at_never_decreases_even_if_the_clock_does() -> None:
+def test_stored_at_timestamp_never_decreases_even_if_the_clock_does() -> None:
     partition = Partition()
     partition.machine = Sequencer(0, 1, SMALL, 0, 500)
     for now_us in (100, 900, 200):
@@ -225,7 +225,7 @@ def test_run_that_leaves_a_gap_is_refused_with_the_expected_number_and_is_not_st
     assert acks(partition.store(2, b"b")) == [("s", ALICE, 2, 1, 2, False)]
 
 
-def test_unknown_sender_must_begin_with_1(partition: Partition) -> None:
+def test_first_message_of_a_new_sender_must_have_n_1(partition: Partition) -> None:
     (refusal,) = refusals(partition.submit(2, b"b"))
     assert (refusal.code, refusal.expected_n) == (Code.OUT_OF_ORDER, 1)
     assert partition.machine.waiting == 0
@@ -245,7 +245,7 @@ def test_retry_is_acked_with_the_original_seq(partition: Partition) -> None:
 
 
 @pytest.mark.guarantee("G1", "G5")
-def test_retry_before_the_commit_waits_for_it(partition: Partition) -> None:
+def test_retry_of_an_uncommitted_message_waits_for_the_commit(partition: Partition) -> None:
     partition.submit(1, b"a")
     assert partition.submit(1, b"a", source="again") == []
     partition.cut()
@@ -267,7 +267,7 @@ def test_retry_waits_for_the_frame_of_its_original_when_the_backlog_spans_severa
     assert AckedEffect("again", [("s", ALICE, 10, 1, 10, True)]) in last
 
 
-def test_same_retry_twice_from_one_source_gets_one_response(partition: Partition) -> None:
+def test_same_retry_sent_twice_on_one_connection_gets_one_response(partition: Partition) -> None:
     partition.submit(1, b"a")
     partition.submit(1, b"a", source="again")
     partition.submit(1, b"a", source="again")
@@ -275,7 +275,7 @@ def test_same_retry_twice_from_one_source_gets_one_response(partition: Partition
     assert len(acks(partition.commit())) == 2
 
 
-def test_early_retry_from_the_same_source_is_covered_by_the_original_ack_without_a_store_read(partition: Partition) -> None:
+def test_retry_before_the_commit_on_the_same_connection_shares_the_original_ack(partition: Partition) -> None:
     partition.submit(1, b"a", b"b")
     partition.submit(3, b"c")
     partition.submit(1, b"a", b"b", b"c")
@@ -287,7 +287,7 @@ def test_early_retry_from_the_same_source_is_covered_by_the_original_ack_without
 
 
 @pytest.mark.guarantee("G5")
-def test_early_retry_from_the_same_source_with_a_different_body_is_a_conflict(partition: Partition) -> None:
+def test_retry_before_the_commit_with_a_different_body_is_a_conflict(partition: Partition) -> None:
     partition.submit(1, b"a")
     partition.submit(2, b"b")
     partition.submit(1, b"a", b"B")
@@ -298,7 +298,7 @@ def test_early_retry_from_the_same_source_with_a_different_body_is_a_conflict(pa
 
 
 @pytest.mark.guarantee("G5")
-def test_part_of_a_retry_above_the_last_number_is_stored_as_new(partition: Partition) -> None:
+def test_new_messages_at_the_end_of_a_retried_run_are_stored(partition: Partition) -> None:
     partition.store(1, b"a", b"b")
     early = partition.recall(partition.submit(2, b"b", b"c", b"d"))
     assert acks(early) == [("s", ALICE, 2, 1, 2, True)]
@@ -448,7 +448,7 @@ def test_malformed_run_is_a_protocol_error(run: Any) -> None:
 
 
 @pytest.mark.guarantee("G3")
-def test_abandoned_number_consumes_its_n_but_no_seq(partition: Partition) -> None:
+def test_abandoned_message_uses_up_its_n_but_gets_no_seq(partition: Partition) -> None:
     partition.submit(1, b"a")
     partition.give_up(2)
     partition.submit(3, b"c")
@@ -461,7 +461,7 @@ def test_abandoned_number_consumes_its_n_but_no_seq(partition: Partition) -> Non
     assert partition.log[1][:4] == (SKIP, "s", ALICE, 2)
 
 
-def test_abandoning_a_stored_number_is_acked_with_the_original_seq(partition: Partition) -> None:
+def test_abandoning_a_stored_message_is_acked_with_its_original_seq(partition: Partition) -> None:
     partition.store(1, b"a")
     assert acks(partition.recall(partition.give_up(1))) == [("s", ALICE, 1, 1, 1, True)]
 
@@ -498,7 +498,7 @@ def test_frames_take_waiting_records_in_order_up_to_the_target_size(partition: P
     assert [ack[2] for _ in sizes for ack in acks(partition.commit())] == list(range(1, 10))
 
 
-def test_frame_cannot_be_cut_without_records_or_out_of_order(partition: Partition) -> None:
+def test_building_a_frame_without_records_or_out_of_order_is_refused(partition: Partition) -> None:
     with pytest.raises(InvariantBroken):
         partition.machine.cut_frame(1)
     partition.submit(1, b"a")

@@ -228,7 +228,7 @@ def test_sender_with_uncommitted_records_is_not_evicted(writer: Writer) -> None:
 # ---------------------------------------------------------------------- 3: the frames that a lookup must cover
 
 
-def test_lookups_cover_only_the_takeover_frames_until_a_modified_state_is_evicted(writer: Writer) -> None:
+def test_lookups_need_only_pre_takeover_frames_until_a_modified_session_is_evicted(writer: Writer) -> None:
     for session in "st":
         writer.store(session)
     writer.submit(("u", ALICE, 1))
@@ -292,7 +292,7 @@ def test_failed_lookup_temporarily_refuses_the_waiting_runs_and_preserves_order(
 # ---------------------------------------------------------------------- 6: the size of lookups
 
 
-def test_names_per_lookup_are_limited_and_the_rest_follow_later() -> None:
+def test_sessions_per_lookup_are_limited_and_the_rest_are_looked_up_later() -> None:
     writer = Writer(replace(FEW, states_names_max=4))
     writer.submit(*((f"s{k}", ALICE, 1) for k in range(5)))
     assert [len(order.asked) for order in writer.asked] == [2]

@@ -217,7 +217,7 @@ def test_row_behaves_like_a_list_that_grows_at_both_ends(steps: list[tuple[str, 
 
 
 @pytest.mark.guarantee("G2")
-def test_join_within_the_chain_truncates_nothing() -> None:
+def test_join_at_a_frame_that_the_store_already_has_truncates_nothing() -> None:
     state = holding(*LOG[:10])
     for number, first in enumerate((1, 5, 10, 11), 1):
         before = LOG[first - 2].header_crc if first > 1 else 0
@@ -226,7 +226,7 @@ def test_join_within_the_chain_truncates_nothing() -> None:
 
 
 @pytest.mark.guarantee("G2")
-def test_join_outside_the_chain_keeps_only_committed_frames_and_those_in_the_record() -> None:
+def test_join_beyond_the_stored_log_keeps_only_committed_and_listed_frames() -> None:
     state = holding(*chain_of(10, committed=8))
     assert state.committed_upto == 2
     assert state.join(1, 20, 99, [(5, 7), (9, 9)]) == [(1, 2), (5, 7), (9, 9)]
@@ -256,7 +256,7 @@ def test_each_join_is_applied_once_and_a_stale_join_is_rejected() -> None:
     assert state.joins == 0
 
 
-def test_joined_store_accepts_frames_from_its_base_onward() -> None:
+def test_joined_store_accepts_frames_from_its_join_index_onward() -> None:
     state = PartitionState(certain=True)
     state.obey(Fence(4, "w", ""))
     state.join(1, 10, LOG[8].header_crc, [])
@@ -289,7 +289,7 @@ def test_backfilled_frames_join_the_chain_as_soon_as_they_connect(order: str) ->
     assert (state.base, state.base_prev, state.last_index, state.older) == (1, 0, 21, [])
 
 
-def test_different_frame_at_or_above_the_base_is_not_backfilled() -> None:
+def test_backfill_of_a_different_frame_at_or_after_the_join_index_is_refused() -> None:
     state = holding(*LOG[:5])
     assert not state.fill(header(3, 1, LOG[1], 2, b"another"))
     assert not state.fill(LOG[5])
@@ -359,7 +359,7 @@ def test_corrupted_frame_is_forgotten_when_a_join_drops_it() -> None:
 
 
 @pytest.mark.guarantee("G2")
-def test_frame_of_an_older_epoch_supersedes_a_newer_one_after_a_higher_fence() -> None:
+def test_frame_of_an_older_epoch_can_replace_a_newer_frame_after_a_higher_fence() -> None:
     # Epoch 3 wrote its frame 6 only to this store. Epoch 4 took over from a store that still had frame 6 of epoch 2.
     old = header(6, 2, LOG[4], 4)
     state = holding(*LOG[:5], header(6, 3, LOG[4], 5), fence=Fence(3, "w3", ""))
@@ -386,7 +386,7 @@ def test_frame_never_supersedes_another_of_the_same_epoch() -> None:
         state.take(header(5, 1, LOG[3], 3, b"another"))
 
 
-def test_frame_below_committed_upto_is_accepted_again_after_a_truncation() -> None:
+def test_frame_below_the_commit_index_is_accepted_again_after_a_truncation() -> None:
     state = holding(*LOG[:10])
     state.obey(Fence(2, "v", ""))
     state.join(1, 15, LOG[13].header_crc, [])
@@ -399,7 +399,7 @@ def test_frame_below_committed_upto_is_accepted_again_after_a_truncation() -> No
 # ---------------------------------------------------------------------- uncertainty after damage
 
 
-def test_after_a_damaged_tail_only_a_join_makes_a_store_certain_again() -> None:
+def test_store_with_a_damaged_log_end_reports_possible_data_loss_until_it_rejoins() -> None:
     state = holding(*LOG[:5])
     state.doubt()
     state.obey(Fence(9, "v", ""))

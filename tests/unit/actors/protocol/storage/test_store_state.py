@@ -160,7 +160,7 @@ def test_append_is_written_and_its_confirmation_waits_for_the_sync(store: Book) 
 
 @pytest.mark.parametrize(("epoch", "writer"), [(1, "other"), (2, "w"), (0, ""), (0, "w")])
 @pytest.mark.guarantee("G9")
-def test_only_the_fenced_writer_is_obeyed(store: Book, epoch: int, writer: str) -> None:
+def test_store_accepts_appends_only_from_the_writer_that_fenced_it(store: Book, epoch: int, writer: str) -> None:
     assert refusal(store.append(frame(1, 0), epoch=epoch, writer=writer)) == Code.DEPOSED
     assert store.state.view(PARTITION).last_index == 0
 
@@ -280,14 +280,14 @@ def replayed(*entries: bytes | Fence | None) -> Book:
     return book
 
 
-def test_rebuilt_store_holds_and_refuses_the_same_as_before() -> None:
+def test_store_rebuilt_from_its_journal_has_the_same_frames_and_fences() -> None:
     store = replayed(Fence(1, "w", "a"), F1, F2, Fence(4, "x", "b"))
     assert refusal(store.append(F3)) == Code.DEPOSED
     assert refusal(store.fence(4, "w")) == Code.DEPOSED
     assert store.answer(4, "x") == FenceResponse(1, True, 1, [TailEntry(1, 1, crc(F1)), TailEntry(2, 1, crc(F2))])
 
 
-def test_store_with_a_damaged_tail_is_uncertain_until_it_is_joined_again() -> None:
+def test_store_with_a_damaged_log_end_reports_possible_data_loss_until_it_rejoins() -> None:
     store = replayed(Fence(2, "w", ""), F1, F2, None)
     assert not store.answer(3).certain
     store.append(F3, frame(4, 3, F3), epoch=3)
@@ -297,7 +297,7 @@ def test_store_with_a_damaged_tail_is_uncertain_until_it_is_joined_again() -> No
     assert store.answer(4).certain
 
 
-def test_store_is_also_uncertain_about_a_partition_that_it_lost_entirely() -> None:
+def test_store_also_reports_possible_data_loss_for_a_partition_that_it_lost_entirely() -> None:
     store = replayed(None)
     assert not store.answer(1).certain
     store.join(1, 1, 0)
@@ -354,7 +354,7 @@ def lacks(base: int, index: int = 0, wanted: int = 0) -> RespondEffect:
 
 
 @pytest.mark.guarantee("G2")
-def test_joined_store_accepts_frames_from_its_base_and_is_backfilled_below_it() -> None:
+def test_joined_store_accepts_new_frames_and_is_backfilled_with_earlier_frames() -> None:
     store = Book()
     store.join(1, 3, crc(F2), epoch=2)
     assert refusal(store.append(F1, epoch=2)) == Code.NOT_CHAINED

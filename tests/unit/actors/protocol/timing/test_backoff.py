@@ -59,7 +59,7 @@ def test_unanswered_connection_attempts_stay_within_the_bound(seconds: float, ji
     assert 1 <= begun_within(ReconnectPacer(), 100.0, seconds, jitters) <= attempts_max(seconds)
 
 
-def test_the_bound_matches_the_documented_formula() -> None:
+def test_connection_attempt_limit_matches_the_documented_formula() -> None:
     assert [attempts_max(seconds) for seconds in (0.0, 0.73, 5.0, 60.0)] == [1, 15, 23, 133]
     for tenths in range(8, 600):
         assert attempts_max(tenths / 10) <= 15 + 2 * (tenths / 10 - 0.73) + 1e-9

@@ -52,7 +52,7 @@ def test_a_clock_that_jumps_back_and_forth_is_never_accepted() -> None:
         assert clock.read(TODAY + minute * MINUTE + (minute % 3) * HOUR, minute * MINUTE).clock_us == TODAY + minute * MINUTE
 
 
-def test_an_unset_clock_is_accepted_as_soon_as_it_is_set() -> None:
+def test_first_valid_time_of_an_unset_clock_is_accepted_immediately() -> None:
     clock = SteadyClock(UNSET, 0, LIMITS)
     assert clock.read(UNSET + S, S).clock_us == UNSET + S
     assert clock.read(TODAY, 2 * S).clock_us == TODAY
@@ -75,7 +75,7 @@ def test_a_new_writer_starts_from_the_time_of_its_stores() -> None:
     assert clock.look(TODAY + HOUR, 7 + HOUR) is None
 
 
-def test_log_written_by_a_clock_that_was_ahead_expires_nothing_early_and_keeps_advancing() -> None:
+def test_log_written_by_a_clock_that_was_ahead_causes_no_early_expiry_and_time_advances() -> None:
     last = TODAY + YEAR
     clock = LogClock(last, (), ClockReading(TODAY), 0, LIMITS)
     record = clock.look(TODAY, 0)
@@ -87,14 +87,14 @@ def test_log_written_by_a_clock_that_was_ahead_expires_nothing_early_and_keeps_a
     assert last < clock.ago(9 * MINUTE, passed) < clock.now_us(passed), "the old records are over nine minutes old now"
 
 
-def test_store_expires_nothing_early_from_a_future_log_before_a_writer_logs_the_clock_jump() -> None:
+def test_future_timestamps_cause_no_early_expiry_before_a_writer_logs_the_clock_jump() -> None:
     last = TODAY + YEAR
     assert expiry_cutoff_us((), last, TODAY, DAY) == TODAY - DAY
     assert expiry_cutoff_us(((TODAY, last),), last + 2 * DAY, TODAY + 2 * DAY, DAY) == last + DAY
     assert expiry_cutoff_us((), TODAY, last, DAY) == TODAY - DAY, "the store's own clock is wrong"
 
 
-def test_next_writer_of_a_future_log_adds_no_clock_jump_and_computes_the_same_ages() -> None:
+def test_next_writer_of_a_log_with_future_timestamps_adds_no_jump_and_keeps_the_ages() -> None:
     first = LogClock(TODAY + YEAR, (), ClockReading(TODAY), 0, LIMITS)
     jumps = first.look(TODAY, 0)
     assert jumps is not None
@@ -105,7 +105,7 @@ def test_next_writer_of_a_future_log_adds_no_clock_jump_and_computes_the_same_ag
     assert second.ago(3 * DAY, 0) == first.ago(3 * DAY, DAY) < TODAY
 
 
-def test_correcting_a_clock_that_was_behind_ages_nothing() -> None:
+def test_correcting_a_clock_that_was_behind_does_not_make_records_older() -> None:
     """A machine without a clock battery boots with the time of its last shutdown, and NTP then adds the weekend."""
     clock = LogClock(TODAY, (), ClockReading(TODAY), 0, LIMITS)
     record = clock.look(TODAY + 3 * DAY + HOUR, HOUR)
@@ -114,7 +114,7 @@ def test_correcting_a_clock_that_was_behind_ages_nothing() -> None:
     assert clock.ago(DAY, HOUR) == TODAY + HOUR - DAY
 
 
-def test_clock_jump_accepted_while_there_was_no_writer_ages_nothing() -> None:
+def test_clock_jump_while_there_was_no_writer_does_not_make_records_older() -> None:
     """A writer dies, the stores' clocks jump three days ahead, and the next writer opens a minute later."""
     store = SteadyClock(TODAY, 0, LIMITS)
     store.read(TODAY + 3 * DAY, 0)
@@ -142,7 +142,7 @@ def test_clock_set_back_by_an_hour_catches_up_with_log_time_within_a_day() -> No
     assert clock.now_us(30 * HOUR) == TODAY + 29 * HOUR
 
 
-def test_number_of_clock_jumps_is_bounded_and_merging_them_ages_nothing() -> None:
+def test_recorded_clock_jumps_are_bounded_and_merging_them_makes_no_record_older() -> None:
     clock = LogClock(0, (), ClockReading(TODAY), 0, LIMITS)
     for hour in range(1, 30):
         record = clock.look(TODAY + hour * (DAY + HOUR), hour * HOUR)

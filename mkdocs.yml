@@ -92,6 +92,7 @@ nav:
       - Design decisions: decisions.md
       - Contributing: contributing.md
       - Tests: tests.md
+      - Simulations: simulations.md
       - Planted bugs: planted-bugs.md
       - Reporting a vulnerability: reporting.md
       - Changelog: changelog.md

@@ -38,6 +38,7 @@ PAGES_OUTSIDE_DOCS = {
     "CONTRIBUTING.md": "contributing.md",
     "SECURITY.md": "reporting.md",
     "tests/README.md": "tests.md",
+    "tests/simulation/README.md": "simulations.md",
     "tests/simulation/BUGS.md": "planted-bugs.md",
 }
 """Maps paths in the repository to paths in the site."""

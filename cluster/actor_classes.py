@@ -52,8 +52,8 @@ class Place:
 
 
 class _Remote:
-    """Base of the classes passed to Ray. It has only the remotely called methods, and delegates them to the real actor. Ray
-    wraps every method of an actor class, even for calls within the object, so it never gets the real class."""
+    """Base of the classes passed to Ray. It has only the remotely called methods, and delegates them to the real actor. The
+    real class is kept from Ray, because Ray wraps every method of an actor class, even for internal calls."""
 
     _actor: store_actor.StoreActor | session_actor.SessionActor | supervisor.Supervisor
 
@@ -148,7 +148,7 @@ class Worker:
         from trilogue.client import Client
         from trilogue.client.handlers.worker import WorkerThread
 
-        os.environ["TRILOGUE_NAME"] = name_of_system(namespace)  # also for clients that handlers open
+        os.environ["TRILOGUE_NAME"] = name_of_system(namespace)  # Clients that handlers open use this name too.
         for name in ("TRILOGUE_ADDRESS", "TRILOGUE_TOKEN_FILE", "TRILOGUE_TLS_DIR"):
             os.environ.pop(name, None)
         settle_process()

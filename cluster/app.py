@@ -102,7 +102,7 @@ class App:
         session is parked before that message, and `Unavailable` after `timeout_s` seconds.
         """
         if isinstance(after, Ack) and after.session != session:
-            raise InvalidRange(f"after= is an ack of session {after.session!r}: give one of {session!r}")
+            raise InvalidRange(f"after= is an ack of session {after.session!r}: give an ack of {session!r}")
         seq = after.seq if isinstance(after, Ack) else check_count("after", after, 0, SEQ_MAX)
         read = partial(operating.state, group=self.group, session=session, after=seq, timeout_s=timeout_s)
         return read(client) if isinstance(client, Client) else with_client(client, read)
@@ -133,12 +133,12 @@ class Workers:
 
 
 def start_workers(group: Group, known: LocatedSystem | None, workers: int, ray_options: dict[str, Any]) -> Workers:
-    """Implement `App.start`. `known` is the system's location, if a command has already found it."""
+    """Implement `App.start`. `known` is the system's location if the caller has already looked it up, otherwise None."""
     if not group.handlers:
         raise UsageError(f'{group.name} has no handler: add one with @app.on("PATTERN")')
     if check_count("workers", workers, 0, WORKERS_MAX):
         join_system(known)
-        from trilogue.cluster.on_ray.workers import start_actors  # This imports Ray, so it must follow the join.
+        from trilogue.cluster.on_ray.workers import start_actors  # This imports Ray, so join the cluster first.
 
         return Workers(start_actors(group, workers, ray_options))
     if ray_options:

@@ -49,7 +49,7 @@ MEMORY_DEFAULT: Final = 1 << 20
 
 
 class Places(NamedTuple):
-    """The last known machine of each store and port of each actor. May be stale: a store's directory decides where it runs."""
+    """The last known machine of each store and port of each actor. May be stale: a store runs wherever its directory is."""
 
     hosts: dict[str, str]
     ports: dict[str, int]
@@ -109,7 +109,7 @@ class ClusterRecord(NamedTuple):
     later: Mapping[str, Any] = MappingProxyType({})
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle by field name like `config.by_name`, including the fields in `later`."""
+        """Pickle the record by field name, including unknown fields that a later version added (`later`)."""
         return _record_of, (fields_of(self),)
 
     @property
@@ -249,8 +249,8 @@ def data_home() -> Path:
 
 @dataclass(frozen=True, slots=True)
 class RayRun:
-    """The Ray cluster that a system runs on. `session_id` is its POSIX session if `up` started it, and otherwise 0. A private
-    Ray of `launch` exits with the process `pids[PROGRAM]`. The ids are valid only during the machine's `boot` (`boot_mark`)."""
+    """The Ray cluster that a system runs on. `session_id` is its POSIX session id if `up` started it, and otherwise 0. A Ray
+    that `launch` started exits with the process `pids[PROGRAM]`. The ids are valid only until a reboot (see `boot_mark`)."""
 
     address: str
     temp_dir: str = ""
@@ -284,7 +284,7 @@ class RunFile:
 
     @property
     def facts(self) -> dict[str, Any]:
-        """The location fields of `trilogue status`. A Supervisor later fills in whether Ray's head responds."""
+        """The fields of `trilogue status` that say where the system runs. A Supervisor adds whether Ray's head responds."""
         ray = {"address": self.ray.address, "temp_dir": self.ray.temp_dir, "answers": None}
         return {"data": self.data, "started_by": self.started_by, "ray": ray, "logs": self.logs}
 

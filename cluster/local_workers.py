@@ -1,4 +1,4 @@
-"""Replaces this process's older worker threads with a new one, so that rerunning a notebook cell deploys its new code."""
+"""Stops this process's outdated worker threads when a new thread starts, so that rerunning a notebook cell deploys its code."""
 
 from __future__ import annotations
 

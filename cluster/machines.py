@@ -55,7 +55,7 @@ class System:
 
     @property
     def rank(self) -> tuple[int, int]:
-        """The sort key of a copy; the highest wins. Token changes come first, so a retired token is never restored."""
+        """The sort key that picks the newest copy. Token changes are compared first, so a retired token is never restored."""
         return self.record.token_changes, self.record.changes
 
 
@@ -176,7 +176,7 @@ def keep(data: str, system: System) -> None:
 
 
 def renew(data: str, system: System) -> None:
-    """Call `keep` if this machine has the same system with an older token."""
+    """Write the record and token to this machine's data directory if it holds the same system with an older token."""
     own = read_record(Path(data))
     if own is not None and own.cluster == system.record.cluster and own.token_changes < system.record.token_changes:
         keep(data, system)

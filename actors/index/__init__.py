@@ -2,10 +2,10 @@
 
 entries     the packed location of one record
 recent      the in-memory index of the newest frames
-catalogue   the on-disk (SQLite) index of all older frames
+disk_index  the on-disk (SQLite) index of all older frames
 filters     in-memory Bloom filters that rule out the newer on-disk segments for a session
 partition   one partition's index, combining the in-memory and on-disk parts
-keeper      manages a store's indexes: flushes them to disk and discards invalid ones
+manager     manages a store's indexes: flushes them to disk and discards invalid ones
 """
 
 from __future__ import annotations

@@ -17,16 +17,16 @@
    `index_merge_segments_max` segments.
 8. Other queries read only the rows that they return; `CROSS JOIN` fixes the join order.
 
-    identity  mark: the value that rule 1 compares
+    identity  mark: a string that identifies the store, incarnation, log and format (rule 1)
     segments  id -> partition, level, upto, frame_crc (of the frame at `upto`), last_stored_at_us, floor (low watermark:
               messages in frames up to it are trimmed), leaps (jumps of the log clock, as msgpack)
     parts     (segment, session, first_seq, at) -> last_seq, entries: up to `PART_ENTRIES` packed entries (``entries``)
-    senders   (segment, session, sender_id, first_n) -> last_n, and the part that holds these sender numbers
+    senders   (segment, session, sender_id, first_n) -> last_n, and the `parts` row that holds these sender numbers
     keys      (segment, session, key, seq) -> stored_at_us, digest: the idempotency keys of the session's messages
     trims     (segment, session, before): the session's messages below this seq are trimmed
     properties (segment, session, revision) -> the session's properties, as msgpack
     edits     (segment, session, revision) -> seq, and the edit's location (`EditEntry`)
-    counted   one row: the compactor's counts (``manager``)
+    counted   one row: the compactor's counts of reclaimable bytes (``manager``)
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ NO_JUMPS: Final = msgpack.packb([])
 PAGE_BYTES: Final = 8192
 CACHE_KIB: Final = 8192
 PART_ENTRIES: Final = 40
-"""The number of entries that fit in one SQLite page together with their key."""
+"""The number of index entries per row of the table `parts`: as many as fit in one SQLite page together with the row's key."""
 
 _SCHEMA: Final = (
     "CREATE TABLE identity (mark TEXT NOT NULL) STRICT",
@@ -180,7 +180,7 @@ ABOVE_ALL_NAMES: Final = chr(0x10FFFF) * 64
 
 
 Job = Iterator[None]
-"""Incremental work: the thread can do other things at each `yield`."""
+"""A long task, written as a generator so that the thread can do other work at each `yield`."""
 
 
 class DiskIndexDamaged(Exception):
@@ -201,7 +201,7 @@ class Segment(NamedTuple):
 
     @property
     def jumps(self) -> Times:
-        """The jumps of the log clock up to the end of this segment."""
+        """The jumps of the log's clock (sudden changes of the system time) up to this segment's last frame."""
         jumps: Times = msgpack.unpackb(self.packed_jumps)
         return jumps
 
@@ -218,14 +218,14 @@ class DiskIndex:
         self.path = path
         self.database = database
         self.segments: list[Segment] = []  # The live segments, oldest first.
-        # Oldest first. A partition's filters cover a contiguous range up to its newest segment.
+        # Bloom filters, oldest first. Each partition's filters cover its newest segments, without gaps.
         self.filters: list[Filter] = []
         self._filled: dict[tuple[str, int], list[int]] = {}  # (table, partition) -> the segments with rows in that table
         self._filtered: dict[int, tuple[int, list[SegmentFilter]]] = {}  # Caches `_filters_of` per partition.
 
     @classmethod
     def open(cls, path: Path | None, mark: str) -> DiskIndex:
-        """Open the index at `path`, or in memory if `path` is None. Recreate a file that is damaged or has another `mark`."""
+        """Open the index at `path` (None: in memory). Recreate a file that is damaged or has another identity than `mark`."""
         if path is not None:
             with contextlib.suppress(sqlite3.Error, DiskIndexDamaged, OtherFile, NewerFormat):
                 return cls._opened(path, mark)
@@ -301,7 +301,7 @@ class DiskIndex:
         return 0
 
     def parts(self, segments: list[int], session: str, seq: int) -> Iterator[IndexPart]:
-        """Yield the session's parts in these segments, starting at or before the part that contains `seq`."""
+        """Yield the session's `IndexPart`s in these segments, starting at or before the `IndexPart` that contains `seq`."""
         for segment in segments:
             for row in self.database.execute(_PARTS_FROM, (segment, session, seq)):
                 yield self._part(session, row)
@@ -318,14 +318,14 @@ class DiskIndex:
         return found
 
     def last_n(self, segments: list[int], session: str, sender_id: str) -> int:
-        """Return the sender's last number in the session, or 0 if it has none."""
+        """Return the `n` of the sender's last message in the session, or 0 if the sender has no message there."""
         for segment in reversed(segments):
             if row := self._one(_NEWEST_OF_SENDER, segment, session, sender_id):
                 return self._last_n(session, row)
         return 0
 
     def numbers(self, segments: list[int], session: str, sender_id: str, first_n: int, last_n: int) -> Iterator[RecordLocation]:
-        """Yield, in order, the locations of the records with the sender's numbers from `first_n` to `last_n`."""
+        """Yield, in order, the locations of the sender's records whose `n` is between `first_n` and `last_n`."""
         crc = sender_crc(sender_id)
         for segment in segments:
             rows = self.database.execute(_NUMBERS, (segment, session, sender_id, first_n, last_n)).fetchall()
@@ -334,7 +334,7 @@ class DiskIndex:
                     continue
                 part = self._one(_ONE_PART, segment, session, row[3], row[4])
                 if part is None:
-                    raise DiskIndexDamaged("a sender's numbers have no part")
+                    raise DiskIndexDamaged("a row of `senders` refers to a missing row of `parts`")
                 for location in self._part(session, part).places():
                     if location.sender == crc and location.first_n <= last_n and location.last_n >= first_n:
                         yield location
@@ -384,13 +384,14 @@ class DiskIndex:
         return NO_PROPERTIES
 
     def edits_below(self, partition: int, session: str, bound: tuple[int, ...]) -> list[EditEntry]:
-        """From each segment, return the session's greatest edit entry below `bound`, a (seq, erases, revision) tuple."""
+        """Return each segment's greatest `EditEntry` of the session that sorts below `bound`, a (seq, erases, revision)."""
         return [entry for _, entry in self._edits(self.filled("edits", partition), _EDIT_BELOW, session, *bound)]
 
     def edits_behind(
         self, partition: int, above: int, after: tuple[str, int], last: str, count: int
     ) -> list[tuple[str, EditEntry]]:
-        """Return up to `count` edits from each segment ending after frame `above`, from `after` through session `last`."""
+        """Return up to `count` edits from each segment that ends after frame `above`. The edits start after `after`, a
+        (session, revision) pair, and end with the session `last`."""
         segments = [one.id for one in self.segments if one.upto > above and one.id in self.filled("edits", partition)]
         return [*self._edits(segments, _EDITS_BEHIND, *after, last, count)]
 
@@ -402,14 +403,14 @@ class DiskIndex:
                 yield session, EditEntry(*values)
 
     def counted(self) -> bytes | None:
-        """Return the compactor's counts stored by `DiskIndexWriter.note_counted`, or None if there are none."""
+        """Return the compactor's counts of reclaimable bytes, as saved by `DiskIndexWriter.note_counted`, or None."""
         row = self._one("SELECT says, crc FROM counted")
         if row is not None and crc32(row[0]) != row[1]:
             raise DiskIndexDamaged("the compactor's counts fail their CRC")
         return row[0] if row is not None else None
 
     def parts_behind(self, segments: list[int], session: str, at: int) -> Iterator[IndexPart]:
-        """Yield the session's parts in these segments, starting at the part that spans the log location `at`."""
+        """Yield the session's `IndexPart`s in these segments, starting at the `IndexPart` that covers log location `at`."""
         for segment in segments:
             for row in self.database.execute(_FIRST_BEHIND, (segment, session, at)):
                 yield self._part(session, row)
@@ -422,7 +423,7 @@ class DiskIndex:
         return None
 
     def keys(self, segments: list[int], session: str, count: int) -> tuple[dict[str, KnownKey], bool]:
-        """Return the session's idempotency keys, limited by `count` per segment, and True if the result is complete."""
+        """Return (the session's idempotency keys, True if no key was left out). `count` limits the keys read per segment."""
         found: dict[str, KnownKey] = {}
         whole = True
         for segment in segments:
@@ -586,7 +587,7 @@ class DiskIndexWriter:
         self._take_out(gone)
 
     def note_counted(self, values: bytes) -> None:
-        """Replace the stored counts of the compactor."""
+        """Save the compactor's encoded counts of reclaimable bytes, replacing the previous counts."""
         self._database.execute("REPLACE INTO counted VALUES (1, ?, ?)", (values, crc32(values)))
 
     # ------------------------------------------------------------------ statements

@@ -1,7 +1,7 @@
 """Index entries. Each entry gives the location of one record of a session.
 
-1. A *part* holds consecutive entries of one session, in log order. An entry's messages end before the next entry's `first_seq`,
-   and the last entry's end at the part's `last_seq`. A skip has no messages and consumes one sender number.
+1. An `IndexPart` holds consecutive entries of one session, in log order. An entry's messages end before the next entry's
+   `first_seq`, and the last entry's end at `last_seq`. A skip has no messages and consumes one sender number.
 2. An entry holds the CRC of its record's bytes, computed from a fully verified frame.
 3. An entry stores only a CRC of the sender_id, so the full sender_id must be compared when the record is read.
 """
@@ -41,7 +41,7 @@ class RecordLocation(NamedTuple):
 
     @property
     def last_n(self) -> int:
-        """The last sender number in the record."""
+        """The sender's message number (`n`) of the last message in this record."""
         return self.first_n + max(self.messages, 1) - 1
 
     @property
@@ -51,7 +51,7 @@ class RecordLocation(NamedTuple):
 
 
 class EditEntry(NamedTuple):
-    """The location of an edit. Among the entries of one message, the greatest is in effect.
+    """The location of an edit record. If a message has several entries, the entry that sorts highest is in effect.
 
     A negative revision marks a body that was removed from its run; the corresponding edit comes later in the log.
     """
@@ -71,7 +71,7 @@ class EditEntry(NamedTuple):
 
 
 class IndexPart(NamedTuple):
-    """One or more consecutive entries of one session."""
+    """One or more consecutive index entries of one session, packed into bytes."""
 
     entries: bytes | bytearray
     last_seq: int
@@ -81,7 +81,7 @@ class IndexPart(NamedTuple):
 
     @property
     def first_seq(self) -> int:
-        """The first seq of the part's first entry."""
+        """The first seq of the first index entry."""
         return seq_at(self.entries, 0)
 
     def place(self, k: int) -> RecordLocation:

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 NAMES_IN_A_WORD: Final = 4
-"""Two bytes per name, which gives a false positive rate of about 1 in 200."""
+"""Session names per word of a Bloom filter. Two bytes per name give a false positive rate of about 1 in 200."""
 
 
 class Filter(NamedTuple):
@@ -48,6 +48,6 @@ def candidate_segments(filters: Iterable[SegmentFilter], name: str) -> list[int]
 
 
 def _word_and_mask(name: str) -> tuple[int, int]:
-    """Return the name's word selector and its four-bit mask."""
+    """Hash a session name into a number that selects a word of the Bloom filter, and a mask of four bits in that word."""
     h = hash(name)
     return h >> 24, 1 << (h & 63) | 1 << (h >> 6 & 63) | 1 << (h >> 12 & 63) | 1 << (h >> 18 & 63)

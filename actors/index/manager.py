@@ -91,7 +91,7 @@ class IndexManager:
         return index
 
     def known(self, partition: int) -> PartitionIndex | None:
-        """Return the partition's index even if the journal has holes, or None if the index cannot be trusted."""
+        """Return the partition's index even if frames are missing from the journal, or None if the index cannot be trusted."""
         newest = self.catalogue.newest(partition)
         if partition not in self.indexes and (newest is None or self._crc_at(partition, newest.upto) != newest.frame_crc):
             return None
@@ -131,7 +131,8 @@ class IndexManager:
                 return
 
     def tidy(self, deadline: float, *, rest: bool) -> bool:
-        """Flush and merge until the deadline; return True if work remains. `rest` (idle store) flushes nearly everything."""
+        """Flush and merge index segments until the deadline, and return True if work remains. An idle store passes `rest` to
+        flush nearly all in-memory entries."""
         while self._clock() < deadline:
             if self._flush is not None or self._is_full() or (rest and self._is_worth_writing()):
                 if not self._write_a_little(deadline):
@@ -148,7 +149,8 @@ class IndexManager:
         return self._recent_bytes() >= self._limits.index_recent_bytes_max and self._may_write()
 
     def _is_worth_writing(self) -> bool:
-        """Return True if an idle store should flush now. Small flushes matter: they preserve a lost frame's numbering."""
+        """Return True if an idle store should flush its index now. Even a small flush is useful: if a frame is later lost, the
+        on-disk index still has the seqs and sender numbers of its messages."""
         size = self._recent_bytes()
         is_due = size > 0 and self._clock() >= self._wrote_at + IDLE_FLUSH_S
         return (is_due or size >= self._limits.index_resting_bytes_max) and self._may_write()
@@ -207,7 +209,7 @@ class IndexManager:
             self._segments.note_counted(values)
 
     def counted(self) -> tuple[dict[int, tuple[int, int]], dict[int, int]]:
-        """Return the counts saved by `note_counted` that are still valid (rule 5)."""
+        """Return the compactor's counts saved by `note_counted`, omitting those that no longer match the journal (rule 5)."""
         try:
             values = self.catalogue.counted()
         except (DiskIndexDamaged, sqlite3.Error) as damage:

@@ -53,13 +53,13 @@ STATE_ITEM_BYTES = 24
 """The maximum size of an item in a STATES response, excluding its name."""
 
 PIECES_AT_LEAST = 64
-"""After this many ranges, a RECORDS response may end even if it contains no run yet."""
+"""After this many requested seq ranges have been searched, a RECORDS response may end even if it is still empty."""
 
 EDITS_AT_ONCE = 256
 SEQ_END = 1 << 62
 KEY_ITEM_BYTES = 64
 KEYS_WHOLE = 64
-"""A response lists all idempotency keys of a session with at most this many, so the writer knows that any other key is new."""
+"""A response lists all idempotency keys of a session with up to this many, so the writer knows that other keys are new."""
 
 ReadFrame = Callable[[int], bytes]
 """Reads and verifies the frame with the given index."""
@@ -104,11 +104,11 @@ class PartitionIndex:
         assert self.leaving is None
         self.leaving = self.recent
         self.recent = Recent(self.leaving.upto, self.leaving.last_stored_at_us, self.leaving.floor, self.leaving.jumps)
-        self.recent.changes, self.leaving.changes = self.leaving.changes, []  # Pending trim notifications are not flushed.
+        self.recent.changes, self.leaving.changes = self.leaving.changes, []  # The compactor has yet to see these.
         return self.leaving
 
     def left(self) -> None:
-        """Drop `leaving` after its flush has completed."""
+        """Drop the in-memory entries in `leaving`, now that they have been flushed to disk."""
         self.leaving = None
 
     def _in_memory(self, session: str) -> list[RecentSession]:
@@ -183,7 +183,7 @@ class PartitionIndex:
     # ------------------------------------------------------------------ all sessions
 
     def sessions(self, above: str, count: int, may_continue: MayContinue) -> list[Any]:
-        """Build the SESSIONS response: up to `count` sessions with names after `above`, and the next request's `above`."""
+        """Build the SESSIONS response: up to `count` sessions with names after `above`, and the name at which to continue."""
         names = set(self._disk_index.names(self.partition, above, count + 1))
         for memory in (self.leaving, self.recent):
             if memory is not None:
@@ -232,8 +232,8 @@ class PartitionIndex:
         return found
 
     def records(self, asked: Iterable[HistoryRange], may_continue: MayContinue, read: ReadRecord) -> list[Any]:
-        """Build the RECORDS response: packed runs as stored, consecutive within each range, and at least one if any exists. If
-        the next run is trimmed, include its session's first available seq."""
+        """Build the RECORDS response: consecutive packed runs for each requested seq range, and at least one run if any exists.
+        If the next run is trimmed, the response includes its session's first available seq."""
         found: list[bytes] = []
         size = 0
         for number, (session, after, last, inside) in enumerate(asked):
@@ -305,14 +305,14 @@ class PartitionIndex:
         return entry.seq if entry is not None else 0
 
     def _in_force(self, session: str, first: int, count: int) -> dict[int, EditEntry]:
-        """Return the effective edit of each edited message in the range. Superseded edits add no cost."""
+        """Return the effective edit of each edited message among `count` from seq `first`. Superseded edits add no cost."""
         found, before = dict[int, EditEntry](), first + count
         while before > first and (entry := self._edit_below(session, (before, 0, 0))) and entry.seq >= first:
             found[before := entry.seq] = entry
         return found
 
     def replacements(self, session: str, first: int, before: int) -> Iterator[RecordLocation]:
-        """Yield the locations of all replacement bodies of these messages. The index may change between items."""
+        """Yield the locations of the edits that replaced these messages' bodies. The index may change during iteration."""
         bound: tuple[int, ...] = before, 0, 0
         while (entry := self._edit_below(session, bound)) and entry.seq >= first:
             bound = entry[:3]
@@ -365,7 +365,7 @@ class PartitionIndex:
         return [found, after if len(entries) == EDITS_AT_ONCE else None]
 
     def erased(self, item: list[Any]) -> list[int]:
-        """Return the seqs whose bodies must be removed from this record: erased seqs and, for an edit, a trimmed seq."""
+        """Return the seqs whose bodies must be removed from this record: erased messages, or an edit's trimmed message."""
         first, count = (item[2], 1) if item[0] == EDIT else (item[4], len(item[7]))
         if item[0] == EDIT and first < self.first_available(item[1]):
             return [first]
@@ -380,7 +380,7 @@ class PartitionIndex:
     # ------------------------------------------------------------------ lost frames
 
     def outline(self, frame_index: int) -> list[list[Any]] | None:
-        """Reconstruct a lost frame's numbering as `TrimmedRun` and `Skip` records, or return None if the frame is not indexed.
+        """Rebuild a lost frame's records without bodies (`TrimmedRun` and `Skip`), or return None if the frame is not indexed.
 
         Slow: reads all entries of the frame's index segment.
         """
@@ -461,7 +461,7 @@ class PartitionIndex:
     def recall(
         self, session: str, sender_id: str, first_n: int, last_n: int, read: ReadRecord, bytes_max: float = inf
     ) -> list[Numbered]:
-        """Return the records with the sender's numbers from `first_n` to `last_n`, until their bodies reach `bytes_max`."""
+        """Return the sender's records whose `n` is from `first_n` to `last_n`, stopping once their bodies reach `bytes_max`."""
         segments = self._disk_index.segments_with(self.partition, session)
         locations = chain(
             self._disk_index.numbers(segments, session, sender_id, first_n, last_n),
@@ -506,7 +506,7 @@ def _heads_of(session: str, kind: int, items: int) -> bytes:
 
 
 def _numbers_of(record: Numbered, first_n: int, last_n: int) -> Numbered:
-    """Return the part of a record with the requested sender numbers, so that the response has no extra messages."""
+    """Cut a record down to the messages whose `n` is from `first_n` to `last_n`, so the response has no extra messages."""
     if not isinstance(record, Run):
         return record
     first = max(first_n, record.first_n)

@@ -63,7 +63,7 @@ class TrimOrEdit(NamedTuple):
 
 
 class RecentSession:
-    """One session's entries in log order, and the entry numbers that belong to each sender."""
+    """One session's index entries in log order, and a map from each sender to the positions of its entries."""
 
     __slots__ = ("entries", "keys", "last_seq", "senders")
 
@@ -89,11 +89,11 @@ class RecentSession:
         return IndexPart(self.entries, self.last_seq)
 
     def last_n(self, sender_id: str) -> int:
-        """Return the last number of a sender, which must have an entry here."""
+        """Return the `n` of the sender's last message. The sender must have an index entry in this session."""
         return self.part.place(self.senders[sender_id][-1]).last_n
 
     def numbers(self, sender_id: str, first_n: int, last_n: int) -> Iterator[RecordLocation]:
-        """Return the locations of the records with the sender's numbers from `first_n` to `last_n`."""
+        """Return the locations of the sender's records whose `n` is between `first_n` and `last_n`."""
         own, part = self.senders.get(sender_id, ()), self.part
         start = max(0, bisect_right(own, first_n, key=lambda k: part.place(k).first_n) - 1)
         end = bisect_left(own, last_n + 1, key=lambda k: part.place(k).first_n)
@@ -202,12 +202,12 @@ class Recent:
         return EDIT_BYTES + 2 * len(session)
 
     def edit_below(self, session: str, bound: tuple[int, ...]) -> EditEntry | None:
-        """Return the session's greatest edit entry below `bound`, a (seq, erases, revision) tuple, or None."""
+        """Return the session's greatest `EditEntry` that sorts below `bound`, a (seq, erases, revision) tuple, or None."""
         entries = self.edits.get(session, [])
         return entries[at - 1] if (at := bisect_left(entries, bound)) else None
 
     def _take_unnumbered(self, record: Unnumbered, where: tuple[int, int, int], trimmed_before: TrimmedBefore) -> int:
-        """Index an unnumbered record located by (offset, size, CRC). Return the additional memory in bytes."""
+        """Index a record that has no sender number, given its (offset, size, CRC). Return the additional memory in bytes."""
         frame_index = self.upto + 1
         if isinstance(record, Revised):
             self.properties[record.session] = record.properties

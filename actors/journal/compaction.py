@@ -45,7 +45,7 @@ from trilogue.actors.protocol.invariants import require
 
 STEP_BYTES: Final = 256 * 1024
 RECORD_COST_BYTES: Final = 32 * 1024
-"""The cost charged per record on top of its size. A record takes at least 0.1 ms, and a step should last only a few ms."""
+"""A fixed cost added to each record's size when sizing a step: a record takes at least 0.1 ms, and a step only a few ms."""
 _MAGIC_BYTES: Final = MAGIC.to_bytes(4, "little")
 
 LeftOf = Callable[[int, int, Position, bytes], bytes]
@@ -84,14 +84,14 @@ class Moves:
 
 
 class Compaction:
-    """The compaction of one segment. Exhaust `write`, check `freed_bytes`, then call `take_place` or `give_up`."""
+    """The compaction of one segment. Run `write` to its end, then commit with `take_place` or abort with `give_up`."""
 
     def __init__(self, medium: Medium, number: int, identity: Identity, left_of: LeftOf, is_held: IsHeld) -> None:
         self.number = number
         self.moves = Moves()
         self.freed_bytes = 0
         self.gaps = 0
-        """The number of gaps written. `moves` lists every frame that was kept."""
+        """The number of GAP records written in place of unreadable data. `moves` lists every frame that was kept."""
         self._medium, self._identity = medium, identity
         self._left_of, self._is_held = left_of, is_held
         self._draft: Draft | None = None
@@ -103,9 +103,9 @@ class Compaction:
         """
         draft = self._draft = self._medium.draft(self.number)
         own, following = self._head_of(self.number), self._head_of(self.number + 1)
-        head = own or HeadRecord(SEGMENT_FORMAT, self._identity.store, 1, 0, 0)  # Later heads repeat a lost head's contents.
+        head = own or HeadRecord(SEGMENT_FORMAT, self._identity.store, 1, 0, 0)  # Later segments repeat a lost HEAD's data.
         should_end = head.end if head.original_bytes else following.previous_bytes if following is not None else 0
-        first = self._encoded(head, 0)  # A placeholder of the same size as the final head.
+        first = self._encoded(head, 0)  # Reserves space for the final HEAD record, which has the same size.
         draft.write(first)
         at = old_end = len(first)
         since = 0

@@ -82,7 +82,7 @@ class FramesFound(NamedTuple):
 
 
 class FenceRecord(NamedTuple):
-    """Records that the store accepts this writer for the partition and refuses lower epochs. Appended and replayed."""
+    """A journal record that says that the store accepts this writer for the partition and refuses lower epochs."""
 
     partition: int
     epoch: int
@@ -104,12 +104,12 @@ class JoinRecord(NamedTuple):
 
     @property
     def fence(self) -> FenceRecord:
-        """The fence part of this record."""
+        """The `FenceRecord` that this join record implies."""
         return FenceRecord(*self[:4])
 
 
 class FillRecord(NamedTuple):
-    """A backfilled frame below its partition's base. Appended as a FILL and replayed as `FrameFilled`."""
+    """A backfilled frame that precedes its partition's unbroken chain of frames. It is replayed as `FrameFilled`."""
 
     partition: int
     frame: bytes | memoryview
@@ -124,7 +124,7 @@ class FrameFilled(NamedTuple):
 
 
 class FramesFilled(NamedTuple):
-    """A replayed batch of backfilled frames that ends directly below the base and lies above all older frames."""
+    """A replayed batch of backfilled frames. It directly precedes the partition's chain and follows all other older frames."""
 
     frames: FramesFound
 
@@ -155,7 +155,7 @@ class SegmentClosed(NamedTuple):
 
 
 class Gap(NamedTuple):
-    """Marks unreadable data that a compaction dropped after the data had been replaced."""
+    """Marks where a compaction dropped unreadable data, after the store had obtained new copies of that data."""
 
 
 class HeadRecord(NamedTuple):
@@ -279,7 +279,7 @@ def _payload(record: ControlRecord) -> bytes:
     if isinstance(record, JoinRecord):
         items = list(record[2:])
     elif isinstance(record, HeadRecord):
-        # Fixed size, since the head is rewritten last.
+        # The end offsets have a fixed size, because compaction rewrites the HEAD record in place when it finishes.
         items = [*record[:5], *(end.to_bytes(8, "little") for end in record[5:])]
     else:
         items = [record.writer, record.address] if isinstance(record, FenceRecord) else list(record)

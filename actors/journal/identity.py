@@ -91,9 +91,9 @@ def open_identity(medium: Medium, *, cluster: str, log_id: int, fresh_store: str
 
 
 def read_identity(medium: Medium, *, cluster: str, log_id: int) -> Identity | None:
-    """Return the log's identity, or None for a new store. If the identity is unreadable, use the newest segment head.
+    """Return the log's identity, or None for a new store. An unreadable identity is rebuilt from the newest HEAD record.
 
-    Read-only. Raises `WrongCluster`, `NewerFormat`, `DirectoryUnusable` (older format), or `Corrupt` if no head is readable.
+    Read-only. Raises `WrongCluster`, `NewerFormat`, `DirectoryUnusable` (older format), or `Corrupt` if no HEAD is readable.
     """
     encoded = medium.read_identity()
     if encoded is None and not medium.segments():

@@ -139,11 +139,11 @@ class Journal:
     # ------------------------------------------------------------------ appending
 
     def copy(self, entries: Sequence[Copied]) -> list[Position]:
-        """Like `append`, but for entries from another log. Compacted frames are rewritten with their new location."""
+        """Append entries that come from another log, and return their positions. Compacted frames get their new location."""
         return self._append(entries, are_copies=True)
 
     def append(self, entries: Sequence[Buffer | Record]) -> list[Position]:
-        """Durably write frames, fences, joins and fills in order. Return each entry's position (for a fill, its frame's).
+        """Durably write frames and control records in order, and return their positions (for a `FillRecord`, its frame's).
 
         Frames are not validated. Raises `JournalFull` (no entry was written) or `JournalBroken` (the process must exit).
         """
@@ -272,7 +272,7 @@ class Journal:
         return self.read_row([position])[0]
 
     def read_row(self, positions: Sequence[Position]) -> list[bytes]:
-        """Like `read`, but fetch several frames of one segment, sorted by offset, in a single read."""
+        """Read and verify several frames of one segment with a single read. `positions` must be sorted by offset."""
         number, start, _ = positions[0]
         _, last, size = positions[-1]
         data = self._medium.read(number, start, last + size - start)
@@ -344,7 +344,7 @@ class Journal:
     # ------------------------------------------------------------------ monitoring
 
     def reason_to_end(self) -> str:
-        """Return why the process must restart and reopen the journal, or "" if it need not. Blocking and thread-safe."""
+        """Return the reason why the process must restart and reopen the journal, or "" if none. Blocking and thread-safe."""
         return self._medium.reason_to_end(self.full)
 
     def status(self) -> dict[str, Any]:

@@ -24,7 +24,7 @@ _RECORD_BYTES_MAX = 1024 * 1024  # Bounds a length field that is used before its
 
 
 class _Frames:
-    """Consecutive frames of one partition, in journal order. `index`, `crc` and `epoch` describe the end being extended."""
+    """Consecutive frames of one partition. `index`, `crc` and `epoch` describe the end at which the next frame is attached."""
 
     __slots__ = ("committed_upto", "crc", "crcs", "epoch", "epochs", "index", "offsets", "sizes")
 
@@ -42,7 +42,7 @@ class _Frames:
 
 
 class ReplayBatch:
-    """The ordinary records in a part of one segment. `states` must not change before `take` is called."""
+    """Consecutive intact frames of one segment, collected for replay. `states` must not change before `take` is called."""
 
     def __init__(self, segment: int, states: Mapping[int, PartitionState]) -> None:
         self._segment, self._states = segment, states
@@ -93,7 +93,7 @@ class ReplayBatch:
         return is_own and self.filled(inner, offset + HEADER_BYTES, size)
 
     def filled(self, header: Header, offset: int, size: int) -> bool:
-        """Collect a verified, backfilled frame if it satisfies rule 1. Return True if it was collected."""
+        """Add a verified, backfilled frame to the batch if it directly precedes its chain (rule 1). Return True if added."""
         state, index = self._states.get(header.partition), header.index
         if state is None or index <= (state.older[-1].last if state.older else 0):
             return False

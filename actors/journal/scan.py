@@ -99,7 +99,7 @@ class Damage(NamedTuple):
 
 
 class _UnreadableRecord(Exception):
-    """The record at `offset` is damaged or a stray. `header` is set if it is intact; the scan then skips the whole record."""
+    """The record at `offset` is damaged or misplaced. `header` is set if the header is intact; the whole record is skipped."""
 
     def __init__(self, offset: int, what: str, header: Header | None = None, *, is_stray: bool = True) -> None:
         super().__init__(what)
@@ -151,8 +151,8 @@ class Scanner:
     """The reason why the store may have lost acknowledged data (rule 2), or "" if it lost none."""
     damage: list[Damage] = field(default_factory=list)
     """All unreadable ranges, including those before the last INCARNATION record."""
-    _may_break: bool = False  # True once a hole has been found (rule 1).
-    _settled: set[int] = field(default_factory=set)  # Partitions that have had a frame since the last hole.
+    _may_break: bool = False  # True once unreadable data has been skipped (rule 1).
+    _settled: set[int] = field(default_factory=set)  # Partitions with a frame since the last unreadable data.
     _unread: list[tuple[int, int]] = field(default_factory=list)  # Unreadable frames since the last INCARNATION record.
     _is_closed: bool = False  # True if the last record was CLOSED, so another segment must follow.
 
@@ -184,7 +184,7 @@ class Scanner:
             self._lose(*segment.damage)
 
     def _opened(self, number: int, there: set[int]) -> _Segment:
-        """Open a segment and read its head. A segment that is unreadable or belongs to another store is treated as lost."""
+        """Open a segment and read its HEAD record. An unreadable segment, or one of another store, is treated as lost."""
         try:
             if number not in there:
                 raise self.medium.damaged(number, 0, "it is missing")
@@ -230,7 +230,8 @@ class Scanner:
 
     @staticmethod
     def _end_of(head: HeadRecord | None, following: HeadRecord | None) -> int:
-        """Return a closed segment's end offset: from its own head if compacted, else from the next head. 0 means unknown."""
+        """Return a closed segment's end offset (0 if unknown) from its own HEAD record if compacted, else from the next
+        HEAD."""
         if head is not None and head.original_bytes:
             return head.end if not head.wrong_end else 0
         return following.previous_bytes if following is not None else 0
@@ -240,7 +241,7 @@ class Scanner:
             return JournalTail(segment.number, 0, closed=True)
         self._is_closed = False
         is_compacted = segment.head is not None and segment.head.original_bytes > 0
-        # Heads and compacted segments are written atomically, so damage in them cannot be a torn write.
+        # HEAD records and compacted segments are written atomically, so damage in them cannot be a torn write.
         end, torn = self._walk(segment, segment.file.size, last=segment.head is not None and not is_compacted)
         if torn:
             self._lose(segment.number, end, segment.file.size, torn)
@@ -274,7 +275,7 @@ class Scanner:
         self.older_bytes += summary.end
 
     def _walk(self, segment: _Segment, end: int, *, last: bool) -> tuple[int, str]:
-        """Replay the readable records up to `end`. Return their end offset and, if the `last` segment is torn, the reason."""
+        """Replay the readable records up to `end`. Return (their end offset, why the `last` segment ends in a torn write)."""
         file = segment.file
         assert file is not None
         offset = 0 if segment.head is not None else self._next_record(file, _UnreadableRecord(0, ""), end)
@@ -315,7 +316,7 @@ class Scanner:
         self._settled.clear()
 
     def _skip_damage(self, file: SegmentReader, unread: _UnreadableRecord, behind: int) -> None:
-        """Record a hole, using the damaged record's header, if intact, to identify what was lost (rule 3)."""
+        """Record unreadable data. If the damaged record's header is intact, use it to identify what was lost (rule 3)."""
         offset, header = unread.offset, unread.header
         if header is not None and not unread.is_stray:
             with contextlib.suppress(_UnreadableRecord, ProtocolError):
@@ -363,7 +364,7 @@ class Scanner:
         return False
 
     def _intact_headers(self, file: SegmentReader, offset: int) -> Iterator[tuple[int, Header, bool]]:
-        """Yield (offset, header, payload is intact) for this log's intact headers from `offset`, skipping nested ones."""
+        """Yield (offset, header, payload is intact) for each intact header from `offset` on, except those inside a record."""
         skip_to = offset
         while offset < file.size:
             block = file.read(offset, BLOCK_BYTES + HEADER_BYTES)
@@ -528,7 +529,7 @@ class Scanner:
         self._take_fill(inner, position, payload_of_records(fill.frame))
 
     def _take_fill(self, header: Header, position: Position, payload: memoryview) -> None:
-        """Replay a backfilled frame. It was part of the chain, so any different frame at its index is outdated."""
+        """Replay a backfilled frame. It replaces any different frame at its index, because it is known to belong in the log."""
         partition, state, index = header.partition, self._partition(header.partition), header.index
         if index >= state.base and state.crc_at(index) != header.header_crc:
             state.pass_over(index + 1, header.header_crc)

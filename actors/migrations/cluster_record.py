@@ -34,7 +34,7 @@ def _absorb_places(fields: Fields, data: Path) -> Fields:
             f"{data / PLACES_FILE} cannot be read: restore it; it says which machine has which store"
         ) from None
     if len(set(hosts.values())) <= 1:
-        directories = {}  # On one machine the data directory may have been moved, so the recorded paths do not count.
+        directories = {}  # With one machine, ignore the recorded paths: the data directory may have been moved.
     names = [f"store-{number}" for number in range(1, fields["stores"] + 1)]
     if not hosts and any((data / name).is_dir() for name in names):
         hosts = dict.fromkeys(names, "127.0.0.1")

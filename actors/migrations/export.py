@@ -42,7 +42,7 @@ FOLDER: Final = "_trilogue"
 JSON_MANIFEST: Final = f"{FOLDER}/manifest.json"
 LOCK: Final = f"{FOLDER}/lock"
 JSON_LAYOUT: Final = 0
-"""The number of the JSON layout in `STEPS`. No manifest contains it."""
+"""The format number that `STEPS` uses for exports with a JSON manifest. This number is never written to a manifest."""
 NOTE_OVERHEAD_BYTES: Final = 8 * 1024
 
 Fields = dict[str, Any]
@@ -58,13 +58,13 @@ class Location(Protocol):
     is_local: bool
 
     def read(self, path: str) -> bytes | None:
-        """Return the content of a note (a Parquet file without rows), or None if it does not exist."""
+        """Return the content of a metadata file (a Parquet file without rows), or None if the file does not exist."""
 
     def write(self, path: str, data: bytes) -> None:
-        """Write a note atomically."""
+        """Atomically write a metadata file (a Parquet file without rows)."""
 
     def writing(self, path: str, verify: Callable[[Any], None] | None = None) -> AbstractContextManager[Any]:
-        """Write a file atomically. `verify` reads it before it gets its name."""
+        """Write a file atomically. `verify` is called to check the file before it is renamed into place."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +83,7 @@ class Migration:
 
 
 def read_file(location: Location, path: str) -> bytes | None:
-    """Return a manifest or the ranges of a data file in the JSON layout, or None if the file does not exist."""
+    """Return the bytes of the old layout's `manifest.json` or of a `.ranges` file, or None if the file does not exist."""
     try:
         with location.system.open_input_stream(f"{location.root}/{path}") as stream:
             return bytes(stream.read())
@@ -92,7 +92,7 @@ def read_file(location: Location, path: str) -> bytes | None:
 
 
 def json_manifest_is_valid(location: Location, json_paths: set[str], parquet_paths: set[str]) -> bool:
-    """Decide between two manifests by the data files that they name (rule 2). Raises `UsageError` if they contradict."""
+    """Return True if the JSON manifest overrides the Parquet manifest (rule 2). Raises `UsageError` if they conflict."""
     if json_paths - parquet_paths and parquet_paths - json_paths:
         text = f"{location.name} has two manifests that name different files"
         raise UsageError(f"{text}: remove {JSON_MANIFEST} and the files that it names, or name another directory")
@@ -106,10 +106,10 @@ def _leave_json_layout(migration: Migration, manifest: Fields) -> Fields:
     location, files = migration.location, manifest["files"]
 
     def check_alone() -> None:
-        """Without locks, a concurrent export is detected by its change or removal of the manifest."""
+        """Raise if another export has changed or removed the manifest. This detects concurrent exports without a lock."""
         stored = json.loads(read_file(location, JSON_MANIFEST) or "null")
         if stored is None or (stored.get("run_id", ""), len(stored.get("files", ()))) != (manifest["run_id"], len(files)):
-            raise TrilogueError(f"another export writes to {location.name} now: this one ends; nothing of it was lost")
+            raise TrilogueError(f"another export writes to {location.name} now: this export stops; no data was lost")
 
     _check_free_space(location, files)
     moved = []
@@ -168,14 +168,14 @@ def _lock_file_held(location: Location) -> Iterator[None]:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise DirectoryInUse(f"another export writes to {location.name} now: wait for its end") from None
+            raise DirectoryInUse(f"another export writes to {location.name} now: wait for it to finish") from None
         except OSError:
-            pass  # The file system has no locks. As in an object store, a changed manifest reveals another writer.
+            pass  # The file system has no locks. A concurrent export is then detected when it changes the manifest.
         yield
 
 
 def _check_free_space(location: Location, files: list[Fields]) -> None:
-    """A migration needs space for a copy of the largest data file, and for all ranges in base64."""
+    """Raise unless there is space for a copy of the largest data file, plus all `.ranges` files encoded in base64."""
     if not location.is_local:
         return
 
@@ -213,13 +213,13 @@ def _make_body_nullable(migration: Migration, path: str, check_alone: Callable[[
     """Rewrite one data file, one row group at a time (rule 3). Raises `_UnreadableFile`."""
     location, schema = migration.location, migration.schema
     if location.system.get_file_info(f"{location.root}/{path}").type == fs.FileType.NotFound:
-        return  # Users may remove data files that they have loaded elsewhere: an export continues from the ranges.
+        return  # Users may delete data files after loading them elsewhere. An export does not need them to continue.
     with location.system.open_input_file(f"{location.root}/{path}") as source:
         with _reading_original():
             original = pq.ParquetFile(source)
             stored_schema = original.schema_arrow
         if not stored_schema.equals(schema.set(schema.get_field_index("body"), pa.field("body", pa.binary(), nullable=False))):
-            return  # It is migrated already, or another program has rewritten it.
+            return  # The file is already migrated, or another program has rewritten it.
 
         def row_group(number: int) -> pa.Table:
             with _reading_original():
@@ -251,7 +251,7 @@ def _remove_folder(location: Location) -> None:
     system, folder = location.system, f"{location.root}/{FOLDER}"
     if system.get_file_info(folder).type != fs.FileType.Directory:
         return
-    _sync(location, location.root)  # The folder of the new manifest may be new.
+    _sync(location, location.root)  # The new manifest's folder may have just been created.
     listing = fs.FileSelector(folder, allow_not_found=True)
     names = [info.base_name for info in system.get_file_info(listing)]
     if "manifest.json" in names:

@@ -29,7 +29,7 @@ from trilogue.actors.protocol.format.frames import ANY_FRAME_BYTES, Header
 
 BATCH_BYTES: Final = 1024 * 1024
 JUMP_BITS: Final = 40
-"""If the last incarnation is unknown, the next one is higher by a random number of this size."""
+"""The width in bits of the random number that is added to a store's incarnation if its last incarnation is unknown."""
 
 Progress = Callable[[str, float], None]
 """Receives the current phase, and the fraction of it that is done."""
@@ -83,7 +83,7 @@ class JournalCopy:
         self._batch_bytes = 0
 
     def add(self, entry: bytes | FenceRecord | JoinRecord | FillRecord | IncarnationRaised | Gap) -> None:
-        """Append one entry. Bytes are an intact frame, whole or compacted."""
+        """Append one entry to the new journal. A `bytes` entry is an intact frame, which may be compacted."""
         if isinstance(entry, bytes | FillRecord):
             frame = entry if isinstance(entry, bytes) else entry.frame
             self._written.add_frame(header_of(frame, ANY_FRAME_BYTES), payload_of_records(frame), is_fill=frame is not entry)
@@ -102,7 +102,7 @@ class JournalCopy:
         self._batch, self._batch_bytes = [], 0
 
     def verify(self, progress: Progress) -> None:
-        """Read the new journal as a starting store does. Raises `DirectoryUnusable` unless it holds exactly what was added."""
+        """Replay the new journal as at startup. Raises `DirectoryUnusable` unless it holds exactly the added entries."""
         self._flush()
         found = _Fingerprint()
 

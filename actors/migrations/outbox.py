@@ -30,7 +30,7 @@ from trilogue.actors.runtime.sqlite import FileKind
 logger = logging.getLogger(__name__)
 
 TRANSACTION_BYTES: Final = 256 * 1024
-"""Disk space for the pages that the steps add, and for their rollback journal."""
+"""Disk space for the SQLite pages that a migration adds, and for its rollback journal."""
 
 
 def _only_renumber(database: sqlite3.Connection) -> None:
@@ -60,7 +60,7 @@ def migrate(path: str, kind: FileKind, verify: Callable[[sqlite3.Connection], ob
     `verify` reads the uncommitted result, and raises if it is not usable. Raises `OutboxInUse`, `OutboxDiskFull`,
     `OutboxUnusable`, `OSError` or `sqlite3.Error`; the file then keeps its format and its contents.
     """
-    # Closing a file removes its index before its log, so an index without a log means that somebody removed the log.
+    # SQLite removes the -shm file before the -wal file, so a -shm file alone means that somebody deleted the -wal file.
     log_is_lost = os.path.exists(f"{path}-shm") and not os.path.exists(f"{path}-wal")
     with _lock_file_held(path), contextlib.closing(sqlite3.connect(path, timeout=0, isolation_level=None)) as database:
         database.execute("PRAGMA locking_mode = EXCLUSIVE")
@@ -74,7 +74,7 @@ def migrate(path: str, kind: FileKind, verify: Callable[[sqlite3.Connection], ob
         database.execute("BEGIN EXCLUSIVE")  # The lock stays until the connection is closed.
         database.execute("COMMIT")
         if not log_is_lost:
-            Path(f"{path}-shm").unlink(missing_ok=True)  # It would outlive the log, and then suggest that the log is lost.
+            Path(f"{path}-shm").unlink(missing_ok=True)  # If left behind, it would suggest that the -wal file was lost.
         _check_free_space(path)
         _check_pages(database, path)
         database.execute("PRAGMA journal_mode = DELETE")  # This merges the log into the file.
@@ -109,7 +109,7 @@ def _lock_file_held(path: str) -> Iterator[None]:
 
 
 def _check_free_space(path: str) -> None:
-    """Merging the log grows the file by at most the size of the log."""
+    """Raise `OutboxDiskFull` unless there is room to merge the write-ahead log, which adds at most its own size to the file."""
     log = Path(f"{path}-wal")
     needed_bytes = TRANSACTION_BYTES + (log.stat().st_size if log.exists() else 0)
     free_bytes = shutil.disk_usage(os.path.dirname(path)).free

@@ -28,7 +28,7 @@ _OLD_LOCK_FILE: Final = "lock"
 
 
 class _Migration(NamedTuple):
-    """One step for one kind of store. `check_space` changes no stored data."""
+    """One migration step for one storage backend (files or Redis). `check_space` changes no stored data."""
 
     check_space: Callable[[StoreLocation, Identity], None]
     migrate: Callable[[StoreLocation, Identity, Progress], None]
@@ -85,7 +85,7 @@ def migrate_stores(stores: Sequence[StoreLocation], progress: Callable[[str, str
 
 
 def _identity_of(store: StoreLocation) -> tuple[int, Identity] | None:
-    """Return the store's format and identity, or None if it has neither; the store's own process handles that case."""
+    """Return the store's (format, identity), or None if it has neither. The store's process handles that case at startup."""
     encoded = store_redis_v1.read_identity(store) if store.url else FilesMedium(store.directory).read_identity()
     version, identity = parse_identity(encoded or b"") or (1, None if store.url else store_files_v1.identity_in_log(store))
     if identity is not None and (identity.cluster, identity.log_id) != (store.cluster, store.log_id):

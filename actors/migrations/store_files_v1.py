@@ -75,7 +75,7 @@ def recover(directory: Path) -> None:
 
 
 def identity_in_log(store: StoreLocation) -> Identity | None:
-    """Recover a lost identity from the newest readable segment of an old format. Its incarnation is one that was never used."""
+    """Rebuild a lost identity from the newest readable old-format segment, with an incarnation number never used before."""
     medium = FilesMedium(store.directory)
     for number in reversed(medium.segments()):
         with contextlib.suppress(Corrupt, ProtocolError):
@@ -126,7 +126,7 @@ def _install(directory: Path) -> None:
         # Replace the identity first, so that the earlier release refuses the directory instead of reading a mixture.
         os.rename(verified / IDENTITY, directory / IDENTITY)
         sync_directory(directory)
-    # Segments move in ascending order, so after a crash the last one still gives their count.
+    # Segments are moved in ascending order, so after a crash the highest remaining number is still the segment count.
     if numbers := segments_in(verified):
         for path in (*directory.glob("journal-*.sum"), *directory.glob("journal-*.tmp"), *directory.glob("index.db*")):
             path.unlink()
@@ -142,7 +142,7 @@ def _install(directory: Path) -> None:
 
 
 def _decode_old_head(header: Header, payload: memoryview, number: int) -> HeadRecord:
-    """Format 1 is [format, store, incarnation, previous bytes, fences]. Format 2 adds the two ends of a compacted segment."""
+    """Decode an old HEAD record: [format, store, incarnation, previous bytes, fences], plus two end offsets in format 2."""
     check_record_location(header, segment=number, offset=0)
     items = None
     with contextlib.suppress(ValueError, msgpack.exceptions.UnpackException):
@@ -156,7 +156,7 @@ def _decode_old_head(header: Header, payload: memoryview, number: int) -> HeadRe
 
 
 class _OldScanner(Scanner):
-    """Reads segments of formats 1 and 2 with today's rules for damage, and passes each entry to a `JournalCopy`."""
+    """Reads segments of formats 1 and 2, handles damage as `Scanner` does, and passes each entry to a `JournalCopy`."""
 
     def __init__(self, medium: FilesMedium, identity: Identity, copy: JournalCopy, progress: Progress) -> None:
         super().__init__(medium, identity, self._copy_entry)
@@ -180,7 +180,7 @@ class _OldScanner(Scanner):
     def _walk(self, segment: _Segment, end: int, *, last: bool) -> tuple[int, str]:
         self._progress("copying", (segment.number - 1) / self._numbers[-1])
         self._file = segment.file
-        # In the old formats, the head of a segment may be the only record of a raised incarnation.
+        # In the old formats, a segment's HEAD record may be the only evidence that the incarnation was raised.
         incarnation = segment.head.incarnation if segment.head is not None else 1
         self._copied_incarnation = self._copied_incarnation or incarnation
         self._raise_to(incarnation)

@@ -115,7 +115,7 @@ def _keys_of(store: StoreLocation, identity: Identity, partition: int) -> tuple[
 
 
 class _OldLog:
-    """One partition's log. After `entries`, `is_damaged` and `has_witnessed_point` describe what was read."""
+    """One partition's log in format 1. `is_damaged` and `has_witnessed_point` are valid once `entries` has been exhausted."""
 
     def __init__(
         self, connections: _Connections, store: StoreLocation, identity: Identity, partition: int, witnessed: tuple[int, ...]
@@ -172,7 +172,7 @@ class _OldLog:
         else:
             record = decode_control(header, payload, segment=self._partition, offset=self.offset)
             if not isinstance(record, FenceRecord | JoinRecord | FillRecord | IncarnationRaised):
-                raise ProtocolError("a control record that does not belong into a partition's log")
+                raise ProtocolError("a control record that does not belong in a partition's log")
             entry = record
         if isinstance(entry, bytes | FillRecord):
             header_of(entry if isinstance(entry, bytes) else entry.frame, ANY_FRAME_BYTES)
@@ -180,7 +180,7 @@ class _OldLog:
 
 
 def _read_witness(store: StoreLocation, identity: Identity) -> tuple[int, list[tuple[int, ...]]] | None:
-    """Return the witnessed incarnation and each log's (end, chain); None without an intact witness of this store."""
+    """Return the incarnation and each log's (end, chain) from `witness.json`, or None if it is unusable for this store."""
     with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
         line, _, crc = (store.directory / WITNESS).read_bytes().rpartition(b"\n")
         fields = json.loads(line)
@@ -227,7 +227,7 @@ def _delete(connections: _Connections, key: str) -> None:
     try:
         connections.request(key, "UNLINK", key)
     except ServerUnusable:
-        connections.request(key, "SET", key, "")  # The documented rights include SET, but no command that deletes.
+        connections.request(key, "SET", key, "")  # The documented Redis ACL allows SET, but no delete command.
 
 
 def migrate(store: StoreLocation, identity: Identity, progress: Progress) -> None:
@@ -246,7 +246,7 @@ def migrate(store: StoreLocation, identity: Identity, progress: Progress) -> Non
         logs = [_OldLog(connections, store, identity, partition, point) for partition, point in enumerate(points)]
         copy, copied_incarnation = JournalCopy(medium, identity), 1
         total_bytes = max(1, sum(log.end for log in logs))
-        # Today one record raises the incarnation for all partitions, so the logs are merged in the order of incarnations.
+        # In the current format one record raises the incarnation for all partitions, so merge the logs by incarnation.
         for count, (incarnation, entry) in enumerate(heapq.merge(*(log.entries() for log in logs), key=itemgetter(0))):
             if incarnation > copied_incarnation:
                 copied_incarnation = incarnation
@@ -268,7 +268,7 @@ def migrate(store: StoreLocation, identity: Identity, progress: Progress) -> Non
 
 
 def clean_up(store: StoreLocation, identity: Identity) -> None:
-    """Delete the keys of format 1 and the index of a migrated store. Keys of a damaged log are kept: they may hold more."""
+    """Delete a migrated store's format 1 keys and its index. A damaged log's keys are kept, as they may hold uncopied data."""
     for path in store.directory.glob("index.db*"):
         path.unlink()
     with contextlib.closing(_Connections(store)) as connections:

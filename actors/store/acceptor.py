@@ -276,7 +276,7 @@ class Acceptor:
         return [vote.ok, list(vote.promised)]
 
     def _check_era(self, number: int) -> None:
-        """Refuse to vote in a voter set of an earlier era (rule 5)."""
+        """Refuse to vote in a voter set that a rescue has replaced (rule 5)."""
         known = [c for c in (self._voter_sets.newest, *self._learned) if c is not None]
         newest = max(known, key=lambda voter_set: voter_set.number, default=None)
         if is_retired_era(number, newest):
@@ -333,7 +333,7 @@ def _cell_from(path: Path, number: int, key: str, data: bytes, crc: int) -> Acce
                     return AcceptorCell(Ballot(*promised), Ballot(*accepted), None if value is None else Value(*value))
     except (ValueError, TypeError):
         pass
-    raise _corrupt(path, f"the cell {key!r} of voter set {number} fails its check")
+    raise _corrupt(path, f"the row for key {key!r} of voter set {number} fails its check")
 
 
 def _corrupt(path: Path, what: str) -> Corrupt:

@@ -75,7 +75,7 @@ BAD_REPORTED_MAX = 64
 EPOCH_END = 1 << 63
 _APPEND_TYPES = [int, int, int, str, list]
 _HEARTBEAT_TYPES = [int, int, int, str, bool]
-_FRAMES_TYPES = {bytes}  # At least one frame, and every frame is bytes.
+_FRAMES_TYPES = {bytes}  # The allowed item types of a frame list: only bytes, and at least one item.
 _new = tuple.__new__
 
 
@@ -192,7 +192,7 @@ class StoreActor:
         self._indexes = IndexManager(journal.directory, mark, self._held.crc_at, self._limits)
         for partition, state in self._held.state.partitions.items():
             newest = self._indexes.catalogue.newest(partition)
-            if newest is not None:  # Indexed frames are committed, so this detects a log tail lost on all stores.
+            if newest is not None:  # Indexed frames were committed, so this detects frames lost on all stores.
                 state.committed_upto = max(state.committed_upto, newest.upto)
         self._reader = StoreReader(journal, self._held, self._indexes, self._found_bad, self._limits)
         frames = FramesOnDisk(self._held.state.partitions, self._held.places)
@@ -250,7 +250,7 @@ class StoreActor:
         return journal
 
     def _open_acceptor(self, directory: Path) -> None:
-        """Open the acceptor. A damaged file may have lost votes, so set it aside and create a new acceptor."""
+        """Open the CASPaxos acceptor. A damaged file may have lost votes, so rename the file and create a new acceptor."""
         try:
             try:
                 self._acceptor = self._acceptor_in(directory)
@@ -335,7 +335,7 @@ class StoreActor:
             raise ProtocolError(f"a store knows no request {message_type} of this shape")
 
     def _read_for_principal(self, read: Callable[[], Any], message_type: int, partition: int, upto: int) -> Any:
-        """Serve a principal's read without trusting its `upto`, because only committed frames may be indexed."""
+        """Serve a read for a token with limited rights. `upto` is checked, because only committed frames may be indexed."""
         if not 0 <= partition < self._partitions or upto > self._held.committed_upto(partition):
             raise Unavailable(
                 f"this store has not heard yet that frame {upto} of partition {partition} is committed: ask again"
@@ -460,7 +460,7 @@ class StoreActor:
         self._held.stored(writes, positions)
 
     def _on_full(self, responses: list[RespondEffect]) -> None:
-        """Handle a batch that did not fit: close the connections that await its responses, and refuse all further writes."""
+        """Handle a full disk: close the connections that await responses to the failed batch, and refuse all further writes."""
         self._full = True
         logger.error("is %s", self._state_text())
         for source, _, _ in responses:

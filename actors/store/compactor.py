@@ -57,7 +57,7 @@ class Compactor:
         compacted: Callable[[int], None],
         found_bad: Callable[[int, int, str], None],
     ) -> None:
-        """`compacted` is called with each compacted segment, and `found_bad` with (partition, index, reason) of a bad frame."""
+        """`compacted` is called with each compacted segment; `found_bad` with (partition, index, reason) of a damaged frame."""
         self.segments_compacted = 0
         self._journal, self._held, self._places, self._indexes = journal, held, held.places, indexes
         self._key_honoured_us = limits.key_honoured_ms * 1000
@@ -77,7 +77,7 @@ class Compactor:
 
     @property
     def erases_upto(self) -> int:
-        """The highest segment in the current erasure batch, which the store must close, or 0 if none. Thread-safe."""
+        """The highest segment in the current batch of erasures (0 if none), which the store must close. Thread-safe."""
         return max(self._erasing, default=0)
 
     def to_erase(self) -> set[int]:
@@ -113,7 +113,7 @@ class Compactor:
     # ------------------------------------------------------------------ counting reclaimable bytes
 
     def _count_step(self) -> bool:
-        """Do one step of counting. Return False if there was nothing to count."""
+        """Do one step of counting the bytes that trims have made reclaimable. Return False if there was nothing to count."""
         for partition, index in list(self._indexes.indexes.items()):
             if partition not in self._counting and partition in self._held.filled and self._held.is_whole(partition):
                 self._counting[partition] = self._count_erasures(index, self._held.filled.pop(partition))
@@ -130,7 +130,7 @@ class Compactor:
         return False
 
     def _count(self, index: PartitionIndex, counted: int, floor: int, changes: list[TrimOrEdit]) -> Iterator[None]:
-        """Count the frames from `counted + 1` to `floor` and the trims in `changes`. If `counted` is -1, count all trims."""
+        """Count the reclaimable bytes of frames `counted + 1` to `floor` and of `changes` (all trims if `counted` is -1)."""
         for frame_index in range(max(counted, 0) + 1, floor + 1):
             position = self._places[index.partition].at(frame_index)
             if position is not None:
@@ -195,7 +195,7 @@ class Compactor:
         self._gone_bytes[position.segment] = self._gone_bytes.get(position.segment, 0) + size
 
     def _note_counted(self) -> None:
-        """Save the counts. Call this only when all trims are counted and no compaction is running."""
+        """Save the counts of reclaimable bytes. Call this only when all trims are counted and no compaction is running."""
         now = self._jobs_done, max((segment.id for segment in self._indexes.catalogue.segments), default=0)
         if now != self._noted and self._counted:
             counts = self._gone_bytes | self._postponed

@@ -1,4 +1,4 @@
-"""The journal positions of one partition's frames: those of its chain, and older ones below its base.
+"""The journal positions of one partition's frames: its newest unbroken chain of frames, and any older frames.
 
 ``protocol.storage.partition_state`` decides which frames the store holds. Rules:
 
@@ -32,7 +32,7 @@ _SIZE_BYTES_MAX: Final = ((1 << 32) - 1) * ALIGNMENT
 _MOVED_AT_ONCE = 1024
 _ROW_FRAMES_MAX = 128
 _ROW_GAP_BYTES_MAX = 32 * 1024  # Reading across a gap of this size is cheaper than another system call.
-_SUMMED_AT_ONCE = 4096  # Must be a power of two.
+_SUMMED_AT_ONCE = 4096  # The number of frames per cached sum of sizes. Must be a power of two.
 _new = tuple.__new__
 
 
@@ -81,7 +81,7 @@ class PackedPositions:
             self._where[at], self._sizes[at] = now, size
 
     def move_row(self, at: int, frames: MovedFrames) -> bool:
-        """Like `move`, for consecutive frames. Return False and change nothing if any is not at its old position."""
+        """Apply the new positions of consecutive frames. Return False and change nothing if any is not at its old position."""
         if not 0 <= at <= len(self) - len(frames.was) or self._where.part(at, at + len(frames.was)).plain() != frames.was:
             return False
         self._where.replace(at, frames.now)
@@ -106,7 +106,7 @@ class PackedPositions:
         self._where[at], self._sizes[at] = segment << _OFFSET_BITS | offset // ALIGNMENT, size // ALIGNMENT
 
     def _check(self, segment: int, offset: int, size: int) -> None:
-        """Violate an invariant if the position does not fit the packed representation."""
+        """Report an invariant violation if the position does not fit the packed representation."""
         if (offset | size) % ALIGNMENT or not (
             0 <= segment < _SEGMENTS and 0 <= offset < _OFFSET_BYTES and 0 <= size <= _SIZE_BYTES_MAX
         ):
@@ -128,7 +128,7 @@ class PackedPositions:
         self._sizes.put_behind(places._sizes)
 
     def put_before(self, places: PackedPositions) -> None:
-        """Prepend the positions in `places`, in time that depends only on their number."""
+        """Prepend the positions in `places`. The cost does not depend on the number of existing positions."""
         self._where.put_before(places._where)
         self._sizes.put_before(places._sizes)
 
@@ -149,7 +149,7 @@ class FramePositions:
         self.base = 1
         self.last_index = 0  # The index of the chain's last frame on disk.
         self._chain = PackedPositions()
-        self._older: list[tuple[int, PackedPositions]] = []  # (first index, positions) of each range below the base, in order
+        self._older: list[tuple[int, PackedPositions]] = []  # (first index, positions) of each group of frames before the chain
         self._sums: dict[int, int] = {}  # index -> total bytes of the `_SUMMED_AT_ONCE` frames starting there
         self._lock = Lock()
 
@@ -243,7 +243,7 @@ class FramePositions:
             if size is None or size > bytes_max:
                 with self._lock:
                     if first < self.base:
-                        return floor  # The base has moved since the search began.
+                        return floor  # The first frame of the chain has changed since the search began.
                     sizes = self._chain.sizes(first - self.base, upto + 1 - self.base)
                     size = sum(sizes)
                     if is_whole:
@@ -264,7 +264,7 @@ class FramePositions:
         self.last_index = index
 
     def take_run(self, first: int, segment: int, offsets: array[int], sizes: array[int]) -> None:
-        """Like `take`, for consecutive frames of one segment."""
+        """Add consecutive frames of one segment to the chain, replacing the frame at index `first` and all later frames."""
         if first != self.last_index + 1:
             self._make_room(first)
         self._chain.extend(segment, offsets, sizes)
@@ -277,7 +277,7 @@ class FramePositions:
             self._chain.cut(index - self.base)
 
     def join(self, first: int, kept: list[Interval], base: int) -> None:
-        """Restart the chain at `first`. The `kept` ranges below it remain, and extend the chain down to `base`."""
+        """Resume the chain at frame `first`, keeping only the earlier frames in `kept`. The chain then starts at `base`."""
         with self._lock:
             self._sums.clear()
             pieces = [*self._older, (self.base, self._chain)]
@@ -311,7 +311,8 @@ class FramePositions:
             self._settle(base)
 
     def fill_run(self, segment: int, offsets: array[int], sizes: array[int], base: int) -> None:
-        """Like `fill`, for consecutive frames of one segment that end directly below the chain and above all older frames."""
+        """Record consecutive backfilled frames of one segment, which lie directly before the chain and after all older
+        frames."""
         places = PackedPositions()
         places.extend(segment, offsets, sizes)
         with self._lock:
@@ -321,7 +322,7 @@ class FramePositions:
             self._settle(base)
 
     def _connect(self, at: int) -> None:
-        """Merge the older range number `at` with the next one if they are adjacent."""
+        """Merge the frame range `_older[at]` with the following range if the two are adjacent."""
         if at + 1 == len(self._older):
             return
         (first, places), (behind_first, behind) = self._older[at], self._older[at + 1]
@@ -335,7 +336,7 @@ class FramePositions:
             del self._older[at + 1]
 
     def _settle(self, base: int) -> None:
-        """Move the older frames from `base` onwards into the chain."""
+        """Move the frames with index `base` or higher from `_older` into the chain."""
         while self.base > base:
             first, places = self._older.pop()
             require(first + len(places) == self.base, "frames below {} have no positions", self.base)

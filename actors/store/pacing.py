@@ -23,8 +23,8 @@ class Slice(NamedTuple):
 
     took_s: float
     more: bool  # True if any work remains.
-    warm_frames: int = 0  # Committed frames that are not yet in the warm indexes.
-    other_frames: int = 0  # Committed frames that are not yet in the other indexes being updated.
+    warm_frames: int = 0  # Unindexed committed frames of partitions whose next writer would query this store first.
+    other_frames: int = 0  # Unindexed committed frames of the other partitions that are being indexed.
 
 
 class Pacing:
@@ -32,7 +32,7 @@ class Pacing:
 
     def __init__(self) -> None:
         self._behind_since_s: float | None = None
-        self._lowest_frames: int | None = None  # The smallest backlog since rule 3 took effect.
+        self._lowest_frames: int | None = None  # The smallest indexing backlog since indexing fell behind (rule 3).
 
     def rest_s(self, done: Slice, now_s: float, *, busy: bool, asked: bool) -> float:
         """Return the pause after a slice, in seconds. `busy`: the store wrote recently. `asked`: a request awaits an index."""

@@ -67,7 +67,7 @@ SLICE_S = 0.002
 ASKED_SLICE_S = 0.25
 """The maximum time spent catching up an index for one request, before the request is refused as retryable."""
 STATES_SLICE_S = 0.05
-"""The maximum time per request for session lookups (70 µs each) or record reads. The rest needs another request."""
+"""The maximum time that one request may spend on session lookups (70 µs each) or record reads. The response then ends early."""
 OLD_SLICE_S = 0.02
 """The maximum duration of one retention search. The search resumes after `retention_look_ms`."""
 READ_AHEAD_BYTES = 256 * 1024
@@ -110,9 +110,9 @@ class StoreReader:
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="trilogue-read")
 
     async def answer(self, read: Callable[[], Any], asker: Connection | None = None) -> Any:
-        """Run `read` (from `reading`) in the reader thread. With `asker`, first wait for that connection to drain.
+        """Run `read` in the reader thread. If `asker` is given, first wait until that connection's send buffer has drained.
 
-        Raises `Corrupt` or `Unavailable`.
+        `read` is a function returned by `reading`. Raises `Corrupt` or `Unavailable`.
         """
         loop = asyncio.get_running_loop()
         while asker is not None:
@@ -245,7 +245,7 @@ class StoreReader:
     def _catch_up(self, partition: int, deadline: float) -> int:
         """Index the partition's committed frames until the deadline. Return the number of frames that remain."""
         upto = min(self._held.committed_upto(partition), self._places[partition].last_index)
-        with contextlib.suppress(Corrupt, Unavailable):  # A frame is damaged, or the base has moved.
+        with contextlib.suppress(Corrupt, Unavailable):  # A frame is damaged, or the log no longer starts at frame 1.
             if self._held.is_whole(partition) and not self._advance(partition, upto, deadline):
                 return upto - self._indexes.of(partition).upto
         self._awaited.discard(partition)
@@ -255,7 +255,7 @@ class StoreReader:
         """Index the partition up to frame `upto`, which its writer knows to be committed, and run `query` on the index."""
         places = self._places.get(partition)
         if places is not None and places.base != 1:
-            raise Unavailable(f"this store holds partition {partition} from frame {places.base} on only: ask another one")
+            raise Unavailable(f"this store holds partition {partition} from frame {places.base} on only: ask another store")
         if upto > (places.last_index if places is not None else 0):
             raise Unavailable(f"this store does not hold frame {upto} of partition {partition} yet: ask again")
         try:
@@ -285,13 +285,13 @@ class StoreReader:
     def _frame(self, partition: int, index: int) -> bytes:
         position = self._places[partition].at(index)
         if position is None:
-            raise Unavailable(f"this store does not hold frame {index} of partition {partition} any more: ask another one")
+            raise Unavailable(f"this store does not hold frame {index} of partition {partition} any more: ask another store")
         return self._read(partition, index, lambda: self._journal.read(position))
 
     def _record(self, partition: int, session: str, place: RecordLocation) -> bytes:
         position = self._places[partition].at(place.frame_index)
         if position is None:
-            raise Unavailable(f"this store does not hold frame {place.frame_index} any more: ask another one")
+            raise Unavailable(f"this store does not hold frame {place.frame_index} any more: ask another store")
         if place.offset + place.size <= position.size:
             with contextlib.suppress(Corrupt):
                 return self._journal.read_part(position, place.offset, place.size, place.crc)
@@ -317,7 +317,7 @@ class StoreReader:
             raise
 
     def _outline(self, partition: int, index: int, crc: int) -> list[Any]:
-        """Build the OUTLINE response: what this store knows about a frame that all stores have lost."""
+        """Build the OUTLINE response: what this store still knows about a frame whose bytes all stores have lost."""
         state = self._held.state.partition(partition)
         is_held = state.crc_at(index) == crc
         before = state.crc_below(index) if is_held else state.crc_at(index - 1)
@@ -353,7 +353,7 @@ class ReadAhead:
         self._read_upto = 0
 
     def take(self, index: int) -> bytes | None:
-        """Return the frame at `index`, or None if its batch is unreadable; the caller must then read the frame alone."""
+        """Return the frame at `index`, or None if the batched read failed; the caller must then read that frame separately."""
         if index > self._read_upto and (row := self._places.row(index, self.upto, READ_AHEAD_BYTES)):
             self._read_upto = index + len(row) - 1
             positions, indexes = zip(*sorted(zip(row, count(index))), strict=True)
@@ -363,7 +363,7 @@ class ReadAhead:
 
 
 def _within_time_slice(sessions: list[SessionStateQuery]) -> Iterator[SessionStateQuery]:
-    """Yield at least one session, and more until the time slice ends, because other requests share this thread."""
+    """Yield the first session query, and further ones until the time slice ends, because other requests share this thread."""
     deadline = monotonic() + STATES_SLICE_S
     for k, session in enumerate(sessions):
         if k and monotonic() >= deadline:

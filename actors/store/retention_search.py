@@ -24,11 +24,11 @@ class RetentionSearch:
 
     def __init__(self, places: FramePositions, read_frame: ReadFrame, frame_bytes_max: int) -> None:
         self._places, self._frame, self._frame_bytes_max = places, read_frame, frame_bytes_max
-        self._nothing = 0, 0  # Frames after the first index, up to and including the second, are known to have no messages.
+        self._nothing = 0, 0  # (a, b): frames a + 1 to b are known to have no messages.
 
     def upto(self, floor: int, upto: int, before_us: int, bytes_max: int, deadline: float) -> int:
-        """Return the last frame up to `upto` that has messages and is older than `before_us` or outside the newest `bytes_max`
-        bytes. Return `floor` if there is no such frame above it."""
+        """Return the last expired frame that has messages, between `floor` and `upto`, or `floor` if there is none. A frame is
+        expired if it is older than `before_us` or lies outside the newest `bytes_max` bytes."""
         old = self._older_than(before_us, floor, upto)
         if bytes_max < (upto - floor) * self._frame_bytes_max:
             old = max(old, self._places.before_last(upto, floor, bytes_max, lambda: monotonic() < deadline))

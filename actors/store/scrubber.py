@@ -21,7 +21,7 @@ from trilogue.actors.protocol.storage.partition_state import PartitionState
 from trilogue.actors.store.frame_positions import FramePositions
 
 FRAME_COST_BYTES = 48 * 1024
-"""The cost of a frame's uncached disk read. At 4 KiB, a log of single messages keeps the reader thread 50% busy."""
+"""The extra cost charged per frame for its disk read. With only 4 KiB, tiny frames would keep the reader thread 50% busy."""
 BATCH_BYTES = 256 * 1024
 
 InThread = Callable[[Callable[[], Any]], Awaitable[Any]]
@@ -69,7 +69,7 @@ class FramesOnDisk:
 
 
 class Round:
-    """Decides which frames are read next, and when. Pure: time is passed in."""
+    """Decides which frames the scrubber reads next, and when. It does no I/O, and the time is passed in."""
 
     def __init__(self, frames: FramesOnDisk, limits: Limits) -> None:
         self.finished = 0  # The number of completed rounds.

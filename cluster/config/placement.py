@@ -98,8 +98,8 @@ def node_of(store: str, hosts: Mapping[str, str], nodes: Iterable[RayNode]) -> s
 
 
 def spread_over(number: int, nodes: Iterable[RayNode], others: Sequence[str] = ()) -> str | None:
-    """Return the id of the node for SessionActor `number`, or None if there are no nodes. Prefers the machine with the fewest
-    `others`, and breaks ties round-robin. Ray's SPREAD would put zero-CPU actors together."""
+    """Return the id of the node for SessionActor `number`, or None if there are no nodes. The machine that runs the fewest
+    other SessionActors (`others`) wins, and ties go round-robin. Ray's SPREAD would put zero-CPU actors together."""
     order = sorted(nodes)
     rotated = order[number % len(order) :] + order[: number % len(order)] if order else []
     return min(rotated, key=lambda node: others.count(node.host)).node_id if rotated else None
@@ -118,7 +118,7 @@ def session_actor_to_rebalance(at: Mapping[str, str], machines: Collection[str],
 
 def misplaced_supervisor(at: Mapping[str, str], homes: Collection[str], drained: Collection[str]) -> list[str]:
     """Pick at most one Supervisor to move, because its machine is drained or also runs the other Supervisor. Both Supervisors
-    pick the same one, so they never stop each other."""
+    compute the same result, so they never stop each other."""
     is_together = at[STANDBY] == at[SUPERVISOR] and any(home not in (at[STANDBY], *drained) for home in homes)
     if at[STANDBY] in drained or is_together:
         return [STANDBY]
@@ -131,8 +131,8 @@ def first_node_outside(taken: Collection[str], nodes: Sequence[RayNode]) -> str 
 
 
 def drained(record: ClusterRecord, machine: str, stores: Mapping[str, str], leaving: Collection[str] = ()) -> ClusterRecord:
-    """Return the record with `machine` drained. `stores` maps each responding store to its machine, and `leaving` are the
-    machines already being evacuated.
+    """Return the record with `machine` marked as drained. `stores` maps each responding store to its machine, and `leaving` are
+    the machines already being evacuated.
 
     Raises `UsageError` if too few disks would remain, or if the system does not use `machine`.
     """
@@ -154,7 +154,7 @@ def undrained(record: ClusterRecord, machine: str) -> ClusterRecord:
     """Return the record with `machine` back in use. Raises `UsageError` if it was not drained."""
     machine = machine_name(machine)
     if machine not in map(machine_name, record.drained):
-        raise UsageError(f"{machine} is not drained; these are: {', '.join(record.drained) or 'none'}")
+        raise UsageError(f"{machine} is not drained; drained machines: {', '.join(record.drained) or 'none'}")
     return record._replace(drained=tuple(host for host in record.drained if machine_name(host) != machine))
 
 

@@ -12,7 +12,7 @@ from trilogue.actors.protocol.errors import LaunchError
 from trilogue.cluster.config.settings import ANY_HOST, LOOPBACK, split_listen
 
 PORTS: Final = range(20_000, 32_000)
-"""Above the ports of Ray's workers, and below the ephemeral ports, which an outgoing connection could take during a restart."""
+"""The port range for actors: above Ray's worker ports, and below the ephemeral ports that outgoing connections may occupy."""
 PORT_TRIES: Final = 200
 
 
@@ -45,7 +45,7 @@ def choose_ports(names: Sequence[str], host: str, first: int, before: Mapping[st
     probe = host if host in LOOPBACK else ("::" if ":" in host else "0.0.0.0")
     if first:
         if first + len(names) - 1 > 65_535:
-            raise LaunchError(f"--listen {host}:{first}: {len(names)} ports are needed from there on: choose a lower one")
+            raise LaunchError(f"--listen {host}:{first}: {len(names)} consecutive ports are needed: choose a lower port")
         for port in range(first, first + len(names)):
             if not is_free(probe, port):
                 raise LaunchError(f"port {port} on {host} is taken: choose another one with --listen {host}:PORT (0: any)")

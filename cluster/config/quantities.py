@@ -17,12 +17,12 @@ from typing import Final
 
 from trilogue.actors.protocol.errors import InvalidSettings
 
-# A record stores 0 for "keep everything". As an option, 0 is refused, because it could also mean "keep nothing".
+# The ClusterRecord stores 0 for "keep everything". Users may not pass 0, because it could also mean "keep nothing".
 FOREVER, ALL = "forever", "all"
 KEEP_S_MAX: Final = 36_500 * 86_400
 KEEP_BYTES_MAX: Final = 1 << 60
 TEXT_CHARACTERS_MAX: Final = 80
-# Below these values, a number without a unit was probably meant in a larger one.
+# Below these values, a number without a unit was probably meant in a larger unit.
 PLAUSIBLE_KEEP_S_MIN: Final = 3_600
 PLAUSIBLE_CAPACITY_BYTES_MIN: Final = 1_000_000
 PLAUSIBLE_SIZE_BYTES_MIN: Final = 1_000
@@ -166,7 +166,7 @@ def _shown(value: object) -> str:
 
 
 def _warn(message: str) -> None:
-    """Warn at the first caller outside this package."""
+    """Issue a `UnitWarning`, attributed to the first caller outside this package."""
     frame: FrameType | None = sys._getframe()
     level = 1
     while frame is not None and str(frame.f_globals.get("__name__")).startswith("trilogue."):

@@ -51,7 +51,7 @@ COPIES_DEFAULT: Final = 3
 SPARE_STORES: Final = 1
 SPARE_SESSIONS_DEFAULT: Final = 1
 LEAST_COPIES: Final = 2
-"""The lowest `min_copies`, unless the data was created with one copy: a single disk does not make a message durable."""
+"""The lowest allowed `min_copies`, because one disk is not durable enough. Data created with a single copy is exempt."""
 BOUNDS: Final = {
     "partitions": (1, PARTITIONS_MAX),
     "copies": (1, COPIES_MAX),
@@ -139,7 +139,7 @@ def settings_of(
         tls=None if tls is None else "" if tls == OFF else str(absolute_data_path(tls)),
     )  # fmt: skip
     if cpus is not None and not (0 <= cpus <= 1 or (cpus > 1 and cpus % 1 == 0)):
-        raise InvalidSettings(f"--cpus {cpus}: Ray reserves a fraction of one CPU, as in 0.5, or a whole number; 0 is none")
+        raise InvalidSettings(f"--cpus {cpus}: Ray reserves a fraction of one CPU, as in 0.5, or a whole number; 0 for none")
     for name, (least, most) in BOUNDS.items():
         value = getattr(settings, name)
         if value is not None and not (type(value) is int and least <= value <= most):
@@ -263,14 +263,14 @@ def _apply(settings: Settings, record: ClusterRecord, nodes: int) -> ClusterReco
         requested, current = getattr(settings, name), getattr(record, name)
         if requested is not None and requested != current:
             raise SettingsDiffer(
-                f"{settings.data} was created with --{name} {current!r}, not {requested}: {change} does not exist yet; "
+                f"{settings.data} was created with --{name} {current!r}, not {requested}: {change} is not supported; "
                 "leave it out, or use another --data"
             )
     copies = settings.copies or record.copies
     if copies != record.copies and 1 in (copies, record.copies):
         raise SettingsDiffer(
-            f"{settings.data} has --copies {record.copies}, not {copies}: one copy stays one, and more stay at least "
-            f"{LEAST_COPIES}; leave it out, or use another --data"
+            f"{settings.data} has --copies {record.copies}, not {copies}: the number cannot change between 1 and "
+            f"{LEAST_COPIES} or more; leave it out, or use another --data"
         )
     if settings.urls is not None and record.places is None:
         record = record._replace(stores=0, first_stores=0, urls=())  # The first start failed before creating any store.
@@ -280,7 +280,7 @@ def _apply(settings: Settings, record: ClusterRecord, nodes: int) -> ClusterReco
     stores = settings.stores or max(record.stores, enough)
     if stores < record.stores:
         raise SettingsDiffer(
-            f"{settings.data} has {record.stores} stores, not {stores}: taking stores away does not exist yet; "
+            f"{settings.data} has {record.stores} stores, not {stores}: removing stores is not supported; "
             f"use --stores {record.stores} or more"
         )
     if stores < copies:
@@ -315,8 +315,9 @@ def changed(record: ClusterRecord, requested: Mapping[Any, Any]) -> ClusterRecor
 def partitions_for(machines: int, cores: int) -> int:
     """Return the default partition count for new data on a cluster with `machines` machines and `cores` cores in total.
 
-    The count never changes, so each machine gets two: a cluster of twice the size still has one on each. A SessionActor uses at
-    most one core, so more partitions than cores gain nothing. Each partition shrinks batches and uses memory, hence the cap.
+    The count never changes, so each machine gets two partitions, which lets the cluster double in size. A SessionActor uses at
+    most one core, so more partitions than cores gain nothing. The count is capped, because more partitions mean smaller batches
+    and more memory.
     """
     return max(PARTITIONS_DEFAULT, min(PARTITIONS_PER_MACHINE * machines, cores, DEFAULT_PARTITIONS_MAX))
 
@@ -339,11 +340,11 @@ def _apply_urls(settings: Settings, record: ClusterRecord) -> tuple[str, ...]:
             default = f"{FILE}{settings.data / store_name(number)}"
             raise SettingsDiffer(
                 f"{store_name(number)} of {settings.data} is at {was or default}, not at {wanted or default}: moving a store "
-                "does not exist yet; name the stores in the order in which they were made"
+                "is not supported; name the stores in the order in which they were made"
             )
     if len(settings.urls) < len(known):
         raise SettingsDiffer(
-            f"{settings.data} has {len(known)} stores, not {len(settings.urls)}: taking stores away does not exist yet; "
+            f"{settings.data} has {len(known)} stores, not {len(settings.urls)}: removing stores is not supported; "
             "name all of them, or none"
         )
     return settings.urls if any(settings.urls) else ()
@@ -353,7 +354,7 @@ def check_running(settings: Settings, record: ClusterRecord, address: str, stop_
     """Raise `SettingsDiffer` if the settings conflict with the running system, which has `record` and whose first actor is at
     `address`. `stop_advice` is the advice on how to stop it."""
     if len(_apply_urls(settings, record)) > record.stores:
-        raise SettingsDiffer(f"{len(settings.urls or ())} places for {record.stores} stores: {stop_advice}, then start it so")
+        raise SettingsDiffer(f"{len(settings.urls or ())} URLs for {record.stores} stores: {stop_advice}, then start it again")
     for name in (*BOUNDS, "name"):
         wanted, current = getattr(settings, name), getattr(record, name)
         if wanted is not None and (wanted < current if name == "stores" else wanted != current and name not in CHANGEABLE):
@@ -362,7 +363,7 @@ def check_running(settings: Settings, record: ClusterRecord, address: str, stop_
     for name in CHANGEABLE_AT_RESTART:
         if getattr(settings, name) not in (None, current := getattr(record, name)):
             option = option_text(name, current)
-            raise SettingsDiffer(f"the system runs with {option}: leave it out, or {stop_advice}, then start it so")
+            raise SettingsDiffer(f"the system runs with {option}: leave it out, or {stop_advice}, then start it again")
     _check_address(settings, address, stop_advice)
 
 
@@ -403,7 +404,7 @@ def _normal_urls(urls: Iterable[str], data: Path) -> tuple[str, ...]:
     normal = tuple(_normal_url(url, number, data) for number, url in enumerate(urls, 1))
     for url in filter(None, normal):
         if normal.count(url) > 1:
-            raise InvalidSettings(f"--store {url} is named twice: each store needs a place of its own")
+            raise InvalidSettings(f"--store {url} is named twice: each store needs its own location")
     return normal
 
 

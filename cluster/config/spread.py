@@ -13,7 +13,7 @@ _THIS_MACHINE = "127.0.0.1"
 
 
 def spread_advice(spread: bool) -> str:
-    """Return the advice that completes the deprecation warning."""
+    """Return the advice to append to the deprecation warning for `spread`."""
     if spread:
         return "copies go to separate machines by default, so leave it out"
     return "select the machines of the stores with `--on` (`on=` in Python)"

@@ -119,7 +119,7 @@ Effect: TypeAlias = OrderTakeoverEffect | StopActorEffect | QueryEpochsEffect
 
 
 class PartitionServingStatus(NamedTuple):
-    """A partition's row in `trilogue status`. `since_ms` is when `owner` took over or, if it is "", when the last was lost."""
+    """A partition's row in `trilogue status`. `since_ms` is when `owner` took over or, without an owner, when it was lost."""
 
     owner: str
     epoch: int
@@ -165,7 +165,7 @@ class Assignment:
         self._actors = {name: _Actor(name, number) for number, name in enumerate(sessions)}
         self._partitions = [_PartitionAssignment(now_ms) for _ in range(partitions)]
         self._limits = limits
-        self._awake = AwakeTime(now_ms, limits.supervisor_ping_ms // 2)  # The shell ticks at this interval.
+        self._awake = AwakeTime(now_ms, limits.supervisor_ping_ms // 2)  # The `Coordinator` ticks at this interval.
         self._awaited = {*sessions, *stores}  # actors that have not responded yet (rule 1)
         self._leaving: frozenset[str] = frozenset()
         self._stopped_ms: dict[str, int] = {}  # leaving actor -> when it was ordered to stop
@@ -331,7 +331,7 @@ class Assignment:
         if not orphans:
             return []
         spares = {spare.number: spare for spare in map(self._actors.__getitem__, self.spares())}
-        # Match numbers first, so that after a cold start session-3 serves partition 3 if possible.
+        # Prefer the spare whose number matches the partition, so that after a cold start session-3 serves partition 3.
         at_home = [number for number in orphans if number in spares and not self._partitions[number].failed]
         effects: list[Effect] = [self._order(number, spares.pop(number)) for number in at_home]
         for number in orphans:

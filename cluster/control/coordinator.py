@@ -1,4 +1,4 @@
-"""The shell of ``assignment``: polls the actors, orders takeovers, and publishes the current settings to the actors.
+"""The I/O side of ``assignment``: polls the actors, orders takeovers, and publishes the current settings to the actors.
 
 1. When the connection to a SessionActor is lost, a spare is ordered to take over in the same event loop iteration. This is
    safe, because the spare first checks whether the stores still hear from the old writer.
@@ -35,7 +35,7 @@ class Coordinator:
         self.all_open_s = state.clock()  # when all partitions were last observed open
 
     def handle(self, event: assignment.Event) -> None:
-        """Pass the event to the assignment, and execute the resulting effects."""
+        """Pass the event to the `Assignment` state machine, and execute the resulting effects."""
         for effect in self.assignment.handle(event):
             if isinstance(effect, assignment.OrderTakeoverEffect):
                 spawn(self._order(*effect), f"order to {effect.name}")
@@ -48,7 +48,7 @@ class Coordinator:
         try:
             if (connection := self._state.connection_to(name)) is None:
                 raise Unavailable("it is not connected")
-            # The assignment detects an unresponsive spare long before this timeout.
+            # `Assignment` detects an unresponsive spare long before this timeout.
             await connection.request(MessageType.TAKE, partition, epoch, timeout_ms=self._limits.supervisor_take_ms)
         except (Unavailable, Refused) as error:
             self.handle(assignment.TakeoverRefusedEvent(name, partition, str(error), self._state.now_ms()))
@@ -57,7 +57,7 @@ class Coordinator:
             self.handle(assignment.TakeoverStartedEvent(name, partition, self._state.now_ms()))
 
     def publish(self) -> None:
-        """Send the current desired state to the register keeper, the assignment and every SessionActor."""
+        """Send the current desired state to the `RegisterKeeper`, the `Assignment` and every SessionActor."""
         self.leaving_stores, self.retired_stores = self._state.leaving_stores, self._state.retired_stores
         self.voter_set = self.register.voter_set
         self.register.change(self._state.stores, self.leaving_stores)
@@ -69,7 +69,7 @@ class Coordinator:
         self.handle(assignment.DesiredActorsEvent(self._state.sessions, self._state.drained_sessions, self._state.now_ms()))
 
     def send_plan(self, name: str) -> None:
-        """Send a SessionActor the current settings, because Ray restarts it with its original ones."""
+        """Send a SessionActor the current settings, because Ray restarts an actor with the settings it was created with."""
         state, record = self._state, self._state.desired.record
         if self._leadership.leads and (connection := state.connection_to(name)) is not None:
             stores = [store for store in state.stores if store not in self.retired_stores]
@@ -79,7 +79,7 @@ class Coordinator:
     async def poll_session_actor(self, name: str, connection: Connection) -> None:
         while not connection.closed:
             with contextlib.suppress(Unavailable, Refused):
-                # No short timeout: a late response is still a heartbeat. One that predates a disconnect is stale.
+                # No short timeout, because a late response still proves liveness. A response from before a disconnect is stale.
                 match await connection.request(MessageType.PING):
                     case ["session", str(), int(partition), int(epoch), str(state)] if not connection.closed:
                         self.handle(assignment.ActorReportedEvent(name, partition, epoch, state, self._state.now_ms()))

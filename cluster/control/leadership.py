@@ -16,7 +16,7 @@ from trilogue.cluster.files import SUPERVISOR, ClusterRecord, fields_of
 
 
 class Leadership:
-    """Tracks whether this Supervisor leads, and sends all requests to the other one."""
+    """Tracks whether this Supervisor is the leader, and handles all communication with the other Supervisor."""
 
     def __init__(self, state: SupervisorState) -> None:
         self._state, self._limits = state, state.limits
@@ -36,7 +36,7 @@ class Leadership:
             self._has_reached_all = all(map(state.connection_to, state.watched.keys() - state.retired_stores))
 
     async def poll_other(self, other: Connection) -> None:
-        """Poll whether the other Supervisor leads, and send it the ClusterRecord if its own is older."""
+        """Poll whether the other Supervisor leads, and send it our ClusterRecord if its copy is older."""
         while not other.closed:
             with contextlib.suppress(Unavailable, Refused):
                 match await other.request(MessageType.PING, timeout_ms=self._limits.supervisor_silent_ms):

@@ -72,7 +72,7 @@ class RayDeployment:
         record, (store, session, supervisor) = self._desired.record, self._classes
         options: dict[str, Any] = {"name": name, "namespace": record.namespace}
         if name in (SUPERVISOR, STANDBY):
-            # Soft affinity lets Ray restart a Supervisor on any node: it may be the only one when its machine is lost.
+            # Soft affinity lets Ray restart a Supervisor on any node, since no other Supervisor may exist to recreate it.
             return create_actor(supervisor, (self._desired, self._here, name), node, soft=True, **options)
         # Hard affinity, because Ray may ignore a soft one and put several actors on one node. When the node is lost, Ray
         # reports the actor as dead, and the Supervisor recreates it on a live node.
@@ -114,7 +114,7 @@ class RayDeployment:
         return record._replace(places=Places(hosts, places.ports))
 
     def change(self, record: ClusterRecord, token: str = "") -> Desired:
-        """Assign machines and ports to new stores, write the record (and `token`) to every machine with stores; adopt it."""
+        """Assign machines and ports to new stores, write the record (and `token`) to all machines with stores, and use it."""
         nodes = living_nodes()
         here = next((node for node in nodes if node.node_id == self._here), nodes[0])
         requested = record.places.hosts if record.places is not None else {}

@@ -73,7 +73,7 @@ class Reconfigurer:
             if changes := {name: [before[name], value] for name, value in record._asdict().items() if value != before[name]}:
                 desired = await _call_ray(self._state.deployment.change, record, token)
                 logger.info("has changed %s", ", ".join(f"{name} to {now}" for name, (_, now) in changes.items()))
-                await self._leadership.send_record(desired.record)  # It may become the leader at any moment.
+                await self._leadership.send_record(desired.record)  # The other Supervisor may become the leader at any moment.
                 self.adopt(desired)
             return changes
 
@@ -92,7 +92,7 @@ class Reconfigurer:
         count, (newest, *older) = state.desired.record.token_changes + 1, Trust(state.desired.token).tokens()
         connections = state.connections(state.watched)
         if is_new and older:
-            raise UsageError("two tokens are valid already: `trilogue tokens retire` ends the older one")
+            raise UsageError("two tokens are valid already: `trilogue tokens retire` revokes the older one")
         if is_new or older:
             text = f"{secrets.token_hex(32)}\n{newest}" if is_new else newest
             await self.change(lambda record: record._replace(token_changes=max(count, record.token_changes)), text)
@@ -137,8 +137,8 @@ class Reconfigurer:
         return sorted(running - needed) if needed is not None else []
 
     def _crowded_session_actor(self) -> list[str]:
-        """Return the next SessionActor to move to a machine that has returned or joined. Otherwise they would pile up on one
-        machine, and too few would survive its loss. Nothing moves while an actor is missing."""
+        """Return the next SessionActor to move to a machine that has returned or joined. Without such moves, the actors would
+        pile up on one machine, and too few would survive its loss. Nothing moves while an actor is missing."""
         state, assignment = self._state, self._coordinator.assignment
         homes = {name: host for name, host in state.desired.places.hosts.items() if host in self._usable}
         is_served = all(partition.state == "open" for partition in assignment.serving())
@@ -147,7 +147,7 @@ class Reconfigurer:
         return session_actor_to_rebalance(state.machines_of(state.sessions), {*homes.values()}, assignment.spares())
 
     def _misplaced_supervisor(self) -> list[str]:
-        """Return the Supervisor to move to another machine, if any. This one moves only after evacuating its machine."""
+        """Return the Supervisor to move to another machine, if any. This Supervisor leaves a drained machine last."""
         state = self._state
         if state.other_supervisor is None:
             return []

@@ -145,11 +145,11 @@ class RegisterKeeper:
         self._problem = ""
         self.leads = True  # Only the leading Supervisor polls the stores.
         self.has_polled = False
-        self.settled = 0  # the number of the latest voter set whose stores have received all keys
+        self.settled = 0  # the number of the latest voter set to which all register keys were copied
         spawn(self._run(), "the register's keeper")
 
     def change(self, stores: Sequence[str], leaving: frozenset[str]) -> None:
-        """Set the current stores as in `VoterSetWatch.change`, and poll at once."""
+        """Set the current stores, and those in `leaving` that are being evacuated. Then poll at once."""
         self._stores = tuple(stores)
         self._watch.change(stores, leaving)
         self._wake_up.set()
@@ -164,7 +164,7 @@ class RegisterKeeper:
         self._wake_up.set()
 
     def status(self) -> dict[str, Any]:
-        """Return the register's part of `trilogue status`. `VoterSetHealth` defines `may_lose` and `lost`."""
+        """Return the metadata quorum's section of `trilogue status`. `VoterSetHealth` defines `may_lose` and `lost`."""
         health = self._watch.health
         return {
             "charter": health.voter_set.number if health is not None else 0,

@@ -22,8 +22,8 @@ class RunFileUpdater:
         self.facts: dict[str, Any] | None = None
 
     async def poll_facts(self) -> None:
-        """Periodically read the run file, for commands on other machines, and check that Ray's head responds. Ray kills all
-        actors a minute after the head is lost."""
+        """Periodically read the run file, to report it to commands on other machines, and check that Ray's head node responds.
+        Ray kills all actors a minute after the head node is lost."""
         while True:
             with contextlib.suppress(TrilogueError):
                 run = await asyncio.to_thread(find_run_file, Path(self._state.desired.data))
@@ -40,8 +40,8 @@ class RunFileUpdater:
         return False
 
     def record(self, name: str, address: str, pid: Any) -> None:
-        """Write an actor's new address and process id to the run files. A run file without actors is skipped, because the start
-        in progress will complete it."""
+        """Write an actor's new address and process id to the run files. A run file that lists no actors is skipped, because the
+        system is still starting, and startup will fill it in."""
         if not isinstance(pid, int):
             return
         self._addresses[name], self.processes[name], desired = address, pid, self._state.desired

@@ -1,4 +1,4 @@
-"""The state that all parts of a Supervisor share: the desired state, the actors' connections, and what follows from both."""
+"""The state that a Supervisor's components share: the desired state, the connections to the actors, and derived values."""
 
 import asyncio
 from collections.abc import Iterable, Sequence
@@ -42,8 +42,8 @@ class SupervisorState:
         self.clock = asyncio.get_running_loop().time
         self.trust = Trust(desired.token, f"{desired.data}/token", desired.record.tls, desired.record.mutual)
         self.address = self.problem = ""
-        self.is_current = asyncio.Event()  # set while `desired` is known to be the newest on the machines
-        self.tokens_may_be_stale = False  # on any machine
+        self.is_current = asyncio.Event()  # set while `desired` is known to be up to date
+        self.tokens_may_be_stale = False  # True if some machine may still have outdated tokens
         self.leaving: frozenset[str] = frozenset()  # machines that Ray is draining or that no longer match `--on`
         self.set_desired(desired)
         self.watched = {actor: WatchedActor() for actor in self.actors}
@@ -98,12 +98,12 @@ class SupervisorState:
 
     @property
     def leaving_stores(self) -> frozenset[str]:
-        """The stores to replace now: those on drained machines, once no SessionActor runs on such a machine. Until then, one of
-        them may be the store kept ready for a partition's next writer."""
+        """The stores to replace now: those on drained machines, but only after all SessionActors have left these machines.
+        Until then, a takeover may need the up-to-date index on one of these stores."""
         return frozenset() if self.drained_sessions else self.drained_stores
 
     @property
     def retired_stores(self) -> frozenset[str]:
-        """Stopped stores on drained or lost machines. Only the Supervisor tries to reach them, and rarely."""
+        """Stopped stores on drained or lost machines. Only the Supervisor tries to reconnect to them, at long intervals."""
         machines, hosts = self.drained.union(self.desired.record.gone), self.desired.places.hosts
         return frozenset(name for name in self.stores if hosts.get(name) in machines and self.connection_to(name) is None)

@@ -83,7 +83,7 @@ class Supervisor:
         self._leadership.check_connections()
         led, leads = coordinator.assignment.leads, self._leadership.leads
         coordinator.assignment.leads = coordinator.register.leads = leads
-        if leads and not led:  # Observations from its previous term as leader are stale.
+        if leads and not led:  # What this Supervisor observed when it last led is stale.
             logger.info("leads")
             state.tokens_may_be_stale |= state.trust.tokens() != Trust(state.desired.token).tokens()
             coordinator.all_open_s, self._reconfigurer.growth = state.clock(), Growth(state.limits)

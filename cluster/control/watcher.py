@@ -1,4 +1,4 @@
-"""Keeps a connection to every actor, and creates missing actors. They have fixed names, so none is ever created twice."""
+"""Keeps a connection to every actor, and creates missing actors. Actors have fixed names, so none is ever created twice."""
 
 import asyncio
 import logging

@@ -38,7 +38,7 @@ class LiveReader:
         self._woken: asyncio.Future[None] | None = None
 
     def wait(self) -> asyncio.Future[None]:
-        """Return a future that completes when there may be something new."""
+        """Return a future that completes when the session may have new messages or a new state."""
         self._woken = asyncio.get_running_loop().create_future()
         return self._woken
 
@@ -130,7 +130,7 @@ class Live:
 
     @contextlib.contextmanager
     def reading(self, session: str, state: MutationResult, reader: LiveReader) -> Iterator[FollowedSession]:
-        """Register `reader` for the duration of the block, so that any change after `state` wakes it."""
+        """Register `reader` for the duration of the block, so that any session change newer than `state` wakes the reader."""
         if session not in self._sessions or self._sessions[session][1].done():
             followed = FollowedSession(state, self._limits.live_bytes_max)
             self._sessions[session] = followed, self._tasks.spawn(self._follow(session, followed), "a followed session")
@@ -152,7 +152,7 @@ class Live:
                 reader.end()
 
     async def wake_and_expire(self) -> None:
-        """Wake each reader once (rule 3), then drop unused subscriptions and cached messages."""
+        """Wake each reader so that it can send a keep-alive (rule 3), then drop unused subscriptions and cached messages."""
         for batch in self._batches:
             await asyncio.sleep(self._limits.sse_comment_ms / 1000 / len(self._batches))
             for reader in batch:

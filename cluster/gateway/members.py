@@ -111,7 +111,7 @@ class Members:
             token, key.value, [key.algorithm], options, audience=[*audiences] or None, issuer=[*issuers] or None,
             leeway=EARLY_S if leeway_s is None else leeway_s,
         )  # fmt: skip
-        # An identity provider signs the tokens of all its applications with one key. A shared secret is this application's own.
+        # An identity provider uses one key for many applications, so `aud` matters. A shared secret serves only one.
         if claims.get("aud") and not audiences and not key.is_secret:
             raise UsageError("it has an audience, and this gateway was started without --audience")
         return claims
@@ -119,7 +119,7 @@ class Members:
     def _rights_in(self, claims: dict[str, Any]) -> Rights:
         granted, limits = claims["trilogue"], self._limits
         if not isinstance(granted, dict) or granted.keys() - CLAIMS:
-            raise UsageError(f'its claim "trilogue" is an object with some of {", ".join(CLAIMS)}')
+            raise UsageError(f'its claim "trilogue" must be an object with keys among {", ".join(CLAIMS)}')
         fields: dict[str, Any] = {
             "requests_per_s": limits.http_requests_per_s, "connections_max": limits.http_open_max,
             "bytes_per_s": limits.http_bytes_per_s, **granted,
@@ -150,7 +150,7 @@ class Capacity:
         return is_free
 
     async def acquire(self, amount: int, maximum: int) -> None:
-        """Queue for an amount that `try_acquire` has just refused. Nothing is acquired if this is cancelled."""
+        """Wait in the queue to acquire `amount`, after `try_acquire` has failed. Nothing is acquired if this is cancelled."""
         granted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._queue.append(entry := (amount, maximum, granted))
         try:
@@ -188,14 +188,14 @@ class Account:
 
 
 class Ticket:
-    """The capacities that one request holds."""
+    """The amounts that one request has acquired from `Capacity` semaphores."""
 
     def __init__(self, account: Account) -> None:
         self.account = account
         self.held: dict[Capacity, int] = {}
 
     def reduce(self, capacity: Capacity, amount: int = 0) -> None:
-        """Release whatever the request holds of `capacity` beyond `amount`."""
+        """Reduce this request's share of the `capacity` semaphore to `amount`, and release the rest."""
         if (spare := self.held.get(capacity, 0) - amount) > 0:
             self.held[capacity] = amount
             capacity.release(spare)
@@ -222,7 +222,7 @@ class Admission:
             (account.live_reads if is_live else account.requests, 1, rights.connections_max),
             (account.bodies, body_bytes, share_bytes),
             (account.rate_wait, 1, 1),
-            (self._bodies, body_bytes, limits.http_bodies_bytes_max),  # Last, so a throttled member holds no shared memory.
+            (self._bodies, body_bytes, limits.http_bodies_bytes_max),  # Last, so a waiting member holds no shared memory.
         )
         was_delayed = False
         try:
@@ -270,7 +270,7 @@ class Admission:
             account.queued -= 1
 
     def received(self, ticket: Ticket, rights: Rights, body_bytes: int) -> None:
-        """Charge for a fully received body, and release the unused part of its memory reservation."""
+        """Count a received body against the member's rate limit, and release the unused part of its memory reservation."""
         ticket.account.budget.spend(rights, self._loop.time(), size_bytes=body_bytes)
         ticket.reduce(self._bodies, body_bytes)
         ticket.reduce(ticket.account.bodies, body_bytes)
@@ -287,6 +287,6 @@ class Admission:
                 wait.reschedule(self._loop.time())
 
     def drop_idle_accounts(self) -> None:
-        """Drop the accounts that have no open requests and no rate debt."""
+        """Drop the accounts of members that have no open requests and whose rate limits have fully recovered."""
         now_s = self._loop.time()
         self._accounts = {name: one for name, one in self._accounts.items() if one.open or one.budget.owed_s(now_s)}

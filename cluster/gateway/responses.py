@@ -52,7 +52,7 @@ def json_response(value: Any, status: int = 200) -> HttpResponse:
 
 
 _WINDOW_BITS: Final = {b"gzip": 31, b"x-gzip": 31, b"deflate": 15}
-_MEMBERS_MAX: Final = 1024  # gzip members per body; each member costs a copy of the remaining input
+_MEMBERS_MAX: Final = 1024  # the most concatenated gzip streams per body; each costs a copy of the remaining input
 
 
 def too_large(bytes_max: int) -> BadRequest:
@@ -91,7 +91,7 @@ def decoded(body: bytes, encoding: bytes, bytes_max: int) -> bytes:
 
 
 def _no_constant(name: str) -> None:
-    raise ValueError(f"{name} is no JSON")
+    raise ValueError(f"{name} is not valid JSON")
 
 
 _encode: Final = json.JSONEncoder(separators=(",", ":")).encode

@@ -75,7 +75,7 @@ PROXY_HEADERS: Final = frozenset((
 ))  # fmt: skip
 """Headers that indicate a proxy, in addition to all that start with X-Forwarded."""
 STOPPING_S: Final = 120
-"""Seconds after a stop signal during which new streams are closed too, because the server may keep accepting requests."""
+"""For this many seconds after a stop signal, new streams are closed too, because the server may keep accepting requests."""
 
 
 class AdmittedRequest(NamedTuple):
@@ -298,7 +298,7 @@ class Gateway:
             try:
                 body = responses.decoded(body, encoding, bytes_max)
             except BadRequest:
-                self._admission.received(ticket, rights, bytes_max)  # A failed decompression still costs budget.
+                self._admission.received(ticket, rights, bytes_max)  # A body that fails to decompress still counts.
                 raise
             self._admission.received(ticket, rights, len(body))
             response = await route(AdmittedRequest(request._replace(body=body), rights, ticket.account, scope, receive, send))
@@ -366,7 +366,7 @@ class Gateway:
         return await (mutations.of_producer(mutation, sender, producer) if producer else mutations.once(mutation, sender))
 
     async def _delay_repeated_gap(self, gap: int) -> None:
-        """Throttle a producer that keeps hitting the same sequence gap, for example after its session was recreated."""
+        """Delay a producer that is repeatedly refused for the same gap in Producer-Seq, as after its session was recreated."""
         if gap in self._gaps:
             await asyncio.sleep(self._limits.http_repeated_gap_ms / 1000)
         elif len(self._gaps) < self._limits.http_connections_max:
@@ -506,7 +506,7 @@ async def _read_body(headers: dict[bytes, bytes], receive: Receive, declared: in
     while is_more:
         event = await receive()
         if event["type"] != "http.request":
-            raise BadRequest(400, "the request has ended before its body")
+            raise BadRequest(400, "the request has ended before its body was complete")
         body += event.get("body", b"")
         if len(body) > bytes_max:
             raise responses.too_large(bytes_max)
@@ -520,7 +520,7 @@ async def _read_body(headers: dict[bytes, bytes], receive: Receive, declared: in
 def _check_rights(rights: Rights, mutation: Mutation) -> None:
     check_session(mutation.session)
     if refusal := rights.relay_refusal(mutation, rights.name):
-        raise BadRequest(403, f"{refusal.rpartition(': ask for')[0]}: ask the application for one that may")
+        raise BadRequest(403, f"{refusal.rpartition(': ask for')[0]}: ask the application for a token that may")
 
 
 def _error_response(error: TrilogueError) -> HttpResponse:

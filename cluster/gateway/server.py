@@ -107,7 +107,7 @@ class HttpConnection(HttpToolsProtocol):
     def __init__(self, tracker: HttpConnectionTracker, **arguments: Any) -> None:
         super().__init__(**arguments)
         self._tracker = tracker
-        self._head_bytes = 0  # bytes received since the last body chunk
+        self._head_bytes = 0  # header bytes received since the last body chunk
         self._ignores_input = self._has_head = False
         self._head_without_upgrade = b""
 
@@ -163,7 +163,7 @@ class HttpConnection(HttpToolsProtocol):
         except httptools.HttpParserUpgrade as upgrade:
             head, self._head_without_upgrade = self._head_without_upgrade, b""
             self.parser = httptools.HttpRequestParser(self)
-            self.parser.set_dangerous_leniencies(lenient_data_after_close=True)  # as uvicorn's own parser
+            self.parser.set_dangerous_leniencies(lenient_data_after_close=True)  # uvicorn's own parser does the same.
             self._parse(head + data[upgrade.args[0] :])
 
     def send_400_response(self, msg: str) -> None:
@@ -173,7 +173,7 @@ class HttpConnection(HttpToolsProtocol):
     def on_message_begin(self) -> None:
         if self.cycle is not None and not self.cycle.response_complete:
             self._ignores_input, self.cycle.keep_alive = True, False
-            raise ProtocolError("a request before the answer to the last one")  # Raising stops the parser.
+            raise ProtocolError("a request arrived before the previous response")  # Raising stops the parser.
         self._expect_head()
         super().on_message_begin()
 

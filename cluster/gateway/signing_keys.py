@@ -60,7 +60,7 @@ def read_key(path: str | Path, *, allow_empty_jwks: bool = False) -> list[Key]:
         with open(path, "rb") as file:
             data = file.read(KEY_FILE_BYTES_MAX + 1)
         if len(data) > KEY_FILE_BYTES_MAX:
-            raise InvalidSettings(f"{path} is larger than {KEY_FILE_BYTES_MAX:,} bytes, so it is no key file: {_ADVICE}")
+            raise InvalidSettings(f"{path} is larger than {KEY_FILE_BYTES_MAX:,} bytes, so it is not a key file: {_ADVICE}")
         text = decode_text(data, str(path)).strip()
     except TextFileError:
         raise InvalidSettings(f"{path} has no key, because it is not text: {_ADVICE}") from None
@@ -82,11 +82,11 @@ def read_key(path: str | Path, *, allow_empty_jwks: bool = False) -> list[Key]:
 
 
 def _secrets(text: str, data: bytes) -> list[Key]:
-    # Public text must never become a secret: anybody could sign with it.
+    # Never treat public text, such as an SSH key or a URL, as a shared secret: anybody could sign tokens with it.
     if len(text) < SECRET_BYTES_MIN or not text.isascii() or text.startswith(("ssh-", "ecdsa-", "http://", "https://", "<")):
         return []
     secrets = {text.encode()}
-    if data.isascii() and b"\0" not in data:  # A back end that reads the file as bytes keeps its CRLFs.
+    if data.isascii() and b"\0" not in data:  # A token issuer that reads this file as bytes keeps its CRLFs.
         secrets.add(data.strip())
     return [Key(secret, "HS256") for secret in sorted(secrets)]
 
@@ -121,7 +121,7 @@ def _keys_in_json(text: str, path: str | Path) -> list[Key]:
 
 
 def _usable(value: object, algorithm: str | None = None, kid: str | None = None) -> list[Key]:
-    """Return [the key with its algorithm], or [] if it is weak, unsupported or meant for another algorithm."""
+    """Return a list with one `Key`, or [] if the key is weak, unsupported or meant for another algorithm."""
     algorithms: Sequence[str] = ()
     if isinstance(value, Ed25519PublicKey):
         algorithms = ("EdDSA",)

@@ -91,7 +91,7 @@ def offset_of(seq: int) -> bytes:
 
 def _number(name: str, text: bytes, most: int) -> int:
     if not _NUMBER.fullmatch(text) or int(text) > most:
-        raise BadRequest(400, f"{name} is a whole number from 0 to {most}")
+        raise BadRequest(400, f"{name} must be a whole number from 0 to {most}")
     return int(text)
 
 
@@ -118,7 +118,7 @@ def change_of(request: Request) -> tuple[Mutation, str]:
 def edit_of(request: Request) -> Mutation:
     """Parse a PUT or DELETE of SESSION/SEQ into a mutation. Raises `BadRequest`."""
     if b"if-match" in request.headers:
-        raise BadRequest(400, "an edit has no condition: leave If-Match out")
+        raise BadRequest(400, "an edit cannot be conditional: leave If-Match out")
     session, _, seq = request.name.rpartition("/")
     kind, body = _message(request) if request.method == "PUT" else ("", None)
     return Mutation(session, REPLACE, body=body, content_type=kind, seq=_number("the seq", seq.lstrip("0").encode(), 2**53))
@@ -141,7 +141,7 @@ def _content_type(headers: dict[bytes, bytes]) -> str:
     if kind != JSON.encode() and (charset := _CHARSET.search(header)):
         kind += b"; charset=" + charset[1].replace(b"utf8", b"utf-8")
     if len(kind) > CONTENT_TYPE_BYTES_MAX:
-        raise BadRequest(400, f"a Content-Type with its charset has {CONTENT_TYPE_BYTES_MAX} characters at most")
+        raise BadRequest(400, f"a Content-Type with its charset must have {CONTENT_TYPE_BYTES_MAX} characters at most")
     return kind.decode()
 
 
@@ -192,7 +192,7 @@ def _if_head(tag: bytes) -> int:
 
 
 def changed(mutation: Mutation, result: MutationResult) -> HttpResponse:
-    """Return the response to a mutation. Its offset follows the mutation's own message, if it wrote one."""
+    """Return the HTTP response to a mutation. If the mutation wrote a message, the returned offset is just after it."""
     outcome, properties = result.outcome, result.properties
     headers = [(b"stream-next-offset", offset_of(result.seq or result.head)), *[CLOSED] * properties.closed]
     kind = properties.content_type or BYTES
@@ -271,7 +271,7 @@ def read_query_of(request: Request, limits: Limits) -> StreamReadQuery:
     params, offsets = dict(pairs), [value for name, value in pairs if name == "offset"]
     live, view, cursor = params.get("live", ""), params.get("view", ""), params.get("cursor", "").encode()
     if live not in ("", "sse", "long-poll") or view not in ("", "messages", "edits") or (live and view == "edits"):
-        raise BadRequest(400, "live is sse or long-poll; view is messages, or edits without live")
+        raise BadRequest(400, "live must be sse or long-poll; view must be messages, or edits without live")
     if len(offsets) > 1 or (live and not offsets):
         raise BadRequest(400, "give one offset: -1 for all messages, now for new ones")
     offset = params.get("offset", "-1")
@@ -279,14 +279,14 @@ def read_query_of(request: Request, limits: Limits) -> StreamReadQuery:
         offset = request.headers[b"last-event-id"].decode("latin-1")
     after = int(offset) if _OFFSET.fullmatch(offset) else {"-1": FIRST, "now": NOW}.get(offset)
     if after is None:
-        raise BadRequest(400, "an offset is -1, now, or the Stream-Next-Offset of an earlier response")
+        raise BadRequest(400, "an offset must be -1, now, or the Stream-Next-Offset of an earlier response")
     limit, revision = (_number(name, params.get(name, "0").encode(), 2**53) for name in ("limit", "revision"))
     limit = min(limit or limits.page_messages_max, limits.page_messages_max)
     return StreamReadQuery(after, live, view, limit, int(cursor) if _NUMBER.fullmatch(cursor) else 0, revision)
 
 
 def cursor_of(query: StreamReadQuery, now_s: float, chance: float) -> int:
-    """Return a cursor above the reader's, so that no cache repeats an empty response. `chance` is random in [0, 1)."""
+    """Return a Stream-Cursor above the request's, so that no HTTP cache repeats an empty response. `chance` is in [0, 1)."""
     now = int(now_s - CURSOR_BEGIN_S) // CURSOR_STEP_S
     return now if query.cursor < now else query.cursor + 1 + int(chance * CURSOR_JUMP_MAX)
 

@@ -47,7 +47,7 @@ OBJECT_STORE_BYTES: Final = 78_643_200  # Ray's minimum; messages never pass thr
 TEMP_DIR_BYTES_MAX: Final = 43
 """Ray's longest socket path, TEMP_DIR/session_2026-12-17_18-41-19_123456_1234567/sockets/plasma_store, must fit 107 bytes."""
 
-# This shell runs the command only after reading a line, and exits if we die first. That lets us write the run file first.
+# This shell runs the command only after reading a line, and exits if its parent dies. So the run file can be written first.
 WAIT_THEN_EXEC: Final = ("/bin/sh", "-c", 'read -r _ && exec "$@" </dev/null', "sh")
 
 QUIET: Final = {"RAY_USAGE_STATS_ENABLED": "0", "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0"}
@@ -58,8 +58,8 @@ OWN_RAY_ENVIRONMENT: Final = {
     "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",
     # Ray runs its workers at niceness 15. Any busy program would starve them, and each message waits for three stores.
     "RAY_worker_niceness": "0",
-    # When any program fills the machine, Ray's memory monitor kills Ray's workers, however small they are. Ray also marks them
-    # as the kernel's first victims. Without both, the kernel kills the process that uses the most memory.
+    # When any program exhausts the machine's memory, Ray's memory monitor kills Ray's workers, however small. Ray also makes
+    # them the OOM killer's first victims. With both disabled, the kernel kills the process that uses the most memory.
     "RAY_memory_monitor_refresh_ms": "0",
     "RAY_worker_oom_score_adjustment": "0",
 }
@@ -95,8 +95,8 @@ def environment_of(values: dict[str, str]) -> Iterator[None]:
 
 @contextlib.contextmanager
 def keep_sigterm_handler() -> Iterator[None]:
-    """Restore the SIGTERM handler after the block, because `ray.init` installs one that exits at once with a stack trace (Ray
-    2.61). A program without its own handler keeps Ray's, which raises `SystemExit`."""
+    """Restore the SIGTERM handler after the block, because `ray.init` installs a handler that exits at once with a stack trace
+    (Ray 2.61). A program without its own handler keeps Ray's, which raises `SystemExit`."""
     before = signal.getsignal(signal.SIGTERM)
     try:
         yield
@@ -267,11 +267,11 @@ def check_reachable(address: str) -> None:
     host, _, port = address.rpartition(":")
     if "://" in address:
         raise LaunchError(
-            f"{address} leads to a Ray cluster from outside, where no actor of ours could be reached: run the program on the "
+            f"{address} connects to a Ray cluster from outside, from where the actors are unreachable: run the program on the "
             "cluster instead, with `ray job submit --address http://HEAD:8265 -- python PROGRAM`"
         )
     if not host or not port.isdecimal():
-        raise LaunchError(f"--ray-address {address!r} is no address: write HOST:PORT of the head's GCS, or {AUTO}")
+        raise LaunchError(f"--ray-address {address!r} is not an address: write HOST:PORT of the head's GCS, or {AUTO}")
     try:
         socket.create_connection((host.strip("[]"), int(port)), DEFAULT_LIMITS.ray_connect_ms / 1000).close()
     except OSError as error:
@@ -326,7 +326,7 @@ def end_head(ray_run: RayRun, data: Path) -> int:
 
 
 def keep_logs(temp_dir: str, data: Path) -> None:
-    """Move Ray's latest logs to DATA/logs/ray and remove the temporary directory, if its name shows that it is ours."""
+    """Move Ray's latest logs to DATA/logs/ray and remove `temp_dir`, if its name shows that trilogue created it."""
     directory = Path(temp_dir)
     if not temp_dir or not directory.name.startswith("trilogue-") or not directory.is_dir():
         return

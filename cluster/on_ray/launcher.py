@@ -196,7 +196,7 @@ def launch(
     with start_lock(settings.data):
         if connected:
             if (found := find_running(settings, data_is_given=given)) is not None:
-                return found  # Another process started it while we waited for the lock.
+                return found  # Another process started the system while we waited for the lock.
             adopt(settings.data, living_nodes())
             settings = sized_for_cluster(settings)
         return _start(settings, timeout_s, owns_ray=not connected)
@@ -278,13 +278,13 @@ def join_system(known: LocatedSystem | None) -> None:
     known = known or locate(None, None)
     record = files.read_record(Path(known.run.data)) if known.run is not None else None
     if known.run is None or record is None:
-        raise LaunchError("workers on Ray are started from a machine of the system: run this there, or give workers=0")
+        raise LaunchError("workers on Ray must be started from a machine of the system: run this there, or give workers=0")
     ray_run = known.run.ray
     if ray_run.temp_dir and not ray_run.session_id:
         raise LaunchError("the Ray of this system belongs to the program that has launched it: give workers=0")
     if ray_run.session_id and "ray" in sys.modules:  # Ray reads its connection settings on import.
         raise LaunchError(
-            "this program has imported Ray, and cannot join that of `trilogue up` any more: import it inside the handlers, or "
+            "this program has imported Ray, so it cannot join the Ray of `trilogue up`: import it inside the handlers, or "
             "start them with `trilogue handlers run MODULE:APP --workers N`"
         )
     join(ray_run.address, head_environment(Path(ray_run.token_file)) if ray_run.session_id else None)

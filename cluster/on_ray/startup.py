@@ -81,7 +81,7 @@ def find_alive(data: Path, progress: Progress = lambda _: None) -> RunFile | Non
     if (record := files.read_record(data)) is not None and record.unmigrated:
         from trilogue.cluster.on_ray.migration import check_stopped
 
-        check_stopped(record, data)  # An earlier release does not respond to this one, so it would look dead.
+        check_stopped(record, data)  # A system of an earlier release does not respond to this release, so it would look dead.
     is_alive = _recovers_on_own_head(known, progress) if known.ray.session_id else _is_alive_on_other_ray(known, progress)
     if is_alive:
         return files.find_run_file(data) or known
@@ -91,8 +91,8 @@ def find_alive(data: Path, progress: Progress = lambda _: None) -> RunFile | Non
 
 
 def _recovers_on_own_head(known: RunFile, progress: Progress) -> bool:
-    """Return whether a system on a head started by `up` responds within `come_back_ms`. A run file without actors means that
-    `up` was killed during startup."""
+    """Return whether a system whose Ray was started by `up` responds within `come_back_ms`. A run file without actors means
+    that `up` was killed during startup."""
 
     def poll() -> str:
         if not known.actors or not _head_is_alive(known.ray):
@@ -107,8 +107,8 @@ def _recovers_on_own_head(known: RunFile, progress: Progress) -> bool:
 
 
 def _is_alive_on_other_ray(known: RunFile, progress: Progress) -> bool:
-    """Return whether a system on any other Ray responds and will keep running. A private Ray exits soon after its program, so
-    if that program was killed, wait for the system to stop."""
+    """Return whether a system on a Ray that `up` did not start responds and will keep running. A Ray started by `launch` exits
+    soon after its program, so if that program was killed, wait for the system to stop."""
     program = known.ray.pids.get(files.PROGRAM, 0)
     is_dying = program > 0 and known.ray.boot == boot_mark() and not alive(program)
 
@@ -426,7 +426,7 @@ def end_actors(desired: Desired) -> None:
             actors[name] = ray.get_actor(name, namespace=desired.record.namespace)
     for name in {SUPERVISOR, STANDBY} & actors.keys():
         with contextlib.suppress(ray.exceptions.RayError):
-            call_actor(actors[name], "rest")  # Otherwise it would recreate the killed actors.
+            call_actor(actors[name], "rest")  # Otherwise the Supervisor would recreate the killed actors.
     for actor in actors.values():
         with contextlib.suppress(ray.exceptions.RayError):
             ray.kill(actor, no_restart=True)

@@ -37,7 +37,7 @@ PREFIX: Final = "worker/"
 WORKER_OPTIONS: Final = ACTOR_OPTIONS | {"get_if_exists": False, "scheduling_strategy": "SPREAD"}  # The user may override them.
 FIXED_OPTIONS: Final = {"name", "namespace", "max_concurrency", "max_task_retries", "get_if_exists"}
 
-# A dataclass of the main program is pickled by value. With a copy of `MISSING`, its fields would seem to have two defaults.
+# A dataclass of the main program is pickled by value. Pickle `MISSING` by name, or its copy would count as a field default.
 copyreg.pickle(type(dataclasses.MISSING), lambda _: (pkgutil.resolve_name, ("dataclasses:MISSING",)))
 
 
@@ -91,7 +91,7 @@ class WorkerActor:
 def start_actors(group: Group, count: int, options: dict[str, Any]) -> list[WorkerActor]:
     """Start `count` workers on the connected Ray, replacing the group's previous workers."""
     if fixed := FIXED_OPTIONS & options.keys():
-        raise UsageError(f"{', '.join(sorted(fixed))}: trilogue sets that itself, so leave it out")
+        raise UsageError(f"{', '.join(sorted(fixed))}: trilogue sets this option itself, so leave it out")
     namespace = own_namespace()
     if not any(_exists(name, namespace) for name in SUPERVISORS):
         raise LaunchError("no trilogue system runs on this program's Ray: call launch() first, or give workers=0")
@@ -110,7 +110,7 @@ def start_actors(group: Group, count: int, options: dict[str, Any]) -> list[Work
             started[-1].until_ready()
             _stop_all(leaving)
     except BaseException:
-        for one in started[min(place, len(former)) :]:  # Workers that have already replaced an old one keep running.
+        for one in started[min(place, len(former)) :]:  # Keep the new workers that have already replaced old workers.
             one.kill()
         raise
     _stop_all(former[count:])

@@ -114,7 +114,7 @@ class FilesMedium:
             os.close(fd)
 
     def read_part(self, segment: int, offset: int, size: int) -> bytes:
-        """Like `read`, but with a cached descriptor, because a page of history reads many small records from one file."""
+        """Read through a cached file descriptor, because a page of history reads many small records from one file."""
         with self._kept_lock:
             kept = self._kept.get(segment)
             if kept is None:

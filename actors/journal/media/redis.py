@@ -186,7 +186,7 @@ class RedisMedium:
         self._address, self._timeout_ms = address, limits.redis_timeout_ms
         self._owner, self._jump = owner, jump
         self._key = store_key(cluster, name)
-        self._identity: Identity | None = None  # Also None while a possible data loss has not yet been recorded.
+        self._identity: Identity | None = None  # Also None while a possible data loss is not yet recorded.
         self._segment = self._changes = 0
         self._witness = read_witness(directory)
         self._store = self._witness.store if self._witness is not None else ""  # The store's UUID.
@@ -239,7 +239,7 @@ class RedisMedium:
         self._write_witness(witness)
 
     def write_identity(self, identity: Identity) -> None:
-        """Replace the identity on the server, then in the witness."""
+        """Replace the store's identity on the Redis server, and then in the local `witness.json`."""
         self._change(IDENTIFY, "", encode_identity(identity))
         self._store, self._identity = identity.store, identity
         self._write_witness(self._known())
@@ -336,7 +336,7 @@ class RedisMedium:
         return commands
 
     def _unconfirmed(self, responses: Sequence[Any]) -> str:
-        """Check the responses that follow a script's. Return why the write may not be durable, or "" if it is."""
+        """Check the responses to the commands sent after a write script. Return why the write may not be durable, or ""."""
         settings, *waited = responses
         if problem := sync_problem(settings):
             return not_durable_message(self._address, problem)
@@ -351,7 +351,7 @@ class RedisMedium:
         return JournalFull(f"{self.name} is out of memory: give it more (maxmemory), then start the store again")
 
     def _stop(self, reason: str) -> JournalBroken:
-        """Stop writing permanently and save the witness. Thread-safe: waits for an append in flight and includes it."""
+        """Stop writing permanently, and save `witness.json` after any append in flight has finished. Thread-safe."""
         with self._appending:
             stopped = self._stopped = self._stopped or JournalBroken(f"{reason}; {_ENDS}")
             if self._identity is not None:
@@ -380,12 +380,12 @@ class RedisMedium:
     # ------------------------------------------------------------------ monitoring the server
 
     def reason_to_end(self, full: bool) -> str:
-        """Check the server and update the witness. If a reason to restart is returned, all writes have been stopped."""
+        """Check the Redis server, update `witness.json`, and return a reason to restart or "". A reason stops all writes."""
         reason = self._reason_to_end(full)
         if reason:
             self._stop(reason)
             return reason
-        with self._witnessing:  # The lock keeps an older witness from overwriting a newer one.
+        with self._witnessing:  # The lock keeps older `Witness` data from overwriting newer data.
             witness = self._known()
             try:
                 if witness != self._witness:
@@ -411,7 +411,7 @@ class RedisMedium:
         return ""
 
     def _keep_alive(self) -> None:
-        """Ping the append connection if it was idle, so that nothing closes it. Raises `RedisConnectionLost`."""
+        """Ping the append connection if it was idle, to prevent an idle timeout. Raises `RedisConnectionLost`."""
         with self._appending:
             if self._changes == self._changes_seen and self._stopped is None:
                 self._server.link.ask("PING")
@@ -436,7 +436,7 @@ class _Reads:
     """The thread-safe connection for everything except appends. If it is lost, the next request reconnects."""
 
     def __init__(self, server: CheckedRedisServer, reach: tuple[RedisAddress, Credentials, bytes, int]) -> None:
-        """`server` has just been checked over another connection."""
+        """`server` must be a server whose settings were just checked over another connection."""
         self.server = server
         self._reach = reach
         self._open = False

@@ -162,7 +162,7 @@ def _line(error: Exception) -> str:
 
 
 class CheckedRedisServer:
-    """The node that holds a store's keys. `promise` is the result of the last check; `nodes` lists its cluster's nodes."""
+    """The Redis node that holds a store's keys. `promise` is what it reported at the last check; `nodes` lists its cluster."""
 
     def __init__(self, link: RedisConnection, promise: RedisServerInfo, nodes: Sequence[RedisClusterNode]) -> None:
         self.link, self.promise, self.nodes = link, promise, tuple(nodes)
@@ -270,7 +270,7 @@ class RedisServerInfo(NamedTuple):
 
     @property
     def has_room(self) -> bool:
-        """True if enough memory is free for a full store to resume writing for a while."""
+        """True if the server has enough free memory for a store that ran out of space to resume writing for a while."""
         free = self.bytes_free
         return free is None or free >= min(ROOM_BYTES, self.memory_max // ROOM_SHARE)
 

@@ -170,7 +170,7 @@ def test_token_is_readable_only_by_its_owner(tmp_path: Path) -> None:
 @pytest.mark.parametrize("change", [{"partitions": 5}, {"name": "shop"}, {"stores": 3}])
 def test_settings_that_conflict_with_existing_data_are_refused(tmp_path: Path, change: dict[str, int]) -> None:
     start(settings_of(data=tmp_path))
-    with pytest.raises(SettingsDiffer, match="does not exist yet"):
+    with pytest.raises(SettingsDiffer, match="is not supported"):
         open_data(settings_of(data=tmp_path, **change))
 
 
@@ -258,7 +258,7 @@ def test_raising_copies_adds_the_needed_stores_and_keeps_min_copies(tmp_path: Pa
     assert start(settings_of(data=tmp_path, copies=5)) == more._replace(places=start(settings_of(data=tmp_path)).places)
     fewer = changed(more, {"copies": 2})
     assert (fewer.copies, fewer.min_copies, fewer.stores) == (2, 2, 6)
-    with pytest.raises(SettingsDiffer, match="one copy stays one, and more stay at least 2"):
+    with pytest.raises(SettingsDiffer, match="cannot change between 1 and 2 or more"):
         changed(more, {"copies": 1})
 
 
@@ -278,7 +278,7 @@ def test_ray_reservations_can_change_at_a_start_and_otherwise_persist(tmp_path: 
     assert (record.cpus, record.memory) == (0.5, 1 << 30)
     assert start(settings_of(data=tmp_path)) == record
     running(settings_of(data=tmp_path, cpus=0.5), record)
-    with pytest.raises(SettingsDiffer, match="runs with --memory 1GiB: leave it out, or end it first, then start it so"):
+    with pytest.raises(SettingsDiffer, match="runs with --memory 1GiB: leave it out, or end it first, then start it again"):
         running(settings_of(data=tmp_path, memory="2GiB"), record)
     assert start(settings_of(data=tmp_path, cpus=0)).cpus == 0
 
@@ -476,9 +476,9 @@ def test_store_cannot_be_moved_or_removed(tmp_path: Path) -> None:
         start_with(tmp_path, ["redis://10.0.0.6/0", *in_files(tmp_path, 2)])
     same = ["redis://10.0.0.6/0", *in_files(tmp_path, 2, 3)]
     running(settings_of(data=tmp_path, stores=same), record)
-    with pytest.raises(SettingsDiffer, match="moving a store does not exist yet"):
+    with pytest.raises(SettingsDiffer, match="moving a store is not supported"):
         running(settings_of(data=tmp_path, stores=in_files(tmp_path, 1, 2, 3)), record)
-    with pytest.raises(SettingsDiffer, match="4 places for 3 stores: end it first"):
+    with pytest.raises(SettingsDiffer, match="4 URLs for 3 stores: end it first"):
         running(settings_of(data=tmp_path, stores=[*same, *in_files(tmp_path, 4)]), record)
 
 

@@ -330,7 +330,7 @@ def test_changing_a_running_system_notifies_its_session_actors() -> None:
         plan = [["store-1", "store-2", "store-3"], [], 2, 2, 60, 0]
         assert [world.actors[name].plan for name in ("session-0", "session-1", "session-2")] == [plan] * 3
         assert await request_to(supervisor, MessageType.CHANGE, {"stores": 3}) == {}, "nothing is written down twice"
-        with pytest.raises(Refused, match="taking stores away"):
+        with pytest.raises(Refused, match="removing stores is not supported"):
             await request_to(supervisor, MessageType.CHANGE, {"stores": 2})
         with pytest.raises(Refused, match="only copies, stores"):
             await request_to(supervisor, MessageType.CHANGE, {"partitions": 2})
@@ -380,7 +380,7 @@ def test_machine_can_be_drained_and_undrained_while_the_system_runs() -> None:
         await request_to(supervisor, MessageType.DRAIN, one, False)
         await until(all_connected, supervisor)
         assert world.actors["session-1"].plan[1] == []
-        with pytest.raises(Refused, match="is not drained; these are: none"):
+        with pytest.raises(Refused, match="is not drained; drained machines: none"):
             await request_to(supervisor, MessageType.DRAIN, one, False)
 
     in_world(test, wanted=wanted)
@@ -459,7 +459,7 @@ def test_one_supervisor_leads_and_the_standby_takes_over_when_it_is_unresponsive
         await until(served_by("session-1"), second)
         assert world.actors["session-1"].orders == [[0, 1]], "one of them has ordered it"
         assert await request_to(second, MessageType.CHANGE, {"keep_s": 60}) == {"keep_s": [0, 60]}
-        with pytest.raises(Refused, match="taking stores away"):
+        with pytest.raises(Refused, match="removing stores is not supported"):
             await request_to(second, MessageType.CHANGE, {"stores": 1})
         await until(lambda status: status["keep_s"] == 60, second)
 

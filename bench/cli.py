@@ -189,7 +189,9 @@ def scale(
     """Measure CPU time per message by partition count, with the same load on a fresh system for each count."""
     counts = [int(part) if part.strip().isdecimal() else 0 for part in partitions.split(",")]
     if not all(1 <= count <= PARTITIONS_MAX for count in counts):
-        raise UsageError(f"--partitions {partitions!r}: numbers from 1 to {PARTITIONS_MAX} with commas between, like 1,2,4,8")
+        raise UsageError(
+            f"--partitions {partitions!r}: must be comma-separated numbers from 1 to {PARTITIONS_MAX}, like 1,2,4,8"
+        )
     return {"counts": counts, "partitions": None}
 
 

@@ -30,10 +30,10 @@ STUCK_S: Final = 60.0  # longest time without progress
 EXIT_TIMEOUT_S: Final = 20.0
 
 # submitting messages
-BODY_BYTES: Final = 256  # where no option sets the size
+BODY_BYTES: Final = 256  # the body size where no option sets it
 WARM_UP_MESSAGES: Final = 20_000
 BURST_MESSAGES: Final = 256  # messages submitted per event loop iteration
-FUTURES_MAX: Final = 600_000  # futures retained; above the default size of `throughput`, so that it never stops to collect them
+FUTURES_MAX: Final = 600_000  # most ack futures kept; above `throughput`'s default count, so it never pauses to collect acks
 TICK_S: Final = 0.001
 TIMED_MESSAGES: Final = 20_000  # approximate number of latency samples, whatever the size of the load
 NOISE_BYTES_MAX: Final = 32 * MIB
@@ -44,11 +44,11 @@ HEADS_SESSIONS: Final = DEFAULT_LIMITS.heads_sessions_max
 READ_AT_ONCE_SESSIONS: Final = 16
 ROWS_READY_MAX: Final = 50_000  # expected rows precomputed per session
 READERS_PROGRESS_INTERVAL_S: Final = 0.02
-READERS_AHEAD_MESSAGES: Final = 2_048  # the writer's maximum lead over the slowest reader
+READERS_AHEAD_MESSAGES: Final = 2_048  # the sender's maximum lead over the slowest reader
 READERS_STALL_TIMEOUT_S: Final = 20.0
 LAGS_MAX: Final = 50_000  # lag samples per reader process
-ALONE_S: Final = 5.0  # time that the `catchup` writer runs before the reader starts
-CATCH_UP_S_MAX: Final = 120  # longest time that the writer continues while the reader catches up
+ALONE_S: Final = 5.0  # time that `catchup` sends before the reader starts
+CATCH_UP_S_MAX: Final = 120  # longest time that sending continues while the reader catches up
 CATCH_UP_MESSAGES_MAX: Final = 5_000_000  # most messages written while the reader catches up
 INDEXING_TIMEOUT_S: Final = 120.0
 TABLES: Final = 5
@@ -68,11 +68,11 @@ QUIET_CORES: Final = 0.05  # an actor below this CPU use is idle
 IDLE_TIMEOUT_S: Final = 600.0
 
 # handlers
-SLOW_MESSAGES: Final = 1_000  # each takes 0.5 s, so together they outlast the concurrent probes
+SLOW_MESSAGES: Final = 1_000  # each takes 0.5 s to handle, so together they outlast the latency measurement
 PROBES_PER_ROUND: Final = 50
 PROBES_BEFORE_A_KILL: Final = 200
-ALONE_SHARE: Final = 0.25  # extra probes sent to an idle system, as a fraction of all probes
-ALONE_GAP_S: Final = 0.01  # idle time before each of those extra probes
+ALONE_SHARE: Final = 0.25  # extra timed messages sent to an idle system, as a fraction of all timed messages
+ALONE_GAP_S: Final = 0.01  # idle time before each extra timed message
 
 # the gateway
 CROWD_MESSAGES: Final = 100  # messages in the gateway's fan-out test
@@ -97,6 +97,6 @@ REPLICAS_TIMEOUT_S: Final = 30.0
 # callers that wait for each response (`chat`, `peers`)
 CALLER_PROCESSES_MAX: Final = 64
 WORKLOAD_S_MAX: Final = 600
-START_NOTICE_NS: Final = 5_000_000  # between the announcement of a start and the start
-OPEN_LOOP_REQUESTS_MAX: Final = 16_384  # in flight; later ones wait, and that counts as their latency
-PEER_POLL_S: Final = 0.25  # while a peer's servers start
+START_NOTICE_NS: Final = 5_000_000  # how far ahead the client processes are told their common start time
+OPEN_LOOP_REQUESTS_MAX: Final = 16_384  # most requests in flight; further requests wait, which adds to their latency
+PEER_POLL_S: Final = 0.25  # polling interval while the servers of a compared system start

@@ -89,7 +89,7 @@ def locate(address: str | None, data: Path | None) -> LocatedSystem:
         where = f" on {absolute_data_path(data)}" if data is not None else ""
         option = ("--data", data) if data is not None else ()
         up = shell_command_line("up", *option)
-        raise Unavailable(f"nothing is running{where}: start it with `{up}`; --address names one that runs elsewhere")
+        raise Unavailable(f"nothing is running{where}: start it with `{up}`; pass --address for a system that runs elsewhere")
     return _with_credentials(run.addresses, run)
 
 

@@ -59,7 +59,7 @@ async def gather(system: LocatedSystem) -> dict[str, Any]:
 
 
 def _with_scrubber_counts(actor: dict[str, Any]) -> dict[str, Any]:
-    """Repeat a store's damaged and backfilled frames under `scrubber`, where scripts of the first release read them."""
+    """Also list a store's damaged and backfilled frame counts under `scrubber`, for scripts written for the first release."""
     if not actor.get("scrubber"):
         return actor
     bad = [{"partition": partition, "frame": index, "problem": "it cannot be read"} for partition, index in actor["frames_bad"]]
@@ -152,10 +152,10 @@ def _summarize(system: LocatedSystem, actors: dict[str, dict[str, Any]], route: 
 def _partition(
     partition: int, one: dict[str, Any] | None, view: dict[str, Any] | None, route: dict[str, Any]
 ) -> dict[str, Any]:
-    """Build a partition's status from its owner's status `one` and the Supervisor's view `view`, or else from `route`.
+    """Build a partition's status from its writer's status (`one`) and the Supervisor's view (`view`), or else from `route`.
 
-    `stores` are the replicas of its last range, and `spares` the stores that could replace one of them now. All messages in the
-    frames up to `floor` were deleted. The log's timestamps are `clock_ahead_s` ahead of the stores' clocks.
+    `stores` are its current replicas, and `spares` the stores that could replace a replica now. All messages in the frames up
+    to `floor` were deleted. The log's timestamps are `clock_ahead_s` ahead of the stores' clocks.
     """
     about = {key: view.get(key) if view is not None else None for key in ("since", "failovers")}
     if one is None:
@@ -175,7 +175,7 @@ def _partition(
 
 def _store(one: dict[str, Any]) -> dict[str, Any]:
     journal, index, partitions = (one.get(key) or {} for key in ("journal", "index", "partitions"))
-    # Compute the indexed share of the committed log. It is below 100 % during an index rebuild and while the store is busy.
+    # Compute how much of the committed log is indexed. That is below 100 % during an index rebuild or under load.
     whole = {number: about["committed_upto"] for number, about in partitions.items() if about["base"] == 1}
     indexed = sum(min(upto, index.get("indexed_upto", {}).get(number, 0)) for number, upto in whole.items())
     return {
@@ -209,15 +209,14 @@ def _protection(stores: dict[str, dict[str, Any]], partitions: Sequence[dict[str
 
 
 def register_of(stores: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
-    """Summarize the register from the responding stores: the newest voter set, and which of its voters can vote.
+    """Summarize the metadata quorum from the responding stores: the newest voter set, and which of its voters can vote.
 
-    `may_lose` is how many voters can be lost at once. It is negative without a majority, and None before the
-    first voter set.
+    `may_lose` is how many voters can be lost at once. It is negative without a majority, and None before the first voter set.
     """
     states = {name: one["register"] for name, one in stores.items() if isinstance(one.get("register"), dict)}
     number = max((int(one["charter"]) for one in states.values()), default=0)
     voters = next((sorted(one["acceptors"]) for one in states.values() if one["charter"] == number), [])
-    # A store cannot vote if it has lost its register state or does not know the newest voter set yet.
+    # A store cannot vote if it has lost its metadata quorum state or does not know the newest voter set yet.
     voting = [name for name in voters if name in states and states[name]["member"] and states[name]["charter"] == number]
     may_lose = len(voting) - (len(voters) // 2 + 1) if number else None
     return {"charter": number, "stores": voters, "answering": voting, "may_lose": may_lose}
@@ -226,7 +225,7 @@ def register_of(stores: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
 def margins(
     partitions: Sequence[Mapping[str, Any]], register: Mapping[str, Any], open_stores: int, min_copies: int | None
 ) -> dict[str, dict[str, int | None]]:
-    """Return the `may_lose` field of the status. `open_stores` is the number of open stores."""
+    """Return how many more stores can be lost (the status field `may_lose`). `open_stores` is the number of open stores."""
     of_register = _of_register(register, open_stores)
     return {"acks": _of_acks(partitions, of_register, min_copies), "register": of_register}
 

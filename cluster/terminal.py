@@ -33,10 +33,10 @@ Progress = Callable[[str], None]
 
 
 class Bars(Protocol):
-    """Progress bars for work that has several parts of known size."""
+    """Progress bars, one for each part of a job whose size is known."""
 
     def advance(self, part: str, done: int, total: int) -> None:
-        """Report that `done` of the part's `total` units are complete."""
+        """Report that `done` of `total` units are complete on the bar named `part`."""
         ...
 
 

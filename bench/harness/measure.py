@@ -28,7 +28,7 @@ Monitor = Callable[[BenchSubprocess, Progress], object]
 
 @dataclass(frozen=True, slots=True)
 class MeasuredRun(Generic[ReportType]):
-    """One measured run and its context. `failovers` counts replaced SessionActors, or is None if no Supervisor reported it."""
+    """One measured run and its context. `failovers` counts replaced SessionActors, or is None if no Supervisor gave a count."""
 
     report: ReportType
     floor: HardwareBaseline

@@ -83,7 +83,7 @@ class MeasuredSystem:
 
     @property
     def settings(self) -> dict[str, int]:
-        """The system's part of a result's settings."""
+        """The settings of this system that a benchmark result records."""
         on_redis = {"stores_on_redis": len(self.on_redis)} if self.on_redis else {}
         return {"partitions": self.partitions, "copies": self.target.copies, "nodes": self.nodes, **on_redis}
 

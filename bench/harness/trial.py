@@ -34,7 +34,7 @@ CLOSED_LOOPS: Final = (LONE, CALLERS, NEW_SESSIONS, HISTORY)
 
 @dataclass(frozen=True, slots=True)
 class Measurement:
-    """One workload on one log. `verdict` is filled in by `Trial.verify`. `cpu_s` is by role, and None where it is unknown."""
+    """The results of one workload on one log system. `Trial.verify` sets `verdict`. `cpu_s` is by role, and None if unknown."""
 
     shape: Shape
     operations: int
@@ -72,13 +72,13 @@ class Measurement:
 
 
 class Trial:
-    """Client processes that stay connected to one log for several workloads. They are stopped when `stack` closes."""
+    """Client processes that stay connected to one log system for several workloads. They are stopped when `stack` closes."""
 
     def __init__(
         self, stack: ExitStack, endpoint: Endpoint, pids: Mapping[str, Sequence[int]], progress: Progress,
         *, seed: int, processes: int = 1, prefix: str = "",
     ) -> None:  # fmt: skip
-        """`pids` are the log's processes by role. `prefix` starts every session name."""
+        """`pids` are the PIDs of the measured system, by role. `prefix` starts every session name."""
         self._pids, self._progress, self._prefix = pids, progress, prefix
         self._measurements: dict[str, Measurement] = {}
         progress.phase("connecting")
@@ -108,7 +108,7 @@ class Trial:
         return self._measurements[prefix]
 
     def verify(self) -> Verdict:
-        """Read back everything that was sent, warm-ups included, and return all findings. No workload can follow."""
+        """Read back everything that was sent, warm-ups included, and return the anomalies. No workload may run afterwards."""
         total = Verdict()
         for worker in self._workers:
             worker.send(None)

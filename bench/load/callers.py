@@ -64,7 +64,7 @@ class CallerSample:
 
 
 class Share:
-    """One process's part of one job."""
+    """The share of a `CallerJob` that one client process runs."""
 
     def __init__(
         self, connection: LogConnection, receipts: Receipts, job: CallerJob, process: int, processes: int, seed: int
@@ -115,7 +115,7 @@ class Share:
                 return
 
     async def _pipeline(self) -> None:
-        """Keep the connection's window full. A latency lasts from the submission of a burst to its last ack."""
+        """Keep the maximum number of messages in flight. Latency runs from the submission of a burst to its last ack."""
         connection, receipts, draw = self._connection, self._receipts, random.Random(self._seed).choices
         sessions = list(itertools.chain(*self._sessions_by_caller))
         in_flight: deque[asyncio.Task[None]] = deque()
@@ -125,7 +125,7 @@ class Share:
             self.sample.latencies_ns.append(time.monotonic_ns() - began_ns)
             receipts.positions[first : first + len(positions)] = positions
 
-        gc.disable()  # as in `bench throughput`: the collector would keep scanning the window's futures
+        gc.disable()  # as in `bench throughput`: the collector would keep scanning the pending futures
         try:
             while (first := len(receipts.sessions)) < limits.MESSAGES_MAX:
                 burst = receipts.issue_many(draw(sessions, k=connection.burst_messages))
@@ -151,7 +151,7 @@ class Share:
         self.sample.delays_ns.extend(delays_ns)
 
     async def _fail_over(self) -> None:
-        """The stall lasts from the kill until every caller has an ack for a message that it sent after the kill."""
+        """Measure the stall from the kill until every caller has an ack for a message that it sent after the kill."""
         killed = asyncio.Event()
 
         async def call(session: str) -> None:
@@ -170,7 +170,7 @@ class Share:
 
 
 async def serve(parent: Parent, endpoint: Endpoint, process: int, processes: int, seed: int) -> dict[str, Verdict]:
-    """Run the parent's jobs on one client until it sends None. Then verify through a new client, and return verdicts by prefix.
+    """Run the parent's jobs until it sends None. Then verify with a new client, and return a `Verdict` per session prefix.
 
     Raises `Unavailable` if a request fails.
     """
@@ -178,7 +178,7 @@ async def serve(parent: Parent, endpoint: Endpoint, process: int, processes: int
     try:
         async with endpoint.connect() as connection:
             while True:
-                # The collector stays on, as in an application, but need not scan the records of earlier jobs.
+                # Garbage collection stays on, as in an application, but need not scan the records of earlier jobs.
                 gc.collect()
                 gc.freeze()
                 parent.send(None)

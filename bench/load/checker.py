@@ -72,7 +72,7 @@ class Acks:
         self.epochs.extend([ack.epoch for ack in acks])
 
     def check_order(self) -> Verdict:
-        """Check the order of all acked seqs and sender numbers, and return the verdict."""
+        """Check the order of all acked seqs and sender numbers, and return the anomalies found."""
         workload, verdict = self._workload, self.verdict
         seqs, ns = np.array(self.seqs, np.int64), np.array(self.ns, np.int64)
         sessions = np.resize(workload.order, len(seqs))
@@ -177,7 +177,7 @@ class ReadChecker:
         self._missing: set[int] = set()  # seqs that were skipped and have not arrived since
 
     def take(self, rows: MessageColumns) -> None:
-        """Check the next messages. Correct ones cost 0.2 µs each, since readers receive millions per second."""
+        """Check the next messages. A correct message takes only 0.2 µs, because readers receive millions per second."""
         if rows == self._expected.rows(self.at, self.at + len(rows.seqs)):
             self.at += len(rows.seqs)
             return

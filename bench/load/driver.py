@@ -45,7 +45,7 @@ class LoadTarget:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Report:
-    """The measurements and the verdict of a load.
+    """The measurements of a load, and the anomalies that verification found.
 
     One message in `timed_every` is timed: `submitted_ns` and `acked_ns` hold its submission and ack times, in ack order, on the
     monotonic clock that all processes share. `cpu_s` is None for a role whose CPU time is unknown.
@@ -220,7 +220,7 @@ class ClientLoad:
 
     @asynccontextmanager
     async def clock(self, phase: str, total: int = 0) -> AsyncIterator[None]:
-        """Time the block, up to its last ack if it sends messages. Several timed spans are summed."""
+        """Time the block, up to its last ack if it sends messages. The times of several blocks are summed."""
         await asyncio.sleep(0)  # let the callbacks of the last acks run
         self.collect_acks()
         if not self._span_ns:
@@ -238,7 +238,7 @@ class ClientLoad:
 
     @property
     def seconds(self) -> float:
-        """The total duration of the timed spans."""
+        """The total time spent in `clock` blocks."""
         return self._span_ns / 1e9
 
     @property
@@ -293,7 +293,7 @@ async def read_back(
     verdict: Verdict,
     rows: Callable[[Sequence[Any]], MessageColumns] = rows_of,
 ) -> None:
-    """Read these sessions in full, without assuming a page size, and check them against the ledger."""
+    """Read these sessions in full, without assuming a page size, and check them against their expected contents."""
 
     async def read(session: int) -> None:
         expected, after = ledger.session(session), 0

@@ -27,13 +27,13 @@ Visitor = Callable[[str, int, bytes], None]  # receives the session, position an
 
 
 class LogConnection(ABC):
-    """One client of a log."""
+    """One client connection to a measured log system, such as trilogue or Kafka."""
 
     burst_messages: int
     bursts_in_flight: int
 
     def tune(self, callers: int) -> None:  # noqa: B027
-        """Choose the client's best settings for this many concurrent callers, if any depend on that."""
+        """Choose the client's best settings for this many concurrent callers. By default, do nothing."""
 
     @abstractmethod
     async def send(self, session: str, number: int, body: bytes) -> int:
@@ -41,7 +41,7 @@ class LogConnection(ABC):
 
     @abstractmethod
     async def submit(self, burst: Sequence[Outgoing]) -> Awaitable[Sequence[int]]:
-        """Enqueue messages behind those of earlier calls. The result yields their positions once all are acked."""
+        """Enqueue messages after those of earlier calls. Return an awaitable for their positions, ready once all are acked."""
 
     async def recent(self, session: str, count: int) -> list[bytes]:
         """Return the bodies of the session's last `count` messages, oldest first."""

@@ -30,7 +30,7 @@ class CpuMeter:
         self._own_ns, self._began = time.process_time_ns(), time.monotonic()
 
     def stop(self) -> dict[str, float | None]:
-        """Return CPU seconds by role, or None if the role has no local process, one exited, or the span was too short."""
+        """Return CPU seconds by role; None if the role has no local process, a process exited, or too little time passed."""
         used: dict[str, float | None] = {"client": (time.process_time_ns() - self._own_ns) / 1e9}
         is_long = time.monotonic() - self._began >= SPAN_S_MIN
         for role, pids in self._pids.items():
@@ -49,7 +49,7 @@ def cpu_s_of(pids: Iterable[int]) -> float | None:
 
 
 def add_cpu_s(total: dict[str, float | None], more: Mapping[str, float | None]) -> None:
-    """Add CPU times to `total`, by role. A sum with an unknown part is unknown."""
+    """Add the CPU times in `more` to `total`, by role. A sum is None if either value is None."""
     for role, used_s in more.items():
         before_s = total.get(role, 0.0)
         total[role] = None if used_s is None or before_s is None else before_s + used_s

@@ -41,7 +41,7 @@ class Clock(Protocol):
 async def generate(
     due_ns: Sequence[int], request: Callable[[int], Awaitable[object]], clock: Clock
 ) -> tuple[list[int], list[int]]:
-    """Start ``request(k)`` at ``due_ns[k]``. Return each request's latency and starting delay, both from that time."""
+    """Start ``request(k)`` at ``due_ns[k]``. Return each request's latency and start delay, measured from its due time."""
     latencies_ns, delays_ns = [0] * len(due_ns), [0] * len(due_ns)
     in_flight: deque[asyncio.Task[None]] = deque()
 

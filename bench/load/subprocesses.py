@@ -65,7 +65,7 @@ class Parent:
             os._exit(1)
 
     async def receive(self) -> Any:
-        """Wait for the object of the next `BenchSubprocess.send`. Exits this process if the parent has died."""
+        """Wait for the next object that the parent sends. Exits this process if the parent has died."""
         loop, readable = asyncio.get_running_loop(), asyncio.Event()
         loop.add_reader(self._pipe.fileno(), readable.set)
         try:
@@ -110,7 +110,7 @@ class BenchSubprocess:
                 stdin=subprocess.DEVNULL,
                 process_group=0,  # Ctrl-C reaches only the parent, which then stops the subprocess
             )
-        with suppress(BrokenPipeError, ConnectionResetError):  # `reports` reports an early exit
+        with suppress(BrokenPipeError, ConnectionResetError):  # `reports` raises if the subprocess exited early
             self._pipe.send((work, arguments, options))
 
     def reports(self, wait_s: float | None = None) -> Iterator[Any]:
@@ -136,7 +136,7 @@ class BenchSubprocess:
         self.send(True)
 
     def send(self, request: object) -> None:
-        """Send an object to the subprocess. If it has exited, `reports` reports that."""
+        """Send an object to the subprocess. If the subprocess has exited, the error is raised later by `reports`."""
         with suppress(BrokenPipeError, ConnectionResetError):
             self._pipe.send(request)
 

@@ -32,7 +32,7 @@ Ints = npt.NDArray[np.int64]
 Floats = npt.NDArray[np.float64]
 Bodies = Callable[[Sequence[int]], list[bytes]]  # maps message numbers to their bodies
 Names = npt.NDArray[np.object_]
-Item = tuple[str, bytes, str]  # session, body, sender; a plain tuple, as one is built per message in the timed span
+Item = tuple[str, bytes, str]  # session, body, sender; a plain tuple, because one is built per message while timing
 
 
 class Noise:

@@ -113,7 +113,7 @@ def percentiles(waits_ns: Mapping[str, Ints], title: str = "Latency by percentil
         axes.xaxis.set_minor_locator(NullLocator())
         axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:g}"))
         axes.yaxis.set_minor_formatter(FuncFormatter(lambda value, _: f"{value:g}" if f"{value:.0e}"[0] in "25" else ""))
-        # The range must include at least one of the ticks 1, 2 and 5.
+        # The axis must include at least one tick; ticks are at 1, 2 and 5 times a power of ten.
         values = [value for _, _, milliseconds, _ in curves for value in (milliseconds[0], milliseconds[-1])] or [1.0]
         axes.set_ylim(min(values) / 1.6, max(values) * 1.6)
         if len(curves) > 1:

@@ -146,7 +146,7 @@ class BenchOutcome:
 
     @property
     def headline(self) -> str:
-        """The main figure and the verdict on one line, separated by " · "."""
+        """The main figure and the verification result on one line, separated by " · "."""
         result = self.result
         found = {"lost": result.lost, "duplicated": result.duplicated, "reordered": result.reordered, **self.also}
         verdict = ", ".join(f"{name} {count}" for name, count in found.items())

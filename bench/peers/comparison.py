@@ -44,7 +44,7 @@ def peers(
     with scratch_directory(bench.options) as scratch:
         floor = bench.baseline(scratch)
         for peer in chosen:
-            # A system with a single configuration runs it whichever is chosen.
+            # A system that has only one configuration always runs it, whichever configurations were chosen.
             for configuration in [] if peer.name in missing else [c for c in peer.acks if c in configurations] or peer.acks:
                 warm_up_s = warm_up or max(seconds / 3, peer.warm_up_s_min)
                 try:

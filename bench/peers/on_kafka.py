@@ -29,7 +29,7 @@ JVM_OPTIONS: Final = (
 )  # fmt: skip
 CLIENT_SETTINGS: Final = {"enable.metrics.push": False, "log_level": 0, "socket.nagle.disable": True}
 PRODUCER_SETTINGS: Final = {"acks": "all", "enable.idempotence": True}
-LINGER_MS: Final = {1: 0, 64: 1, 256: 5}  # from this many callers on; each was the fastest of the three
+LINGER_MS: Final = {1: 0, 64: 1, 256: 5}  # {minimum callers: linger.ms}; the fastest of these three values for each count
 POLL_S: Final = 0.1
 
 
@@ -108,7 +108,7 @@ class _KafkaConnection(LogConnection):
                 errors.append(error)
 
         async def acked() -> list[int]:
-            # A polling thread would compete for the interpreter lock once per message, so the oldest burst polls here.
+            # A polling thread would compete for the GIL once per message, so the task of the oldest burst polls instead.
             async with self._polls_bursts:
                 while len(positions) < len(burst) and not errors:
                     if not self._batching.poll(0):

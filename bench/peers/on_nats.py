@@ -30,7 +30,7 @@ async def _client(ports: Sequence[int], *, reconnect: bool = True) -> AsyncItera
     import nats
 
     async def ignore(error: Exception) -> None:
-        """The library would log every failed attempt to connect. Failed requests still raise."""
+        """Discard connection errors, which nats-py would otherwise log. Failed requests still raise."""
 
     client = await nats.connect(
         [f"nats://{HOST}:{port}" for port in ports], dont_randomize=True, error_cb=ignore, allow_reconnect=reconnect,
@@ -64,7 +64,7 @@ class _NatsConnection(LogConnection):
                 await asyncio.sleep(RETRY_PAUSE_S)
 
     async def submit(self, burst: Sequence[Outgoing]) -> Awaitable[Sequence[int]]:
-        """Use an atomic batch, which has one ack and is the faster way, if the server has them."""
+        """Publish the burst as one atomic batch if the server supports that, because a batch has one ack and is faster."""
         if not _has_atomic_batches(self._client):
             futures = [await self._stream.publish_async(f"{STREAM}.{session}", body) for session, _, body in burst]
             return self._positions(futures)

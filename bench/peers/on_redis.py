@@ -30,7 +30,7 @@ def _position(entry_id: bytes) -> int:
 
 class _RedisConnection(LogConnection):
     burst_messages = 1_000
-    bursts_in_flight = 1  # only one connection keeps the order, and WAIT blocks it
+    bursts_in_flight = 1  # order is kept only on a single connection, and WAIT blocks that connection
 
     def __init__(self, client: Any) -> None:
         self._client = client

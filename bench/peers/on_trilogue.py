@@ -19,7 +19,7 @@ def _deploy(directory: Path, configuration: str, progress: Progress) -> Iterator
     with running_system(SystemOptions(data=directory, partitions=PARTITIONS), progress) as system:
 
         def leader() -> list[int]:
-            """A peer's leader also holds a copy, so one store dies together with the SessionActor."""
+            """Return the PIDs to kill: a SessionActor and a store, because the other systems' leaders also hold a copy."""
             status = system.status()
             partition = status["partitions"][0]
             return [status["actors"][name]["pid"] for name in (partition["actor"], partition["stores"][0])]

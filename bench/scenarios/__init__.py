@@ -1,1 +1,1 @@
-"""The benchmarks: one module for each, or for a closely related pair. Their own loads are in ``loads``."""
+"""The benchmarks: one module for each, or for a closely related pair. Their load generators are in ``loads``."""

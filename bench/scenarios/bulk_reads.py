@@ -26,7 +26,7 @@ def table(bench: Bench, *, messages: int, body_bytes: int) -> BenchOutcome:
 def export(bench: Bench, *, messages: int, sessions: int, body_bytes: int) -> BenchOutcome:
     """Measure a full export to Parquet files on the stores' disk, run in a separate process."""
     if messages < sessions:
-        raise UsageError(f"--messages {messages}: at least one for each of {sessions} sessions")
+        raise UsageError(f"--messages {messages}: must be at least one for each of {sessions} sessions")
     settings = {"sessions": sessions, "body_bytes": body_bytes, "seed": bench.seed}
     with bench.system() as system, tempfile.TemporaryDirectory(dir=system.scratch, prefix="export-") as directory:
         workload = in_rounds(messages // sessions, sessions, body_bytes, bench.seed, system.prefix)

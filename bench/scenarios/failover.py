@@ -228,7 +228,7 @@ class Faults:
         yield True
 
     def _signal_next(self, worker: BenchSubprocess, index: int) -> Fault:
-        """Signal the next victim. Retry if the status, still stale from the last fault, names no victim or a dead one."""
+        """Signal the next actor. Retry if the status, stale after the last fault, lists no such actor or a dead process."""
         for is_last in self._polls(worker):
             try:
                 victim = choose(self._system.status(), self._kind, index)

@@ -35,7 +35,7 @@ def fanout(bench: Bench, *, readers: int, processes: int, messages: int, body_by
 
 
 def catchup(bench: Bench, *, messages: int, body_bytes: int, rate: int) -> BenchOutcome:
-    """Measure how fast a lagging reader catches up while a writer keeps sending."""
+    """Measure how fast a lagging reader catches up while a client keeps sending."""
     settings = {"behind_messages": messages, "body_bytes": body_bytes, "offered_messages_per_s": rate, "seed": bench.seed}
     with bench.system() as system:
         workload = at_random(messages, 1, body_bytes, bench.seed, system.prefix)
@@ -51,8 +51,8 @@ def catchup(bench: Bench, *, messages: int, body_bytes: int, rate: int) -> Bench
 
 
 def _delivery_result(run: MeasuredRun[DeliveryReport], command: str, readers: int, processes: int, **own: Any) -> BenchResult:
-    """Build the result. `deliveries` covers the timed span, which ends with the last delivery. `lag_ms` is the time from
-    submission to receipt by the reader's code, for the oldest message of each batch."""
+    """Build the result. `deliveries` counts all deliveries while timing. `lag_ms` is the time from submission to receipt by the
+    reader's code, for the oldest message of each batch."""
     report, cpu_s = run.report, run.report.cpu_s
     writer_s = None if cpu_s["client"] is None else cpu_s["client"] - report.readers_cpu_s
     used = {"writer": writer_s, "readers": report.readers_cpu_s, "session": cpu_s.get("session"), "store": cpu_s.get("store")}

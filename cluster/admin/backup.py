@@ -3,10 +3,11 @@
 The backup is a data directory with one store. Rules:
 
 1. It has every frame of a partition that was committed when the copying of that partition began. Each frame is checked, and
-   must follow the previous one.
-2. It has its own register, in a later era (`protocol.register.voter_set`), so it never waits for the original system's stores,
-   and their votes do not count in it.
-3. Each partition record names the backup's store and a vacancy: nothing is acked until another store takes the vacancy.
+   must follow the previous frame in the CRC chain.
+2. It has its own metadata quorum, whose voter set supersedes the original's (see `protocol.register.voter_set`). So it never
+   waits for the original system's stores, and ignores their votes.
+3. Each partition's replicas are the backup's store and a placeholder. Nothing is acked until a real store replaces the
+   placeholder.
 4. `cluster.json` is written last. A directory without that file is an interrupted backup.
 """
 
@@ -80,7 +81,7 @@ async def write_backup(system: LocatedSystem, to: Path, bars: Bars) -> dict[str,
 
 
 async def _frames(system: LocatedSystem, status: dict[str, Any], partition: int) -> AsyncIterator[tuple[list[bytes], int]]:
-    """Yield (page of committed frames, total frame count) for the partition. If a store fails, continue from the next one."""
+    """Yield (page of committed frames, total frame count) for the partition. If a store fails, continue from another store."""
     owner = status["partitions"][partition]["address"]
     upto, holders = await ask(owner, system.trust, MessageType.HOLDERS, partition)
     index, crc = 1, 0
@@ -105,7 +106,7 @@ async def _frames(system: LocatedSystem, status: dict[str, Any], partition: int)
 
 
 async def _create_register(directory: Path, record: ClusterRecord, status: dict[str, Any], replica: Replica) -> None:
-    """Create the backup's register and write the partition records to it (rules 2 and 3)."""
+    """Create the backup's metadata quorum and write the partition records to it (rules 2 and 3)."""
     name = uuid.uuid4().hex
     acceptor = Acceptor.open(directory, cluster=record.cluster, fresh_acceptor=name, limits=DEFAULT_LIMITS)
     try:

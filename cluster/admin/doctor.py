@@ -103,7 +103,7 @@ async def examine_machine(data: Path) -> list[Finding]:
 
 
 def of_disk(where: str, facts: Mapping[str, Any]) -> Iterator[Finding]:
-    """Evaluate the disk measurements of a `checkup`."""
+    """Evaluate the disk measurements that `checkup` took on one machine."""
     if "disk_problem" in facts:
         yield Finding("disk", where, f"{facts['directory']}: {facts['disk_problem']}", "make it writable, and free some space")
         return

@@ -52,9 +52,9 @@ def parse_up_http_options(
 ) -> GatewayOptions | None:
     """Validate the `--http` options of `trilogue up`. Return None if they request no gateway. Raises `UsageError`."""
     if not http and (keys or origins):
-        raise UsageError("--http-key and --http-origin are for a gateway: give --http PORT, too")
+        raise UsageError("--http-key and --http-origin configure a gateway: also pass --http PORT")
     if not http and (audiences or issuers or leeway_s is not None):
-        raise UsageError("--http-audience, --http-issuer and --http-leeway are for a gateway: give --http PORT, too")
+        raise UsageError("--http-audience, --http-issuer and --http-leeway configure a gateway: also pass --http PORT")
     return parse_gateway_options(http, keys, origins, audiences, issuers, leeway_s) if http and http != "off" else None
 
 
@@ -62,7 +62,7 @@ def replace_gateway_actor(run: RunFile, options: GatewayOptions | None) -> str:
     """Replace this machine's gateway and return the new URL, or only stop it if `options` is None. Raises `LaunchError`."""
     from trilogue.cluster.on_ray.head import head_environment, join
 
-    if "ray" not in sys.modules or not sys.modules["ray"].is_initialized():  # `join` must be the first to import Ray.
+    if "ray" not in sys.modules or not sys.modules["ray"].is_initialized():  # `join` must run before anything else imports Ray.
         join(run.ray.address, head_environment(Path(run.ray.token_file)) if run.ray.token_file else None)
     import ray
 

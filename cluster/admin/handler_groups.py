@@ -48,7 +48,7 @@ async def status(system: LocatedSystem, group: str | None) -> list[dict[str, Any
 
 
 async def order(system: LocatedSystem, group: str, sessions: Sequence[str], what: operating.Order) -> dict[str, bool]:
-    """Apply the order to `sessions`, or to all eligible ones if it is empty. Return {session: whether it changed}."""
+    """Apply the command `what` to `sessions`, or to all eligible sessions if none are given. Return {session: changed}."""
     async with client_of(system) as client:
         await _groups(client, group)
         if not sessions:

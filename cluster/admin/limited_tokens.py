@@ -17,7 +17,7 @@ def write_limited_token(address: str | None, data: Path | None, rights: Rights, 
     directory = run(data_unless_running(address, data))
     own = read_token(directory / "token") if directory is not None else locate(address, data).token
     if to.is_file() and _holds_any(to, own):
-        raise UsageError(f"{to} holds the token that this command uses: name another file")
+        raise UsageError(f"{to} holds the token that this command uses and must not be overwritten: name another file")
     write_whole(to, f"{new_token(own, rights)}\n".encode(), mode=0o600)
 
 

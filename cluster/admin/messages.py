@@ -90,13 +90,13 @@ async def tail(
     *,
     follow: bool,
 ) -> None:
-    """Pass `on_page` up to `limit` messages after seq `after`, or the newest ones if it is None; with `follow`, new ones too.
+    """Pass `on_page` up to `limit` messages: those after seq `after`, or the newest if `after` is None.
 
-    If some of the newest messages were trimmed, `on_trimmed` first gets the session's first remaining seq.
+    With `follow`, wait for new messages too. If some of the newest were trimmed, `on_trimmed` gets the first remaining seq.
     """
     check_session(session)
     if after is None and limit is not None and limit > LIMIT_MAX:
-        raise UsageError(f"--limit {limit}: at most {LIMIT_MAX:,} messages, unless you pass --after")
+        raise UsageError(f"--limit {limit}: must be at most {LIMIT_MAX:,} messages, unless you pass --after")
     if after is not None and not 0 <= after <= SEQ_MAX:
         raise UsageError(f"--after {after}: must be a seq, or 0 for the beginning")
     left = sys.maxsize if limit is None else limit
@@ -104,7 +104,8 @@ async def tail(
         if after is None:
             last, head = limit or LAST_DEFAULT, (await client.heads([session]))[session]
             page = await client.history(session, last=last)
-            after, left = page[-1].seq if page else head, left - len(page)  # These count toward the limit of `follow` too.
+            # The messages just read count toward `limit` when following.
+            after, left = page[-1].seq if page else head, left - len(page)
             if len(page) < min(last, after):
                 on_trimmed(page[0].seq if page else after + 1)
             on_page(page)

@@ -56,7 +56,7 @@ async def request_supervisor(system: LocatedSystem, message_type: MessageType, *
     async def once() -> Any:
         supervisor = leading((await gather(system))["actors"])
         if not supervisor:
-            raise Unavailable("no Supervisor responds, and changes need one: try again shortly")
+            raise Unavailable("no Supervisor responds, and only a Supervisor can make this change: try again shortly")
         async with connection_to(supervisor["address"], system.trust) as connection:
             return await connection.request(message_type, *items, timeout_ms=wait_ms)
 

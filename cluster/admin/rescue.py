@@ -44,7 +44,7 @@ from trilogue.cluster.status import gather, leading
 from trilogue.cluster.terminal import Progress
 
 EPOCH_STEP: Final = 1 << 20
-"""How far above the highest known epoch a rescue fences: enough to exceed any epoch that only the lost stores knew."""
+"""A rescue fences this many epochs above the highest known epoch, to exceed any epoch that only the lost stores knew."""
 VERSION_STEP: Final = 1 << 40
 FENCE_ATTEMPTS: Final = 5
 VOTER_SETS_BACK: Final = 64
@@ -55,7 +55,7 @@ class RescueFacts(NamedTuple):
     """The findings that the operator must confirm before anything is changed."""
 
     voter_set: VoterSet
-    votes: tuple[str, ...]  # the voters whose register state is intact
+    votes: tuple[str, ...]  # the voters that still have their metadata quorum state
     lost: tuple[str, ...]
     left: tuple[str, ...]
     fresh: tuple[str, ...]  # lost stores that were replaced by an empty store with the same name
@@ -132,7 +132,7 @@ def _layout(status: dict[str, Any]) -> Layout:
 
 
 class Rescue:
-    """One run of a rescue: `look` only reads, and `carry_out` makes the changes."""
+    """One rescue attempt. `look` inspects the stores without changing them, and `carry_out` makes the changes."""
 
     def __init__(self, layout: Layout, connections: dict[str, Connection], lost: tuple[str, ...]) -> None:
         self._layout, self._connections, self._lost = layout, connections, lost
@@ -173,7 +173,7 @@ class Rescue:
         return self._acceptors.get(name) == voter_set.acceptors[name]
 
     async def _check_lost(self, voter_set: VoterSet) -> bool:
-        """Check rules 1 and 2. Return true if an earlier rescue was interrupted."""
+        """Refuse if the quorum has a majority or a "lost" store is intact. Return true to resume an interrupted rescue."""
         votes = [name for name in voter_set.acceptors if self._has_vote(voter_set, name)]
         enough = len(votes) >= voter_set.majority
         if enough and is_first(voter_set.number) and voter_set.number > 1 and not await self._is_complete():
@@ -224,7 +224,7 @@ class Rescue:
         return found
 
     async def _accepted(self, number: int, key: str) -> bytes:
-        """Return the value that was accepted under the highest ballot, or empty bytes if there is none."""
+        """Return the value of `key` that a surviving voter accepted under the highest Paxos ballot, or b"" if there is none."""
         best = NO_BALLOT, b""
         for name in self._survivors:
             try:

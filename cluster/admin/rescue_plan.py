@@ -1,16 +1,16 @@
 """Plan how one partition resumes after a rescue, from the logs of the surviving stores. No I/O.
 
-The register is not consulted, because it may be stale without its majority. Every surviving store was fenced above every epoch
-before it reported its log, so no writer can get another ack. Rules:
+The metadata quorum is not consulted, because it may be stale without its majority. Every surviving store was fenced above every
+epoch before it reported its log, so no writer can get another ack. A `Range` is a span of frames with its replicas. Rules:
 
-1. A message was acked only when *all* stores of its ensemble had it. So if fewer stores are lost than the smallest ensemble
-   had, a surviving store has every acked message. A store that truncated a damaged tail counts as lost: it may have had more.
+1. A message was acked only when *all* its replicas had it. So if fewer stores are lost than the smallest replica set had, a
+   surviving store has every acked message. A store that cut off the damaged end of its log counts as lost.
 2. The partition resumes from one store, the source. Among the stores that have the highest frame known to be committed, the
-   source is the one whose last frame has the highest (epoch, index).
+   source is the store whose last frame has the highest (epoch, index).
 3. A frame after the committed ones that another store has and the source lacks is in doubt: it may have been acked.
 4. Frames before the source's first frame come from stores whose CRC chain leads to that frame. Frames that no such store has
-   are lost: their range in the record names only a vacancy.
-5. If the last range has fewer than `min_copies` stores, it also names a vacancy: nothing is acked until a store takes it.
+   are lost: their `Range` lists only a vacancy (a placeholder replica).
+5. If the last `Range` has fewer than `min_copies` stores, it also lists a vacancy: nothing is acked until a store fills it.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class SurvivingLog(NamedTuple):
 
     @property
     def crcs(self) -> dict[int, int]:
-        """The CRCs of the frames in the store's tail, by index."""
+        """The CRCs of the last frames of the store's log, by frame index."""
         return {entry.frame_index: entry.crc for entry in self.answer.tail}
 
 
@@ -67,12 +67,12 @@ class Recovery(NamedTuple):
 
 
 def is_vacant(member: Replica) -> bool:
-    """Return true if the replica is a vacancy rather than a real store."""
+    """Return true if the replica is a placeholder rather than a real store."""
     return member.store.startswith(VACANT)
 
 
 def least_ensemble(min_copies: int, ranges: Sequence[Range]) -> int:
-    """Return the fewest copies that any acked message had. Ranges without a real store are already lost, and are ignored."""
+    """Return the fewest copies that any acked message had. Frames whose replicas are all placeholders are ignored."""
     sizes = [sum(not is_vacant(member) for member in one.members) for one in ranges]
     return min([min_copies, *filter(None, sizes)])
 
@@ -105,7 +105,7 @@ def _same_end(one: SurvivingLog, other: SurvivingLog) -> bool:
 
 
 def _doubt(best: SurvivingLog, other: SurvivingLog, committed: int) -> str:
-    """Describe the frames of `other` that are in doubt (rule 3), or return an empty string."""
+    """Describe the possibly acked frames that `other` has and `best` lacks, or return an empty string."""
     kept = best.crcs
     differing = [index for index, crc in other.crcs.items() if index > committed and kept.get(index) != crc]
     if not differing:
@@ -118,10 +118,10 @@ def _doubt(best: SurvivingLog, other: SurvivingLog, committed: int) -> str:
 def _ranges(
     members: Sequence[SurvivingLog], best: SurvivingLog, logs: Sequence[SurvivingLog], vacant: Replica
 ) -> tuple[tuple[Range, ...], tuple[tuple[int, int], ...]]:
-    """Return the ranges from frame 1 onward, and the intervals of lost frames (rule 4)."""
+    """Return which stores hold which frames, from frame 1 onward, and the intervals of lost frames (rule 4)."""
     first = max(log.answer.base for log in members)
     ranges = [Range(first, tuple(log.member for log in members))]
-    # Work backward from the highest base. At each step, take the earliest-starting store whose chain leads to that base.
+    # Work backward from frame `first`. At each step, take the earliest-starting store whose CRC chain leads to that frame.
     at = next((log for log in members if log.answer.base == first), best)
     while first > 1:
         before = [log for log in logs if log.answer.base < first and log.links.get(first - 1) == at.base_prev]

@@ -52,7 +52,7 @@ class UpResult(NamedTuple):
 
     run: RunFile
     was_running: bool
-    overshadowed: str  # the data directory of the previous default system if that is still running, else empty
+    overshadowed: str  # the previous default system's data directory, or "" unless that system is still running
     changed: dict[str, tuple[Any, Any]]  # the settings that changed on a running system: {name: (before, now)}
     http: str = ""  # the URL of the gateway that `up` started, if any
 
@@ -98,7 +98,7 @@ def up(settings: Settings, ray_address: str | None, timeout_s: float, progress: 
 
 
 def _has_other_head(run_file: RunFile, ray_address: str | None) -> bool:
-    """Return true if Ray's head has moved. A head that persists to Redis restarts the system automatically, at any address."""
+    """Return true if Ray's head has moved to `ray_address`. A head that persists to Redis restarts the system by itself."""
     if ray_address in (None, run_file.ray.address) or run_file.ray.temp_dir:
         return False
     try:
@@ -201,7 +201,7 @@ def check_same(settings: Settings, run_file: RunFile, ray_address: str | None) -
     record = read_record(settings.data)
     if record is not None:
         address = next(iter(run_file.addresses), "")
-        if record.places is not None:  # The first actor, which has the requested port, may be down.
+        if record.places is not None:  # Use the recorded port, because the actor that listens on it may be down.
             address = f"{address.rpartition(':')[0]}:{record.places.ports.get(store_name(1), 0)}"
         check_running(settings, record, address, stop_first)
 

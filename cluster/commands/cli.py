@@ -58,14 +58,14 @@ def main() -> None:
 
 def run(arguments: list[str]) -> int:
     """Run one command line and return its exit code. Errors are one line on standard error, never a traceback."""
-    # Without a handler, Python prints log lines beside the error.
+    # Without a logging handler, Python would print log records next to the error message.
     logging.getLogger("trilogue").addHandler(logging.NullHandler())
     _add_plugins(arguments)
     try:
         with _unit_warnings_as_lines():
             code = app(arguments, prog_name="trilogue", standalone_mode=False)
         sys.stdout.flush()
-        # The option parser turns Ctrl-C into this code, and prints nothing.
+        # The option parser turns Ctrl-C into this exit code, and prints nothing.
         return _print_error("interrupted", INTERRUPTED) if code == INTERRUPTED else int(code or SUCCESS)
     except Interrupted as stopped:
         return _print_error(stopped, INTERRUPTED)
@@ -101,7 +101,7 @@ def _unit_warnings_as_lines() -> Iterator[None]:
 
 
 def _add_plugins(arguments: list[str]) -> None:
-    """Load only the command group that the arguments name, since groups are slow to import. Load all if none matches."""
+    """Load only the command group that the arguments name, since groups are slow to import. Load all if none is named."""
     first = next((word for word in arguments if not word.startswith("-")), None)
     if first is not None and first in {command.callback.__name__ for command in app.registered_commands if command.callback}:
         return

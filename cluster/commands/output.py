@@ -24,7 +24,7 @@ PROBLEMS_SHOWN: Final = 20
 
 
 def end_with(report: dict[str, Any], json: bool, show: str | Callable[[dict[str, Any]], None], ok: bool = True) -> NoReturn:
-    """Print the report as JSON, or else print the text `show` or call it. Exit with 0 if `ok`, otherwise with 1."""
+    """Print the report as JSON if `json`; otherwise print `show`, or call it with the report. Exit with 0 if `ok`, else 1."""
     try:
         if json:
             typer.echo(json_text(report, indent=1))

@@ -49,7 +49,7 @@ def read_sessions(sessions: Iterable[str] | None = None, columns: Iterable[str] 
         raise UsageError("read_sessions takes lists: write read_sessions(sessions=[…], columns=[…])")
     named = list(dict.fromkeys(columns)) if columns is not None else PLAIN.names
     if not named or not set(named) <= set(PLAIN.names):
-        raise UsageError(f"columns={named}: name some of {', '.join(PLAIN.names)}")
+        raise UsageError(f"columns={named}: must be one or more of {', '.join(PLAIN.names)}")
     wanted = None if sessions is None else list(dict.fromkeys(check_session(session) for session in sessions))
     try:
         import ray
@@ -66,7 +66,7 @@ def read_sessions(sessions: Iterable[str] | None = None, columns: Iterable[str] 
 async def plan(
     sessions: list[str] | None, address: str | None = None, token: str | None = None
 ) -> tuple[list[Part], dict[int, list[str]]]:
-    """Return the part for each read task, and {partition: hosts of its stores}."""
+    """Return the input (`Part`) of each read task, and {partition: hosts of its stores}."""
     found = await find(address, token)
     address = ",".join(found.addresses)
     async with Client(address=address, token=found.token, tls=found.tls) as client:
@@ -108,7 +108,7 @@ async def _ranges_of(client: Client, sessions: list[str]) -> list[SessionBounds]
 
 
 def assign(parts: list[Part], hosts: Mapping[int, list[str]], nodes: Mapping[str, str]) -> dict[str, list[Part]]:
-    """Return {host: parts}, giving each part to the least loaded Ray host with one of its stores, or to "" (any host)."""
+    """Assign each `Part` to the least loaded Ray host that stores its partition, or to "" (any host). Return {host: parts}."""
     load: Counter[str] = Counter()
     assigned: dict[str, list[Part]] = {}
     for part in parts:

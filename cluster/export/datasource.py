@@ -36,13 +36,13 @@ class SessionsDatasource(Datasource):
         return None
 
     def get_read_tasks(self, parallelism: int, *_: Any, **__: Any) -> list[ReadTask]:
-        """Return one task per part and ignore `parallelism`, because a single task must read each session in order."""
+        """Return one task per `Part` and ignore `parallelism`, because a single task must read each session in order."""
         unknown = partial(BlockMetadata, num_rows=None, size_bytes=None, exec_stats=None, input_files=None)
         return [ReadTask(partial(read_in_task, part, self._columns), unknown()) for part in self._parts]
 
 
 def dataset(assigned: list[tuple[str, list[Part]]], columns: list[str]) -> ray.data.Dataset:
-    """Return a dataset of all parts. `assigned` pairs a preferred node id ("" for any) with the parts to read there."""
+    """Return the dataset. `assigned` pairs a preferred node id ("" for any) with the read tasks' inputs for that node."""
     datasets: list[ray.data.Dataset] = [
         ray.data.read_datasource(
             SessionsDatasource(parts, columns), override_num_blocks=len(parts), num_cpus=CPUS_EACH, **_on(node)

@@ -54,7 +54,7 @@ from trilogue.cluster.locate import LocatedSystem, client_of
 from trilogue.cluster.terminal import Progress
 
 TAKEOVER_WAIT_S: Final = 2.0
-"""How long a run without a lock waits for a manifest that the previous run may be writing."""
+"""How long an export without a lock waits for the previous export to finish writing the manifest."""
 
 
 class ExportSelection(NamedTuple):
@@ -72,14 +72,14 @@ async def export(
     for session in chosen.sessions:
         check_session(session)
     if chosen.after < 0:
-        raise InvalidRange(f"--after {chosen.after}: a seq is 0 or more")
+        raise InvalidRange(f"--after {chosen.after}: a seq must be 0 or more")
     started = time.monotonic()
     target = ExportTarget.open(where)
     async with client_of(system) as client:
         tables = tables_of(client)
         partitions = await tables.partitions()
         if chosen.partition is not None and not 0 <= chosen.partition < partitions:
-            raise UsageError(f"there is no partition {chosen.partition}: they are 0 to {partitions - 1}")
+            raise UsageError(f"there is no partition {chosen.partition}: the partitions are 0 to {partitions - 1}")
         await asyncio.to_thread(_check, target, tables.cluster, partitions)
         with target.lock() as is_alone:
             await asyncio.to_thread(migrate, target, _parquet, progress)
@@ -114,7 +114,7 @@ def _check(target: ExportTarget, cluster: str, partitions: int) -> tuple[Manifes
 
 
 def begin(target: ExportTarget, cluster: str, partitions: int, *, is_alone: bool) -> Manifest:
-    """Start a run and write its manifest. If `is_alone` (we hold the lock), first remove leftovers of interrupted runs."""
+    """Start an export run and write its manifest. If `is_alone` (the lock is held), first remove interrupted runs' files."""
     manifest, leftovers = _check(target, cluster, partitions)
     for leftover in leftovers if is_alone else ():
         target.remove(leftover)
@@ -124,7 +124,7 @@ def begin(target: ExportTarget, cluster: str, partitions: int, *, is_alone: bool
 
 
 class _Superseded(TrilogueError):
-    """Another run has taken over the manifest."""
+    """Another export has taken over the manifest."""
 
     def __init__(self, target: ExportTarget) -> None:
         super().__init__(f"another export writes to {target.name} now: this one ends; nothing of it was lost")
@@ -147,7 +147,7 @@ class _ExportRun:
         self.messages = self.sessions = self.files = self.body_bytes = self.edited = 0
 
     async def remove_leftovers(self) -> None:
-        """Remove files of interrupted runs from a destination without locks, because readers would see their rows twice."""
+        """Remove interrupted exports' files from a destination without locks, so that readers do not see their rows twice."""
         leftovers = set(filter(is_ours, await asyncio.to_thread(self._target.files))) - self.manifest.names
         if leftovers:
             await asyncio.sleep(TAKEOVER_WAIT_S)
@@ -221,7 +221,7 @@ class _ExportRun:
         before, paths = self.manifest, (file.path, file.ranges)
         try:
             self._write_manifest(before.with_file(file, self._chosen.after))
-            if not all(map(self._target.has_file, paths)):  # This run was paused, and another one removed them.
+            if not all(map(self._target.has_file, paths)):  # Another export removed them while this one was paused.
                 self._write_manifest(before)
                 raise _Superseded(self._target)
         except _Superseded:
@@ -269,8 +269,8 @@ class _ExportRun:
 
 
 class _FileWriter:
-    """Writes one data file and its range file, which both appear at `close`. Runs are buffered until they fill a part (one row
-    group), which is written while the next is being filled."""
+    """Writes one data file and the sidecar file with its seq ranges; both appear at `close`. Messages are buffered until they
+    fill a row group, which is written while the next row group is being filled."""
 
     def __init__(self, target: ExportTarget, partition: int, path: str, ranges_path: str, limits: Limits) -> None:
         self._target, self._partition, self._path, self._ranges_path = target, partition, path, ranges_path
@@ -329,7 +329,7 @@ class _FileWriter:
             await writing
 
     async def close(self) -> DataFile:
-        """Write the remaining rows, finish the data file and then its range file, and return the manifest entry."""
+        """Write the remaining rows, finish the data file and then its sidecar file, and return the manifest entry."""
         if self._part:
             await self.write_part()
         await self._written()
@@ -380,17 +380,18 @@ def _parquet(stream: Any) -> Any:
 
 
 def read_ranges(target: ExportTarget, file: DataFile) -> pa.Table:
-    """Read the ranges of a data file. Raises `FileNotFoundError`, or `pyarrow.ArrowInvalid` if they are damaged."""
+    """Read the seq ranges that a data file covers. Raises `FileNotFoundError`, or `pyarrow.ArrowInvalid` if they are
+    damaged."""
     data = read_ranges_bytes(target, file)
     if data is None:
-        raise FileNotFoundError(f"{file.ranges}, which has its ranges, is gone")
+        raise FileNotFoundError(f"{file.ranges}, which lists its seq ranges, is gone")
     try:
         ranges = pa.ipc.open_file(data).read_all()
         ranges.validate(full=True)
     except pa.lib.ArrowException as error:
         raise pa.ArrowInvalid(str(error)) from None
     if not ranges.schema.equals(RANGES) or any(column.null_count for column in ranges.columns):
-        raise pa.ArrowInvalid("it has no ranges")
+        raise pa.ArrowInvalid("it has no valid table of seq ranges")
     if (messages := messages_in(ranges)) != file.rows:
-        raise pa.ArrowInvalid(f"its ranges name {counted(messages, 'message')}, the manifest {file.rows}")
+        raise pa.ArrowInvalid(f"its seq ranges cover {counted(messages, 'message')}, but the manifest lists {file.rows}")
     return ranges

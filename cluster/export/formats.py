@@ -29,7 +29,7 @@ def read_manifest(target: ExportTarget) -> Manifest | None:
 
 
 def read_ranges_bytes(target: ExportTarget, file: DataFile) -> bytes | None:
-    """Return the ranges of a data file as an Arrow file, or None if they are missing."""
+    """Return the seq ranges that a data file covers, as the bytes of an Arrow file, or None if they are missing."""
     if not file.ranges.startswith(f"{EARLIER_FOLDER}/"):
         return target.read(file.ranges)
     from trilogue.actors.migrations import export as earlier
@@ -51,7 +51,7 @@ def migrate(target: ExportTarget, parquet_writer: Callable[[Any], Any], progress
 
 
 def _stored_manifest(target: ExportTarget) -> tuple[Manifest, int] | None:
-    """Return the valid manifest, and the format from which a migration starts."""
+    """Return the manifest that is in effect and the format version to migrate from, or None if there is no manifest."""
     try:
         data = target.read(MANIFEST)
     except pa.ArrowInvalid as error:

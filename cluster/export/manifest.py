@@ -39,7 +39,7 @@ RANGES: Final = pa.schema([("session", pa.string()), ("first_seq", pa.int64()), 
 
 @dataclass(frozen=True, slots=True)
 class DataFile:
-    """A data file, and the file with its ranges; paths are relative to the export."""
+    """A data file and the sidecar file that lists its seq ranges. Paths are relative to the export."""
 
     path: str
     ranges: str
@@ -55,16 +55,16 @@ class DataFile:
 
 @dataclass(frozen=True, slots=True)
 class Manifest:
-    """The files of an export. `run` is the number of the last run that wrote to it."""
+    """The files of an export. `run` is the number of the last export run that wrote to it."""
 
     cluster: str
     partitions: int
     run: int
     files: tuple[DataFile, ...] = ()
     run_id: str = ""
-    """The random id of the last run. `run` is not unique, because two runs may start from the same manifest at once."""
+    """The random id of the last export run. The number `run` is not unique, because two runs may start at once."""
     after: int = 0
-    """The highest `--after` of any run that wrote files. Messages up to this seq may have been skipped on purpose."""
+    """The highest `--after` of any export run that wrote files. Messages up to this seq may have been skipped on purpose."""
 
     def as_json(self) -> bytes:
         """Serialize the manifest. The inverse of `of_json`."""
@@ -87,7 +87,7 @@ class Manifest:
         raise UsageError(f"{where} has a {path} that is no manifest: {why}; name another directory")
 
     def next_run(self, run_id: str) -> Manifest:
-        """Return the manifest with which the next run starts."""
+        """Return the manifest with which the next export run starts."""
         return replace(self, run=self.run + 1, run_id=run_id)
 
     def with_file(self, file: DataFile, after: int = 0) -> Manifest:
@@ -100,7 +100,7 @@ class Manifest:
 
     @property
     def names(self) -> set[str]:
-        """The paths of all data files and range files in the manifest."""
+        """The paths of all data files and their sidecar files in the manifest."""
         return {name for file in self.files for name in (file.path, file.ranges)}
 
     def of_partition(self, partition: int) -> list[DataFile]:
@@ -108,7 +108,7 @@ class Manifest:
         return [file for file in self.files if file.partition == partition]
 
     def paths(self, partition: int, number: int) -> tuple[str, str]:
-        """Return the paths of this run's data file `number` and of its range file."""
+        """Return the paths of this export run's data file `number` and of its sidecar file."""
         name = f"part-{self.run:06d}-{self.run_id}-{number:05d}.parquet"
         return f"partition={partition:05d}/{name}", f"partition={partition:05d}/_{name}"
 
@@ -127,7 +127,7 @@ def is_read(path: str) -> bool:
 
 
 class Ranges:
-    """Merges consecutive runs into seq ranges, keeping their order."""
+    """Merges runs of consecutive messages into (session, first_seq, last_seq) ranges, keeping their order."""
 
     def __init__(self) -> None:
         self._sessions: list[str] = []
@@ -136,7 +136,7 @@ class Ranges:
         self.sessions = 0  # number of distinct sessions
 
     def take(self, runs: Iterable[Run]) -> None:
-        """Append the runs, extending the last range where a run continues it."""
+        """Add the runs' seqs, extending the last seq range if a run continues it."""
         sessions, first_seqs, last_seqs = self._sessions, self._first_seqs, self._last_seqs
         for run in runs:
             last = run.first_seq + len(run.bodies) - 1
@@ -156,7 +156,7 @@ class Ranges:
 
     @property
     def table(self) -> pa.Table:
-        """All ranges, as a table with the `RANGES` schema."""
+        """All seq ranges, as a table with the `RANGES` schema."""
         return pa.table([self._sessions, self._first_seqs, self._last_seqs], schema=RANGES)
 
 
@@ -186,7 +186,7 @@ class Coverage(NamedTuple):
 
 
 def coverage(ranges: Iterable[pa.Table]) -> Iterator[Coverage]:
-    """Yield the `Coverage` of each session in these range tables, sorted by session name."""
+    """Yield the `Coverage` of each session in these tables of seq ranges, sorted by session name."""
     whole = pa.concat_tables([RANGES.empty_table(), *ranges])
     rows = whole.sort_by([("session", "ascending"), ("first_seq", "ascending")])
     for session, stretches in groupby(rows_of(rows), itemgetter(0)):

@@ -48,7 +48,7 @@ Part.__module__ = "trilogue.cluster.export.datasets"  # Ray pickles it under thi
 
 
 def read(part: Part, columns: list[str], *, is_retry: bool, limits: Limits = DEFAULT_LIMITS) -> Iterator[pa.Table]:
-    """Yield a part's blocks. `is_retry` is true if the task may be a retry."""
+    """Yield the Ray Data blocks of one read task. `is_retry` is true if the task may be a retry."""
     for block in _prefetched(lambda: _blocks(part, is_retry, limits)):
         yield block.select(columns)
 
@@ -77,7 +77,7 @@ async def _blocks(part: Part, is_retry: bool, limits: Limits) -> AsyncGenerator[
 
 
 class Cutter:
-    """Cuts runs into blocks (rule 1), independently of the boundaries of runs and pages."""
+    """Splits messages into Ray Data blocks, whose boundaries do not depend on how the messages were batched (rule 1)."""
 
     def __init__(self, limits: Limits) -> None:
         self._rows_max, self._bytes = limits.part_rows_max, limits.part_bytes

@@ -29,7 +29,7 @@ from trilogue.cluster.export.manifest import UNFINISHED, is_ours, is_read
 from trilogue.cluster.files import sync
 
 NOTE: Final = b"trilogue"
-"""The Parquet metadata key for a note's content (see ``manifest``). The value is base64, because some readers require text."""
+"""The Parquet metadata key that holds the manifest or the seq ranges, in base64 because some readers require text."""
 NO_LOCKS = (errno.ENOLCK, errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS)
 """The errno values of a file system that does not support locks."""
 
@@ -45,20 +45,20 @@ class ExportTarget:
     def open(cls, where: str) -> ExportTarget:
         """Open the destination `where`: a URL, or a directory that need not exist yet. Raises `UsageError`."""
         if not where:
-            raise UsageError("an export needs a directory or a URL to go to: give --to DIR")
+            raise UsageError("an export needs a destination directory or URL: give --to DIR")
         if "://" not in where:
             system, root = fs.LocalFileSystem(), os.path.abspath(where)
         else:
             try:
                 system, root = fs.FileSystem.from_uri(where)
             except (pa.lib.ArrowException, UnicodeError) as error:
-                raise UsageError(f"{where!a} is no place that can be written to: {error}") from None
+                raise UsageError(f"{where!a} is not a writable destination: {error}") from None
         try:
             root.encode()
         except UnicodeError:
-            raise UsageError(f"{where!a} is no place that can be written to: its name is not UTF-8") from None
+            raise UsageError(f"{where!a} is not a writable destination: its name is not UTF-8") from None
         if not root.strip("/"):
-            raise UsageError(f"{where} names no directory, and no bucket: give --to DIR")
+            raise UsageError(f"{where} names neither a directory nor a bucket: give --to DIR")
         return cls(system, root, where)
 
     @contextlib.contextmanager
@@ -160,8 +160,8 @@ class ExportTarget:
         try:
             self.system.create_dir(self._at(folder), recursive=True)
         except OSError:
-            # An object store needs no folders. Creating one accesses the bucket and every parent, which credentials for one
-            # prefix may not do. Any real problem fails the write that follows.
+            # An object store needs no folders. Creating one would access the bucket and every parent folder, which credentials
+            # limited to one prefix may not do. Any real problem makes the following write fail.
             if self.is_local:
                 raise
 

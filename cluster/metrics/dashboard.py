@@ -95,7 +95,7 @@ class Alert(NamedTuple):
     text: str
 
 
-# A system is known if it reported recently or this alert was active for it, so the alert never expires on its own.
+# A system counts as known if it reported recently or this alert is active for it, so the alert stays until the system returns.
 _KNOWN_SYSTEMS: Final = (
     "group by (system) (last_over_time(@partition_open[1d]))"
     ' or group by (system) (last_over_time(ALERTS{alertname="TrilogueSilent"}[1d]))'

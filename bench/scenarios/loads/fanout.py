@@ -1,9 +1,9 @@
 """The loads of `bench fanout` (many readers of one session) and `bench catchup` (one lagging reader).
 
-The writer and each group of readers run in separate processes. Each reader checks every message that it receives, which is how
+The sender and each group of readers run in separate processes. Each reader checks every message that it receives, which is how
 these benchmarks are verified. Rules:
 
-1. Without a target rate, the writer stays a bounded distance ahead of the slowest reader.
+1. Without a target rate, the sender stays a bounded distance ahead of the slowest reader.
 2. Readers that make no progress after all messages are acked are stopped, and their missing messages count as lost.
 3. A delivery is timed when the reader's application code receives it.
 """
@@ -32,7 +32,7 @@ from trilogue.client import Subscription
 class DeliveryReport(Report):
     """The deliveries made in `delivery_s`, their lag, and the slowest reader's largest backlog of acked messages.
 
-    `alone_ns` are the writer's latencies before the lagging reader started.
+    `alone_ns` are the send latencies before the lagging reader started.
     """
 
     deliveries: int
@@ -180,7 +180,7 @@ async def fan_out(
 
 
 async def catch_up(parent: Parent, target: LoadTarget, workload: Workload, *, per_s: int) -> DeliveryReport:
-    """Populate a session, then time a writer at `per_s`, first alone and then while one reader catches up."""
+    """Populate a session, then time sends at `per_s` per second, first alone and then while one reader catches up."""
     async with ClientLoad(parent, target, workload) as load:
         parent.enter("filling the session", workload.messages)
         await load.submit_all(workload.messages)
@@ -195,7 +195,7 @@ async def catch_up(parent: Parent, target: LoadTarget, workload: Workload, *, pe
         behind = load.submitted
         most = behind + min(per_s * limits.CATCH_UP_S_MAX, limits.CATCH_UP_MESSAGES_MAX)
         with ReaderPool(parent, target, workload, most, 1, 1) as pool:
-            # Start the reader's process before the timed span, so that interpreter startup is not measured.
+            # Start the reader's process before timing begins, so that interpreter startup is not measured.
             writer = asyncio.create_task(load.submit_paced(per_s, most, lambda: pool.at >= behind))
             await pool.until(lambda: pool.is_ready)
             async with load.clock("catching up", behind):

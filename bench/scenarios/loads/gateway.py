@@ -156,7 +156,7 @@ async def _readers(parent: Parent, gateway: RunningGateway, sessions: list[str])
 async def idle_readers(
     parent: Parent, target: LoadTarget, gateway: RunningGateway, count: int, seconds: int
 ) -> tuple[float, float, Verdict]:
-    """Hold one idle reader per session. Return the gateway's KiB per reader, its CPU use in percent, and the verdict."""
+    """Keep one idle reader per session. Return the gateway's KiB per reader, its CPU use in percent, and any anomalies."""
     process, verdict = psutil.Process(gateway.pid), Verdict()
     before = process.memory_info().rss
     async with _readers(parent, gateway, [f"idle-{k}" for k in range(count)]) as readers, target.client() as client:

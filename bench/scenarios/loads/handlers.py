@@ -100,7 +100,7 @@ async def submit_all(parent: Parent, target: LoadTarget, workload: Workload, war
         watching.cancel()
         await load.checked_acks()
         commits, last_us = await _verify_states(parent, load.client, workload, load.verdict)
-        seconds = max(seconds, last_us / 1e6 - began_s)  # the probe may have overtaken sessions that were behind
+        seconds = max(seconds, last_us / 1e6 - began_s)  # other sessions may finish after the probe message
         return load.report(HandledReport, seconds=seconds, commits=commits, memory_mib=memory_mib)
 
 
@@ -181,7 +181,7 @@ async def waits(parent: Parent, target: LoadTarget, probes: int) -> dict[str, li
         found[name] += await _timed(parent, once, times)
 
     async def interleaved(count: int) -> None:
-        """Interleave both kinds, as machine speed drifts. The worker is suspended so that it cannot slow plain sends."""
+        """Alternate plain and handled sends, since machine speed drifts. Suspend the worker during the plain sends."""
         for done in range(0, count, limits.PROBES_PER_ROUND):
             times, worker = min(limits.PROBES_PER_ROUND, count - done), (await worker_pids(client))[0]
             os.kill(worker, signal.SIGSTOP)

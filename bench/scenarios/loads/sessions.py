@@ -15,7 +15,7 @@ from trilogue.client import Message
 
 
 class ColdAccessReport(NamedTuple):
-    """The latencies of the first read and the first send of cold sessions, and the totals read back afterwards."""
+    """The latencies of the first read and first send in sessions unused since the restart, and the totals read back."""
 
     pages_ns: Ints
     sends_ns: Ints

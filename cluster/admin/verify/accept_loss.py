@@ -68,7 +68,7 @@ def _placeholders(partition: int, stores: list[ScannedStore]) -> list[bytes]:
 
 
 def _missing_records(frames: Iterable[bytes | None]) -> dict[int, list[list[Any]]]:
-    """Map the index of each lost frame (None in `frames`) to the records that close the gaps before the next lost frame."""
+    """Map the index of each lost frame (None in `frames`) to placeholder records for the numbers found missing after it."""
     missing: dict[int, list[list[Any]]] = {}
     gaps, latest = _Gaps(), list[list[Any]]()
     for index, frame in enumerate(frames, 1):

@@ -42,7 +42,7 @@ DAMAGED: Final = (OSError, pa.lib.ArrowException, UnicodeDecodeError)
 
 
 class Bounds(NamedTuple):
-    """The seq range still stored for a session whose exported range is partly missing. `exported` is the last seq exported."""
+    """A session's first and last stored seq, if the stores lack some of its exported messages, and its last exported seq."""
 
     first_seq: int
     last_seq: int
@@ -73,7 +73,7 @@ async def compare(system: LocatedSystem, where: str, bars: Bars) -> dict[str, An
 
 
 def _report_unlisted_files(target: ExportTarget, findings: Findings) -> None:
-    """Report files missing from the manifest. It is reread, because an export may have added files in the meantime."""
+    """Report files that the manifest does not list. Reread the manifest first, because an export may have added files."""
     present = target.files()
     manifest = read_manifest(target)
     left = present - manifest.names if manifest is not None else present
@@ -183,7 +183,7 @@ class _Comparison:
     async def _rows(
         self, file: DataFile, ranges: pa.Table, batches: Iterator[pa.RecordBatch], bounds: dict[str, Bounds], stored: Parts
     ) -> None:
-        """Compare rows up to the first difference. A concurrent trim may explain it, so `bounds` are then fetched again."""
+        """Compare rows up to the first difference. Then fetch `bounds` again, in case a concurrent trim caused it."""
         ours = SCHEMA.empty_table()
         while True:
             batch = await asyncio.to_thread(next, batches, None)
@@ -255,7 +255,7 @@ def _schema_problem(schema: pa.Schema) -> str:
 
 
 def _with_export_schema(batch: pa.RecordBatch) -> pa.Table:
-    """Convert rows with checked columns to the types of `SCHEMA`. Raises `pyarrow.lib.ArrowException` for damage."""
+    """Cast a validated batch to the column types of `SCHEMA`. Raises `pyarrow.lib.ArrowException` if it is damaged."""
     columns = []
     for field in SCHEMA:
         column = batch.column(field.name)

@@ -235,7 +235,7 @@ class PartitionChecker:
             elif isinstance(record, TrimmedRun):
                 self._keys.take_gone(record)
             elif isinstance(record, Alias) and not self._trims.is_gone(record.session, record.seq):
-                self._keys.take_alias(where, record)  # Skipped for a deleted message, which keeps no expired key.
+                self._keys.take_alias(where, record)  # An alias of a deleted message is not checked: its key may be gone.
         return True
 
     def _check_record(self, where: str, index: int, record: Record) -> None:
@@ -348,7 +348,7 @@ class KeyChecker:
     def __init__(self, findings: Findings) -> None:
         self.findings, self._lifetime_us = findings, DEFAULT_LIMITS.key_honoured_ms * 1000
         self._jumps: Times = ()  # the most recently recorded clock jumps of the log
-        self._unsure_until_us = 0  # Until this time, an alias may refer to a key dropped before the jumps were known.
+        self._unsure_until_us = 0  # Until this time, an alias may use a key that this checker expired too early.
         self._seqs: dict[tuple[str, str], int] = {}  # (session, key) -> the seq of its newest message
         # (session, seq) -> (key, stored_at_us, digest), oldest first
         self._keyed: dict[tuple[str, int], tuple[str, int, bytes]] = {}
@@ -374,12 +374,12 @@ class KeyChecker:
             self._keyed[record.session, record.first_seq + k] = key, record.stored_at_us, digest
 
     def take_jumps(self, record: ClockJumps) -> None:
-        """Use the record's clock jumps to compute the ages of keys from now on."""
+        """Use the record's clock jumps from now on when computing how old an idempotency key is."""
         self._jumps = record.jumps
         self._unsure_until_us = record.stored_at_us + self._lifetime_us
 
     def take_alias(self, where: str, alias: Alias) -> None:
-        """Check that an alias refers to a message with an unexpired key and the same body."""
+        """Check that an `Alias` (a deduplicated send) refers to a message with an unexpired key and the same body."""
         self._forget(alias.stored_at_us)
         known = self._keyed.get((alias.session, alias.seq))
         if known is None and alias.stored_at_us < self._unsure_until_us:

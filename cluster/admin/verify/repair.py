@@ -29,7 +29,7 @@ from trilogue.cluster.terminal import Bars, run, shell_command_line
 
 START_TIMEOUT_S: Final = 180
 LOSSY_START_TIMEOUT_S: Final = 30
-"""Timeout of the first start with lost frames, which may never finish. The stores' read time is added to both timeouts."""
+"""Timeout of the first start after frames were lost, which may never finish. The time to read the stores is added to it."""
 STALL_TIMEOUT_S: Final = 60
 """The repair stops when no store has received a frame for this many seconds."""
 VERIFY_INTERVAL_S: Final = 1.0
@@ -87,7 +87,7 @@ def _refusal(data: Path, report: dict[str, Any], *, accept_loss: bool, was_migra
     record = read_record(data)
     if record is not None and record.places is not None and record.places.machines > 1:
         return "the stores are on several machines; `trilogue up --ray-address ADDRESS` backfills them over the network"
-    if not report["damaged_files"] and not was_migrated:  # A migration omits damaged records, so they show up as missing.
+    if not report["damaged_files"] and not was_migrated:  # A migration drops damaged records, so they appear missing.
         return "no readable store is damaged"
     if not report["mendable"] and not accept_loss:
         command = shell_command_line("verify", "--data", data, "--repair", "--accept-loss")

@@ -75,7 +75,7 @@ async def verify(system: LocatedSystem, bars: Bars) -> dict[str, Any]:
 async def _read_partition(
     checker: PartitionChecker, firsts: dict[str, int], connections: dict[str, Connection], committed: int, bars: Bars
 ) -> None:
-    """Read the partition from all its stores, up to the last frame that all have. Each must have `committed` frames or more."""
+    """Read the partition from all its stores, up to the last frame that they all have. Each must have `committed` frames."""
     partition, findings = checker.partition, checker.findings
     copies = [
         StoreCopy(store, connections[store], first, (await connections[store].request(MessageType.INSPECT, partition))[1])

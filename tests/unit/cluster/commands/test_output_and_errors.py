@@ -62,7 +62,11 @@ def test_an_out_of_range_timeout_is_refused_with_the_options_name(timeout_s: flo
 
 @pytest.mark.parametrize(
     ("after", "limit", "named"),
-    [(None, LIMIT_MAX + 1, "--limit 1000001: at most 1,000,000"), (-1, None, "--after -1"), (SEQ_MAX + 1, 5, "--after 4611")],
+    [
+        (None, LIMIT_MAX + 1, "--limit 1000001: must be at most 1,000,000"),
+        (-1, None, "--after -1"),
+        (SEQ_MAX + 1, 5, "--after 4611"),
+    ],
 )
 def test_an_out_of_range_limit_or_after_is_refused_with_the_options_name(
     after: int | None, limit: int | None, named: str

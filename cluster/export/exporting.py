@@ -127,7 +127,7 @@ class _Superseded(TrilogueError):
     """Another export has taken over the manifest."""
 
     def __init__(self, target: ExportTarget) -> None:
-        super().__init__(f"another export writes to {target.name} now: this one ends; nothing of it was lost")
+        super().__init__(f"another export writes to {target.name} now: this export stops, and has lost nothing")
 
 
 class _ExportRun:

@@ -52,17 +52,17 @@ class Place:
 
 
 class _Remote:
-    """Base of the classes passed to Ray. It has only the remotely called methods, and delegates them to the real actor. The
-    real class is kept from Ray, because Ray wraps every method of an actor class, even for internal calls."""
+    """Base of the classes passed to Ray. It has only the methods that are called remotely, and delegates them to the real
+    actor. Ray never sees the real class, because Ray would wrap all its methods, even for internal calls."""
 
     _actor: store_actor.StoreActor | session_actor.SessionActor | supervisor.Supervisor
 
     async def ready(self) -> str:
-        """Return the actor's address once it is listening. Raises the `DataError` of a store that cannot serve."""
+        """Return the actor's address once it is listening. Raises `DataError` if the actor is a store that cannot serve."""
         return await self._actor.ready()
 
     async def place(self) -> Place:
-        """Return the location of the actor's process once it is `ready`."""
+        """Wait until the actor is `ready`, then return the location of its process."""
         address = await self._actor.ready()
         try:
             logs = os.path.dirname(os.readlink("/proc/self/fd/2"))
@@ -82,7 +82,7 @@ def _start_logs_and_metrics(remote: _Remote, data: str, system: str, name: str) 
 
 
 async def _export(system: str, status: Callable[[], Awaitable[dict[str, Any]]], poll_ms: int = 0) -> None:
-    """Export metrics to Ray periodically, polling `status` at most every `poll_ms`. Errors are only logged."""
+    """Export metrics to Ray periodically. Calls of `status` are at least `poll_ms` apart. Errors are only logged."""
     export, clock = RayExport(), asyncio.get_running_loop().time
     latest, polled_s = dict[str, Any](), -math.inf
     while True:
@@ -171,7 +171,7 @@ class Worker:
         await asyncio.shield(asyncio.wrap_future(self._thread.ready))
 
     async def stop(self) -> None:
-        """Request the worker to exit after its pending commits."""
+        """Ask the worker to finish its pending commits and then exit."""
         self._thread.stop()
 
     async def ended(self) -> None:
@@ -191,7 +191,7 @@ async def _export_group(group: str, system: str) -> None:
 
 
 class Gateway:
-    """The gateway that `up --http` runs on a machine. `policy` holds the remaining fields of its `GatewayOptions`."""
+    """The gateway that `up --http` runs on a machine. `policy` holds the `GatewayOptions` fields for checking tokens."""
 
     def __init__(self, system: str, data: str, host: str, port: int, keys: list[str], origins: list[str], *policy: Any) -> None:
         from trilogue.cluster.gateway.standalone import GatewayOptions, serve
@@ -254,7 +254,7 @@ def _listen_here(listen: str) -> str:
 
 
 def _host_here(host: str) -> str:
-    """Return the host to listen on, replacing a wildcard with this machine's externally reachable address."""
+    """Return the host to listen on. A wildcard is replaced by the address at which other machines reach this machine."""
     if host not in ANY_HOST:
         return host
     own = this_host()

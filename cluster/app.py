@@ -72,9 +72,9 @@ class App:
     def start(self, workers: int = 0, **ray_options: Any) -> Workers:
         """Start the workers and return once they are running. They locate the system in the same way as a `Client`.
 
-        Ray workers outlive this program, and Ray restarts them. They replace the group's previous actors one by one, so the
-        same call deploys new code or changes the number of workers. A thread replaces this program's threads that run different
-        code under the same group name, for example after a notebook cell is rerun.
+        Ray workers outlive this program, and Ray restarts them. They replace the group's previous actors one by one, so calling
+        `start` again deploys new code or changes the number of workers. A new worker thread stops any thread of this program
+        that runs different code for the same group, for example after a notebook cell is rerun.
 
         Args:
             workers: The number of Ray actors, or 0 to run one thread in this program.
@@ -115,7 +115,7 @@ class Workers:
         self._running = running
 
     def stop(self) -> None:
-        """Stop the workers and wait for them. Running calls get 10 s to commit, during which no other worker repeats them."""
+        """Stop the workers and wait for them. Running handlers get 10 s to commit; no other worker repeats them meanwhile."""
         for one in self._running:
             one.stop()
         self.wait()
@@ -138,7 +138,7 @@ def start_workers(group: Group, known: LocatedSystem | None, workers: int, ray_o
         raise UsageError(f'{group.name} has no handler: add one with @app.on("PATTERN")')
     if check_count("workers", workers, 0, WORKERS_MAX):
         join_system(known)
-        from trilogue.cluster.on_ray.workers import start_actors  # This imports Ray, so join the cluster first.
+        from trilogue.cluster.on_ray.workers import start_actors  # This imports Ray, so it must come after joining the cluster.
 
         return Workers(start_actors(group, workers, ray_options))
     if ray_options:

@@ -193,8 +193,8 @@ def actor_names(record: ClusterRecord) -> tuple[str, ...]:
 
 
 def read_record(data: Path) -> ClusterRecord | None:
-    """Read a data directory's record, or return None if it holds no system. Raises `DirectoryUnusable` or `NewerFormat`. A
-    record of an earlier format is converted in memory; the file is not changed."""
+    """Read a data directory's ClusterRecord, or return None if the directory holds no system. A record of an earlier format is
+    converted in memory; the file is not changed. Raises `DirectoryUnusable` or `NewerFormat`."""
     path = data / "cluster.json"
     found = _read_json(path, RECORD_FORMAT)
     if found is None:
@@ -249,8 +249,8 @@ def data_home() -> Path:
 
 @dataclass(frozen=True, slots=True)
 class RayRun:
-    """The Ray cluster that a system runs on. `session_id` is its POSIX session id if `up` started it, and otherwise 0. A Ray
-    that `launch` started exits with the process `pids[PROGRAM]`. The ids are valid only until a reboot (see `boot_mark`)."""
+    """The Ray cluster that a system runs on. `session_id` is its POSIX session id if `up` started it, and otherwise 0. If
+    `launch` started it, it exits with the process `pids[PROGRAM]`. The ids are valid only until a reboot (see `boot_mark`)."""
 
     address: str
     temp_dir: str = ""
@@ -305,7 +305,7 @@ def data_run_file(data: Path) -> Path:
 
 def writable_user_run_file() -> Path | None:
     """Return the path of the user's own run file, or None if it cannot be written. Containers and services often have no
-    writable home directory. Commands need `--data` there."""
+    writable home directory, and commands then need `--data`."""
     path = user_run_file()
     if path is None:
         return None
@@ -317,8 +317,8 @@ def writable_user_run_file() -> Path | None:
 
 
 def find_run_file(data: Path | None) -> RunFile | None:
-    """Read the run file of `data`, or the user's own if `data` is None. Return None if it is missing, or if the user's own is
-    unreadable. Raises the same errors as `read_run_file`."""
+    """Read the run file in `data`, or the user's own run file if `data` is None. Return None if the file is missing, or if it
+    is the user's own file and is unreadable. Raises the same errors as `read_run_file`."""
     if data is not None:
         return read_run_file(data_run_file(absolute_data_path(data)))
     path = user_run_file()

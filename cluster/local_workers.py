@@ -41,7 +41,7 @@ def _forget(thread: WorkerThread) -> None:
 def _same_code(first: Sequence[Handler], second: Sequence[Handler]) -> bool:
     try:
         return [*map(_identity, first)] == [*map(_identity, second)]
-    except (ValueError, TypeError, RuntimeError):  # an empty closure cell, or a value such as an array that has no truth value
+    except (ValueError, TypeError, RuntimeError):  # A closure variable is unset, or its `==` has no truth value (an array).
         return False
 
 

@@ -56,7 +56,8 @@ class LocatedSystem(NamedTuple):
         return Client(address=",".join(self.addresses), token=token, tls=self.tls, **options)
 
     def no_response_error(self, responses: Mapping[str, Any]) -> TrilogueError:
-        """Return the error for when no actor responded: a wrong token, how to start the system, or the connection error."""
+        """Return the error to raise when no actor responded. It reports a wrong token, a stopped system or a failed
+        connection."""
         why = _first_error(responses)
         if isinstance(why, NotAuthorized):
             return why
@@ -82,7 +83,7 @@ def locate(address: str | None, data: Path | None) -> LocatedSystem:
     if named is not None:
         addresses = split_addresses(named, source)
         run = _run_file_with(addresses, data)
-        others = run.addresses if run is not None else []  # The named actor may be down.
+        others = run.addresses if run is not None else []  # The actor at the given address may be down.
         return _with_credentials(list(dict.fromkeys([*addresses, *others])), run)
     run = find_run_file(data) or (find_run_file(data_home()) if data is None else None)
     if run is None:
@@ -103,8 +104,8 @@ def _with_credentials(addresses: list[str], run: RunFile | None) -> LocatedSyste
 
 
 async def data_unless_running(address: str | None, data: Path | None) -> Path | None:
-    """Return None if the system responds, or else its data directory, for commands that also work offline. Raises
-    `NotAuthorized`, or `Unavailable` if a system named by address does not respond."""
+    """Return None if the system responds, and otherwise its data directory, for commands that also work offline. Raises
+    `NotAuthorized`, or `Unavailable` if the system was given by address and does not respond."""
     try:
         await check_system_responds(locate(address, data))
     except Unavailable:
@@ -149,7 +150,7 @@ async def connection_to(address: str, trust: Trust | str) -> AsyncIterator[Conne
 async def ask(
     address: str, trust: Trust | str, message_type: MessageType, *items: Any, timeout_ms: int = DEFAULT_LIMITS.ask_timeout_ms
 ) -> Any:
-    """Send one request and return the response. Raises `Unavailable` (also if refused), `NotAuthorized`, `ProtocolError`."""
+    """Send one request and return the response. Raises `NotAuthorized`, `ProtocolError`, or `Unavailable` (also on refusal)."""
     async with connection_to(address, trust) as connection:
         try:
             return await connection.request(message_type, *items, timeout_ms=timeout_ms)
@@ -207,8 +208,8 @@ async def client_of(system: LocatedSystem) -> AsyncIterator[Client]:
 
 
 async def stop_workers(system: LocatedSystem, group: str | None = None) -> list[str]:
-    """Stop the workers of one group, or of all groups, after their pending commits, and return their names. Raises
-    `Unavailable` if some workers do not exit in time."""
+    """Stop the workers of one group, or of all groups, and return their names. Each worker first finishes its pending commits.
+    Raises `Unavailable` if some workers do not exit in time."""
     limits, clock, stopped = DEFAULT_LIMITS, asyncio.get_running_loop().time, set[str]()
     routes = filter(is_response, (await ask_all(system.addresses, system.trust, MessageType.WHERE)).values())
     by_epoch = sorted((*writer, number) for route in routes for number, writer in route.get("writers", {}).items())

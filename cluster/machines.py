@@ -142,8 +142,8 @@ def on_each(
 
 
 def adopt(data: Path, nodes: Sequence[RayNode]) -> None:
-    """Copy the newest record and token of any machine to this machine, if its own are older or missing. Raises `SettingsDiffer`
-    if two machines have different systems in `data`."""
+    """Copy the newest ClusterRecord and token from the other machines if this machine's copies are older or missing. Raises
+    `SettingsDiffer` if two machines have different systems in `data`."""
     known = {host: system for host, system in on_each(nodes, system_in, str(data)).items() if system is not None}
     if not known:
         return
@@ -221,7 +221,7 @@ def stores_in(directories: Mapping[str, str], cluster: str) -> list[str]:
 
 
 def _belongs(directory: str, cluster: str) -> bool:
-    """Return whether the directory holds a store of this system. A store without `store.json` may still have its log."""
+    """Return whether the directory holds a store of this system. A nonempty directory counts even without `store.json`."""
     try:
         with open(os.path.join(directory, "store.json"), "rb") as file:
             return bool(json.load(file)["cluster"] == cluster)

@@ -28,7 +28,7 @@ def check_ray_version() -> None:
 
 
 def ray_has_token() -> bool:
-    """Return whether the Ray in this process authenticates with a token; False if Ray was not imported."""
+    """Return whether Ray uses token authentication in this process. Return False if Ray has not been imported."""
     if "ray" not in sys.modules:
         return False
     try:  # Ray has no public call for this.
@@ -38,7 +38,7 @@ def ray_has_token() -> bool:
 
 
 def enable_token() -> bool:
-    """Make the next Ray of this process use a token, unless `RAY_AUTH_MODE` is "disabled". Return whether it will."""
+    """Turn on token authentication for later use of Ray, unless `RAY_AUTH_MODE` is "disabled". Return whether it is on."""
     if os.environ.get("RAY_AUTH_MODE", "").lower() == "disabled":
         return False
     if not ray_has_token():
@@ -50,6 +50,6 @@ def enable_token() -> bool:
 
 
 def check_token() -> None:
-    """Raise `LaunchError` unless the Ray in this process authenticates with a token."""
+    """Raise `LaunchError` unless Ray uses token authentication in this process."""
     if not ray_has_token():
         raise LaunchError("Ray runs without a token: set RAY_AUTH_MODE=token before the program imports Ray")

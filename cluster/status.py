@@ -1,13 +1,13 @@
 """Collect the status of a running system: the object that `trilogue status --json` prints. Its keys are stable.
 
-An actor that does not respond is listed as missing. `may_lose` is how many more stores can be lost before acks
-stop, and before the register stops. `at_once` counts simultaneous losses. `in_turn` counts successive losses, each after a
-spare has replaced the previous store and the voter set has been updated. None means already stopped, or unknown. Rules:
+An actor that does not respond is listed as missing. `may_lose` says how many more stores can be lost: `acks` before acks stop,
+and `register` before the metadata quorum stops. `at_once` counts simultaneous losses. `in_turn` counts successive losses, where
+each lost store is replaced, also as a voter, before the next is lost. None means already stopped, or unknown. Rules:
 
-1. A partition needs the register to replace a store, and a writer that is missing two stores at once replaces neither. So if
+1. A partition needs the metadata quorum to replace a store. A writer that is missing two stores at once replaces neither. So if
    two stores are lost simultaneously, one of them must return.
 2. A partition acks as long as it has `min_copies` stores.
-3. The register needs a majority of its voters. Voters that are lost one by one are replaced, until only two of three remain.
+3. The metadata quorum needs a majority of its voters. Voters lost one by one are replaced, until only two of three remain.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ async def gather(system: LocatedSystem) -> dict[str, Any]:
         responding = {address: response for address, response in responses.items() if is_response(response)}
         found = [address for address in newest(routes)["addresses"] if address not in responses] if routes else []
         if responding and not found and all(one["role"] == "store" for one in responding.values()):
-            found = [*responding]  # A store that has just restarted will soon learn the other actors' addresses.
+            found = [*responding]  # Query the stores again: after a restart they soon learn the other addresses.
             await asyncio.sleep(DEFAULT_LIMITS.supervisor_look_ms / 1000)
         if not found:
             break
@@ -59,7 +59,7 @@ async def gather(system: LocatedSystem) -> dict[str, Any]:
 
 
 def _with_scrubber_counts(actor: dict[str, Any]) -> dict[str, Any]:
-    """Also list a store's damaged and backfilled frame counts under `scrubber`, for scripts written for the first release."""
+    """Copy a store's counts of damaged and backfilled frames to `scrubber`, where scripts for the first release read them."""
     if not actor.get("scrubber"):
         return actor
     bad = [{"partition": partition, "frame": index, "problem": "it cannot be read"} for partition, index in actor["frames_bad"]]
@@ -152,10 +152,11 @@ def _summarize(system: LocatedSystem, actors: dict[str, dict[str, Any]], route: 
 def _partition(
     partition: int, one: dict[str, Any] | None, view: dict[str, Any] | None, route: dict[str, Any]
 ) -> dict[str, Any]:
-    """Build a partition's status from its writer's status (`one`) and the Supervisor's view (`view`), or else from `route`.
+    """Build a partition's status from its writer's status (`one`) and the Supervisor's view (`view`). If the writer did not
+    respond, its epoch and address come from the routing table `route`.
 
-    `stores` are its current replicas, and `spares` the stores that could replace a replica now. All messages in the frames up
-    to `floor` were deleted. The log's timestamps are `clock_ahead_s` ahead of the stores' clocks.
+    In the result, `stores` are the current replicas, and `spares` the stores that could replace a replica now. All messages in
+    frames up to `floor` were deleted. The log's timestamps are `clock_ahead_s` seconds ahead of the stores' clocks.
     """
     about = {key: view.get(key) if view is not None else None for key in ("since", "failovers")}
     if one is None:
@@ -198,7 +199,7 @@ def _store(one: dict[str, Any]) -> dict[str, Any]:
 
 
 def _protection(stores: dict[str, dict[str, Any]], partitions: Sequence[dict[str, Any]]) -> str:
-    """Describe which failures the copies survive, for the partition whose copies are on the fewest machines."""
+    """Describe which failures the data survives, based on the partition whose copies are on the fewest machines."""
     at = {name: str(one["address"]).rpartition(":")[0] for name, one in stores.items()}
     served = [[name for name in one["stores"] if name in at] for one in partitions]
     if not all(served) or not served:

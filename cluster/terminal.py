@@ -108,7 +108,8 @@ class Interrupted(Exception):
 
 
 class _Stop:
-    """The time of the first signal. That signal calls `cancel` if it is set, and otherwise raises `KeyboardInterrupt`."""
+    """The time when the first stop signal arrived. That signal calls `cancel` if set, and otherwise raises
+    `KeyboardInterrupt`."""
 
     first_s: float | None = None
     cancel: Callable[[], object] | None = None

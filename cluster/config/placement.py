@@ -37,7 +37,8 @@ def plan(record: ClusterRecord, nodes: Sequence[RayNode], here: RayNode, found: 
     """
     names = store_names(record)
     before = record.places.hosts if record.places is not None else {}
-    now_at = {before[name]: host for name, host in found.items() if name in before}  # a machine's address may have changed
+    # maps a machine's old address to its current one
+    now_at = {before[name]: host for name, host in found.items() if name in before}
     hosts = {name: now_at.get(host, host) for name, host in before.items()} | dict(found)
     fit = {node.host for node in fitting(record, nodes)} - {*record.drained}
     machines = [here.host] * (here.host in fit) + sorted(fit - {here.host}) or [here.host]
@@ -51,7 +52,7 @@ def plan(record: ClusterRecord, nodes: Sequence[RayNode], here: RayNode, found: 
 
 
 def check_on(record: ClusterRecord, hosts: Mapping[str, str], nodes: Sequence[RayNode]) -> None:
-    """Raise `InvalidSettings` unless enough stores are on nodes that match `record.on`, or on machines that are down."""
+    """Raise `InvalidSettings` if too few stores are on nodes that match `record.on`. Stores on down machines count too."""
     what, fit = " and ".join(record.on), {node.host for node in fitting(record, nodes)}
     if record.on and not fit:
         advice = "start Ray on some with --labels or --resources, or take all nodes with `--on any`"
@@ -68,8 +69,8 @@ def check_on(record: ClusterRecord, hosts: Mapping[str, str], nodes: Sequence[Ra
 def lacking(
     record: ClusterRecord, actors: Mapping[str | None, int], nodes: Iterable[RayNode], free: Mapping[str, Mapping[str, float]]
 ) -> str:
-    """Return a one-line description of a node that lacks the resources to reserve, or "" if all have enough. `actors` maps node
-    ids to the number of actors planned there, and `free` to their unreserved resources."""
+    """Describe in one line a node that cannot reserve enough resources for its actors, or return "" if all nodes can. `actors`
+    maps each node id to the number of actors planned there, and `free` maps it to its unreserved resources."""
     for node in nodes:
         count, has = actors.get(node.node_id, 0), free.get(node.node_id, {})
         cpus, memory = has.get("CPU", 0), int(has.get("memory", 0))
@@ -83,8 +84,8 @@ def lacking(
 
 
 def own_directory(record: ClusterRecord, store: str, data: Path) -> str:
-    """Return the store's local directory: the one in its URL, or a subdirectory of `data`. A Redis store also has one, for its
-    lock and its witness file."""
+    """Return the store's local directory: the path in its URL, or a subdirectory of `data`. A Redis store also has a local
+    directory, for its lock and for `witness.json`, which records what the server has acknowledged."""
     url = record.url_of(store)
     return url.removeprefix(FILE) if url.startswith(FILE) else str(data / store)
 
@@ -98,16 +99,17 @@ def node_of(store: str, hosts: Mapping[str, str], nodes: Iterable[RayNode]) -> s
 
 
 def spread_over(number: int, nodes: Iterable[RayNode], others: Sequence[str] = ()) -> str | None:
-    """Return the id of the node for SessionActor `number`, or None if there are no nodes. The machine that runs the fewest
-    other SessionActors (`others`) wins, and ties go round-robin. Ray's SPREAD would put zero-CPU actors together."""
+    """Return the id of the node for SessionActor `number`, or None if there are no nodes. `others` lists the machines of the
+    other SessionActors. The machine with the fewest is chosen, and ties go round-robin. Ray's SPREAD strategy is not used,
+    because it would put actors that reserve no CPU on the same node."""
     order = sorted(nodes)
     rotated = order[number % len(order) :] + order[: number % len(order)] if order else []
     return min(rotated, key=lambda node: others.count(node.host)).node_id if rotated else None
 
 
 def session_actor_to_rebalance(at: Mapping[str, str], machines: Collection[str], spares: Collection[str]) -> list[str]:
-    """Pick at most one SessionActor to move off a machine that has at least two more than another, preferring a spare. `at`
-    maps actors to machines. Nothing moves unless a spare exists to take over the partition."""
+    """Pick at most one SessionActor to move, preferably a spare. Its machine must run at least two more SessionActors than some
+    other machine. `at` maps actors to machines. Nothing moves unless a spare exists to take over the partition."""
     count = Counter(at.values())
     if not spares or not count.keys() <= {*machines}:
         return []
@@ -126,7 +128,7 @@ def misplaced_supervisor(at: Mapping[str, str], homes: Collection[str], drained:
 
 
 def first_node_outside(taken: Collection[str], nodes: Sequence[RayNode]) -> str | None:
-    """Return the id of the first node outside the machines in `taken`, else of the first node, or None without nodes."""
+    """Return the id of the first node whose machine is not in `taken`, else of the first node. None if `nodes` is empty."""
     return next((node.node_id for node in (*(one for one in nodes if one.host not in taken), *nodes)), None)
 
 

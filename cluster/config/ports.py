@@ -1,5 +1,5 @@
-"""Chooses the address and port that each actor listens on. If a requested port is unavailable, startup fails. Other ports are
-reused across restarts where possible, so that known addresses stay valid."""
+"""Chooses the address and port that each actor listens on. If a port that the user requested is unavailable, startup fails.
+Automatically chosen ports are reused across restarts where possible, so that known addresses stay valid."""
 
 from __future__ import annotations
 
@@ -40,8 +40,8 @@ def check_host(host: str) -> None:
 
 
 def choose_ports(names: Sequence[str], host: str, first: int, before: Mapping[str, int]) -> dict[str, int]:
-    """Return a port for each actor: consecutive from `first` or, if `first` is 0, its previous port or else a free one. Raises
-    `LaunchError` if a requested port is in use."""
+    """Return a port for each actor, counting up from `first`. If `first` is 0, each actor keeps its previous port if possible,
+    and otherwise gets a free port. Raises `LaunchError` if a requested port is in use."""
     probe = host if host in LOOPBACK else ("::" if ":" in host else "0.0.0.0")
     if first:
         if first + len(names) - 1 > 65_535:
@@ -83,7 +83,8 @@ def outward_address() -> str:
     """Return this machine's address on its network, or loopback if it has none. Sends no packet."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         try:
-            probe.connect(("192.0.2.1", 9))  # A documentation address: this only consults the routing table.
+            # This address is reserved for documentation. A UDP connect only looks up the route.
+            probe.connect(("192.0.2.1", 9))
             return str(probe.getsockname()[0])
         except OSError:
             return "127.0.0.1"

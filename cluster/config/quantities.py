@@ -1,7 +1,7 @@
 """Parses durations and sizes as people type them, and formats them so that they can be typed again.
 
-Retention deletes permanently, so an ambiguous value (`6M`, `1,5h`, `3 months`) is refused with its cause, and a small number
-without a unit gets a `UnitWarning`.
+Retention deletes messages permanently. So an ambiguous value (`6M`, `1,5h`, `3 months`) is refused with an explanation, and a
+small number without a unit gets a `UnitWarning`.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class UnitWarning(UserWarning):
 
 
 def parse_duration(text: str) -> Fraction:
-    """Return the seconds in `30d`, `30 days`, `1.5h`, `1h30m` or `PT90M`. Raises `ValueError` with the cause."""
+    """Parse a duration such as `30d`, `30 days`, `1.5h`, `1h30m` or `PT90M` into seconds. Raises `ValueError`."""
     if iso := _ISO_8601.fullmatch(text.strip()):
         text = iso[1] + (iso[2] or "").lower()
     seconds, previous = Fraction(0), math.inf
@@ -82,7 +82,7 @@ def parse_duration(text: str) -> Fraction:
 
 
 def parse_size(text: str) -> Fraction:
-    """Return the bytes in `50G` or `50GB` (decimal), `50Gi` or `50GiB` (binary), or `50`. Raises `ValueError`."""
+    """Parse a size into bytes: `50G` or `50GB` (decimal), `50Gi` or `50GiB` (binary), or `50`. Raises `ValueError`."""
     (number, name), *others = _terms(text)
     if others:
         raise ValueError("it has more than one number")
@@ -108,7 +108,7 @@ def _terms(text: str) -> list[tuple[Fraction, str]]:
 
 
 def seconds_of(value: KeepFor, option: str = "--keep-for") -> int:
-    """Return the seconds, rounded up, of a text, a `timedelta` or a number; 0 for `forever`. Raises `InvalidSettings`."""
+    """Convert a string, `timedelta` or number to seconds, rounded up. `forever` gives 0. Raises `InvalidSettings`."""
     seconds: Fraction | float = math.nan
     cause, is_number = "", isinstance(value, int | float) and not isinstance(value, bool)
     if isinstance(value, str):
@@ -141,8 +141,8 @@ def bytes_of(value: KeepBytes) -> int:
 def size_of(
     option: str, value: str | int, or_else: str = "", *, warn_below_bytes: int = PLAUSIBLE_SIZE_BYTES_MIN, effect: str = ""
 ) -> int:
-    """Return the bytes, rounded down, of a text or a whole number. Raises `InvalidSettings`. A value without a unit below
-    `warn_below_bytes` gets a `UnitWarning`, which includes `effect`."""
+    """Convert a string or a whole number to bytes, rounded down. Raises `InvalidSettings`. If the value has no unit and is
+    below `warn_below_bytes`, issue a `UnitWarning` whose text includes `effect`."""
     size: Fraction | float = 0
     cause = ""
     if isinstance(value, str):

@@ -72,7 +72,7 @@ OFF: Final = "off"
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """The user's requested settings. None means the existing data's value, or the default for new data.
+    """The user's requested settings. A field that is None keeps the existing data's value, or gets the default for new data.
 
     `keep_s` and `keep_bytes` are 0 to keep everything. `urls` are the stores' locations; "" is the default directory. `on`
     lists the labels and resources that a Ray node needs. Ray reserves `cpus` and `memory` for each store and SessionActor.
@@ -197,8 +197,8 @@ def _is_ipv6(text: str) -> bool:
 
 
 def open_data(settings: Settings, nodes: int | None = None) -> tuple[ClusterRecord, str]:
-    """Return the record of `settings.data` with the settings applied, and the token. Both are created for a new directory.
-    `nodes` is the number of Ray nodes, or None if not yet known; it determines how many stores new data gets.
+    """Return the ClusterRecord in `settings.data` with the settings applied, and the system's token. Both are created for a new
+    directory. `nodes` is the number of Ray nodes, or None if not yet known. It determines the store count for new data.
 
     Raises `DirectoryUnusable`, `NewerFormat`, `InvalidSettings`, or `SettingsDiffer` if an immutable setting differs.
     """
@@ -288,7 +288,8 @@ def _apply(settings: Settings, record: ClusterRecord, nodes: int) -> ClusterReco
     may_change = {name: getattr(settings, name) for name in {*CHANGEABLE_AT_RESTART, *CHANGEABLE} - {"stores"}}
     changed: dict[str, Any] = {"min_copies": min(record.min_copies, copies)}
     changed |= {name: value for name, value in may_change.items() if value is not None}
-    if record.places is None and nodes > 1:  # Enough spares for all partitions of a lost node, even soon after another loss.
+    # Default to enough spare SessionActors for all partitions of a lost node, even if another node was lost just before.
+    if record.places is None and nodes > 1:
         changed.setdefault("spare_sessions", min(math.ceil(record.partitions / max(1, nodes - 2)), BOUNDS["spare_sessions"][1]))
     if settings.stores is not None:
         changed["stores_asked"] = True
@@ -323,8 +324,8 @@ def partitions_for(machines: int, cores: int) -> int:
 
 
 def stores_for(copies: int, nodes: int) -> int:
-    """Return the default store count for new data: enough per node that all copies still fit after any node is lost, or `copies
-    + 1` on one or two nodes."""
+    """Return the default store count for new data. On one or two nodes it is `copies + 1`. On more nodes, each node gets enough
+    stores that all copies still fit after any node is lost."""
     if nodes <= 2 or copies == 1:
         return copies + SPARE_STORES
     return min(nodes * math.ceil(copies / (nodes - 1)), STORES_MAX)
@@ -351,8 +352,8 @@ def _apply_urls(settings: Settings, record: ClusterRecord) -> tuple[str, ...]:
 
 
 def check_running(settings: Settings, record: ClusterRecord, address: str, stop_advice: str = "end it first") -> None:
-    """Raise `SettingsDiffer` if the settings conflict with the running system, which has `record` and whose first actor is at
-    `address`. `stop_advice` is the advice on how to stop it."""
+    """Raise `SettingsDiffer` if the settings conflict with the running system. `record` is that system's ClusterRecord,
+    `address` is its first actor's address, and `stop_advice` tells the user how to stop it."""
     if len(_apply_urls(settings, record)) > record.stores:
         raise SettingsDiffer(f"{len(settings.urls or ())} URLs for {record.stores} stores: {stop_advice}, then start it again")
     for name in (*BOUNDS, "name"):

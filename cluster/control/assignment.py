@@ -119,7 +119,7 @@ Effect: TypeAlias = OrderTakeoverEffect | StopActorEffect | QueryEpochsEffect
 
 
 class PartitionServingStatus(NamedTuple):
-    """A partition's row in `trilogue status`. `since_ms` is when `owner` took over or, without an owner, when it was lost."""
+    """A partition's row in `trilogue status`. `since_ms` is when `owner` took over, or when the last owner was lost."""
 
     owner: str
     epoch: int
@@ -331,7 +331,7 @@ class Assignment:
         if not orphans:
             return []
         spares = {spare.number: spare for spare in map(self._actors.__getitem__, self.spares())}
-        # Prefer the spare whose number matches the partition, so that after a cold start session-3 serves partition 3.
+        # Prefer the spare whose number matches the partition, so that after a full restart session-3 serves partition 3.
         at_home = [number for number in orphans if number in spares and not self._partitions[number].failed]
         effects: list[Effect] = [self._order(number, spares.pop(number)) for number in at_home]
         for number in orphans:

@@ -23,7 +23,7 @@ logger = logging.getLogger(__name__)
 
 
 class Coordinator:
-    """Keeps every partition served. `leaving_stores`, `retired_stores` and `voter_set` are the values last published."""
+    """Keeps every partition served. `leaving_stores`, `retired_stores` and `voter_set` hold what `publish` last sent."""
 
     def __init__(self, state: SupervisorState, leadership: Leadership) -> None:
         self._state, self._leadership, self._limits = state, leadership, state.limits
@@ -79,7 +79,8 @@ class Coordinator:
     async def poll_session_actor(self, name: str, connection: Connection) -> None:
         while not connection.closed:
             with contextlib.suppress(Unavailable, Refused):
-                # No short timeout, because a late response still proves liveness. A response from before a disconnect is stale.
+                # Use no short timeout, because even a late response proves liveness. Ignore a response if the connection has
+                # closed since.
                 match await connection.request(MessageType.PING):
                     case ["session", str(), int(partition), int(epoch), str(state)] if not connection.closed:
                         self.handle(assignment.ActorReportedEvent(name, partition, epoch, state, self._state.now_ms()))
@@ -96,7 +97,7 @@ class Coordinator:
                 await self._query_store(name, connection)
 
     async def _query_store(self, name: str, connection: Connection) -> bool:
-        """Send a store all actor addresses and fetch its partition epochs. Return whether it responded."""
+        """Send all actors' addresses to a store, and fetch its epoch for each partition. Return whether it responded."""
         state = self._state
         try:
             response = await connection.request(
@@ -109,7 +110,7 @@ class Coordinator:
         return True
 
     async def needed_stores(self) -> set[str] | None:
-        """Return the stores that vote or hold part of a log, or None if a partition is not open and may need any store."""
+        """Return the stores that vote or hold part of a log. Return None if a partition is not open: it may need any store."""
         needed = {*self.register.voter_set.acceptors}
         for number, partition in enumerate(self.assignment.serving()):
             if (owner := self._state.connection_to(partition.owner)) is None:

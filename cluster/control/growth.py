@@ -28,7 +28,7 @@ class Growth:
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
         self._up_since_ms: dict[str, int] = {}  # live machine -> when it was first seen
-        self._down_since_ms: dict[str, int] = {}  # absent machine with stores -> when it was first missed
+        self._down_since_ms: dict[str, int] = {}  # absent machine with stores -> when its absence was first noticed
 
     def update(self, record: ClusterRecord, machines: Collection[str], now_ms: int) -> ClusterRecord:
         """Return the updated record. `machines` are the machines that can currently host stores."""

@@ -1,6 +1,6 @@
 """Decides which Supervisor leads. If the stores are on several machines, two Supervisors run on different machines. Both watch
-every actor. The first leads once it has connected to every actor; until then the previous leader does. An overlap is harmless.
-"""
+every actor. The primary Supervisor leads once it has connected to every actor; until then the previous leader continues. It is
+harmless if both lead for a while."""
 
 import asyncio
 import contextlib
@@ -21,7 +21,7 @@ class Leadership:
     def __init__(self, state: SupervisorState) -> None:
         self._state, self._limits = state, state.limits
         self._has_reached_all = self.is_shutting_down = False
-        # When the other Supervisor last reported that it leads. At startup it gets a grace period to report.
+        # When the other Supervisor last reported that it leads. The initial value is in the future, to give it a grace period.
         self.other_led_s = state.clock() + state.limits.supervisor_grace_ms / 1000 if state.others else -math.inf
 
     @property
@@ -36,7 +36,7 @@ class Leadership:
             self._has_reached_all = all(map(state.connection_to, state.watched.keys() - state.retired_stores))
 
     async def poll_other(self, other: Connection) -> None:
-        """Poll whether the other Supervisor leads, and send it our ClusterRecord if its copy is older."""
+        """Poll whether the other Supervisor leads. If its ClusterRecord is older than ours, send it ours."""
         while not other.closed:
             with contextlib.suppress(Unavailable, Refused):
                 match await other.request(MessageType.PING, timeout_ms=self._limits.supervisor_silent_ms):
@@ -53,7 +53,7 @@ class Leadership:
                 await other.request(MessageType.WRITTEN, fields_of(record), timeout_ms=self._limits.supervisor_silent_ms)
 
     async def forward(self, message_type: MessageType, items: list[Any]) -> Any:
-        """Forward a request to the leading Supervisor and return the response. Raises `Unavailable`, also if refused."""
+        """Forward a request to the leading Supervisor and return the response. Raises `Unavailable` on failure or refusal."""
         if (other := self._state.other_supervisor) is None:
             raise Unavailable("no Supervisor leads at this moment: try again")
         try:

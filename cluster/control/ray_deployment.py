@@ -80,7 +80,7 @@ class RayDeployment:
         return create_actor(cls, arguments, node, num_cpus=record.cpus, memory=record.memory, **options)
 
     def lacking(self) -> str:
-        """Return a one-line description of a node that lacks the resources to reserve, or "" if all have enough."""
+        """Describe in one line a node that cannot reserve enough resources for its actors, or return "" if all nodes can."""
         record, nodes = self._desired.record, living_nodes()
         actors = Counter(self._node_for(name, nodes) for name in (*store_names(record), *session_names(record)))
         return placement.lacking(record, actors, nodes, machines.free_resources())
@@ -114,7 +114,7 @@ class RayDeployment:
         return record._replace(places=Places(hosts, places.ports))
 
     def change(self, record: ClusterRecord, token: str = "") -> Desired:
-        """Assign machines and ports to new stores, write the record (and `token`) to all machines with stores, and use it."""
+        """Assign machines and ports to new stores, write the record and `token` to all machines with stores, then adopt it."""
         nodes = living_nodes()
         here = next((node for node in nodes if node.node_id == self._here), nodes[0])
         requested = record.places.hosts if record.places is not None else {}
@@ -129,7 +129,7 @@ class RayDeployment:
         on_each(homes, machines.keep, self._desired.data, System(record, token or self._desired.token))
         if token:
             self._use_tokens(System(record, token), self._others_with_data(nodes))
-        if (run_file := files.find_run_file(Path(self._desired.data))) is not None:  # Commands on new machines need it.
+        if (run_file := files.find_run_file(Path(self._desired.data))) is not None:  # Commands on new machines need this file.
             on_each(homes, machines.note, run_file)
         return self.adopt(record)
 
@@ -147,7 +147,7 @@ class RayDeployment:
         return self.adopt(newest.record if newest is not None else own)
 
     def _others_with_data(self, nodes: list[RayNode]) -> list[RayNode]:
-        """Return the nodes that may hold the token file without a store: this node, and the one that started the system."""
+        """Return this node and the node that started the system. Both may have the token file even if they have no store."""
         return [node for node in nodes if node.node_id == self._here or node.host == machines.this_host()]
 
     def _use_tokens(self, system: System, nodes: list[RayNode]) -> None:
@@ -163,7 +163,8 @@ class RayDeployment:
         return self._desired
 
     def _find_moved_store(self, name: str, nodes: list[RayNode]) -> None:
-        """If the store's machine is down, search newly joined machines for the store: the address may have changed."""
+        """If the store's machine is down, look for the store on newly joined machines, in case the machine's address
+        changed."""
         live = {node.host for node in nodes}
         if self._hosts[name] in live:
             return

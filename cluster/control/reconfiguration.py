@@ -36,7 +36,7 @@ class Reconfigurer:
         self._watcher, self._state = watcher, watcher.state
         self._leadership, self._coordinator = watcher.leadership, watcher.coordinator
         self._changing = asyncio.Lock()
-        self._usable: set[str] = set()  # the live machines that are not drained, according to Ray
+        self._usable: set[str] = set()  # the machines that Ray reports as live and that are not drained
         self.growth = Growth(self._state.limits)
 
     async def run(self) -> None:
@@ -47,7 +47,7 @@ class Reconfigurer:
                 state.is_current.set()
             await asyncio.sleep(aligned_delay_s(state.limits.machines_look_ms / 1000))
             if self._leadership.leads and state.is_current.is_set():
-                if state.desired.host not in LOOPBACK:  # On loopback, other machines are unreachable anyway.
+                if state.desired.host not in LOOPBACK:  # Stores on other machines could not reach actors on loopback.
                     await self._check_machines()
                 if (state.leaving_stores, state.retired_stores) != (coordinator.leaving_stores, coordinator.retired_stores):
                     coordinator.publish()
@@ -78,14 +78,14 @@ class Reconfigurer:
             return changes
 
     async def drain(self, machine: str, empty: bool) -> dict[str, list[Any]]:
-        """Drain the machine or, if `empty` is false, put it back into use. Raises the errors of `change`."""
+        """Drain the machine or, if `empty` is false, put it back into use. Raises the same errors as `change`."""
         state = self._state
         if empty:
             return await self.change(lambda record: drained(record, machine, state.machines_of(state.stores), state.leaving))
         return await self.change(lambda record: undrained(record, machine))
 
     async def rotate_token(self, is_new: bool) -> None:
-        """Add a second token or retire the older one, and verify that all actors agree. Raises the errors of `change`."""
+        """Add a second token or retire the older token, and wait for all actors to confirm. Raises the errors of `change`."""
         state = self._state
         if not await self._load_newest():
             raise Unavailable(state.problem)
@@ -147,7 +147,8 @@ class Reconfigurer:
         return session_actor_to_rebalance(state.machines_of(state.sessions), {*homes.values()}, assignment.spares())
 
     def _misplaced_supervisor(self) -> list[str]:
-        """Return the Supervisor to move to another machine, if any. This Supervisor leaves a drained machine last."""
+        """Return the Supervisor to move to another machine, if any. This Supervisor moves only after the drained machines'
+        SessionActors and stores have left."""
         state = self._state
         if state.other_supervisor is None:
             return []

@@ -38,7 +38,7 @@ logger = logging.getLogger(__name__)
 
 
 class VoterSetHealth(NamedTuple):
-    """The health of the voter set: the voters that respond, and those considered `gone`, each with the reason."""
+    """The health of the voter set: `answering` lists the voters that respond, and `gone` maps each lost voter to the reason."""
 
     voter_set: VoterSet
     answering: tuple[str, ...]
@@ -67,7 +67,7 @@ class VoterSetWatch:
         self.health: VoterSetHealth | None = None
 
     def change(self, stores: Sequence[str], leaving: frozenset[str]) -> None:
-        """Set the current stores, and those in `leaving` that are being evacuated."""
+        """Set the current stores. `leaving` names the stores that are being evacuated."""
         self._stores, self._leaving = tuple(stores), leaving
 
     def update(
@@ -149,7 +149,7 @@ class RegisterKeeper:
         spawn(self._run(), "the register's keeper")
 
     def change(self, stores: Sequence[str], leaving: frozenset[str]) -> None:
-        """Set the current stores, and those in `leaving` that are being evacuated. Then poll at once."""
+        """Set the current stores, then poll them at once. `leaving` names the stores that are being evacuated."""
         self._stores = tuple(stores)
         self._watch.change(stores, leaving)
         self._wake_up.set()

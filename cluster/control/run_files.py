@@ -22,8 +22,8 @@ class RunFileUpdater:
         self.facts: dict[str, Any] | None = None
 
     async def poll_facts(self) -> None:
-        """Periodically read the run file, to report it to commands on other machines, and check that Ray's head node responds.
-        Ray kills all actors a minute after the head node is lost."""
+        """Periodically read the run file and check that Ray's head node responds, so that commands on other machines can show
+        both. Ray kills all actors a minute after the head node is lost."""
         while True:
             with contextlib.suppress(TrilogueError):
                 run = await asyncio.to_thread(find_run_file, Path(self._state.desired.data))
@@ -55,6 +55,6 @@ class RunFileUpdater:
                     if (actors, processes) != (run.actors, run.processes):
                         replace(run, actors=actors, processes=processes).write(path)
             except NewerFormat:
-                continue  # A later version wrote this file, for another system.
+                continue  # This file belongs to another system, which runs a later version.
             except TrilogueError as error:
                 self._state.problem = str(error)

@@ -98,8 +98,8 @@ class SupervisorState:
 
     @property
     def leaving_stores(self) -> frozenset[str]:
-        """The stores to replace now: those on drained machines, but only after all SessionActors have left these machines.
-        Until then, a takeover may need the up-to-date index on one of these stores."""
+        """The stores on drained machines that should be replaced now. They are replaced only after all SessionActors have left
+        those machines, because until then a takeover may need the up-to-date index of such a store."""
         return frozenset() if self.drained_sessions else self.drained_stores
 
     @property

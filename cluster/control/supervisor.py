@@ -70,7 +70,7 @@ class Supervisor:
         while True:
             await asyncio.sleep(aligned_delay_s(state.limits.supervisor_ping_ms / 2000))
             self._tick()
-            # A takeover with a stale voter set may wait 2 s for a lost machine.
+            # Publish a new voter set promptly: with a stale set, a takeover may wait 2 s for a lost machine.
             if self._coordinator.register.voter_set != self._coordinator.voter_set:
                 self._coordinator.publish()
 
@@ -83,14 +83,14 @@ class Supervisor:
         self._leadership.check_connections()
         led, leads = coordinator.assignment.leads, self._leadership.leads
         coordinator.assignment.leads = coordinator.register.leads = leads
-        if leads and not led:  # What this Supervisor observed when it last led is stale.
+        if leads and not led:  # Discard the stale observations from this Supervisor's last time as leader.
             logger.info("leads")
             state.tokens_may_be_stale |= state.trust.tokens() != Trust(state.desired.token).tokens()
             coordinator.all_open_s, self._reconfigurer.growth = state.clock(), Growth(state.limits)
             coordinator.publish()
 
     async def rest(self) -> None:
-        """Stop creating and killing actors and assigning partitions, because the system is shutting down."""
+        """Stop all supervision (creating actors, killing actors, assigning partitions), because the system is shutting down."""
         self._leadership.is_shutting_down = True
         self._update_leadership()
 
@@ -109,7 +109,7 @@ class Supervisor:
         return self._state.desired
 
     async def status(self) -> dict[str, Any]:
-        """Report the watched actors and the partitions' owners, for `trilogue status` and for startup to poll."""
+        """Return the state of the watched actors and each partition's owner. `trilogue status` and startup call this."""
         state, record, serving = self._state, self._state.desired.record, self._coordinator.assignment.serving()
         return {
             "role": SUPERVISOR,

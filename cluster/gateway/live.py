@@ -1,8 +1,8 @@
-"""Follows sessions for live readers, with one subscription per session shared by all its readers. Rules:
+"""Serves live readers (long polls and event streams). All readers of a session share one subscription. Rules:
 
 1. A reader holds only its offset. It fetches the next page when its socket has room, from the cache of recent messages or else
    from a store. A slow reader therefore builds no queue and delays no other reader.
-2. After a new revision, older messages are not served from the cache, because they may have been edited.
+2. After an edit in the session, older messages are not served from the cache, because they may have been edited.
 3. Each reader is woken every `sse_comment_ms`, in batches spread over that interval.
 4. A subscription outlives its last reader for a while, because long polls reconnect at once.
 """
@@ -29,7 +29,7 @@ from trilogue.cluster.gateway.streams import StreamPage, data_event
 
 
 class LiveReader:
-    """A request that waits for new messages until `is_over` is set."""
+    """An HTTP request that waits for new messages (a long poll or an event stream), until `is_over` is set."""
 
     __slots__ = ("_woken", "is_over")
 
@@ -60,7 +60,7 @@ class LiveReader:
 
 
 class FollowedSession:
-    """The cached `state` and most recent messages of a followed session."""
+    """The cached `state` and most recent messages of a session that the gateway subscribes to for its live readers."""
 
     def __init__(self, state: MutationResult, bytes_max: int) -> None:
         self.state, self.readers = state, set[LiveReader]()
@@ -115,7 +115,7 @@ class FollowedSession:
 
 
 class Live:
-    """All followed sessions of one gateway."""
+    """The sessions that one gateway subscribes to for its live readers (long polls and event streams)."""
 
     def __init__(self, client: Client, mutations: MutationSender, tasks: Tasks, limits: Limits) -> None:
         self._client, self._mutations, self._tasks, self._limits = client, mutations, tasks, limits
@@ -130,7 +130,7 @@ class Live:
 
     @contextlib.contextmanager
     def reading(self, session: str, state: MutationResult, reader: LiveReader) -> Iterator[FollowedSession]:
-        """Register `reader` for the duration of the block, so that any session change newer than `state` wakes the reader."""
+        """Register `reader` for the duration of the block. Any change to the session after `state` wakes the reader."""
         if session not in self._sessions or self._sessions[session][1].done():
             followed = FollowedSession(state, self._limits.live_bytes_max)
             self._sessions[session] = followed, self._tasks.spawn(self._follow(session, followed), "a followed session")
@@ -185,7 +185,7 @@ class Live:
                     async with self._client.subscribe(session, followed.state.head, on_change=changed) as subscription:
                         while messages := await subscription.batch():
                             await asyncio.sleep(0)  # Let a pending `changed` callback run first.
-                            if refreshing is not None:  # The messages may belong to a recreated session.
+                            if refreshing is not None:  # Wait for the new state: the session may have been recreated.
                                 await refreshing
                             followed.add(messages)
                             del messages

@@ -35,7 +35,7 @@ CLAIMS: Final = ("read", "write", "trim", "requests_per_s", "bytes_per_s", "conn
 """The keys allowed in a token's "trilogue" claim."""
 ALL: Final = ("*",)
 EARLY_S: Final = 60
-"""Without a configured leeway, a token is accepted up to this many seconds before its `nbf`, and never after its `exp`."""
+"""How many seconds before its `nbf` a token is accepted, if no leeway is configured. `exp` then has no tolerance."""
 LEEWAY_S_MAX: Final = 3600
 _BEARER: Final = b"www-authenticate", b"Bearer"
 
@@ -176,12 +176,12 @@ class Capacity:
 
 @dataclass(slots=True)
 class Account:
-    """A member's current use of its limits. `open` counts its unfinished requests, including the `queued` ones."""
+    """A member's current use of its limits. `open` counts the member's unfinished requests, including those `queued`."""
 
     budget: Budget
     open: int = 0
     queued: int = 0
-    rate_wait: Capacity = field(default_factory=Capacity)  # held by the one request that is waiting for the rate budget
+    rate_wait: Capacity = field(default_factory=Capacity)  # held by the one request that is waiting for the rate limit
     requests: Capacity = field(default_factory=Capacity)
     live_reads: Capacity = field(default_factory=Capacity)
     bodies: Capacity = field(default_factory=Capacity)
@@ -202,7 +202,7 @@ class Ticket:
 
 
 class Admission:
-    """Delays requests until their member's limits, and the gateway's memory, allow them (rules 3 and 4)."""
+    """Delays each request until it fits within its member's limits and the gateway's memory limit (rules 3 and 4)."""
 
     def __init__(self, limits: Limits) -> None:
         self._limits, self._loop = limits, asyncio.get_running_loop()
@@ -222,7 +222,7 @@ class Admission:
             (account.live_reads if is_live else account.requests, 1, rights.connections_max),
             (account.bodies, body_bytes, share_bytes),
             (account.rate_wait, 1, 1),
-            (self._bodies, body_bytes, limits.http_bodies_bytes_max),  # Last, so a waiting member holds no shared memory.
+            (self._bodies, body_bytes, limits.http_bodies_bytes_max),  # Acquired last, so waiting requests do not hold it.
         )
         was_delayed = False
         try:

@@ -52,7 +52,7 @@ def json_response(value: Any, status: int = 200) -> HttpResponse:
 
 
 _WINDOW_BITS: Final = {b"gzip": 31, b"x-gzip": 31, b"deflate": 15}
-_MEMBERS_MAX: Final = 1024  # the most concatenated gzip streams per body; each costs a copy of the remaining input
+_MEMBERS_MAX: Final = 1024  # limit on concatenated gzip streams in a body, since each copies the remaining input
 
 
 def too_large(bytes_max: int) -> BadRequest:
@@ -71,7 +71,7 @@ def encoding_of(headers: dict[bytes, bytes]) -> bytes:
 
 
 def decoded(body: bytes, encoding: bytes, bytes_max: int) -> bytes:
-    """Undo a Content-Encoding, without ever holding more than `bytes_max` of output. Raises `BadRequest`."""
+    """Decompress a body according to its Content-Encoding, holding at most `bytes_max` of output. Raises `BadRequest`."""
     if not encoding or not body:
         return body
     output = bytearray()

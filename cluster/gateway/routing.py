@@ -75,7 +75,7 @@ PROXY_HEADERS: Final = frozenset((
 ))  # fmt: skip
 """Headers that indicate a proxy, in addition to all that start with X-Forwarded."""
 STOPPING_S: Final = 120
-"""For this many seconds after a stop signal, new streams are closed too, because the server may keep accepting requests."""
+"""Seconds for which new streams are also closed after a stop signal. The server may still accept requests in that time."""
 
 
 class AdmittedRequest(NamedTuple):
@@ -123,7 +123,7 @@ class Gateway:
         self._open_in: asyncio.AbstractEventLoop | None = None
         self._opening: asyncio.Task[None] | None = None
         self._counts = Counter[str]()
-        self._gaps: set[int] = set()  # hashes of the sequence gaps refused since the last cleanup
+        self._gaps: set[int] = set()  # hashes of the Producer-Seq gaps refused since the last cleanup
         changes: dict[str, Route] = dict.fromkeys(("POST", "PUT", "DELETE"), self._change)
         self._routes: dict[str, dict[str, Route]] = {
             "stream/": {"GET": self._get, "HEAD": self._get, **changes},
@@ -183,8 +183,8 @@ class Gateway:
     async def _open_in_server(self) -> None:
         """Open the gateway inside another program's server.
 
-        Such a server waits for all requests before it sends the lifespan's shutdown event, and a stream can last for an hour.
-        So the streams end at the signal itself, which is then passed to the server's handler.
+        Such a server waits for all requests before it sends the lifespan's shutdown event, and an event stream can last for an
+        hour. So the gateway ends its streams as soon as a stop signal arrives, and then calls the server's own signal handler.
         """
         if self._open_in is not asyncio.get_running_loop():
             await self.open()
@@ -298,7 +298,7 @@ class Gateway:
             try:
                 body = responses.decoded(body, encoding, bytes_max)
             except BadRequest:
-                self._admission.received(ticket, rights, bytes_max)  # A body that fails to decompress still counts.
+                self._admission.received(ticket, rights, bytes_max)  # An undecodable body counts at the maximum size.
                 raise
             self._admission.received(ticket, rights, len(body))
             response = await route(AdmittedRequest(request._replace(body=body), rights, ticket.account, scope, receive, send))
@@ -366,7 +366,7 @@ class Gateway:
         return await (mutations.of_producer(mutation, sender, producer) if producer else mutations.once(mutation, sender))
 
     async def _delay_repeated_gap(self, gap: int) -> None:
-        """Delay a producer that is repeatedly refused for the same gap in Producer-Seq, as after its session was recreated."""
+        """Delay a producer that keeps being refused for the same Producer-Seq gap, for example after a session is recreated."""
         if gap in self._gaps:
             await asyncio.sleep(self._limits.http_repeated_gap_ms / 1000)
         elif len(self._gaps) < self._limits.http_connections_max:

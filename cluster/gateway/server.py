@@ -1,9 +1,9 @@
 """Runs a gateway in uvicorn, adding the limits that uvicorn leaves to a proxy. Rules:
 
-1. A request's head and body each have a deadline, and the head has a size limit.
+1. A request's headers and body each have a deadline, and the headers have a size limit.
 2. Above the connection limit, the oldest connection without a request in progress is closed.
 3. The rest of a refused body is read slowly and discarded, because some clients read no response until they have sent it all.
-4. A connection carries one request at a time. If a second request is pipelined, it closes after the first response.
+4. A connection carries one request at a time. If a second request is pipelined, the connection closes after the first response.
 5. An `Upgrade` header is ignored. The parser would skip such a request's body, so the request is parsed again without it.
 """
 
@@ -46,7 +46,7 @@ def bind(host: str, port: int) -> socket.socket:
     except OSError as error:
         why = str(error.strerror).partition(" (")[0]
         raise LaunchError(f"the gateway cannot listen at {join_address(host, port)}: {why}; name another port") from None
-    if sys.platform == "linux":  # Drop a peer that accepts no bytes for `http_idle_ms`.
+    if sys.platform == "linux":  # Disconnect a peer that accepts no bytes for `http_idle_ms`.
         listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, DEFAULT_LIMITS.http_idle_ms)
     return listener
 
@@ -74,7 +74,7 @@ async def serve(
     await server.startup([listener])
     try:
         on_ready(url)
-        while True:  # uvicorn's own loop would take over the signals and wake ten times a second.
+        while True:  # uvicorn's own main loop would install signal handlers and wake ten times a second.
             await server.on_tick(0)
             await asyncio.sleep(1)
             tracker.sweep(asyncio.get_running_loop().time())
@@ -205,7 +205,7 @@ class HttpConnection(HttpToolsProtocol):
         if self._head_without_upgrade:
             return
         self._has_head = False
-        if not self.cycle.response_complete:  # After an early response uvicorn sets no idle timer, so keep our deadline.
+        if not self.cycle.response_complete:  # If the response was sent early, keep our deadline: uvicorn sets no idle timer.
             self._tracker.deadline_s.pop(self, None)
         super().on_message_complete()
 

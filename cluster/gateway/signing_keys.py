@@ -55,7 +55,7 @@ class Key(NamedTuple):
 
 
 def read_key(path: str | Path, *, allow_empty_jwks: bool = False) -> list[Key]:
-    """Return the usable keys in a file. Raises `InvalidSettings` if there are none; the error never quotes the file."""
+    """Return the usable keys in a file. Raises `InvalidSettings` if there are none. Errors never show the file's content."""
     try:
         with open(path, "rb") as file:
             data = file.read(KEY_FILE_BYTES_MAX + 1)
@@ -86,7 +86,7 @@ def _secrets(text: str, data: bytes) -> list[Key]:
     if len(text) < SECRET_BYTES_MIN or not text.isascii() or text.startswith(("ssh-", "ecdsa-", "http://", "https://", "<")):
         return []
     secrets = {text.encode()}
-    if data.isascii() and b"\0" not in data:  # A token issuer that reads this file as bytes keeps its CRLFs.
+    if data.isascii() and b"\0" not in data:  # An issuer that reads this file as bytes signs with the CRLFs included.
         secrets.add(data.strip())
     return [Key(secret, "HS256") for secret in sorted(secrets)]
 
@@ -153,7 +153,7 @@ class KeyFiles:
                 try:
                     keys = read_key(path, allow_empty_jwks=True)
                     if any(key.is_secret for key in keys) and not any(key.is_secret for key in self._keys[path]):
-                        # A failed download may have saved an error page, which anybody could use as the secret.
+                        # A failed download may have saved a public error page, which must not become the shared secret.
                         raise InvalidSettings(f"{path} had public keys, and now has other text")
                     self._keys[path], changed = keys, True
                 except InvalidSettings as error:
@@ -162,7 +162,7 @@ class KeyFiles:
 
 
 def _version_of(path: str | Path) -> tuple[int, ...] | None:
-    """Return a value that changes with the file: None if it is missing, and () for a pipe, which can be read only once."""
+    """Return a value that changes whenever the file does. None means missing, and () means a pipe, which is read only once."""
     try:
         found = os.stat(path)
     except OSError:

@@ -1,9 +1,9 @@
 """Maps Durable Streams 1.0 (github.com/durable-streams/durable-streams, PROTOCOL.md) onto sessions. No I/O. Rules:
 
-1. A stream is a session, and one POST is one message. An *offset* is the seq after which to read, in 16 digits.
+1. A stream is a session, and one POST is one message. An *offset* is a 16-digit seq; a read starts after it.
 2. For a JSON array, the text between its brackets is stored. A read joins the bodies with commas and adds brackets.
-3. Python clients may write any bytes to any session. Where JSON is promised, a non-JSON body is returned as a string.
-4. A different body under an already used producer seq is refused. The protocol would silently drop it (G5).
+3. Python clients may write any bytes to any session. In a JSON response, a non-JSON body is returned as a string.
+4. A request that reuses a Producer-Seq with a different body is refused (G5). The protocol would silently drop it.
 5. Messages can be erased, so caches must always revalidate. The ETag includes the session's revision.
 6. The official producers retry at once after a 403, and after a 409 that looks like a gap. A producer therefore gets 403 only
    for a stale epoch, and every 409 carries a Producer-Expected-Seq.
@@ -192,7 +192,7 @@ def _if_head(tag: bytes) -> int:
 
 
 def changed(mutation: Mutation, result: MutationResult) -> HttpResponse:
-    """Return the HTTP response to a mutation. If the mutation wrote a message, the returned offset is just after it."""
+    """Return the HTTP response to a mutation. If the mutation wrote a message, the response's offset points just after it."""
     outcome, properties = result.outcome, result.properties
     headers = [(b"stream-next-offset", offset_of(result.seq or result.head)), *[CLOSED] * properties.closed]
     kind = properties.content_type or BYTES
@@ -286,7 +286,8 @@ def read_query_of(request: Request, limits: Limits) -> StreamReadQuery:
 
 
 def cursor_of(query: StreamReadQuery, now_s: float, chance: float) -> int:
-    """Return a Stream-Cursor above the request's, so that no HTTP cache repeats an empty response. `chance` is in [0, 1)."""
+    """Return a Stream-Cursor greater than the request's, so that no HTTP cache repeats an empty response. `chance` is a random
+    number in [0, 1)."""
     now = int(now_s - CURSOR_BEGIN_S) // CURSOR_STEP_S
     return now if query.cursor < now else query.cursor + 1 + int(chance * CURSOR_JUMP_MAX)
 
@@ -359,7 +360,7 @@ def read(request: Request, query: StreamReadQuery, page: StreamPage, cursor: int
 
 
 def edits_read(state: MutationResult, edits: list[Edit], upto: int | None) -> HttpResponse:
-    """Return the response for `view=edits`. Unless `upto` is None, more edits follow after that revision."""
+    """Return the response for `view=edits`. `upto` is the revision after which more edits follow, or None if none do."""
     rows = ((one.seq, _content(state, one.body or b"", "erased" if one.body is None else "replaced")) for one in edits)
     revision = b"%d" % (state.properties.revision if upto is None else upto)
     headers = [(b"content-type", JSON.encode()), NO_STORE, (b"stream-revision", revision), *[UP_TO_DATE] * (upto is None)]
@@ -378,7 +379,7 @@ def data_event(page: StreamPage, view: str) -> bytes:
     if _is_text(kind) and _codec_of(kind) not in ("utf-8", ""):  # An event stream is always UTF-8.
         data = "".join(_text_of(one.body, kind) for one in page.messages).encode(errors="replace")
     lines = re.split(rb"\r\n|\r|\n", data) if _is_text(kind) else [base64.b64encode(data)]
-    fields = b"".join(b"data:%b%b\n" % (b" " * line.startswith(b" "), line) for line in lines)  # SSE parsers drop one space.
+    fields = b"".join(b"data:%b%b\n" % (b" " * line.startswith(b" "), line) for line in lines)  # SSE strips a leading space.
     return b"event: data\n%bid:%b\n\n" % (fields, offset_of(page.upto))
 
 

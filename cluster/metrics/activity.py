@@ -19,7 +19,7 @@ class ActorActivity(NamedTuple):
 
 
 def quantile_s(waits: Sequence[int], share: float) -> float:
-    """Estimate the `share` quantile from histogram buckets, as Prometheus does. Return 0 for an empty histogram."""
+    """Estimate a quantile (`share`, 0 to 1) from histogram buckets, as Prometheus does. Return 0 for an empty histogram."""
     rank = share * sum(waits)
     for low_s, high_s, inside, upto in zip((0.0, *BUCKETS_S), BUCKETS_S, waits, accumulate(waits), strict=False):
         if inside and upto >= rank:
@@ -28,7 +28,7 @@ def quantile_s(waits: Sequence[int], share: float) -> float:
 
 
 def activity_between(before: dict[str, Any], now: dict[str, Any], seconds: float) -> ActorActivity:
-    """Compute an actor's activity between two statuses. A restarted process shows none until its second poll."""
+    """Compute an actor's activity between two statuses. A restarted process shows no activity until it is polled twice."""
     if "counts" not in now or before.get("pid") != now["pid"] or now["counts"]["bytes_in"] < before["counts"]["bytes_in"]:
         return ActorActivity()
     old, new = before["counts"], now["counts"]

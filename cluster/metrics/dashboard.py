@@ -86,7 +86,7 @@ ROWS: Final = {
 
 
 class Alert(NamedTuple):
-    """An alert that fires once `query` has returned a result for the duration `lasts`. `{name}` in `text` is a label."""
+    """An alert that fires when `query` keeps returning a result for `lasts`. In `text`, `{name}` stands for a label's value."""
 
     name: str
     query: str
@@ -95,7 +95,7 @@ class Alert(NamedTuple):
     text: str
 
 
-# A system counts as known if it reported recently or this alert is active for it, so the alert stays until the system returns.
+# A system is known if it reported metrics or had a TrilogueSilent alert within a day. The alert thus keeps itself active.
 _KNOWN_SYSTEMS: Final = (
     "group by (system) (last_over_time(@partition_open[1d]))"
     ' or group by (system) (last_over_time(ALERTS{alertname="TrilogueSilent"}[1d]))'

@@ -116,7 +116,7 @@ def backfilling_replicas(writer: Status) -> list[str]:
 
 
 class MetricSample(NamedTuple):
-    """The current value of one series."""
+    """The current value of one Prometheus time series."""
 
     metric: Metric
     name: str
@@ -125,7 +125,7 @@ class MetricSample(NamedTuple):
 
 
 def samples_of(system: str, status: Status) -> Iterator[MetricSample]:
-    """Yield all series of one status. An actor of an older release yields none."""
+    """Yield a sample for each time series in one status. The status of an actor of an older release yields nothing."""
     if "group" in status:
         yield from _samples(OF_GROUPS, status, {"system": system, "group": status["group"]})
     elif "counts" in status:

@@ -25,7 +25,7 @@ from trilogue.cluster.status import StatusPoller
 class SystemCollector(Collector):
     """Queries the actors on each scrape, but at most once per `watch_ms`, because scrapes are unauthenticated.
 
-    There are no series while no actor responds. Handler metrics require the system token.
+    While no actor responds, a scrape returns no metrics. Handler metrics require the system's token.
     """
 
     def __init__(self, system: LocatedSystem) -> None:
@@ -38,7 +38,7 @@ class SystemCollector(Collector):
         self._registry.register(self)
 
     def text(self) -> str:
-        """Return all series in the Prometheus text format."""
+        """Return all metrics in the Prometheus text format."""
         return prometheus_client.generate_latest(self._registry).decode()
 
     def serve(self, host: str, port: int) -> str:

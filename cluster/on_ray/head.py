@@ -40,14 +40,15 @@ from trilogue.cluster.ray_auth import check_ray_version, check_token, enable_tok
 from trilogue.cluster.terminal import one_line
 
 HEAD_PORTS: Final = range(6400, 8200)
-"""Avoids 8265 (which Ray reserves even without a dashboard), Ray's worker ports 10002-19999, and the ephemeral ports."""
+"""Ports for our Ray head. They avoid 8265 (which Ray always reserves), Ray's worker ports 10002-19999, and ephemeral ports."""
 HEAD_CPUS: Final = 2
 STARTING_WORKERS_MAX: Final = 8
 OBJECT_STORE_BYTES: Final = 78_643_200  # Ray's minimum; messages never pass through the object store.
 TEMP_DIR_BYTES_MAX: Final = 43
 """Ray's longest socket path, TEMP_DIR/session_2026-12-17_18-41-19_123456_1234567/sockets/plasma_store, must fit 107 bytes."""
 
-# This shell runs the command only after reading a line, and exits if its parent dies. So the run file can be written first.
+# This shell waits for a line on stdin before it runs the command, so that the run file can be written first. It exits if its
+# parent dies before sending the line.
 WAIT_THEN_EXEC: Final = ("/bin/sh", "-c", 'read -r _ && exec "$@" </dev/null', "sh")
 
 QUIET: Final = {"RAY_USAGE_STATS_ENABLED": "0", "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0"}
@@ -66,7 +67,7 @@ OWN_RAY_ENVIRONMENT: Final = {
 DRIVER_OPTIONS: Final[dict[str, Any]] = {"namespace": RAY_NAMESPACE, "log_to_driver": False, "logging_level": logging.ERROR}
 AUTO: Final = "auto"
 NOT_FOR_RAY: Final = ("RAY_ADDRESS", "PYTHONOPTIMIZE")
-"""Variables meant for the user's programs, which our Ray must not inherit: they select another Ray or disable assertions."""
+"""Environment variables that the Ray we start must not inherit: they would select another Ray cluster or disable assertions."""
 
 # ---------------------------------------------------------------------- starting
 
@@ -95,8 +96,8 @@ def environment_of(values: dict[str, str]) -> Iterator[None]:
 
 @contextlib.contextmanager
 def keep_sigterm_handler() -> Iterator[None]:
-    """Restore the SIGTERM handler after the block, because `ray.init` installs a handler that exits at once with a stack trace
-    (Ray 2.61). A program without its own handler keeps Ray's, which raises `SystemExit`."""
+    """Restore the SIGTERM handler after the block, because `ray.init` installs one that exits at once with a stack trace (Ray
+    2.61). If the program had no handler of its own, Ray's handler stays, and raises `SystemExit`."""
     before = signal.getsignal(signal.SIGTERM)
     try:
         yield
@@ -175,7 +176,7 @@ def start_head(
         temp_dir.mkdir(mode=0o700)
         deadline = time.monotonic() + timeout_s
         assert process.stdin is not None
-        with contextlib.suppress(BrokenPipeError), process.stdin:  # The exit code reports an early exit.
+        with contextlib.suppress(BrokenPipeError), process.stdin:  # If the process has exited, its exit code shows it.
             process.stdin.write(b"start\n")
         meanwhile(ray_run)
         if process.wait(max(0.0, deadline - time.monotonic())) != 0:
@@ -243,8 +244,8 @@ def prepare_join(ray_run: RayRun) -> None:
 
 
 def join(address: str, environment: dict[str, str] | None = None) -> None:
-    """Connect to the Ray at `address` ("auto" for the local one). `environment` holds the variables for our own head. Raises
-    `LaunchError` quickly if Ray does not respond or requires a token that we lack."""
+    """Connect to the Ray cluster at `address` ("auto" for this machine's). `environment` holds the variables needed for our own
+    head. Raises `LaunchError` quickly if Ray does not respond or requires a token that we lack."""
     if address != AUTO:
         check_reachable(address)
     if environment:
@@ -326,7 +327,7 @@ def end_head(ray_run: RayRun, data: Path) -> int:
 
 
 def keep_logs(temp_dir: str, data: Path) -> None:
-    """Move Ray's latest logs to DATA/logs/ray and remove `temp_dir`, if its name shows that trilogue created it."""
+    """Move Ray's latest logs to DATA/logs/ray and remove `temp_dir`. Acts only on a directory named like trilogue's own."""
     directory = Path(temp_dir)
     if not temp_dir or not directory.name.startswith("trilogue-") or not directory.is_dir():
         return
@@ -366,10 +367,10 @@ def _signal_and_wait(processes: list[psutil.Process], how: str, wait_ms: int) ->
 
 
 def members(ray_run: RayRun) -> list[psutil.Process]:
-    """Return the live processes of this head, even while the session leader (`ray start`) is still running.
+    """Return the live processes of this head. This also works while the POSIX session leader (`ray start`) is still running.
 
-    After all of them have exited, the kernel may reuse the session id. If the leader's command line lacks our temporary
-    directory, the session belongs to another program and is ignored.
+    After all of them have exited, the kernel may reuse the POSIX session id. If the leader's command line lacks our temporary
+    directory, the id now belongs to another program, and the result is empty.
     """
     leader = ray_run.session_id
     if leader <= 1 or ray_run.boot != boot_mark() or (alive(leader) and not _mentions(leader, ray_run.temp_dir)):
@@ -383,7 +384,7 @@ def members(ray_run: RayRun) -> list[psutil.Process]:
 
 
 def _mentions(pid: int, temp_dir: str) -> bool:
-    """Return whether the process's command line mentions `temp_dir`. Also true if it is just starting or exiting."""
+    """Return whether the process's command line mentions `temp_dir`. Also true if the process is just starting or exiting."""
     try:
         words = psutil.Process(pid).cmdline()
         return bool(temp_dir) and (not words or any(temp_dir in word for word in words))

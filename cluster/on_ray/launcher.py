@@ -234,7 +234,7 @@ def find_running(settings: Settings, *, data_is_given: bool) -> Cluster | None:
     namespace = namespace_of(system_name(settings))
 
     def query_supervisors() -> list[Any]:
-        """Return a Supervisor's [desired, where], or [None] if no Supervisor exists, or [] if none responds yet."""
+        """Return the results of a Supervisor's `desired` and `where`; [None] if none exists; or [] if none responds yet."""
         actors = []
         for name in SUPERVISORS:
             with contextlib.suppress(ValueError):
@@ -272,7 +272,7 @@ def find_running(settings: Settings, *, data_is_given: bool) -> Cluster | None:
 
 
 def join_system(known: LocatedSystem | None) -> None:
-    """Join the Ray of the given system, or of the last `up`, unless already connected. Raises `LaunchError`."""
+    """Join the Ray cluster of `known` (default: the last `up`), unless already connected. Raises `LaunchError`."""
     if _is_connected():
         return
     known = known or locate(None, None)

@@ -22,7 +22,7 @@ from typing import Any, Final
 
 UNUSED_STARTS: Final = ("start_api_server", "start_monitor", "start_log_monitor", "start_ray_client_server")
 UNUSED_COMMANDS: Final = ("ray.serve", "ray.dashboard.modules.job.cli", "ray.util.state.state_cli")
-"""Modules that Ray's command line needs only for commands other than `start`. It skips those that fail to import."""
+"""Modules that Ray's command line needs only for commands other than `start`. Ray tolerates a failure to import them."""
 
 
 @contextlib.contextmanager

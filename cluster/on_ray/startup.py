@@ -91,8 +91,8 @@ def find_alive(data: Path, progress: Progress = lambda _: None) -> RunFile | Non
 
 
 def _recovers_on_own_head(known: RunFile, progress: Progress) -> bool:
-    """Return whether a system whose Ray was started by `up` responds within `come_back_ms`. A run file without actors means
-    that `up` was killed during startup."""
+    """Return whether a system responds within `come_back_ms`, for a system on a Ray head that `up` started. A run file without
+    actors means that `up` was killed during startup."""
 
     def poll() -> str:
         if not known.actors or not _head_is_alive(known.ray):
@@ -107,8 +107,8 @@ def _recovers_on_own_head(known: RunFile, progress: Progress) -> bool:
 
 
 def _is_alive_on_other_ray(known: RunFile, progress: Progress) -> bool:
-    """Return whether a system on a Ray that `up` did not start responds and will keep running. A Ray started by `launch` exits
-    soon after its program, so if that program was killed, wait for the system to stop."""
+    """Return whether a system responds and will keep running, for a system on a Ray cluster that `up` did not start. If
+    `launch` started that cluster and its program was killed, the cluster exits soon, so wait for the system to stop."""
     program = known.ray.pids.get(files.PROGRAM, 0)
     is_dying = program > 0 and known.ray.boot == boot_mark() and not alive(program)
 
@@ -123,7 +123,7 @@ def _is_alive_on_other_ray(known: RunFile, progress: Progress) -> bool:
 
 
 def _head_is_alive(ray_run: RayRun) -> bool:
-    """Return whether the head's raylet and GCS are running. Without either, its actors exit within a minute."""
+    """Return whether the head's raylet and GCS are running. If either has died, the actors exit within a minute."""
     return {"raylet", "gcs_server"} <= {name_of(process) for process in members(ray_run)}
 
 
@@ -131,7 +131,7 @@ def is_responding(known: RunFile) -> bool:
     try:
         return bool(run(first_responding_address(known.addresses, LocatedSystem.of(known).trust)))
     except TrilogueError as error:
-        # An expired certificate must not make a live system look dead and get cleaned up.
+        # An expired certificate must not make a live system look dead, because it would then be cleaned up.
         return bool(known.tls) and isinstance(error, NotAuthorized) and known.tls in str(error)
 
 
@@ -184,8 +184,8 @@ def check_free(settings: Settings) -> None:
 
 
 def _check_servers(settings: Settings, record: ClusterRecord) -> None:
-    """Raise `ServerUnusable` if a new store's Redis server does not respond or is not configured for durability. A store with
-    data is not checked: it waits for its server, and the system starts without it."""
+    """Raise `ServerUnusable` if a new store's Redis server does not respond or is not configured for durability. A store that
+    already has data is not checked: the system starts without that store, which waits for its server."""
     places, new = record.places, dict[str, str]()
     for name, server in ((name, record.server_of(name)) for name in store_names(record)):
         here = places is None or places.machines == 1
@@ -387,7 +387,7 @@ def _needs_rescue(data: str, register: dict[str, Any]) -> NeedsRescue:
 
 
 def call_actor(actor: Any, *methods: str) -> list[Any] | None:
-    """Call the actor's `methods` through Ray and return their results, or None while Ray is restarting the actor."""
+    """Call the actor's `methods` through Ray and return their results. Return None if Ray is restarting the actor."""
     import ray
 
     try:
@@ -402,7 +402,7 @@ def call_actor(actor: Any, *methods: str) -> list[Any] | None:
 
 
 def end_workers(known: RunFile) -> None:
-    """Stop all handler workers after their pending commits, on a best-effort basis."""
+    """Stop all handler workers, letting them finish their pending commits first. This is best effort."""
     with contextlib.suppress(TrilogueError):
         run(stop_workers(LocatedSystem.of(known)))
 

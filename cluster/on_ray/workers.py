@@ -1,7 +1,7 @@
 """Starts, replaces and stops the Ray actors that run a group's workers. Rules:
 
-1. An actor is named `worker/GROUP/PLACE/ID`, in the system's namespace. There is no coordinator: Ray restarts a failed worker,
-   and meanwhile the SessionActors give its partitions to its neighbour.
+1. An actor is named `worker/GROUP/SLOT/ID`, in the system's namespace. There is no coordinator: Ray restarts a failed worker,
+   and meanwhile the SessionActors give its partitions to the worker in the next slot.
 2. Old actors are replaced one by one. The new actor starts first, so code that cannot start replaces nothing. If it needs a
    resource that is fully in use, such as a GPU, the old actor stops first.
 3. An actor that does not stop when requested is killed.
@@ -37,7 +37,7 @@ PREFIX: Final = "worker/"
 WORKER_OPTIONS: Final = ACTOR_OPTIONS | {"get_if_exists": False, "scheduling_strategy": "SPREAD"}  # The user may override them.
 FIXED_OPTIONS: Final = {"name", "namespace", "max_concurrency", "max_task_retries", "get_if_exists"}
 
-# A dataclass of the main program is pickled by value. Pickle `MISSING` by name, or its copy would count as a field default.
+# A dataclass defined in `__main__` is pickled by value. `MISSING` must be pickled by name: a copy would count as a default.
 copyreg.pickle(type(dataclasses.MISSING), lambda _: (pkgutil.resolve_name, ("dataclasses:MISSING",)))
 
 
@@ -60,7 +60,7 @@ class WorkerActor:
             raise LaunchError(f"{name} cannot start: {why}; each node needs its modules, or a runtime_env with them") from error
 
     def stop(self) -> None:
-        """Request the worker to exit after its pending commits."""
+        """Ask the worker to finish its pending commits and then exit."""
         self._kill_at_s = time.monotonic() + (DEFAULT_LIMITS.worker_end_ms + DEFAULT_LIMITS.ray_answer_ms) / 1000
         if ray.is_initialized():
             self._handle.stop.remote()

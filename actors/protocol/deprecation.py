@@ -8,7 +8,7 @@ from types import FrameType
 
 
 def warn_deprecated(what: str, advice: str) -> None:
-    """Warn in one line, at the first caller outside this package.
+    """Emit a one-line warning that is attributed to the first caller outside this package.
 
     The category is `FutureWarning`, because Python hides a `DeprecationWarning` everywhere except in `__main__`.
     """

@@ -25,7 +25,7 @@ because Ray carries errors between processes.
     ├── NotAuthorized             a token or certificate is wrong or missing
     │   ├── VersionMismatch       one side is too old for the other and must be upgraded; the token is not the cause
     │   └── Forbidden             the token lacks the right for this operation: nothing was done
-    ├── ProtocolError             the peer does not speak this protocol, or sent a malformed frame
+    ├── ProtocolError             the peer does not speak this protocol, or sent a malformed wire frame
     ├── Overloaded                a limit was reached: wait (`drain`), then retry
     ├── Unavailable               a temporary failure; after `send`, the message may have been stored
     ├── ProofOfLoss               the system lost acked data: stop, and run `trilogue verify`
@@ -124,11 +124,11 @@ class OutboxUnusable(TrilogueError):
 
 
 class OutboxDiskFull(OutboxUnusable):
-    """The outbox file's disk is full or over quota. Nothing was stored. The client resumes once space is freed."""
+    """The outbox file's disk is full or over quota. The message was not stored. Sending resumes once space is freed."""
 
 
 class ClientClosed(TrilogueError):
-    """The client was closed before the operation finished. Messages left in an outbox file are sent by the next client."""
+    """The client was closed before the operation finished. The next client to open an outbox file sends what is left in it."""
 
 
 class Unsent(ClientClosed):
@@ -166,7 +166,7 @@ class NotAuthorized(TrilogueError):
 
 
 class VersionMismatch(NotAuthorized):
-    """Two processes share no protocol version. The message names the side to upgrade; a different token does not help."""
+    """Two processes share no protocol version. The error text says which side to upgrade; a different token does not help."""
 
 
 class Forbidden(NotAuthorized):
@@ -174,7 +174,7 @@ class Forbidden(NotAuthorized):
 
 
 class ProtocolError(TrilogueError):
-    """The peer does not speak this protocol, or sent a malformed frame. Only that connection is closed."""
+    """The peer does not speak this protocol, or sent a malformed wire frame. Only that connection is closed."""
 
 
 class Overloaded(TrilogueError):
@@ -238,7 +238,7 @@ class SessionParked(TrilogueError):
 
 
 class TerminalError(TrilogueError):
-    """Raise this in a handler or a step when a retry cannot help. The event is parked or dead-lettered immediately."""
+    """Raise this in a handler or a `ctx.once` step if a retry cannot help. The event is parked or dead-lettered at once."""
 
 
 class DataError(TrilogueError):

@@ -1,6 +1,6 @@
 """Validates session names, sender names and keys, and maps sessions to partitions.
 
-`slot_of` must never change; test vectors pin it. A *sender_id* combines a sender's name with the id of its outbox.
+`slot_of` must never change; tests check its exact values. A *sender_id* combines a sender's name with the id of its outbox.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ POSITIONS = "~read/"
 HIDDEN = RESERVED, POSITIONS
 """Prefixes of sessions that the pattern `*` of a token or a handler does not match."""
 RELAYED = "e90c00000000"
-"""The outbox id prefix that marks a sender of mutations, whose message numbers include an epoch (``mutations``)."""
+"""The outbox id prefix that identifies a sender of mutations. Such a sender's message numbers include a producer epoch."""
 EPOCH_NUMBERS = 1 << 32
 
 
@@ -70,12 +70,12 @@ def _checked(text: object, what: str, bytes_max: int, refusal: type[UsageError])
 
 
 def slot_of(session: str) -> int:
-    """Return the session's slot: the 8-byte blake2b digest of its UTF-8 name, read as little-endian, modulo 4096."""
+    """Return the session's hash slot: the 8-byte blake2b digest of its UTF-8 name, read as little-endian, modulo 4096."""
     return int.from_bytes(hashlib.blake2b(session.encode(), digest_size=8).digest(), "little") % SLOTS
 
 
 def partition_of(session: str, partitions: int) -> int:
-    """Return the session's partition. Each partition has an equal, contiguous range of slots."""
+    """Return the session's partition. Each partition owns an equal, contiguous range of hash slots (`slot_of`)."""
     return slot_of(session) * partitions // SLOTS
 
 

@@ -1,4 +1,4 @@
-"""The types that programs receive. Ray pickles them by this module's name."""
+"""The result types that trilogue returns to programs. Ray's pickles refer to them by this module's name."""
 
 from __future__ import annotations
 

@@ -93,7 +93,7 @@ class Rights:
         return self._refusal("write", [session]) or self._sender_refusal(sender)
 
     def relay_refusal(self, relay: Mutation, sender: str) -> str:
-        """Return why the mutation is forbidden, or "" if allowed. The SessionActor checks who owns a replaced message."""
+        """Return why the mutation is forbidden, or "" if it is allowed. The SessionActor checks the edited message's sender."""
         session = relay.session
         if relay.action == LOOK:
             return self._refusal("read", [session])
@@ -149,7 +149,8 @@ def requests_in(message: list[Any]) -> int:
 
 
 class Budget:
-    """Rate-limits a principal with the generic cell rate algorithm: each rate tracks the time up to which it is used up."""
+    """Rate-limits a principal with the generic cell rate algorithm (GCRA). For each rate limit, it stores the time until which
+    the allowance is already spent."""
 
     def __init__(self, limits: Limits, burst_ms: int = 0) -> None:
         self._burst_s, self._time_share = (burst_ms or limits.principal_burst_ms) / 1000, limits.principal_time_percent / 100

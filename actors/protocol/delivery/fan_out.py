@@ -6,8 +6,8 @@ runs are sent *live*. Older runs are read from a store in pages (`ReadPage`, `Pa
 1. A subscription receives each session's committed runs in seq order, without gaps, and each seq once (G7).
 2. It never receives more messages than its credit, and exceeds its byte credit by at most one message. Its sessions share the
    credit. Nothing is dropped or queued: runs that cannot be sent now are read from a store once there is credit again.
-3. A subscription reads one page at a time per session, and at most `PAGES_AT_ONCE` in total. Lagging sessions take turns.
-4. Subscriptions of one source that need the same runs share one `Deliver`. A page that several need is read once.
+3. A subscription has at most one page read in flight per session, and `PAGES_AT_ONCE` in total. Lagging sessions take turns.
+4. Subscriptions on one connection (*source*) that need the same runs share a `Deliver`. A page that several need is read once.
 5. If a subscription's next page was trimmed, the subscription ends and its reader is given the session's first available seq.
 6. A blocked source (its socket is full) gets no live runs, so its subscriptions fall behind like those without credit.
 """
@@ -25,11 +25,11 @@ Source = Hashable
 
 PAGES_AT_ONCE = 4
 MESSAGE_COST_BYTES = 128
-"""The credit charged per message in addition to its body: roughly its memory overhead in the reader's process."""
+"""The flow-control credit that a message costs in addition to its body. It approximates the reader's memory overhead."""
 
 
 def cost_bytes(run: Run) -> int:
-    """Return the credit in bytes that a run consumes. The SessionActor and the client both use this formula."""
+    """Return the flow-control credit, in bytes, that a run consumes. The SessionActor and the client both use this formula."""
     return sum(map(len, run.bodies)) + MESSAGE_COST_BYTES * len(run.bodies)
 
 
@@ -106,7 +106,8 @@ class EndSubscriptionEffect(NamedTuple):
 
 
 class ReadPage(NamedTuple):
-    """Read up to `messages` messages (about `size_bytes`) after seq `after`. The read may be dropped once `awaits` is false."""
+    """Read up to `messages` messages (about `size_bytes`) after seq `after`. The caller may skip the read once
+    `PartitionSubscriptions.awaits` is false for the page."""
 
     session: str
     after: int
@@ -159,7 +160,7 @@ class PartitionSubscriptions:
         self._all: dict[Source, dict[int, _Subscription]] = {}
         self._counts: dict[Source, int] = {}  # the number of sessions that each connection subscribes to
         self._by_session: dict[str, dict[tuple[Source, int], _SubscriptionPosition]] = {}
-        self._pages: dict[tuple[str, int], list[_SubscriptionPosition]] = {}  # the waiters for each page (session, after)
+        self._pages: dict[tuple[str, int], list[_SubscriptionPosition]] = {}  # {(session, after): positions waiting for it}
         self._blocked: set[Source] = set()
         self.empty = True  # True if there are no subscriptions.
 
@@ -303,7 +304,7 @@ class PartitionSubscriptions:
         position.subscription.behind[position.session] = position
 
     def _request_pages(self, subscriptions: Iterable[_Subscription]) -> list[Effect]:
-        """Request the subscriptions' next pages as far as their credit allows. Each page reserves some credit."""
+        """Request the next pages that the subscriptions have credit for. Each request reserves some of that credit."""
         effects: list[Effect] = []
         for subscription in subscriptions:
             if subscription.source in self._blocked:
@@ -361,7 +362,7 @@ class PartitionSubscriptions:
 
 
 def _fitting(runs: list[Run], messages: int, size_bytes: int) -> tuple[list[Run], int, int]:
-    """Return the leading runs that fit the credit, their message count and byte cost. Any credit allows one message."""
+    """Return (the leading runs that fit the credit, message count, bytes). The first message may exceed the byte credit."""
     taken: list[Run] = []
     count = cost = 0
     for run in runs:

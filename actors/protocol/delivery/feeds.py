@@ -2,11 +2,11 @@
 
 Pure. Ownership only decides which worker does the work: two simultaneous owners duplicate work but cause no harm. Rules:
 
-1. Partition p is owned by the worker in slot (`place`) p modulo the number of slots. If it is gone, the next slot takes
-   over immediately. Workers in the same slot share its partitions.
+1. Partition p is owned by the worker in slot (`place`) p modulo the number of slots. If it is gone, the next slot's worker
+   takes over immediately. Workers in the same slot divide that slot's partitions among themselves.
 2. A worker that sends no new request within `feed_silent_ms` of a response is skipped. A worker that has lost ownership is
    notified before it regains ownership, because its in-memory state is stale.
-3. A request gets a response when there are runs after its frame, when ownership changes, or after `feed_wait_ms`.
+3. A request gets a response when runs follow the frame that it names, when ownership changes, or after `feed_wait_ms`.
 4. The newest `feed_bytes_max` stay in memory while any worker is connected. A worker reads older frames, and frames from before
    it connected, from the stores.
 5. Internal `$trilogue/` sessions are left out of the feed, except those that schedule handler timers (`ALARMS`).
@@ -48,7 +48,7 @@ class WorkerSlot(NamedTuple):
 
 
 class FeedResponse(NamedTuple):
-    """The response to FEED: the runs up to frame `upto` as packed lists. If `pages` is None, read them from a store."""
+    """The response to FEED: packed runs up to frame `upto`. If `pages` is None, the worker must read them from a store."""
 
     source: Any
     request: int
@@ -88,7 +88,7 @@ class Feeds:
     def ask(
         self, source: Hashable, request: int, slot: WorkerSlot, above: int | None, committed: int, now_ms: int
     ) -> list[FeedResponse]:
-        """Handle a worker's request for the runs after frame `above`. With None, the worker only waits for ownership."""
+        """Handle a worker's request for the runs after frame `above`. If `above` is None, the worker only awaits ownership."""
         self._committed = committed
         followers = self.groups.setdefault(slot.group, {})
         one = followers.get(source) or followers.setdefault(source, _Follower(source, slot, committed))
@@ -130,7 +130,7 @@ class Feeds:
 
     @property
     def workers(self) -> dict[str, dict[str, bool]]:
-        """{group: {worker: whether it owns the partition}}, for status output."""
+        """Return {group: {worker: whether it owns the partition}}, for status output."""
         return {
             group: {one.slot.worker: one.is_on and not one.has_lost for one in followers.values()}
             for group, followers in self.groups.items()

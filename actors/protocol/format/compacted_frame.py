@@ -2,14 +2,14 @@
 
 1. A compacted frame contains the original frame's header byte for byte, so the CRC chain that stores compare does not change.
    It has its own CRCs for the remaining content.
-2. Live records are kept byte for byte and in order. A trimmed run keeps its numbers (`TrimmedRun`), so ordering, deduplication
+2. Unaffected records keep their bytes and order. A trimmed run keeps its numbers (`TrimmedRun`), so ordering, deduplication
    and responses to retries are still derived from the log. Only its bodies become unreadable.
 3. Only committed frames are compacted, and only if that saves space or erases a body. A frame can be compacted repeatedly.
 4. Stores keep compacted frames and use them to backfill other stores. A writer never sends one in an APPEND.
 5. A frame that is lost on every store is replaced by a compacted frame without bodies, rebuilt from an index (`lost_frame`).
 
-A compacted frame has the normal frame layout with `FLAG_COMPACTED` set. Like the journal's control records,
-it records its segment and offset. Its payload is the original 64-byte header followed by the records.
+A compacted frame has the normal frame layout with `FLAG_COMPACTED` set. Like a control record of the journal, it contains its
+own segment number and offset. Its payload is the original 64-byte header followed by the records.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def is_compacted(frame: bytes | memoryview) -> bool:
 
 
 def records_at(frame: bytes | memoryview) -> int:
-    """Return the byte offset of a frame's records, compacted or not. The original header ends at this offset."""
+    """Return the byte offset of the records in a normal or compacted frame. They directly follow the original header."""
     return 2 * HEADER_BYTES if frame[_FLAGS_AT] == FLAG_COMPACTED else HEADER_BYTES
 
 
@@ -107,8 +107,8 @@ def compact_frame(
 ) -> bytes:
     """Return the frame without trimmed and erased bodies, or the same frame if nothing is gained. See `encode_at_location`.
 
-    `is_gone` is called with each run, as an array. `erased` is called with each run and edit, and returns the seqs whose bodies
-    must be removed from it. Idempotency keys stored since `keys_from_us` are kept.
+    `is_gone(run)` returns whether a run is trimmed. `erased(record)` returns the seqs whose bodies must be removed from a run
+    or an edit. Both receive the record as an array. Idempotency keys stored since `keys_from_us` are kept.
     """
     parts: list[bytes | memoryview] = []
     view, saved, erases = memoryview(frame), 0, False

@@ -119,7 +119,7 @@ def decode_frame(data: bytes | memoryview, frame_bytes_max: int) -> Header:
     """Return the header of `data`. Raises `ProtocolError` unless `data` is exactly one intact frame."""
     size = len(data)
     if HEADER_BYTES <= size <= frame_bytes_max and size % ALIGNMENT == 0:
-        # A store's hot path inlines all checks (1.2 µs instead of 2.1). On failure, the slow path below names the cause.
+        # A store's hot path, so all checks are inlined (1.2 µs instead of 2.1). On failure, the code below finds the cause.
         fields = _unpack(data)
         magic, version, codec, _, _, _, _, _, _, _, payload_bytes, _, payload_crc, header_crc = fields
         end = HEADER_BYTES + payload_bytes

@@ -19,7 +19,8 @@ DIGEST_BYTES = 16
 
 
 class KnownKey(NamedTuple):
-    """The message that first used an idempotency key. `record` is its record's ordinal, or 0 if loaded from a store."""
+    """The message that first used an idempotency key. `record` counts the records that this writer has logged up to that
+    message. It is 0 if the key was loaded from a store."""
 
     seq: int  # 0 if no message has used the key
     stored_at_us: int
@@ -32,7 +33,7 @@ NO_MESSAGE = KnownKey(0, 0, b"")
 
 
 def digest_of(body: bytes | str) -> bytes:
-    """Return the digest used to compare bodies. A `str` is the hex digest that remains of an erased body (``records``)."""
+    """Return the digest used to compare bodies. If `body` is a `str`, it is already the hex digest of an erased body."""
     return bytes.fromhex(body) if isinstance(body, str) else blake2b(body, digest_size=DIGEST_BYTES).digest()
 
 
@@ -42,7 +43,8 @@ def is_honoured(known: KnownKey | None, over_us: int) -> bool:
 
 
 def new_upto(keys: Sequence[str | None], at: int, known: Mapping[str, KnownKey], over_us: int) -> int:
-    """Return the index of the first duplicate in `keys[at:]`: valid in `known`, or repeated. `len(keys)` if there is none."""
+    """Return the index of the first key from `at` onward that is a duplicate, or `len(keys)` if there is none. A duplicate is a
+    key that is unexpired in `known` or occurs earlier in `keys[at:]`."""
     seen: set[str] = set()
     for k in range(at, len(keys)):
         key = keys[k]

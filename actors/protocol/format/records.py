@@ -85,7 +85,7 @@ class Alias(NamedTuple):
 
 
 class TrimRecord(NamedTuple):
-    """Removes the session's messages below the seq `before`."""
+    """A log record that removes the session's messages below the seq `before`."""
 
     kind: int
     session: str
@@ -94,7 +94,7 @@ class TrimRecord(NamedTuple):
 
 
 class LowWatermark(NamedTuple):
-    """A low watermark that removes the messages of all sessions in the frames up to `upto`."""
+    """A log record that removes all messages, of every session, in the frames up to `upto`."""
 
     kind: int
     upto: int
@@ -102,7 +102,7 @@ class LowWatermark(NamedTuple):
 
 
 class ClockJumps(NamedTuple):
-    """Sets the log's list of clock jumps, earliest first (``log_clock``)."""
+    """A log record that replaces the list of clock jumps. The earliest jump comes first (``log_clock``)."""
 
     kind: int
     jumps: Sequence[Sequence[int]]
@@ -123,7 +123,7 @@ class TrimmedRun(NamedTuple):
 
 
 class Properties(NamedTuple):
-    """The metadata of a session that mutations can change."""
+    """A session's metadata, which mutations can change."""
 
     content_type: str = ""
     closed: bool = False
@@ -136,7 +136,7 @@ NO_PROPERTIES = Properties()
 
 
 class Revised(NamedTuple):
-    """Sets the session's properties."""
+    """A log record that sets the session's properties."""
 
     kind: int
     session: str
@@ -232,7 +232,7 @@ def messages_of(run: Run) -> list[Message]:
     kind, session, sender_id, first_n, first_seq, stored_at_us, sent_at_us, bodies = run
     if len(sent_at_us) != len(bodies):
         raise ValueError("a run has different numbers of timestamps and bodies")
-    # This avoids a Python-level loop, because a reader that is catching up decodes hundreds of thousands per second.
+    # This avoids a Python-level loop, because a lagging reader decodes hundreds of thousands of messages per second.
     same = repeat(session), count(first_seq), repeat(sender_of(sender_id)), repeat(sender_id), count(first_n)
     return [*map(_new, repeat(Message), zip(*same, bodies, sent_at_us, repeat(stored_at_us), repeat(EDITS.get(kind, ""))))]
 

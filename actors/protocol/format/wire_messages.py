@@ -42,7 +42,7 @@ class MessageType(IntEnum):
     # [id] -> [role, name]
     PING = 2
     # [id] -> {cluster, partitions, addresses, actors, writers}: other actors to query, and each partition's writer. `writers`
-    # is omitted if it is currently unknown. A Supervisor adds {name: address} of all actors, for a store to forward
+    # is omitted if they are unknown. A Supervisor adds {name: address} of all actors, so that a store can pass them on
     WHERE = 3
     # [id] -> a map for status output
     STATUS = 4
@@ -116,7 +116,7 @@ class MessageType(IntEnum):
     HEARD = 32
     # [id, partition, epoch, writer, address] -> a `FenceResponse` as an array
     FENCE = 33
-    # [partition, epoch, writer, warm]: the writer is alive. `warm` tells the store to keep its index current for the next
+    # [partition, epoch, writer, warm]: the writer is alive. If `warm` is true, the store keeps its index current for the next
     # writer. The store responds only to report another writer (NOT_STORED) or corruption (BAD_FRAMES)
     HEARTBEAT = 34
     # [partition, epoch, writer, [frame …]]: the store responds with STORED or NOT_STORED
@@ -124,12 +124,13 @@ class MessageType(IntEnum):
     # [id, partition, epoch, writer, address, number, first, prev_crc, [[from, to] …]] -> a `FenceResponse`: become a replica
     # from the frame `first` onward. The intervals are the frames that the partition record lists for this store
     JOIN = 36
-    # [id, partition] -> [base, index, crc]: the store's first contiguous frame, and the next frame it lacks (index 0 if none)
+    # [id, partition] -> [base, index, crc]: the frame at which the store's contiguous log starts, and the next frame that the
+    # store needs to have backfilled (index 0 if none)
     LACKS = 37
     # [id, partition, epoch, writer, [frame …]] -> the same as LACKS: backfill frames that the store is missing
     FILL = 38
-    # [id, partition, index, crc] -> [prev_crc, certain, [TrimmedRun or Skip …] or None]: what the store knows of a frame
-    # lost on every store: its predecessor's CRC and, from the index, the seqs and sender numbers that it contained
+    # [id, partition, index, crc] -> [prev_crc, certain, [TrimmedRun or Skip …] or None]: describes a frame that is lost on
+    # every store. The response has the previous frame's CRC, and the lost frame's seqs and sender numbers from the index
     OUTLINE = 39
     # [id] -> a `ClockReading` as an array
     CLOCK = 40
@@ -147,13 +148,13 @@ class MessageType(IntEnum):
 
     # [id, partition, first, last] -> [frame …]: as many frames as fit in one response
     FRAMES = 51
-    # [id, partition, upto, before_us, bytes] -> the last frame older than `before_us` or followed by more than `bytes` of
-    # frames
+    # [id, partition, upto, before_us, bytes] -> the last frame that exceeds a retention limit: it is older than `before_us`, or
+    # the frames after it total more than `bytes`
     OLD = 52
     # [id, partition, upto, session, after, limit] or [… bytes] -> [Run …] in seq order, or first_available
     RUNS = 53
-    # [id, partition, upto, session, sender_id, first_n, last_n] -> [Run, Skip, Alias or TrimmedRun …] by n. The list ends
-    # with the run that brings the total body size to `history_bytes_max`
+    # [id, partition, upto, session, sender_id, first_n, last_n] -> [Run, Skip, Alias or TrimmedRun …] sorted by n. The list
+    # ends early once the total body size reaches `history_bytes_max`
     RECALL = 54
     # [id] -> [partition …]: the partitions for which the store has frames
     PARTITIONS = 55
@@ -175,8 +176,8 @@ class MessageType(IntEnum):
     # [id] -> a map for `trilogue doctor` (``host_checks``)
     CHECKUP = 63
     # [id, partition, upto, session, revision, above] -> [[Edit …], None or [session, revision] for the next request]: the
-    # session's current edits after `revision`. If `above` is not None, edits of later sessions by name follow, and only edits
-    # in frames after `above` are returned. Since version 5
+    # session's current edits after `revision`. If `above` is not None, the response continues with sessions whose names sort
+    # later, and includes only edits in frames after `above`. Since version 5
     EDITS = 64
 
     # ---------------------------------------------------------------- anyone to a store, for the register
@@ -197,7 +198,8 @@ class MessageType(IntEnum):
     # [id, partition, epoch] -> None: take over the partition from the writer of `epoch` (0 if it has no writer)
     TAKE = 81
     # [changes, address, voter set number, {name: acceptor}, stores, leaving, copies, min_copies, keep_s, keep_bytes]: the
-    # Supervisor's address, the voter set (number 0 if unknown) and the current `SessionConfig`. The highest `changes` wins
+    # Supervisor's address, the voter set (number 0 if unknown) and the current `SessionConfig`. The receiver keeps the settings
+    # with the highest `changes` counter
     PLAN = 82
 
     # ---------------------------------------------------------------- a command to the Supervisor
@@ -242,7 +244,7 @@ LARGE_BODIES_SINCE: Final = 6
 SessionActor refuses a run that contains one, and closes the connection if a mutation contains one."""
 
 REPEATED_KEY: Final = 2
-"""The `duplicate` value of an ACKED run whose key was used before. True means a retried number, and False a new run."""
+"""The `duplicate` value in ACKED for a reused idempotency key. The other values are True (a retry) and False (a new run)."""
 
 
 class Code(IntEnum):
@@ -325,12 +327,12 @@ class StoreView(NamedTuple):
 
 
 class FenceResponse(NamedTuple):
-    """A store's frames of a partition, including every append that it has confirmed or will confirm to the old writer.
+    """Describes a store's frames of a partition, including every frame that it has confirmed or will confirm to the old writer.
 
     `base` is the first index of its contiguous chain, or 1 if it has the whole log. `tail` lists the frames from
     `committed_upto`, or from the base if that is higher, to the last frame. If the tail starts at a base above 1, it is
-    preceded by an entry (base - 1, 0, CRC). `certain` is false if the store may have lost data and has not been joined since,
-    in which case an absent frame proves nothing. The response counts as a *replica's* only if the record names this
+    preceded by an entry (base - 1, 0, CRC). `certain` is false if the store may have lost data and has not received a JOIN
+    since; an absent frame then proves nothing. The store counts as a *replica* only if the partition record names its current
     incarnation.
     """
 

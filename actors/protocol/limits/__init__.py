@@ -19,32 +19,32 @@ from trilogue.actors.protocol.limits.units import MIB as MIB
 
 # Constants that are the same in every process.
 RAY_ANSWER_S = 30.0  # a client's timeout for looking up the system through Ray
-RAY_HEDGE_S = 1.0  # the delay before a lookup through Ray also queries the second Supervisor
-ABANDONED_OPENING_S = 1.0  # how long a SyncClient waits for a failed or interrupted open to finish
+RAY_HEDGE_S = 1.0  # how long a lookup through Ray waits before it also queries the second Supervisor
+ABANDONED_OPENING_S = 1.0  # how long a SyncClient waits for cleanup after opening it failed or was interrupted
 OUTBOX_LOCK_TRIES = 4
-OUTBOX_LOCK_AGAIN_S = 0.05  # retry delay, because two processes that open a file simultaneously block each other
-OUTBOX_DISK_TRIES = 4  # failed commits to a full disk before the waiting messages are refused
+OUTBOX_LOCK_AGAIN_S = 0.05  # maximum random delay between attempts to lock an outbox file, which two processes may contend for
+OUTBOX_DISK_TRIES = 4  # how often a transaction may fail on a full disk before its waiting messages are refused
 OUTBOX_DELETABLE_MAX = 16_384  # acked or refused messages that may await deletion from the outbox file
-CONFLICTS_KEPT_MAX = 1_000  # conflicts that a client remembers
-HEADS_KEPT_MAX = 131_072  # sessions whose last seq a client caches
-ANSWERS_KEPT_MAX = 4_096  # response times that a client remembers per partition, to schedule retries
-ADDRESSES_MAX = 4_096  # addresses that a client remembers
-WHERE_AT_ONCE = 3  # actors that a client initially queries for the partitions' locations
-WINDOW_MESSAGES = 8_192  # messages per subscription that are buffered for its reader or in flight
+CONFLICTS_KEPT_MAX = 1_000  # how many conflict errors a client remembers
+HEADS_KEPT_MAX = 131_072  # how many sessions' last seqs a client caches
+ANSWERS_KEPT_MAX = 4_096  # how many response times a client remembers per partition, to schedule retries
+ADDRESSES_MAX = 4_096  # how many actor addresses a client remembers
+WHERE_AT_ONCE = 3  # how many actors a client queries at first to locate the partitions
+WINDOW_MESSAGES = 8_192  # maximum messages per subscription that are in flight or buffered for its reader
 WINDOW_BYTES = 4 * MIB
-SHARE_MESSAGES_MIN = 64  # minimum number of a subscription's buffered messages allotted to each partition
+SHARE_MESSAGES_MIN = 64  # each partition may use at least this many messages of a subscription's buffer
 SHARE_BYTES_MIN = 64 * KIB
-TOKENS_MAX = 2  # system tokens that are valid at the same time
+TOKENS_MAX = 2  # how many full-access system tokens may be valid at the same time
 GRANT_BYTES_MAX = 3 * KIB  # the encoded size of a token's rights
 LOG_FILE_BYTES = 1 * MIB  # the size of each of an actor's two event log files
-LOG_REPEATS_MAX = 20  # logged events of one kind per minute
+LOG_REPEATS_MAX = 20  # how many events of one kind are logged per minute, at most
 LOG_TEXT_MAX = 600  # characters per logged event
-LOG_EVENTS_MAX = 2_000  # events per response
-LAGGING_PLACES_MAX = 10_000  # subscribed sessions that are examined to measure reader lag
+LOG_EVENTS_MAX = 2_000  # maximum number of logged events in one response
+LAGGING_PLACES_MAX = 10_000  # how many subscribed sessions are examined, at most, to measure reader lag
 CONTENT_TYPE_BYTES_MAX = 127
 SMALL_BODY_BYTES_MAX = 1 * MIB  # the body limit while a writer or one of its stores is older than wire version 6
-TIME_END_US = 253_402_300_800_000_000  # the year 10000, which readers could not display
-EARLY_MESSAGES = 1_024  # messages that a subscription buffers because they arrived before their predecessors
+TIME_END_US = 253_402_300_800_000_000  # the year 10000; readers could not display timestamps from then on
+EARLY_MESSAGES = 1_024  # how many out-of-order messages a subscription buffers until the earlier ones arrive
 
 # Upper bounds on a system's settings.
 COPIES_MAX = 7
@@ -80,7 +80,7 @@ class Limits(_LimitFields):
 
     @property
     def answer_s(self) -> float:
-        """The time in seconds for which a client retries a query before it raises `Unavailable`."""
+        """How many seconds a client keeps retrying a query before it raises `Unavailable`."""
         return 3 * self.request_timeout_ms / 1000
 
 
@@ -110,8 +110,8 @@ _DEPENDENT_DEFAULTS: Final[dict[str, Callable[[Limits, int], int]]] = {
     "ask_timeout_ms": lambda x, default: max(default, x.supervisor_silent_ms + 1),
     "register_move_ms": lambda x, default: max(default, x.register_round_ms + 1),
 }
-"""Fields whose default is adjusted to the nearest value consistent with the other limits. A program written before such a field
-existed cannot set it, and its limits must stay valid."""
+"""Fields whose default is adjusted to the nearest value that is consistent with the other limits. This keeps the `Limits` of
+older programs valid, because they do not set fields that were added later."""
 
 DEFAULT_LIMITS = Limits()
 require(

@@ -13,7 +13,7 @@ from trilogue.actors.protocol.limits.units import MIB
 
 
 class DeprecatedDefault(int):
-    """An int that marks a deprecated field as not set by the caller. The marker survives `dataclasses.replace`."""
+    """The default of a deprecated field. Its type shows that the caller did not set it, even after `dataclasses.replace`."""
 
 
 @dataclass(frozen=True, init=False, repr=False, eq=False)
@@ -24,18 +24,18 @@ class _LimitFields(
 
     # Gateways
     http_bytes_per_s: int = field(default=8 * MIB, kw_only=True)  # Byte rate limit per user, unless the token sets one.
-    http_queued_max: int = field(default=1_024, kw_only=True)  # Maximum rate-limited requests queued per user.
-    http_queue_ms: int = field(default=240_000, kw_only=True)  # Maximum queue time. Node's fetch times out at 300 s.
+    http_queued_max: int = field(default=1_024, kw_only=True)  # Maximum number of a user's requests that are throttled.
+    http_queue_ms: int = field(default=240_000, kw_only=True)  # Longest throttling delay. Node's fetch gives up at 300 s.
     http_member_bodies_percent: int = field(default=25, kw_only=True)  # One user's share of `http_bodies_bytes_max`.
-    http_repeated_gap_ms: int = field(default=1_000, kw_only=True)  # Delay when a producer resends an out-of-order number.
+    http_repeated_gap_ms: int = field(default=1_000, kw_only=True)  # Response delay for a repeated out-of-order request.
     http_keys_poll_ms: int = field(default=1_000, kw_only=True)  # Interval at which key files are checked for changes.
     gateway_report_ms: int = field(default=5_000, kw_only=True)  # Interval of a gateway's reports to the Supervisors.
-    gateway_listed_ms: int = field(default=600_000, kw_only=True)  # Time a gateway stays listed after its last report.
+    gateway_listed_ms: int = field(default=600_000, kw_only=True)  # How long a gateway stays listed after a report.
     gateways_listed_max: int = field(default=1_024, kw_only=True)  # Maximum number of gateways that a Supervisor lists.
 
     # Client submissions
-    send_linger_ms: int = field(default=25, kw_only=True)  # Maximum time a busy client delays a message from `send`.
-    post_linger_ms: int = field(default=100, kw_only=True)  # Maximum delay while only messages from `post` are waiting.
+    send_linger_ms: int = field(default=25, kw_only=True)  # A busy client batches `send` messages for up to this long.
+    post_linger_ms: int = field(default=100, kw_only=True)  # The batching delay if all waiting messages are from `post`.
 
     # Deprecated
     redis_page_bytes: int = field(default=DeprecatedDefault(2 * MIB), kw_only=True)  # Has no effect.

@@ -12,8 +12,8 @@ class _GatewayLimits:
     # Read positions
     positions_sessions_max: int = 65_536  # Maximum number of sessions with a read position per user.
     positions_kept_max: int = 500_000  # Maximum number of read positions that a client caches across all users.
-    positions_messages_max: int = 256  # Updates after which a client rewrites all of a user's positions and trims older ones.
-    positions_message_sessions_max: int = 512  # Sessions per positions message. JSON may need six bytes per byte of a name.
+    positions_messages_max: int = 256  # After this many updates, a client compacts a user's read positions into a snapshot.
+    positions_message_sessions_max: int = 512  # Read positions per message. JSON may need six bytes per byte of a session name.
 
     # Gateways
     http_connections_max: int = 20_000  # Maximum number of connections to one gateway. The open file limit may lower it.
@@ -21,15 +21,15 @@ class _GatewayLimits:
     http_head_ms: int = 10_000  # Timeout for receiving a request line and its headers.
     http_body_ms: int = 30_000  # Timeout for receiving a request body.
     http_idle_ms: int = 75_000  # Keep-alive timeout between requests. It exceeds the idle timeouts of load balancers.
-    http_answer_ms: int = 10_000  # Time to wait for the system before responding with 503.
+    http_answer_ms: int = 10_000  # A gateway responds with 503 if the system has not responded within this time.
     http_bodies_bytes_max: int = 64 * MIB  # Maximum total size of the bodies of all pending requests.
     http_requests_per_s: int = 500  # Request rate limit per user, unless the user's token sets another.
-    http_request_sessions_max: int = 100  # Number of positions or counts that are charged as one request.
-    http_burst_ms: int = 5_000  # Burst allowance of a user, expressed as time at the user's full rates.
-    http_open_max: int = 256  # Open live reads per user, and separately other open requests, unless the token sets a limit.
+    http_request_sessions_max: int = 100  # The rate limit charges one extra request per this many sessions in a request.
+    http_burst_ms: int = 5_000  # A user may send a burst worth this much time at the user's rate limits.
+    http_open_max: int = 256  # A user's default limit on open live reads. Other open requests have an equal, separate limit.
     http_tokens_kept_max: int = 16_384  # Number of verified tokens that a gateway caches.
     http_refused_bytes_per_s: int = 16 * MIB  # Rate at which the rest of a refused request body is read and discarded.
     sse_ms: int = 3_600_000  # Lifetime of an SSE stream, after which its reader reconnects.
     long_poll_ms: int = 20_000  # Time for which a long poll waits for new messages.
     sse_comment_ms: int = 15_000  # Interval between keep-alive comments on an SSE stream.
-    live_bytes_max: int = 64 * KIB  # Buffer for a followed session's newest messages. The last delivery may exceed it.
+    live_bytes_max: int = 64 * KIB  # Buffer size for a followed session's newest messages. The last batch may exceed it.

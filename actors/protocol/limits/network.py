@@ -19,21 +19,21 @@ class _NetworkLimits:
     handshake_timeout_ms: int = 5_000  # Timeout for connecting, and for the handshake.
     connections_max: int = 4096  # Maximum number of authenticated connections to one actor.
     request_timeout_ms: int = 10_000  # Default timeout for a request's response.
-    dead_peer_ms: int = 10_000  # Time without a packet from the peer's machine before the kernel closes the connection.
+    dead_peer_ms: int = 10_000  # The kernel closes a connection after this long without a packet from the peer's machine.
 
     # Access control and rate limits
     strangers_max: int = 512  # Maximum number of unauthenticated connections.
     stranger_bytes_max: int = 64 * KIB  # Maximum bytes from an unauthenticated peer, including its certificates.
-    failure_ms: int = 50  # Penalty time that each failed handshake adds to the peer's machine.
-    suspect_ms: int = 3_000  # Accumulated penalty time above which a machine's TLS handshakes are throttled.
-    suspects_max: int = 64  # Queue limit for throttled handshakes from a machine that also has authenticated peers.
+    failure_ms: int = 50  # Each failed handshake adds this much penalty time to the peer's machine.
+    suspect_ms: int = 3_000  # A machine's TLS handshakes are throttled while its accumulated penalty exceeds this time.
+    suspects_max: int = 64  # If this many handshakes are throttled, machines with an authenticated peer skip the queue.
     suspect_gap_ms: int = 5  # Interval between throttled handshakes.
     tokens_look_ms: int = 1_000  # Interval at which an actor checks its peers' tokens for expiry.
-    answers_max: int = 512  # Concurrent requests per connection in a SessionActor. At this limit it stops reading requests.
+    answers_max: int = 512  # A SessionActor stops reading from a connection that has this many requests in progress.
     principal_answers_max: int = 8  # Concurrent requests per connection, in any actor, for a token with restricted rights.
-    principal_turns_max: int = 2  # Concurrent reads at a store per restricted token name.
-    principal_burst_ms: int = 1_000  # Burst allowance per restricted token name, as time at its full rates.
-    principal_time_percent: int = 25  # Share of an actor's time for reading and authorizing one token name's messages.
+    principal_turns_max: int = 2  # Maximum number of concurrent reads at a store for one principal (a token's name).
+    principal_burst_ms: int = 1_000  # A principal may send a burst worth this much time at its rate limits.
+    principal_time_percent: int = 25  # Share of an actor's time that it may spend reading and authorizing a principal's input.
 
     # Monitoring
     watch_ms: int = 1_000  # Minimum polling interval of `top`, `logs --follow` and the plain metrics endpoint.

@@ -15,7 +15,7 @@ each `RetryRoundEffect`. Rules:
 5. A value marked as moved is the last under its voter set. The operation continues under the next one (`VOTER_SET_KEY`).
 6. A key that is empty under voter set v > 1 may have a value under v - 1. That value (or its absence) is first marked as moved,
    and then carried over to voter set v.
-7. The first voter set of a later era starts with the values that a rescue restores. An empty key there has not been restored
+7. The first voter set after a quorum rescue starts with the values that the rescue restores. An empty key has not been restored
    yet: only `Restore` may write it, and all other operations retry.
 """
 
@@ -69,7 +69,7 @@ class VersionConflict(NamedTuple):
 
 
 class SendPrepareEffect(NamedTuple):
-    """Request a promise from every acceptor. Each result is a `VoteEvent` or `AcceptorFailedEvent` with the same `ask`."""
+    """Request a promise from every acceptor. Each result is a `VoteEvent` or `AcceptorFailedEvent` with request id `ask`."""
 
     ask: int
     voter_set: VoterSet
@@ -88,7 +88,7 @@ class SendAcceptEffect(NamedTuple):
 
 
 class RetryRoundEffect(NamedTuple):
-    """The round failed; call `start` after a delay. `conflict` is true if another proposer, not a timeout, was the cause."""
+    """The round failed; call `start` after a delay. `conflict` is true if another proposer caused the failure."""
 
     conflict: bool
 
@@ -147,7 +147,7 @@ class Proposal:
         self._tried = False
         self._carried: tuple[int, Value] | None = None  # (voter set number, the value inherited from the previous voter set)
         self._lookup: Proposal | None = None
-        self._goal = pinned  # the voter set under which the operation runs; under earlier ones, keys are only marked as moved
+        self._goal = pinned  # the operation runs under this voter set; under earlier sets it only marks the key as moved
         self._votes: dict[str, Vote] = {}
         self._failed: set[str] = set()
         self._then: Outcome | None = None
@@ -249,7 +249,7 @@ class Proposal:
         return VersionConflict(version, data, self._tried)
 
     def _propose(self, old: Value, new: Value, then: Outcome | None, in_force: bool) -> list[Effect]:
-        """Get `new` accepted, then finish with the outcome `then`, or continue under the next voter set if `then` is None."""
+        """Propose `new`. Once it is accepted, finish with outcome `then`, or move to the next voter set if `then` is None."""
         self._value, self._then = new, then
         if new == old and in_force:
             return self._conclude()
@@ -270,7 +270,7 @@ class Proposal:
     # ------------------------------------------------------------------ changes of voter set
 
     def _follow(self) -> list[Effect]:
-        """Carry the value of a moved key over to the next voter set and continue there (rules 5 and 6)."""
+        """Copy the value of a key that is marked as moved to the next voter set, and continue there (rules 5 and 6)."""
         number = self._here + 1
         self._carried = (number, self._value._replace(moved=False))
         self._goal = max(self._goal, number)

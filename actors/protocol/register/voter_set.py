@@ -2,7 +2,7 @@
 
 1. A voter set lists acceptors by ids that are created with their files. A wiped directory has a new id and does not vote.
 2. A decision needs a majority of *one* voter set; votes from two voter sets are never combined.
-3. Voter set 1 is established when all founders agree. Voter set v + 1 is the value of `VOTER_SET_KEY` under voter set v. It is
+3. Voter set 1 is formed when all its voters agree. Voter set v + 1 is the value of `VOTER_SET_KEY` under voter set v. It is
    written once, and is not announced before it is decided.
 4. The voter set with a given number never changes.
 5. Numbers are grouped into eras. Within an era, each voter set was decided under its predecessor. A later era starts when an
@@ -26,7 +26,7 @@ VOTER_SET_KEY = "charter"
 FOUNDERS = 3
 ACCEPTORS_MAX = 9
 ERA = 1 << 20
-"""The number of voter set numbers reserved for each era, which is the period between two quorum rescues."""
+"""Each era (the period between two quorum rescues) can use this many numbers for its voter sets."""
 
 
 class VoterSet(NamedTuple):
@@ -77,12 +77,12 @@ def is_first(number: int) -> bool:
 
 
 def is_retired_era(number: int, newest: VoterSet | None) -> bool:
-    """Return whether a quorum rescue has retired the voter set with this number, judging by `newest` (rule 5)."""
+    """Return whether `newest` shows that a quorum rescue has retired the voter set with this number (rule 5)."""
     return newest is not None and number // ERA < newest.number // ERA
 
 
 def rescued(number: int, acceptors: Mapping[str, str]) -> VoterSet:
-    """Return the voter set with these acceptors that a quorum rescue forms to replace voter set `number` (rule 5)."""
+    """Return the voter set that replaces voter set `number` in a quorum rescue. It consists of `acceptors` (rule 5)."""
     return following(VoterSet((number // ERA + 1) * ERA - 1, {}), acceptors)
 
 

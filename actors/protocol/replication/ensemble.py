@@ -7,7 +7,7 @@ The set of replicas is the *ensemble*; ``log_writer`` carries out changes to it.
    Replicas that can never return, because another store has taken their name, are not counted.
 3. Without a spare store, the partition waits. If `min_copies` is below `copies`, it continues with fewer replicas until a spare
    store is available.
-4. A new frame `Range` starts at the first frame not known to be committed. It replaces a last range starting there or later.
+4. A new `Range` starts at the first frame not known to be committed. If the last range starts there or later, it is replaced.
 5. Two ranges are merged when every replica of the newer range holds the log from the older range's first frame onward.
 6. A draining store is replaced by any spare store, and never becomes a replica.
 7. Replicas are on different machines if possible, so a spare store on a machine without a replica is preferred. Once such a
@@ -42,7 +42,7 @@ class EnsembleChange:
     def __init__(
         self, number: int, members: tuple[Replica, ...], fresh: frozenset[str], first: int, prev_crc: int, began_ms: int
     ) -> None:
-        self.number = number  # the join's number within the epoch; a store refuses joins older than its latest
+        self.number = number  # numbers the JOIN requests of an epoch; a store refuses a number below its latest
         self.members = members
         self.fresh = fresh  # keys of the stores that must join
         self.first, self.prev_crc = first, prev_crc  # the first frame that the new stores receive, and its predecessor's CRC
@@ -51,7 +51,7 @@ class EnsembleChange:
 
 
 class SlowReplicaDetector:
-    """Detects stores that are too slow to be replicas. The slow status expires, or eventually no spare would be left."""
+    """Detects stores that are too slow to be replicas. The slow status expires, because otherwise spares would run out."""
 
     def __init__(self, patience_ms: int, forgiven_after_ms: int, silent: Iterable[tuple[str, int]]) -> None:
         self.slow: dict[str, int] = {}  # {store key: time in ms at which it was marked slow}
@@ -127,7 +127,7 @@ def choose_replicas(
     def rank(spare: Replica) -> tuple[bool, bool, int, bool, int]:
         machine = machines.get(spare.key, spare.key)
         neighbours = sum(machines.get(one.key, one.key) == machine for one in wanted)
-        # A former replica that truncated a damaged end of its log still has most frames, so prefer it to other spares.
+        # Prefer a former replica to other spares: even after it has truncated a damaged log, it still has most frames.
         return spare.key in slow, machine in silent, neighbours, spare.store not in known, _preference(options, spare)
 
     while spares and len(wanted) < options.copies:
@@ -140,7 +140,8 @@ def choose_replicas(
 
 
 def _colocated_replica(members: Sequence[Replica], machines: Mapping[str, str], free: Set[str]) -> set[str]:
-    """Return the key of a replica that shares its machine with another replica, if a machine in `free` has no replica."""
+    """Return the key of a replica that shares a machine with another replica, provided that one of the machines in `free` has
+    no replica yet."""
     at = {member.key: machines.get(member.key, member.key) for member in members}
     count = Counter(at.values())
     return set([key for key in at if count[at[key]] > 1][-1:]) if free - count.keys() else set()
@@ -169,12 +170,12 @@ def merged(ranges: tuple[Range, ...]) -> tuple[Range, ...]:
 
 
 def unreachable_replicas_max(members: int) -> int:
-    """Return how many replicas may be unreachable at once before the writer suspects its own connections (rule 2)."""
+    """Return how many replicas may be unreachable at once. With more, the writer assumes that it is isolated (rule 2)."""
     return max(1, members // 2)
 
 
 def laggards(stored: Mapping[str, int]) -> frozenset[str]:
-    """Return the replicas that all others are waiting for, if any: usually a single one, or those on the same machine."""
+    """Return the replicas that lag behind all others, if any. Usually this is one replica, or the replicas of one machine."""
     order = sorted(stored, key=stored.__getitem__)
     behind = (
         k

@@ -65,7 +65,7 @@ from trilogue.actors.protocol.replication.writer_events import (
 
 _new = tuple.__new__
 UNKNOWN = -1
-"""The last confirmed frame of a replica that has not been fenced in this epoch yet."""
+"""A placeholder for a replica's last confirmed frame, used until the replica is fenced in this epoch."""
 
 
 class LogWriter:
@@ -100,10 +100,10 @@ class LogWriter:
         self._log_id, self._partition, self._limits, self._options = log_id, partition, limits, options
         self._last_crc = tail[-1].crc if tail else committed_crc
         self._committed_crc = committed_crc
-        self._announced_upto = UNKNOWN  # the last `committed_upto` sent; starting at UNKNOWN makes each epoch send a frame
+        self._announced_upto = UNKNOWN  # the last `committed_upto` sent; UNKNOWN ensures that each epoch sends a frame
         self._frames: deque[Frame] = deque(tail)
-        self._votes = {member.key: UNKNOWN for member in self.members}  # the last confirmed frame of each store in the quorum
-        self._joining: dict[str, int] = {}  # the last confirmed frame of joined stores that commits do not wait for yet
+        self._votes = {member.key: UNKNOWN for member in self.members}  # {store that commits wait for: last confirmed frame}
+        self._joining: dict[str, int] = {}  # {joined store that commits do not wait for yet: its last confirmed frame}
         self._up: dict[str, Replica] = {}  # connected stores
         self._machines: dict[str, str] = {}  # the machine of each connected store
         self._up_since_ms: dict[str, int] = {}
@@ -114,9 +114,9 @@ class LogWriter:
         self._fills = self._joins = 0
         self._bad: dict[str, str] = {}  # {store that currently cannot be a replica: reason}
         self._pace = SlowReplicaDetector(limits.member_lag_ms, limits.member_grace_ms, silent)
-        self._met: set[str] = set()  # stores that this writer has fenced, joined or lost
+        self._met: set[str] = set()  # stores that have accepted this writer's fence or JOIN, or have disconnected
         self._now_ms = 0
-        self._progress: tuple[int, int] = (committed, 0)  # (last committed frame, since when the next commit is awaited)
+        self._progress: tuple[int, int] = (committed, 0)  # (last committed frame, time in ms when the wait for the next began)
         if tail:
             self.has_room = True
             self.propose(pack_records([]), 0)
@@ -129,7 +129,7 @@ class LogWriter:
 
     @property
     def copies(self) -> int:
-        """The minimum number of copies of any committed frame, including old frames, which a retry may refer to."""
+        """The fewest copies that any committed frame has. Old frames count too, because a retry may refer to them."""
         return min([len(one.members) for one in self.record.ranges])
 
     @property
@@ -194,7 +194,7 @@ class LogWriter:
                 return self._on_settled(event)
             case BackfillDoneEvent(number, store, base):
                 if store != self._filling or number != self._fills:
-                    return []  # This backfill is obsolete: the store has disconnected since, and may hold less now.
+                    return []  # This backfill is obsolete: the store has disconnected since, and may hold fewer frames now.
                 self._bases[store] = base
                 self._filling = ""
                 return self._consider()
@@ -205,7 +205,7 @@ class LogWriter:
             case WriterTickEvent(now_ms):
                 return self._on_tick(now_ms)
             case _:
-                return []  # The event is meant for the takeover or partition creation, which has finished.
+                return []  # The event is meant for an earlier stage (takeover or partition creation), which has finished.
 
     # ------------------------------------------------------------------ frames
 
@@ -401,9 +401,9 @@ class LogWriter:
         if any(key not in votes for key in change.fresh):
             if any(joining.get(key, UNKNOWN) < self.open_at for key in change.fresh):
                 if self.last_index - change.first >= self._limits.join_frames_max:
-                    self._drop_change()  # The store cannot keep up, so too many frames would have to be kept for it.
+                    self._drop_change()  # The store cannot keep up. Waiting would mean buffering too many frames for it.
                 return []
-            for key in change.fresh:  # Commits wait for the new stores from now on, or they would never catch up.
+            for key in change.fresh:  # From now on, commits wait for the new stores. Otherwise they would never catch up.
                 votes[key] = joining.pop(key)
         if any(votes[key] < self.committed for key in change.fresh):
             return []
@@ -439,7 +439,8 @@ class LogWriter:
         return [*self._commit_if_all(), *self._consider()]
 
     def _fill_or_merge(self) -> list[Effect]:
-        """Backfill older frames to one replica at a time. When all have them, merge the record's last two frame ranges."""
+        """Backfill older frames to one replica at a time. Once all replicas have them, merge the partition record's last two
+        frame ranges."""
         ranges = self.record.ranges
         if len(ranges) < 2 or self._filling or self.committed < self.open_at:
             return []
@@ -450,7 +451,7 @@ class LogWriter:
             base = self._bases.get(key, ranges[-1].first)
             if base > older.first:
                 holders, exact = {m.store for m in older.members}, {m.key for m in older.members}
-                # A source store that lost its last frames may lack some or hold superseded ones, so the receiver checks CRCs.
+                # After a data loss, a source store may lack frames or hold superseded frames, so the receiver checks CRCs.
                 sources = tuple(
                     sorted((k for k, m in self._up.items() if m.store in holders and k != key), key=lambda k: k not in exact)
                 )

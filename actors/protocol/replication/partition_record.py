@@ -2,7 +2,7 @@
 
 1. A replica is identified by (store, incarnation); its name only locates it.
 2. Ranges start at frame 1 and are contiguous: each ends where the next begins. The last range is open-ended.
-3. The record is authoritative for what replicas hold of the closed ranges. For the last range, they must be queried.
+3. For all ranges but the last, the record states which frames the replicas hold. For the last, the replicas must be queried.
 4. A record is decoded completely, or `ProtocolError` is raised.
 """
 
@@ -64,7 +64,7 @@ def is_member(member: Replica, identity: Identity) -> bool:
 
 
 def recorded_intervals(ranges: tuple[Range, ...], store: str, incarnation: int) -> list[tuple[int, int]]:
-    """Return the frames that the record guarantees this store to hold, as sorted inclusive intervals."""
+    """Return the frames that this store must hold according to the partition record, as sorted inclusive intervals."""
     found: list[tuple[int, int]] = []
     for range_, following in pairwise(ranges):
         if any(is_member(member, (store, incarnation)) for member in range_.members):

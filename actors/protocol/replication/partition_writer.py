@@ -5,7 +5,7 @@ A `PartitionWriter` is a single attempt with two stages. It first takes the part
 record in the register is new, and is created as follows:
 
 1. The writer queries the partition's initial stores for what they have seen of it, and waits for all responses.
-2. If any store has frames, a record existed: another writer was faster, or the register lost it. The attempt fails.
+2. If any store has frames, a record existed: another writer was faster, or the register lost the record. The attempt fails.
 3. The writer creates the record with an epoch above any that the stores have seen. This fails if another writer was faster.
 """
 
@@ -191,7 +191,7 @@ class PartitionCreation:
         self._stores, self._options, self._limits = stores, options, limits
         self._up: dict[str, Replica] = {}  # by store name
         self._views: dict[str, StoreView] = {}  # by store key
-        self._record: PartitionRecord | None = None  # set when the record is sent to the register
+        self._record: PartitionRecord | None = None  # set when the partition record is sent to the register
 
     @property
     def phase(self) -> str:

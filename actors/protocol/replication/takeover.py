@@ -51,8 +51,8 @@ class RecordReadEvent(NamedTuple):
 
 
 class HeartbeatReportEvent(NamedTuple):
-    """A store's report that its last heartbeat from the writer of `epoch` was `silent_ms` ago (-1 if the writer is
-    disconnected). `patience_ms` is that writer's heartbeat timeout."""
+    """A store reports that it last received a heartbeat from the writer of `epoch` `silent_ms` ago. `silent_ms` is -1 if the
+    writer is disconnected. `patience_ms` is that writer's heartbeat timeout."""
 
     store: str
     epoch: int
@@ -74,7 +74,7 @@ class FramesFetchedEvent(NamedTuple):
 
 
 class ReadRecord(NamedTuple):
-    """Read the partition's record. The response is `RecordReadEvent`, with no timeout."""
+    """Read the partition's record from the register. The response is `RecordReadEvent`; the read never times out."""
 
 
 class QueryHeartbeatEffect(NamedTuple):
@@ -275,7 +275,7 @@ class Takeover:
 
     def _claim_if_silent(self) -> list[Effect]:
         """Claim the partition if no replica has a recent heartbeat from the current writer (rule 2). Two of three conditions
-        must hold: a majority of replicas has responded; all reachable ones have; the wait for the others has expired."""
+        must hold: most replicas have responded; all reachable replicas have responded; the wait for responses has expired."""
         if self._phase is not _TakeoverPhase.LISTEN or self._record is None:
             return []
         reachable = [member.key for member in self._reachable()]
@@ -308,7 +308,7 @@ class Takeover:
     # ------------------------------------------------------------------ choosing the tail, once
 
     def _decide_if_enough(self) -> list[Effect]:
-        """Choose which store's log end to adopt, once all reachable replicas have responded or `fence_wait_ms` has passed."""
+        """Decide whose last frames to adopt, once all reachable replicas have responded or `fence_wait_ms` has passed."""
         if self._phase is not _TakeoverPhase.FENCE or not self._answers:
             return []
         keys = {member.key for member in self._members}
@@ -339,7 +339,7 @@ class Takeover:
 
     def _decide(self, sure: dict[str, FenceResponse]) -> list[Effect]:
         self._committed = max(self._last.first - 1, *(answer.committed_upto for answer in sure.values()))
-        # A frame that no store could backfill was torn on all of them, so the log ends before that frame.
+        # If no store could supply a missing frame, it was incompletely written everywhere, so the log ends before it.
         reaching = {store: answer for store, answer in sure.items() if answer.base <= self._committed + 1} or sure
         self._source = max(reaching, key=lambda store: _end_of(sure[store]))
         best = sure[self._source]

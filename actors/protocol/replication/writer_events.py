@@ -15,7 +15,7 @@ from trilogue.actors.protocol.replication.partition_record import PartitionRecor
 
 
 class PayloadProposedEvent(NamedTuple):
-    """A payload of `records` records is ready to become a frame. This is allowed only while `LogWriter.has_room`."""
+    """A payload with `records` records is ready to become a frame. Send this event only while `LogWriter.has_room` is true."""
 
     payload: bytes
     records: int
@@ -66,7 +66,7 @@ class FencedEvent(NamedTuple):
 
 
 class JoinedEvent(NamedTuple):
-    """A store has completed the join with this `number`. `answer` describes the frames that it holds."""
+    """A store has completed the JOIN request with this `number`. `answer` describes the frames that it holds."""
 
     store: str
     number: int
@@ -74,7 +74,7 @@ class JoinedEvent(NamedTuple):
 
 
 class RecordWriteResultEvent(NamedTuple):
-    """The compare-and-set succeeded with `version`, or failed for the reason in `text` if that is not empty."""
+    """The result of writing the partition record. An empty `text` means success with `version`; otherwise it is the error."""
 
     version: int
     text: str = ""
@@ -89,7 +89,7 @@ class BackfillDoneEvent(NamedTuple):
 
 
 class IdleEvent(NamedTuple):
-    """No records have been waiting to be written for a while."""
+    """The writer has had no records to write for a while."""
 
 
 class WriterTickEvent(NamedTuple):
@@ -134,7 +134,7 @@ class SendJoinEffect(NamedTuple):
 
 
 class WriteRecordEffect(NamedTuple):
-    """Write `record` to the register if it is at `version`. The response is `RecordWriteResultEvent`, with no timeout."""
+    """Write `record` to the register if the stored version is `version`. `RecordWriteResultEvent` follows, with no timeout."""
 
     version: int
     record: PartitionRecord

@@ -22,8 +22,8 @@ SHARED_ID: Final = "0" * OUTBOX_ID_HEX_DIGITS
 
 
 class Written(NamedTuple):
-    """The outcome of a run. If `code` is 0, the run is stored and `number` is its first seq. For OUT_OF_ORDER, `number` is the
-    expected n. If the original of a `duplicate` was trimmed, its body may have been different."""
+    """The outcome of a run in a conditional write. If `code` is 0, the run is stored and `number` is its first seq. For
+    OUT_OF_ORDER, `number` is the expected n. A `duplicate` is not compared with its original if that was trimmed."""
 
     code: int
     number: int

@@ -6,7 +6,7 @@ Pure. A session's *tail* is a contiguous suffix of its committed messages. Rules
    store returns for that read is prepended (`fill`).
 2. Committing an edit, a trim or a deletion drops the session's tail, and committing a low watermark drops all tails. A page
    requested for a dropped tail is ignored, because the store may have read it before the change.
-3. A tail keeps about as many messages as its deepest read requested, within `session_bytes_max`.
+3. A tail keeps about as many messages as the longest read of it requested, within `session_bytes_max`.
 4. Above `bytes_max` or `sessions_max`, the least recently read tail is evicted.
 5. A writer that was replaced without noticing misses its successor's trims and edits. A commit proves that the writer had not
    been replaced when the run was numbered. Tails are therefore used only for `LEASE_US` of log time after that, and a new
@@ -29,18 +29,18 @@ TAILS_BYTES_MAX: Final = 16 * 1024 * 1024
 TAILS_SESSIONS_MAX: Final = 16_384
 TAIL_BYTES_MAX: Final = 1024 * 1024
 TAIL_MESSAGES_MAX: Final = 1_000
-"""A read that starts more than this many messages before the session's end is not cached."""
+"""A read is not cached if it starts more than this many messages before the session's end."""
 
 TAIL_MESSAGES_MIN: Final = 16
 """The minimum number of messages cached per session, so that readers that poll for new messages hit the cache."""
 
 LEASE_US: Final = 250_000
 LEASE_WAIT_S: Final = 2 * LEASE_US / 1_000_000
-"""A new writer's wait for its predecessor's cache lease to expire. It is doubled because log time may run slow."""
+"""How long a new writer waits for its predecessor's cache lease to expire: twice the lease, as log time may run slow."""
 
 TAIL_OVERHEAD_BYTES: Final = 1024
 RUN_OVERHEAD_BYTES: Final = 96
-"""The estimated memory overhead per cached session (including its name), and per cached run beyond its encoding."""
+"""The estimated memory overhead of each cached session (including its name) and of each cached run."""
 
 _pack = msgpack.Packer(use_bin_type=True, autoreset=True).pack
 
@@ -95,7 +95,7 @@ class Tails:
         bounds = tail.bounds
         head = bounds[-1]
         if after is None:
-            if tail.depth < limit <= TAIL_MESSAGES_MAX:  # The session may still be shorter than the reader's limit.
+            if tail.depth < limit <= TAIL_MESSAGES_MAX:  # Cache more from now on: the session may grow to the reader's limit.
                 tail.depth = limit
             after = head - limit if head > limit else 0
         if after < bounds[0]:

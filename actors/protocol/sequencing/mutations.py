@@ -70,7 +70,7 @@ class MutationOutcome(IntEnum):
 
 
 class MutationResult(NamedTuple):
-    """The response to a mutation, with the session's resulting state. `seq` is that of its message, or 0 if it has none."""
+    """The response to a mutation, with the session's resulting state. `seq` is the mutation's message, or 0 if it has none."""
 
     outcome: int
     seq: int = 0
@@ -85,7 +85,7 @@ class MutationResult(NamedTuple):
 
 
 def number_of(epoch: int, count: int) -> int:
-    """Return the sender number (n) of a producer's mutation, given its `epoch` and the `count` of earlier ones in it."""
+    """Return the sender number (n) of a producer's mutation. `count` is the number of earlier mutations in the `epoch`."""
     return epoch * EPOCH_NUMBERS + count + 1
 
 

@@ -63,7 +63,7 @@ def unavailable(session: str, sender_id: str, n: int, count: int) -> RunRefusal:
 
 
 def gap_or_closed_refusal(session: str, sender_id: str, n: int, count: int, expected: int) -> RunRefusal:
-    """Refuse a run that would leave a gap or, if it has the expected number, because the session is closed."""
+    """Refuse a run because it would leave a gap. If its number is the expected one, the reason is a closed session instead."""
     if n != expected:
         return RunRefusal(
             session, sender_id, n, count, Code.OUT_OF_ORDER, f"number {n} came where {expected} is next", expected

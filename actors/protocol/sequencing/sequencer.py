@@ -80,12 +80,12 @@ from trilogue.actors.protocol.timing.log_clock import Times, ago
 
 RECORD_OVERHEAD_BYTES = 640
 MESSAGE_OVERHEAD_BYTES = 16
-"""Upper bounds on the frame space that a record and each of its messages need for names, numbers and timestamps."""
+"""Upper bounds on the bytes that names, numbers and timestamps take in a frame: per record, and per message."""
 
 RUN_ITEMS = 5
 """The length of a submitted run without keys. A run with keys has more items, and an abandoned number has fewer."""
 
-_MUTATION = object()  # the placeholder `Source` of a mutation's records, which get no acks
+_MUTATION = object()  # the placeholder `Source` for the records of a mutation; these records get no acks
 _new = tuple.__new__
 
 
@@ -120,11 +120,11 @@ class Sequencer:
         self.waiting_bytes = 0
         self._in_frames: deque[tuple[int, list[tuple[Any, ...]], list[Source]]] = deque()
         self._last_cut = self._committed = committed
-        self._cut_records = self._committed_records = 0  # counts of the records put into frames, and of those committed
+        self._cut_records = self._committed_records = 0  # how many records were put into frames, and how many are committed
         self._last_stored_at_us = last_stored_at_us  # never decreases within a log
         self._jumps = jumps
         self._retries: dict[tuple[Source, str, str, int], tuple[int, Retry]] = {}
-        self._decided: list[tuple[int, MutationDecidedEffect]] = []  # (committed record count at which to send it, response)
+        self._decided: list[tuple[int, MutationDecidedEffect]] = []  # (send once this many records are committed, response)
 
     @property
     def waiting(self) -> int:
@@ -323,7 +323,7 @@ class Sequencer:
             state.last_seq, state.last_n[sender_id], state.properties = answer.head, mutation.n, answer.properties
             self._waiting += records
             self._waiting_from += [_MUTATION] * len(records)
-            self._waiting_sizes += [0] * (len(records) - 1) + [size]  # Zero sizes keep the records in one frame.
+            self._waiting_sizes += [0] * (len(records) - 1) + [size]  # A size of 0 prevents a split across frames.
             self.waiting_bytes += size
             state.last_record = self._cut_records + len(self._waiting)
         states.hot.move_to_end(session)
@@ -556,7 +556,8 @@ class Sequencer:
     # ------------------------------------------------------------------ retries
 
     def _answer_retries(self, records: Sequence[tuple[Any, ...]], sources: Sequence[Source]) -> None:
-        """Drop pending retries that these records' acks already answer: those from the same connection with the same bodies."""
+        """Drop the pending retries that the acks for these records will answer. A retry qualifies if it came from the same
+        connection and has the same bodies."""
         retries = self._retries
         for record, source in zip(records, sources, strict=True):
             if record[0] not in (RUN, KEYED):
@@ -585,7 +586,7 @@ class Sequencer:
         return []
 
     def _put_retry(self, retry: Retry, due: int) -> None:
-        """Schedule the retry for when `due` records are committed."""
+        """Schedule the retry to be resolved once `due` records are committed."""
         key = (retry.source, retry.session, retry.sender_id, retry.first_n)
         due_before, before = self._retries.get(key, (0, retry))
         self._retries[key] = max(due, due_before), max(before, retry, key=lambda one: len(one.bodies))

@@ -17,8 +17,8 @@ Source = Hashable
 
 
 class SubmittedEvent(NamedTuple):
-    """Runs were submitted, each [session, sender_id, first_n, [sent_at_us …], [body …]] with a sixth item [key or None …] if
-    any of its messages has a key. `check_runs` has validated their shape."""
+    """A client has submitted runs. Each is [session, sender_id, first_n, [sent_at_us …], [body …]], plus a sixth item [key or
+    None …] if any of its messages has a key. `check_runs` has validated their shape."""
 
     source: Source
     runs: list[list[Any]]
@@ -74,7 +74,8 @@ class SessionStateQuery(NamedTuple):
 
 
 class LookupResultEvent(NamedTuple):
-    """A store's results for the first queries of a `LookupEffect`, one per session. `told` is None if no store responded."""
+    """A store's results for a `LookupEffect`, one per session. They may cover only its leading queries. `told` is None if no
+    store responded."""
 
     asked: list[SessionStateQuery]
     told: list[StoredSessionState] | None
@@ -82,7 +83,7 @@ class LookupResultEvent(NamedTuple):
 
 
 class RunRefusal(NamedTuple):
-    """The refusal of a run, of which nothing was stored."""
+    """The refusal of a run. None of its messages was stored."""
 
     session: str
     sender_id: str
@@ -111,7 +112,7 @@ class RefusedEffect(NamedTuple):
 
 
 class RecallEffect(NamedTuple):
-    """Read the logged records for a retry's numbers; the response is `RecalledEvent`. All earlier numbers are committed."""
+    """Read the log records that have a retry's numbers. The response is `RecalledEvent`. All earlier numbers are committed."""
 
     retry: Retry
 

@@ -33,7 +33,7 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
 )
 
 PINNED_AT_ONCE = 64
-"""The number of pinned (not evictable) states after which an eviction pass stops."""
+"""An eviction pass stops after it has met this many session states that cannot be evicted."""
 
 
 class SessionState:
@@ -48,8 +48,8 @@ class SessionState:
         self.properties = NO_PROPERTIES
         self.keys: dict[str, KnownKey] | None = None  # allocated on first use, because most sessions have no keys
         self.keys_whole = keys_whole
-        self.last_record = 0  # the ordinal of the session's newest record among all records that this process has logged
-        self.held = 0  # the number of requests that keep this state cached while their other sessions load
+        self.last_record = 0  # the position of the session's newest record, counting all records that this process has logged
+        self.held = 0  # the number of requests that prevent eviction of this state while they wait for other sessions
 
 
 class InMemory(NamedTuple):
@@ -120,7 +120,7 @@ class SessionStates:
         self.parked_bytes += size_bytes
 
     def want(self, waiter: Any, sessions: list[str]) -> list[HeadsLoadedEffect]:
-        """Request each session's last readable seq for `waiter`. Uncached sessions defer the result until `loaded`."""
+        """Request each session's last readable seq for `waiter`. If any is uncached, `loaded` returns the result later."""
         missing = [session for session in dict.fromkeys(sessions) if session not in self.hot]
         one = _Waiter(waiter, sessions)
         if not missing:
@@ -164,7 +164,7 @@ class SessionStates:
     def told(
         self, asked: list[SessionStateQuery], told: list[StoredSessionState]
     ) -> tuple[list[tuple[Source, Any]], list[_Waiter]]:
-        """Apply a store's lookup results. Return the submissions that waited for them, in order, and the ready waiters."""
+        """Apply a store's lookup results. Return the waiting submissions in order, and the waiters that can now proceed."""
         parked: list[tuple[Source, Any]] = []
         ready: list[_Waiter] = []
         for (session, senders, keys), answer in zip(asked, told, strict=True):
@@ -256,8 +256,8 @@ class SessionStates:
             self.full_of_keys.add(session)
 
     def drop_keys(self, committed_records: int, committed_upto: int, over_us: int) -> None:
-        """Evict the oldest half of the keys of each session over the limit, except keys of uncommitted records. Skip sessions
-        that are being looked up, because the result will be merged with their cached keys."""
+        """For each session with too many cached keys, evict the oldest half, except keys of uncommitted records. Skip sessions
+        that are being looked up, because the lookup result will be merged with their cached keys."""
         most = self._limits.session_keys_hot_max
         for session in sorted(self.full_of_keys):
             state = self.hot.get(session)
@@ -289,7 +289,7 @@ class SessionStates:
             self.crowded.add(session)
 
     def drop_senders(self, busy: set[tuple[str, str]], committed_upto: int) -> None:
-        """Evict the oldest half of the senders of each session over the limit, except `busy` ones with uncommitted records."""
+        """For each session with too many cached senders, evict the oldest half. Keep `busy` senders (uncommitted records)."""
         most = self._limits.session_senders_hot_max
         for session in sorted(self.crowded):
             state = self.hot.get(session)
@@ -325,7 +325,7 @@ class SessionStates:
         )
 
     def evict(self, committed_records: int, committed_upto: int) -> None:
-        """Evict states until all counts are 1/16 below their limits, so that `covers_upto` rarely changes."""
+        """Evict session states until all counts are 1/16 below their limits. This margin makes `covers_upto` change rarely."""
         limits, hot = self._limits, self.hot
         sessions = limits.sessions_hot_max - limits.sessions_hot_max // 16
         senders = limits.senders_hot_max - limits.senders_hot_max // 16

@@ -1,1 +1,1 @@
-"""Decides which frames a store accepts, and tracks which it holds."""
+"""Decides which frames a store accepts, and tracks which frames it holds."""

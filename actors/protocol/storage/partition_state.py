@@ -1,4 +1,4 @@
-"""Tracks which frames one store holds of one partition, and which frame it may accept next.
+"""For one store and one partition, tracks which frames the store holds and which frame it may accept next.
 
 The running store and the journal scan share this code, so a replay reproduces the running store's state. Rules:
 
@@ -16,7 +16,7 @@ The running store and the journal scan share this code, so a replay reproduces t
 6. A hole is backfilled from above. The missing frame is identified by its index and CRC (`lacks`), so any peer may send it.
    Older frames become part of the chain as soon as they connect to its base (`absorb`).
 7. A corrupted frame of the chain (`bad`) keeps its position, and is backfilled like a missing frame.
-8. After damage (`doubt`), the store is uncertain of what it held until a writer joins it again. That writer knows the new
+8. After damage (`doubt`), the store is uncertain of what it held until the next JOIN. The joining writer knows the new
    incarnation, and sends everything that a replica needs before the record names it. Whether a response comes from a *replica*
    is therefore decided by the identity in the record, never by `certain` alone.
 """
@@ -167,7 +167,7 @@ class FrameChain:
 
 
 class PartitionState:
-    """The frames that one store holds of one partition, and the writer that it obeys."""
+    """One store's state for one partition: the frames that it holds, and the writer that it obeys."""
 
     __slots__ = (
         "bad", "certain", "chain", "committed_upto", "fence", "joins", "last_crc", "last_epoch", "last_index", "older",
@@ -176,7 +176,7 @@ class PartitionState:
 
     def __init__(self, *, certain: bool) -> None:
         self.fence = UNFENCED
-        self.joins = 0  # the number of the latest join under the current fence
+        self.joins = 0  # the number of the latest JOIN request under the current fence
         self.chain = FrameChain(1, 0)
         self.last_index = 0  # the chain's last frame, or `base - 1` if the chain is empty
         self.last_crc = 0  # the `prev_crc` that the next frame must carry
@@ -258,7 +258,7 @@ class PartitionState:
         self.fence = fence
 
     def doubt(self) -> None:
-        """Record that the store has lost data and is uncertain of what it held (rule 8)."""
+        """Record that the store has lost data and no longer knows which frames it held (rule 8)."""
         self.certain = False
 
     # ------------------------------------------------------------------ the chain
@@ -312,11 +312,12 @@ class PartitionState:
             self.committed_upto = committed_upto
 
     def run_problem(self, first: int, prev_crc: int, epochs: array[int], crcs: array[int]) -> str:
-        """Return why these consecutive frames cannot be accepted next, or "". None of them may declare itself committed."""
+        """Return why these consecutive frames cannot be accepted next, or "" if they can. Each frame's `committed_upto` must be
+        below its own index."""
         return self.problem(_FIRST._replace(index=first, prev_crc=prev_crc, epoch=epochs[0], header_crc=crcs[0]))
 
     def take_run(self, first: int, prev_crc: int, committed_upto: int, epochs: array[int], crcs: array[int]) -> None:
-        """Add several consecutive frames at once. `committed_upto` is the highest such value in their headers."""
+        """Add several consecutive frames at once. `committed_upto` is the highest `committed_upto` in their headers."""
         problem = self.run_problem(first, prev_crc, epochs, crcs)
         require(not problem, problem)
         chain = self.chain
@@ -340,7 +341,8 @@ class PartitionState:
     # ------------------------------------------------------------------ joins and older frames
 
     def join(self, number: int, first: int, prev_crc: int, intervals: Iterable[Interval]) -> list[Interval] | None:
-        """Restart the chain at `first` for a join (rule 5). Return the frame intervals kept, or None if nothing was cut."""
+        """Restart the chain at `first` for a JOIN (rule 5). Return the frame intervals kept, or None if no frame was
+        removed."""
         require(number > self.joins, "join {} of epoch {} comes after join {}", number, self.fence.epoch, self.joins)
         self.joins = number
         self.certain = True
@@ -402,8 +404,8 @@ class PartitionState:
         return True
 
     def fill_run(self, first: int, prev_crc: int, committed_upto: int, epochs: array[int], crcs: array[int]) -> None:
-        """Accept several consecutive backfilled frames. They must lie above all `older` frames and end just before a non-empty
-        chain. `committed_upto` is the highest such value in their headers."""
+        """Accept several consecutive backfilled frames. They must lie above all `older` frames and end just before the chain,
+        which must not be empty. `committed_upto` is the highest `committed_upto` in their headers."""
         piece = FrameChain(first, prev_crc, TwoEndedArray(crcs), TwoEndedArray(epochs))
         is_above = not self.older or self.older[-1].last < first
         require(is_above and (piece.last, piece.last_crc) == self.lacks, "frames from {} on do not lead to the base", first)

@@ -7,7 +7,7 @@
 2. If a writer resends a frame that the store already has, the store confirms it.
 3. All earlier journal writes must be on disk before a confirmation, or a response to FENCE, JOIN or FILL (`after_sync`).
 4. A frame's `committed_upto` applies only to the chain that ends in that frame.
-5. A store that has lost data is uncertain of what it held until it is joined again. "Uncertain" does not mean "does not have"
+5. A store that has lost data is uncertain of what it held until the next JOIN. "Uncertain" does not mean "does not have"
    (BookKeeper BP-46, #2908; ``partition_state``, rule 8).
 """
 
@@ -91,8 +91,8 @@ class WriteFence(NamedTuple):
 
 
 class WriteJoin(NamedTuple):
-    """Append the join to the journal. Below `first`, only the frames in `kept` remain, or all frames if `kept` is None. The
-    store's contiguous log then starts at frame `base`."""
+    """Append a record of a JOIN request to the journal. Below `first`, only the frames in `kept` remain, or all frames if
+    `kept` is None. The store's contiguous log then starts at frame `base`."""
 
     partition: int
     fence: Fence
@@ -221,7 +221,7 @@ class StoreState:
         state.obey(fence)
         asked = event.number, event.first, event.prev_crc, event.intervals
         kept = state.join(*asked)
-        if kept is None:  # Record where the log ends, because that must be known even if earlier records are corrupted.
+        if kept is None:  # Write down where the log ends, because recovery needs that even if earlier records are corrupted.
             asked = event.number, state.last_index + 1, state.last_crc, [(1, state.last_index)]
         write = WriteJoin(event.partition, fence, *asked, kept, state.base)
         return [write, self._answer(event, list(state.answer()))]
@@ -237,7 +237,8 @@ class StoreState:
         return [*effects, self._answer(event, self.lacks(event.partition))]
 
     def lacks(self, partition: int) -> list[int]:
-        """Return the response to LACKS and FILL: [first contiguous frame, next missing frame's index and CRC (0 if none)]."""
+        """Return the response to LACKS and FILL: [base, index, crc]. The contiguous log starts at frame `base`. `index` and
+        `crc` identify the next frame to backfill, and are 0 if there is none."""
         state = self.partition(partition)
         return [state.base, *(state.lacks or (0, 0))]
 
@@ -266,7 +267,7 @@ class StoreState:
         self.partition(header.partition).take(header)
 
     def replay_fence(self, partition: int, fence: Fence) -> None:
-        """Replay a fence, including the copies at the start of each journal file."""
+        """Replay a fence record. This also handles the fences that are repeated at the start of each journal file."""
         self.partition(partition).obey(fence)
 
     def replay_join(
@@ -283,7 +284,7 @@ class StoreState:
         require(taken, "frame {} was backfilled but was not missing", header.index)
 
     def replay_incarnation(self) -> None:
-        """Replay a data loss: from this point on, the store is uncertain of what it held of any partition."""
+        """Replay a data loss: from this point on, the store no longer knows which frames it held, in any partition."""
         self._is_uncertain = True
         for state in self.partitions.values():
             state.doubt()

@@ -20,7 +20,7 @@ from trilogue.actors.protocol.limits.retry_delays import RECONNECT_JITTER, RECON
 
 
 def retry_after_s(tries: int, jitter: float = 0.0) -> float:
-    """Return the delay in seconds after a message's submission number `tries` (0 is the first).
+    """Return the delay in seconds before a message is resubmitted. `tries` counts its earlier resubmissions.
 
     `jitter` in [0, 1) lengthens the delay by up to 20 %, so that clients that were refused together do not retry together.
     """
@@ -36,7 +36,8 @@ def reconnect_after_s(attempt: int, jitter: float) -> float:
 
 
 def register_after_s(fruitless: int, jitter: float, limits: Limits) -> float:
-    """Return the delay in seconds after failed register round number `fruitless` (from 0). `jitter` cuts it by up to 80 %."""
+    """Return the delay in seconds after a failed register round. `fruitless` counts the earlier failed rounds. `jitter`
+    shortens the delay by up to 80 %."""
     longest_ms = min(limits.register_backoff_longest_ms, limits.register_backoff_ms << min(fruitless + 1, 16))
     return longest_ms / 1000 * (1.0 - REGISTER_JITTER * jitter)
 

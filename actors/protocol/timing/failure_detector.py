@@ -19,7 +19,8 @@ DELAYS_WAITED: Final = 3
 
 
 class AwakeTime:
-    """Measures this process's running time. It is updated every `look_ms`; a longer gap counts as at most twice that."""
+    """Measures how long this process has been running, without stalls. It expects an update every `look_ms`, and counts at most
+    2 * `look_ms` between two updates."""
 
     __slots__ = ("_gap_ms_max", "_now_ms", "_rest_ms", "ms")
 
@@ -54,7 +55,7 @@ class FailureDetector:
         self._silent_ms, self._sign_every_ms = silent_ms, sign_every_ms
         self._longest_ms, self._remembered_ms = limits.silence_longest_ms, limits.silence_remembered_ms
         self._heard_ms = self._period_ms = now_ms
-        self._delay_ms = self._delay_ms_before = 0.0  # the longest delays in the current and the previous period
+        self._delay_ms = self._delay_ms_before = 0.0  # the longest heartbeat delays in the current and the previous period
 
     def heard(self, now_ms: float) -> None:
         """Record a heartbeat from the peer."""

@@ -41,15 +41,15 @@ def ago(jumps: Times, now_us: int, age_us: int) -> int:
 
 
 def expiry_cutoff_us(jumps: Times, last_us: int, wall_us: int, age_us: int) -> int:
-    """Return the log time before which a store may delete data of age `age_us`. `last_us` is its last record's time.
+    """Return the log time before which a store's data is older than `age_us`. `last_us` is the time of the last record.
 
-    If `last_us` is ahead of the wall clock and no writer has logged a clock jump yet, the wall clock is used instead.
+    If `last_us` is ahead of the wall clock and no writer has logged a clock jump yet, ages are measured from the wall clock.
     """
     return ago(jumps, last_us if jumps else min(last_us, wall_us), age_us)
 
 
 class ClockReading(NamedTuple):
-    """A store's steady clock, with the start and end of the last jump that it accepted (both 0 if there was none)."""
+    """A reading of a store's `SteadyClock`, with the start and end of the last accepted jump (both 0 if there was none)."""
 
     clock_us: int
     jumped_from_us: int = 0
@@ -79,7 +79,7 @@ class SteadyClock:
         return self._pending_jump[0] - self._offset_us if self._pending_jump is not None else 0
 
     def read(self, wall_us: int, boot_us: int) -> ClockReading:
-        """Return the current reading. Call this often: a jump is accepted only if every reading since its start shows it."""
+        """Return the current reading. Call this often: a clock jump is accepted only if all readings since the jump show it."""
         offset_us = wall_us - boot_us
         if abs(offset_us - self._offset_us) <= self._tolerance_us:
             self._pending_jump = None

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from bug_table import TABLE, known_seeds
 from real_shells.bugs import A_STORE_IS_DROPPED, REAL_BUGS, first_real_anomaly
-from real_shells.gateways import GATEWAY_BUGS, GatewaySystemRun, first_anomaly_with
+from real_shells.gateways import GATEWAY_BUGS, GatewaySystemRun, LostResponsesRun, first_anomaly_with
 from real_shells.handlers import HandlerSystemRun
 from real_shells.recent import CACHE_BUGS, RecentReadsRun, first_anomaly_with_cache_bug
 from real_shells.seeded_run import FAULTS, play
@@ -50,6 +50,12 @@ def test_real_gateways_match_their_model_under_faults(pool: ProcessPoolExecutor)
     outcomes = [*pool.map(partial(play, kind=GatewaySystemRun), range(HANDLERS_SEEDS), chunksize=CHUNK_SEEDS)]
     assert {one.seed: one.anomalies for one in outcomes if one.anomalies} == {}
     assert sum(one.covered["requests"] for one in outcomes) >= 100 * HANDLERS_SEEDS
+
+
+@pytest.mark.guarantee("G5")
+def test_real_gateways_match_their_model_when_responses_are_lost(pool: ProcessPoolExecutor) -> None:
+    outcomes = [*pool.map(partial(play, kind=LostResponsesRun), range(2))]
+    assert [one.anomalies for one in outcomes] == [[], []]
 
 
 def test_each_bug_planted_in_mutations_is_detected(pool: ProcessPoolExecutor) -> None:

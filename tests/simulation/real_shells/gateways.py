@@ -118,6 +118,18 @@ class GatewaySystemRun(SystemRun):
                 self._expect(name, (await ask(200, "GET", path)).body, str([*values.values()]).replace(" ", "").encode())
 
 
+class LostResponsesRun(GatewaySystemRun):
+    """The only faults are frequent resets of the gateways' connections. The usual faults rarely lose a response."""
+
+    def inject_faults(self) -> None:
+        for k in range(10, 160):
+            for name in self.system.sessions:
+                self.world.after(k * FAULTS_END_S / 160, self.system.network.reset, "user", name)
+        self.world.run(FAULTS_END_S)
+
+
+LOST_RESPONSE_BUG = "a lost response causes a duplicate"
+
 GATEWAY_BUGS = {
     "the index's file has no properties": (DiskIndex, "properties", lambda *_: NO_PROPERTIES),
     "the index's file has no edits": (DiskIndex, "edits_below", lambda *_: []),
@@ -131,12 +143,13 @@ GATEWAY_BUGS = {
         "producer_id_of",
         lambda name, producer, _: ids.producer_id_of(name, producer, 0),
     ),
-    "a lost response causes a duplicate": (session_mutations, "resolve_duplicate", lambda _, duplicate, __: duplicate),
+    LOST_RESPONSE_BUG: (session_mutations, "resolve_duplicate", lambda _, duplicate, __: duplicate),
     "readers are not notified of revisions": (Readers, "changed", lambda *_: None),
 }
 
 
 def first_anomaly_with(bug: str) -> str:
     """Plant the bug and try seeded runs. Return the first anomaly, or an empty string if there is none."""
-    outcomes = (play(seed, patches=[GATEWAY_BUGS[bug]], kind=GatewaySystemRun) for seed in range(60))
+    kind = LostResponsesRun if bug == LOST_RESPONSE_BUG else GatewaySystemRun
+    outcomes = (play(seed, patches=[GATEWAY_BUGS[bug]], kind=kind) for seed in range(60))
     return first_detection(anomaly for outcome in outcomes for anomaly in outcome.anomalies)

@@ -1,7 +1,7 @@
 """The benchmarks: load generation, the hardware baseline (the "floor"), verification, tables and plots.
 
 They use only public interfaces: `trilogue.client`, `trilogue.cluster` and the output of `trilogue status`. Every rate is shown
-together with the verification result of the same run.
+together with the verification result of the same benchmark run.
 
 A command (``cli``) calls the function of the same name in ``scenarios``. That function starts a system (``harness``), runs a
 load in a subprocess (``load``, ``scenarios.loads``) between two baseline measurements, checks what is read back, and returns

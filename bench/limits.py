@@ -26,14 +26,14 @@ POLL_S: Final = 0.05
 
 # benchmark subprocesses
 PROGRESS_INTERVAL_S: Final = 0.25
-STUCK_S: Final = 60.0  # longest time without progress
+STUCK_S: Final = 60.0  # a benchmark fails after this long without progress
 EXIT_TIMEOUT_S: Final = 20.0
 
 # submitting messages
-BODY_BYTES: Final = 256  # the body size where no option sets it
+BODY_BYTES: Final = 256  # the default size of a message body
 WARM_UP_MESSAGES: Final = 20_000
 BURST_MESSAGES: Final = 256  # messages submitted per event loop iteration
-FUTURES_MAX: Final = 600_000  # most ack futures kept; above `throughput`'s default count, so it never pauses to collect acks
+FUTURES_MAX: Final = 600_000  # limit on uncollected ack futures; exceeds `throughput`'s default count, so it need not pause
 TICK_S: Final = 0.001
 TIMED_MESSAGES: Final = 20_000  # approximate number of latency samples, whatever the size of the load
 NOISE_BYTES_MAX: Final = 32 * MIB
@@ -42,25 +42,25 @@ NOISE_BYTES_MAX: Final = 32 * MIB
 PAGE_MESSAGES: Final = 2_000
 HEADS_SESSIONS: Final = DEFAULT_LIMITS.heads_sessions_max
 READ_AT_ONCE_SESSIONS: Final = 16
-ROWS_READY_MAX: Final = 50_000  # expected rows precomputed per session
+ROWS_READY_MAX: Final = 50_000  # the checker precomputes the expected rows of sessions up to this length
 READERS_PROGRESS_INTERVAL_S: Final = 0.02
 READERS_AHEAD_MESSAGES: Final = 2_048  # the sender's maximum lead over the slowest reader
 READERS_STALL_TIMEOUT_S: Final = 20.0
-LAGS_MAX: Final = 50_000  # lag samples per reader process
-ALONE_S: Final = 5.0  # time that `catchup` sends before the reader starts
-CATCH_UP_S_MAX: Final = 120  # longest time that sending continues while the reader catches up
-CATCH_UP_MESSAGES_MAX: Final = 5_000_000  # most messages written while the reader catches up
+LAGS_MAX: Final = 50_000  # maximum number of lag samples per reader process
+ALONE_S: Final = 5.0  # `catchup` sends for this long before it starts the reader
+CATCH_UP_S_MAX: Final = 120  # while the reader catches up, sending stops after this long
+CATCH_UP_MESSAGES_MAX: Final = 5_000_000  # while the reader catches up, sending stops after this many messages
 INDEXING_TIMEOUT_S: Final = 120.0
 TABLES: Final = 5
 
 # failover
 PAUSE_S: Final = 3.0
-STEADY_S: Final = (0.5, 1.0)  # range of the delay from recovery to the next fault; random, to avoid syncing with timers
+STEADY_S: Final = (0.5, 1.0)  # bounds of the wait between recovery and the next fault; random, to avoid syncing with timers
 OFFERED_PER_S: Final = 4_000
 IN_FLIGHT_MAX: Final = 16_384  # four seconds of load: longer than an expected stall, and a quarter of the outbox
 
 # idle sessions
-ROUND_SESSIONS: Final = 10_000  # sessions per round-robin group
+ROUND_SESSIONS: Final = 10_000  # sessions are filled in groups of this size, round-robin within a group
 COLD_SESSIONS: Final = 1_000
 READ_BACK_SESSIONS: Final = 20_000
 QUIET_S: Final = 3.0
@@ -71,8 +71,8 @@ IDLE_TIMEOUT_S: Final = 600.0
 SLOW_MESSAGES: Final = 1_000  # each takes 0.5 s to handle, so together they outlast the latency measurement
 PROBES_PER_ROUND: Final = 50
 PROBES_BEFORE_A_KILL: Final = 200
-ALONE_SHARE: Final = 0.25  # extra timed messages sent to an idle system, as a fraction of all timed messages
-ALONE_GAP_S: Final = 0.01  # idle time before each extra timed message
+ALONE_SHARE: Final = 0.25  # for each timed message, this many more are timed on an idle system
+ALONE_GAP_S: Final = 0.01  # pause before each message that is timed on an idle system
 
 # the gateway
 CROWD_MESSAGES: Final = 100  # messages in the gateway's fan-out test
@@ -89,7 +89,7 @@ FLOOR_RESPONSE_TIMEOUT_S: Final = 30
 CONNECTIONS: Final = 4
 SINGLE_MESSAGES: Final = 2_000
 WAIT_TIMEOUT_MS: Final = 10_000
-CRASH_RESPONSES_MAX: Final = 12  # most responses before the sender is killed
+CRASH_RESPONSES_MAX: Final = 12  # the sender is killed after at most this many responses
 CRASH_DELAY_S_MAX: Final = 0.002
 SERVER_TIMEOUT_S: Final = 20.0
 REPLICAS_TIMEOUT_S: Final = 30.0
@@ -97,6 +97,6 @@ REPLICAS_TIMEOUT_S: Final = 30.0
 # callers that wait for each response (`chat`, `peers`)
 CALLER_PROCESSES_MAX: Final = 64
 WORKLOAD_S_MAX: Final = 600
-START_NOTICE_NS: Final = 5_000_000  # how far ahead the client processes are told their common start time
+START_NOTICE_NS: Final = 5_000_000  # client processes are told their common start time this long in advance
 OPEN_LOOP_REQUESTS_MAX: Final = 16_384  # most requests in flight; further requests wait, which adds to their latency
-PEER_POLL_S: Final = 0.25  # polling interval while the servers of a compared system start
+PEER_POLL_S: Final = 0.25  # interval between readiness checks while a compared system is starting

@@ -1,10 +1,11 @@
-"""The floor: a baseline that no system on this machine can beat, against which all other measurements are compared.
+"""The hardware baseline, or "floor": no system on this machine can beat it, and all other measurements are compared with it.
 
-One process sends over blocking sockets to three receivers, which write and fdatasync files in one directory. Latency is
-measured with one 256-byte frame at a time, and rate with 64 KiB frames in lock-step, counted as 256-byte messages. The files
-are zero-filled beforehand, Nagle's algorithm is off, and a frame counts once all three receivers have responded.
+One process sends blocks of bytes over blocking sockets to three receivers, which write and fdatasync files in one directory.
+Latency is measured with one 256-byte block at a time. Rate is measured with one 64 KiB block at a time, counted as 256-byte
+messages. The files are zero-filled beforehand, Nagle's algorithm is off, and a block counts once all three receivers have
+responded. The code calls a block a `frame`.
 
-``python -m trilogue.bench.harness.baseline SOCKET FILE`` runs a receiver, which reads a frame, writes it, syncs it and responds
+``python -m trilogue.bench.harness.baseline SOCKET FILE`` runs a receiver, which reads a block, writes it, syncs it and responds
 with one byte. It does only what every store must do: there is no framing, checksum or event loop.
 """
 
@@ -29,12 +30,12 @@ MESSAGE_BYTES: Final = 256
 RATE_FRAME_BYTES: Final = 64 * 1024
 PHASES: Final = (MESSAGE_BYTES, RATE_FRAME_BYTES)
 WARM_UP_FRAMES: Final = 50
-END: Final = b"\xff"  # a frame that starts with this byte ends the phase
+END: Final = b"\xff"  # a block that starts with this byte ends the measurement of one block size
 RESPONSE: Final = b"\x01"
 
 
 class HardwareBaseline(NamedTuple):
-    """Baseline latencies in ns, from sending a frame to the third response, for small and for large frames."""
+    """Baseline latencies in ns, for small and for large blocks. Each lasts from the send until all three receivers respond."""
 
     small_frames_ns: list[int]
     large_frames_ns: list[int]
@@ -45,17 +46,17 @@ class HardwareBaseline(NamedTuple):
 
     @property
     def messages(self) -> int:
-        """The number of 256-byte messages that the large frames are equivalent to."""
+        """The total size of the large blocks, counted in 256-byte messages."""
         return len(self.large_frames_ns) * RATE_FRAME_BYTES // MESSAGE_BYTES
 
     @property
     def seconds(self) -> float:
-        """The total time taken by the large frames."""
+        """The total time taken to send and sync the large blocks."""
         return sum(self.large_frames_ns) / 1e9
 
 
 def measure_baseline(directory: Path, part_s: float = limits.FLOOR_PART_S) -> HardwareBaseline:
-    """Measure each frame size for `part_s` seconds in a temporary subdirectory of `directory`, which must be on a disk.
+    """Measure each block size for `part_s` seconds in a temporary subdirectory of `directory`, which must be on a disk.
 
     Raises `Unavailable` if the measurement fails.
     """
@@ -88,7 +89,7 @@ def _start_receiver(path: Path) -> tuple[subprocess.Popen[bytes], socket.socket]
         theirs, _ = listener.accept()
     for end in (ours, theirs):
         end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    # Python's socket timeout would poll before every read, whereas the kernel's has no overhead.
+    # Use the kernel's socket timeout, which has no overhead. Python's timeout would poll before every read.
     ours.settimeout(None)
     ours.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("@ll", limits.FLOOR_RESPONSE_TIMEOUT_S, 0))
     with theirs:
@@ -108,7 +109,7 @@ def _await_responses(sockets: Sequence[socket.socket]) -> None:
 
 
 def _lock_step(sockets: Sequence[socket.socket], frame_bytes: int, seconds: float) -> list[int]:
-    """Send frames one at a time for `seconds`, and return each frame's latency to the third response, in ns."""
+    """Send one block at a time for `seconds`. Return each block's latency in ns, until all three receivers have responded."""
     frame = b"\x00" + os.urandom(frame_bytes - 1)
     clock = time.perf_counter_ns
     spans: list[int] = []
@@ -154,7 +155,7 @@ def preallocate(path: str, size: int) -> int:
 
 
 def receive(connection: socket.socket, fd: int, file_bytes: int, frame_bytes: int) -> None:
-    """Write and sync frames one at a time, wrapping around at the end of the file, until a frame starts with `END`."""
+    """Receive, write and sync blocks one at a time, until a block starts with `END`. Writes wrap around at the file's end."""
     frame = memoryview(bytearray(frame_bytes))
     offset = 0
     read, store, sync, respond = connection.recv_into, os.pwrite, os.fdatasync, connection.send

@@ -32,7 +32,7 @@ def empty_actors(count: int) -> Iterator[list[int]]:
 
 
 def cpu_percents(progress: Progress, seconds: int, groups: Sequence[Sequence[int]]) -> list[float]:
-    """Measure each process group's CPU use over `seconds`, in percent of a core. Raises `Unavailable` if a process exits."""
+    """Return the CPU use of each group of PIDs over `seconds`, in % of a core. Raises `Unavailable` if a process exits."""
     began, before = time.monotonic(), [cpu_s_of(pids) for pids in groups]
     wait(progress, seconds, "measuring the idle system")
     passed_s, used = time.monotonic() - began, [cpu_s_of(pids) for pids in groups]
@@ -42,7 +42,7 @@ def cpu_percents(progress: Progress, seconds: int, groups: Sequence[Sequence[int
 
 
 def wait(progress: Progress, seconds: int, what: str) -> None:
-    """Sleep while showing the phase `what`."""
+    """Sleep for `seconds`, and show the label `what` on the progress bar."""
     for second in range(seconds):
         progress.phase(what, second, seconds)
         time.sleep(1.0)
@@ -55,7 +55,7 @@ def actor_pids(system: MeasuredSystem) -> dict[str, int]:
 
 
 def until_idle(system: MeasuredSystem, progress: Progress) -> float:
-    """Wait until the actors have been idle for `QUIET_S`, or for `IDLE_TIMEOUT_S`. Return the seconds that they stayed busy."""
+    """Wait until the actors have been idle for `QUIET_S`, but at most `IDLE_TIMEOUT_S`. Return the seconds they were busy."""
     pids = actor_pids(system).values()
     quiet_since = began = time.monotonic()
     used_s = cpu_s_of(pids)

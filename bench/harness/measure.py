@@ -28,7 +28,7 @@ Monitor = Callable[[BenchSubprocess, Progress], object]
 
 @dataclass(frozen=True, slots=True)
 class MeasuredRun(Generic[ReportType]):
-    """One measured run and its context. `failovers` counts replaced SessionActors, or is None if no Supervisor gave a count."""
+    """A load's report, with the baseline, machine and settings. `failovers` counts replaced SessionActors (None if unknown)."""
 
     report: ReportType
     floor: HardwareBaseline
@@ -38,7 +38,7 @@ class MeasuredRun(Generic[ReportType]):
 
     @property
     def floor_ns(self) -> Ints:
-        """The baseline latencies of small frames."""
+        """The latencies of the hardware baseline for 256-byte writes."""
         return np.array(self.floor.small_frames_ns)
 
     def result(self, command: str, **own: Any) -> BenchResult:
@@ -95,7 +95,7 @@ class Bench:
     def measure(
         self, system: MeasuredSystem, settings: Mapping[str, Any], work: Work[ReportType], *arguments: Any, **options: Any
     ) -> MeasuredRun[ReportType]:
-        """`run` the work on `system.target` between two baseline measurements. Raises `Unavailable` if it fails."""
+        """Run `work` on `system.target` between two baseline measurements. Raises `Unavailable` if the work fails."""
         floor = self.baseline(system.scratch)
         before = system.status().get("failovers")
         report: ReportType = self.run(work, system.target, *arguments, **options)
@@ -107,7 +107,7 @@ class Bench:
 
 
 def warm_up_count(messages: int) -> int:
-    """Return the number of warm-up messages: enough to warm connections and caches, but at most a tenth of the run."""
+    """Return the number of warm-up messages: enough to warm connections and caches, but at most a tenth of `messages`."""
     return min(limits.WARM_UP_MESSAGES, max(1, messages // 10))
 
 

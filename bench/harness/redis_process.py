@@ -31,7 +31,7 @@ PR_SET_PDEATHSIG = 1
 SETTINGS = {
     "save": '""', "protected-mode": "yes", "daemonize": "no", "logfile": "server.log", "repl-diskless-sync-delay": "0",
 }  # fmt: skip
-"""The defaults: no periodic snapshots, and a replica's initial sync starts without waiting for other replicas."""
+"""Default settings: periodic snapshots are off, and a replica's initial sync starts without waiting for other replicas."""
 
 _libc = ctypes.CDLL(None)
 
@@ -52,7 +52,7 @@ class RedisServer:
     """One server. Call `start` or use `with`. `settings` are redis.conf directives, such as {"appendonly": "yes"}."""
 
     def __init__(self, binary: Path, directory: Path, settings: Mapping[str, str] | None = None) -> None:
-        """Choose a port without starting the server. `start` creates `directory` if needed, and it is never removed."""
+        """Choose a port without starting the server. `start` creates `directory` if needed. The directory is never removed."""
         self.binary = binary
         self.directory = directory
         self.settings = dict(settings or {})
@@ -90,7 +90,7 @@ class RedisServer:
         return self._process is not None and self._process.poll() is None
 
     def start(self) -> None:
-        """Start the server and wait until it has loaded its data. Raises `Unavailable` with the end of its log on failure."""
+        """Start the server and wait until it has loaded its data. On failure, raises `Unavailable`, quoting the server log."""
         self.directory.mkdir(parents=True, exist_ok=True)
         settings = {**SETTINGS, **self.settings, "bind": HOST, "port": str(self.port), "dir": str(self.directory)}
         configuration = self.directory / "server.conf"
@@ -132,7 +132,7 @@ class RedisServer:
         self._end(signal.SIGKILL)
 
     def stop(self) -> None:
-        """Shut the server down gracefully with SIGTERM, and send SIGKILL after a timeout."""
+        """Shut the server down gracefully with SIGTERM. Send SIGKILL if it does not exit in time."""
         self._end(signal.SIGTERM)
 
     def restart(self, settings: Mapping[str, str] | None = None) -> None:
@@ -162,7 +162,7 @@ class RedisServer:
 
 @contextmanager
 def replicated_servers(binary: Path, directory: Path, settings: dict[str, str], replicas: int) -> Iterator[list[RedisServer]]:
-    """Yield a primary followed by its replicas, which may not have connected to it yet."""
+    """Yield a list of servers: the primary first, then its replicas. The replicas may not have connected yet."""
     with RedisServer(binary, directory / "primary", settings) as primary, ExitStack() as stack:
         following = settings | {"replicaof": f"{HOST} {primary.port}"}
         others = (RedisServer(binary, directory / f"replica-{k}", following) for k in range(replicas))

@@ -1,7 +1,7 @@
 """Starts the system to measure, or connects to a running one. Rules:
 
-1. Only directories that a benchmark created are removed. If that benchmark was killed, the next one removes them.
-2. A system that the benchmark started is stopped, along with its Ray, when the `with` block exits.
+1. Only directories that a benchmark created are removed. If that benchmark was killed, the next benchmark removes them.
+2. A system that the benchmark started is stopped, along with its Ray cluster, when the `with` block exits.
 3. Signals are sent only to processes of the Ray cluster that was started for the system.
 """
 
@@ -56,7 +56,7 @@ SCRATCH_MARK: Final = "made-by-trilogue-bench"  # marker file that allows a dire
 
 @dataclass(frozen=True, slots=True)
 class SystemOptions:
-    """The system to measure: the one at `address`, or a new one under `data`. `stores` are the URLs of its Redis copies."""
+    """The system to measure: the running one at `address`, or a new one under `data`. `stores` are Redis store URLs."""
 
     address: str | None = None
     data: Path | None = None
@@ -67,10 +67,10 @@ class SystemOptions:
 
 @dataclass(frozen=True, slots=True)
 class MeasuredSystem:
-    """A running system. `scratch` is on the stores' file system, if that is known. `status` fetches the current status.
+    """A running system. `scratch` is a directory on the stores' file system, if known. `status` fetches the current status.
 
-    `prefix` starts every session name. It is empty for a new system, so that the seed determines sessions and partitions, and
-    unique for a shared system, to avoid other users' sessions.
+    `prefix` is prepended to every session name. It is empty for a new system, so that the seed determines sessions and
+    partitions. For a shared system it is unique, to avoid other users' sessions.
     """
 
     target: LoadTarget
@@ -137,7 +137,7 @@ def running_system(options: SystemOptions, progress: Progress) -> Iterator[Measu
 
 
 def _store_urls(on_redis: Sequence[str], data: Path) -> list[str] | None:
-    """Return URLs for three copies, with file stores for those not on Redis, plus one spare file store."""
+    """Return the URLs of three replicas and one spare: the stores `on_redis`, and file stores for the rest."""
     if not on_redis:
         return None
     urls = [*[""] * (limits.COPIES - len(on_redis)), *on_redis, ""]
@@ -225,7 +225,7 @@ def _remove_leftovers(base: Path) -> None:
 
 @contextlib.contextmanager
 def ray_nodes(options: SystemOptions, progress: Progress) -> Iterator[None]:
-    """Run the simulated Ray nodes that all systems in the block share, if `options.nodes` is more than 1.
+    """If `options.nodes` is more than 1, run simulated Ray nodes that all systems in the `with` block share.
 
     They are started only once, because a process keeps its first Ray cluster's token and cannot join a second cluster.
     """
@@ -240,13 +240,14 @@ def ray_nodes(options: SystemOptions, progress: Progress) -> Iterator[None]:
 
 @contextlib.contextmanager
 def simulated_nodes(count: int, directory: Path) -> Iterator[None]:
-    """Run a local Ray cluster of `count` nodes for the block, and connect this process to it. Raises `LaunchError`.
+    """Run a local Ray cluster of `count` nodes during the `with` block, and connect this process to it. Raises `LaunchError`.
 
     Its ports accept only local connections and require a token.
     """
     temp_dir = short_temp_dir()
     environment = head_environment(ensure_ray_token(directory))
-    # Ray records the newest cluster's address under RAY_TMPDIR. A private one hides it from other programs' `address="auto"`.
+    # Ray writes the newest cluster's address under RAY_TMPDIR. Use a private directory, so that other programs do not find this
+    # cluster through `address="auto"`.
     (temp_dir / "ray").mkdir()
     environment["RAY_TMPDIR"] = str(temp_dir)
     with contextlib.ExitStack() as ends:
@@ -281,7 +282,7 @@ class RestartableSystem:
         self._environment = kept | {"XDG_STATE_HOME": str(directory / "state"), "XDG_DATA_HOME": str(directory / "share")}
 
     def begin(self) -> subprocess.Popen[str]:
-        """Start `trilogue up` without waiting, and return the process to pass to `up`."""
+        """Start `trilogue up` without waiting. Return its process, which the caller passes to the method `up`."""
         return self._trilogue("up", "--partitions", str(self._partitions), "--copies", str(limits.COPIES))
 
     def up(self, starting: subprocess.Popen[str] | None = None) -> MeasuredSystem:
@@ -299,7 +300,7 @@ class RestartableSystem:
         raise Unavailable(f"the system in {self._data} did not become healthy within {limits.HEALTHY_TIMEOUT_S:.0f} s")
 
     def kill(self) -> None:
-        """Send SIGKILL to all actors, the raylet, the GCS and all other processes of the system's Ray."""
+        """Send SIGKILL to all actors, the raylet, the GCS and all other processes of the system's Ray cluster."""
         known = read_run_file(data_run_file(self._data))
         deadline = time.monotonic() + limits.KILL_TIMEOUT_S
         while known is not None and (found := members(known.ray)) and time.monotonic() < deadline:

@@ -47,12 +47,12 @@ class Measurement:
 
     @property
     def per_s(self) -> float:
-        """Operations per second, from the common start to the last response."""
+        """Operations per second, measured from the moment when all clients start until the last response."""
         return self.operations / self.seconds
 
     @property
     def latency_ms(self) -> Latency:
-        """The percentiles of all operations."""
+        """The latency percentiles over all operations."""
         return Latency.of(self.latencies_ns)
 
     @property
@@ -78,7 +78,7 @@ class Trial:
         self, stack: ExitStack, endpoint: Endpoint, pids: Mapping[str, Sequence[int]], progress: Progress,
         *, seed: int, processes: int = 1, prefix: str = "",
     ) -> None:  # fmt: skip
-        """`pids` are the PIDs of the measured system, by role. `prefix` starts every session name."""
+        """`pids` are the PIDs of the measured system, by role. `prefix` is prepended to every session name."""
         self._pids, self._progress, self._prefix = pids, progress, prefix
         self._measurements: dict[str, Measurement] = {}
         progress.phase("connecting")

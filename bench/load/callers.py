@@ -1,4 +1,4 @@
-"""The client processes of `chat` and `peers`: they run workloads on any log, time them, and verify them at the end."""
+"""The client processes of `chat` and `peers`: they run workloads on any log system, time them, and verify the results."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ RECENT_MESSAGES: Final = 20
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """A workload. Caller c owns the sessions c, c + callers, …, which are all new, and sends to them in turn."""
+    """A workload. Caller c sends in turn to the sessions c, c + callers, …, which are new and used by no other caller."""
 
     name: str
     title: str
     kind: Literal["send", "history", "pipelined", "open", "failover"]
     callers: int
     sessions: int
-    per_s: float = 0.0  # the scheduled rate of an open loop
+    per_s: float = 0.0  # requests per second that an open-loop workload schedules
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +59,7 @@ class CallerSample:
     ended_ns: int = 0
     cpu_s: float = 0.0
     latencies_ns: array[int] = field(default_factory=lambda: array("q"))
-    delays_ns: array[int] = field(default_factory=lambda: array("q"))  # how late an open loop began each send
+    delays_ns: array[int] = field(default_factory=lambda: array("q"))  # how long after its scheduled time each send began
     stall_ns: int = 0
 
 
@@ -79,7 +79,7 @@ class Share:
         self._end_ns = job.start_ns + int(job.seconds * 1e9)
 
     async def run(self) -> CallerSample:
-        """Wait for the common start, and run until every message is acked."""
+        """Wait for the start time that all client processes share, then run until every message is acked."""
         await asyncio.sleep(max(0.0, (self._job.start_ns - time.monotonic_ns()) / 1e9))
         before_s = time.process_time()
         if self._sessions_by_caller:
@@ -151,7 +151,7 @@ class Share:
         self.sample.delays_ns.extend(delays_ns)
 
     async def _fail_over(self) -> None:
-        """Measure the stall from the kill until every caller has an ack for a message that it sent after the kill."""
+        """Measure the failover stall: it starts at the kill, and ends when every caller has an ack for a message sent since."""
         killed = asyncio.Event()
 
         async def call(session: str) -> None:

@@ -88,7 +88,7 @@ class Acks:
         before = _before(seqs[by_sender], senders[by_sender])
         found("reordered", by_sender[seqs[by_sender] < before], "was acked below an earlier message")
         before = _before(ns[by_sender], senders[by_sender])
-        # A client that has forgotten an idle sender restarts its numbering at 1, under a new id.
+        # When a client has forgotten an idle sender, that sender gets a new id and its message numbers restart at 1.
         found("reordered", by_sender[(ns[by_sender] != before + 1) & (ns[by_sender] != 1)], "does not follow the number before")
         stored = np.lexsort((seqs, sessions))
         steps = seqs[stored] - _before(seqs[stored], sessions[stored])
@@ -124,10 +124,10 @@ def rows_of(messages: Sequence[Message]) -> MessageColumns:
 
 
 class Ledger:
-    """The expected contents of each session, in the order of the acked seqs, or in submission order without acks."""
+    """The expected contents of each session, ordered by acked seq. If there are no acks, submission order is used."""
 
     def __init__(self, workload: Workload, messages: int, acks: Acks | None = None) -> None:
-        """Cover the first `messages` messages. Without `acks`, they must all come from one client and one sender."""
+        """Expect the workload's first `messages` messages. Without `acks`, they must come from one client and one sender."""
         self._workload = workload
         sessions = np.resize(workload.order, messages)
         seqs = np.array(acks.seqs, np.int64) if acks is not None else np.arange(messages)
@@ -177,7 +177,7 @@ class ReadChecker:
         self._missing: set[int] = set()  # seqs that were skipped and have not arrived since
 
     def take(self, rows: MessageColumns) -> None:
-        """Check the next messages. A correct message takes only 0.2 µs, because readers receive millions per second."""
+        """Check the next messages. Readers receive millions per second, so checking a correct message takes only 0.2 µs."""
         if rows == self._expected.rows(self.at, self.at + len(rows.seqs)):
             self.at += len(rows.seqs)
             return

@@ -1,7 +1,8 @@
-"""One client's load on a system: submits messages, times their acks, reads them back and checks them.
+"""One client's load on a system: submits messages, times their acks, reads the messages back and checks them.
 
-These functions run in a subprocess (``subprocesses``) that does not import Ray and sees the system as any client does. During
-the timed span, garbage collection is off and the process only submits messages and times some acks. CPU time covers that span.
+These functions run in a subprocess (``subprocesses``) that does not import Ray and sees the system as any client does. During a
+measurement, garbage collection is off and the process only submits messages and times some acks. CPU time is counted over the
+same interval.
 """
 
 from __future__ import annotations
@@ -68,7 +69,7 @@ class Report:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SteadyReport(Report):
-    """The report of a load under faults. `numbers` identifies the timed messages; `epochs` has each message's ack epoch."""
+    """The report of a load under faults. `numbers` lists the timed messages; `epochs` has the epoch in each message's ack."""
 
     numbers: Ints
     epochs: Ints
@@ -108,7 +109,7 @@ class ClientLoad:
         self.verdict = Verdict()
         self._parent, self._target, self._workload = parent, target, workload
         self._burst_messages = burst_messages
-        self._futures: list[asyncio.Future[Ack]] = []  # for messages whose acks are not in `acks` yet
+        self._futures: list[asyncio.Future[Ack]] = []  # the futures of messages whose acks are not in `acks` yet
         self.first = self.began_ns = 0  # message number and time at which measurement started
         self._ended_ns = self._span_ns = 0
 
@@ -165,10 +166,10 @@ class ClientLoad:
     async def submit_paced(
         self, per_s: int, upto: int, should_stop: Callable[[], bool] = lambda: False, in_flight_max: int = limits.IN_FLIGHT_MAX
     ) -> None:
-        """Submit `per_s` messages per second, up to number `upto` or until `should_stop` returns true.
+        """Submit `per_s` messages per second, up to message number `upto` or until `should_stop` returns true.
 
-        Messages are submitted on schedule regardless of earlier acks, so stalls are not hidden. Send slots that fall due while
-        `in_flight_max` messages are in flight or the outbox is full are skipped and not made up later.
+        Messages are submitted on schedule regardless of earlier acks, so stalls are not hidden. While `in_flight_max` messages
+        are in flight or the outbox is full, scheduled sends are skipped. They are not made up later.
         """
         clock, client = time.monotonic_ns, self.client
         in_flight: deque[tuple[asyncio.Future[Ack], int]] = deque()
@@ -220,7 +221,7 @@ class ClientLoad:
 
     @asynccontextmanager
     async def clock(self, phase: str, total: int = 0) -> AsyncIterator[None]:
-        """Time the block, up to its last ack if it sends messages. The times of several blocks are summed."""
+        """Time the `with` block, including the wait for the acks of its messages. The times of several blocks are summed."""
         await asyncio.sleep(0)  # let the callbacks of the last acks run
         self.collect_acks()
         if not self._span_ns:

@@ -1,6 +1,6 @@
-"""The interface through which `chat` and `peers` use a log, and its implementation for trilogue.
+"""The interface through which `chat` and `peers` use a log system, and its implementation for trilogue.
 
-A position identifies a message in the log's own terms: a seq, a stream sequence or an offset. It is positive and increases
+A position identifies a message in that system's own terms: a seq, a stream sequence or an offset. It is positive and increases
 within a session.
 """
 
@@ -37,7 +37,7 @@ class LogConnection(ABC):
 
     @abstractmethod
     async def send(self, session: str, number: int, body: bytes) -> int:
-        """Store one message exactly once, also across a failover, and return its position."""
+        """Store one message and return its position. The message must be stored exactly once, even if a failover occurs."""
 
     @abstractmethod
     async def submit(self, burst: Sequence[Outgoing]) -> Awaitable[Sequence[int]]:
@@ -54,7 +54,7 @@ class LogConnection(ABC):
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """How to connect to a running log. It is sent to the client processes, so `connect` must be picklable."""
+    """How to connect to a running log system. This object is sent to the client processes, so `connect` must be picklable."""
 
     connect: Callable[[], AbstractAsyncContextManager[LogConnection]]
     counts_from_one: bool = False  # whether the log promises that each session's positions are 1, 2, 3, …
@@ -72,7 +72,7 @@ async def _connect(target: LoadTarget) -> AsyncIterator[LogConnection]:
 
 
 class _TrilogueConnection(LogConnection):
-    # As in `bench throughput`, only the outbox limits what is in flight.
+    # As in `bench throughput`, only the size of the outbox limits the number of messages in flight.
     burst_messages = limits.BURST_MESSAGES
     bursts_in_flight = DEFAULT_LIMITS.outbox_messages_max // limits.BURST_MESSAGES
 

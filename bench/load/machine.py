@@ -18,7 +18,7 @@ import psutil
 
 from trilogue.actors.runtime.locks import filesystem_of
 
-SPAN_S_MIN: Final = 0.2  # the kernel counts the CPU time of other processes in 10 ms ticks
+SPAN_S_MIN: Final = 0.2  # shorter measurements are too coarse: the kernel counts other processes' CPU time in 10 ms ticks
 
 
 class CpuMeter:
@@ -30,7 +30,8 @@ class CpuMeter:
         self._own_ns, self._began = time.process_time_ns(), time.monotonic()
 
     def stop(self) -> dict[str, float | None]:
-        """Return CPU seconds by role; None if the role has no local process, a process exited, or too little time passed."""
+        """Return CPU seconds by role. A value is None if the role has no local process, one exited, or too little time
+        passed."""
         used: dict[str, float | None] = {"client": (time.process_time_ns() - self._own_ns) / 1e9}
         is_long = time.monotonic() - self._began >= SPAN_S_MIN
         for role, pids in self._pids.items():

@@ -22,7 +22,7 @@ TFD_TIMER_ABSTIME: Final = 1
 
 
 def schedule(per_s: float, seconds: float, seed: int) -> list[int]:
-    """Return Poisson arrivals at this mean rate, as nanoseconds from the start. There is at least one."""
+    """Return at least one Poisson arrival time, in nanoseconds from the start. The mean rate is `per_s`."""
     count = min(max(1, round(per_s * seconds)), limits.MESSAGES_MAX)
     offsets: list[int] = np.sort(np.random.default_rng(abs(seed)).integers(0, int(seconds * 1e9), count)).tolist()
     return offsets
@@ -63,7 +63,7 @@ async def generate(
 class KernelTimer:
     """A `Clock` on Linux's timerfd. Call `close` after use.
 
-    The event loop's own timers round to milliseconds: shorter sleeps would either spin or be late by as much as a send takes.
+    The event loop's timers round to milliseconds: a shorter sleep would spin, or overshoot by the duration of a send.
     """
 
     def __init__(self) -> None:

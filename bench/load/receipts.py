@@ -1,4 +1,4 @@
-"""Records what one workload sent to any log and what was acked, and checks it against what is read back.
+"""Records what one workload sent to a log system and what was acked, and compares that with what is read back.
 
 lost         sent, and not read back with its body at the acked position; acked with too few copies; or missing from a
              read of recent messages
@@ -17,7 +17,7 @@ from trilogue.bench.load.workload import Noise
 
 
 class Receipts:
-    """Messages are numbered in the order of sending, and each body starts with its number."""
+    """A record of the sent messages and their acked positions. Each body starts with its number in the order of sending."""
 
     def __init__(self, noise: Noise, *, counts_from_one: bool) -> None:
         self.sessions: list[str] = []  # by message number
@@ -35,14 +35,14 @@ class Receipts:
         return number, self._noise((number,))[0]
 
     def issue_many(self, sessions: Sequence[str]) -> list[tuple[str, int, bytes]]:
-        """Return the session, number and body of one message for each entry."""
+        """Create one message for each item of `sessions`, and return their (session, number, body) tuples."""
         numbers = range(len(self.sessions), len(self.sessions) + len(sessions))
         self.sessions += sessions
         self.positions.extend([TOO_FEW_COPIES] * len(sessions))
         return list(zip(sessions, numbers, self._noise(numbers), strict=True))
 
     def check_recent(self, session: str, expected: list[bytes], returned: list[bytes]) -> None:
-        """Compare a read of the last messages with what had been acked before it."""
+        """Compare the bodies `returned` by a read of the last messages with those `expected` from earlier acks."""
         if returned != expected:
             self._verdict.found("lost", f"{session}: a read of the last {len(expected)} messages returned something else")
 

@@ -31,7 +31,7 @@ from trilogue.bench import limits
 
 
 class ProgressUpdate(NamedTuple):
-    """A progress report. If the load tracks acks, all messages submitted up to `acked_upto_ns` are acked."""
+    """A progress report. If the load tracks acks, every message submitted before the time `acked_upto_ns` has been acked."""
 
     phase: str
     done: int
@@ -114,9 +114,9 @@ class BenchSubprocess:
             self._pipe.send((work, arguments, options))
 
     def reports(self, wait_s: float | None = None) -> Iterator[Any]:
-        """Yield the subprocess's reports until it finishes and sets `result`, or until none arrives within `wait_s`.
+        """Yield the subprocess's reports. Stop when it finishes, which sets `result`, or when none arrives within `wait_s`.
 
-        Raises the function's `TrilogueError`, or `Unavailable` if the subprocess exits otherwise, with any traceback on stderr.
+        Re-raises the function's `TrilogueError`. Any other failure raises `Unavailable`, and its traceback goes to stderr.
         """
         while not self.ended and self._pipe.poll(wait_s):
             try:

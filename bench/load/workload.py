@@ -32,7 +32,7 @@ Ints = npt.NDArray[np.int64]
 Floats = npt.NDArray[np.float64]
 Bodies = Callable[[Sequence[int]], list[bytes]]  # maps message numbers to their bodies
 Names = npt.NDArray[np.object_]
-Item = tuple[str, bytes, str]  # session, body, sender; a plain tuple, because one is built per message while timing
+Item = tuple[str, bytes, str]  # session, body, sender; a plain tuple, because creating it adds to the measured time
 
 
 class Noise:
@@ -108,14 +108,14 @@ def evenly(messages: int, sessions: int, body_bytes: int, seed: int, prefix: str
 
 
 def in_rounds(each: int, sessions: int, body_bytes: int, seed: int, prefix: str = "") -> Workload:
-    """Return a workload with `each` messages per session, sent round-robin within successive groups of 10,000 sessions."""
+    """Return a workload with `each` messages per session. It fills 10,000 sessions at a time, round-robin among them."""
     firsts = range(0, sessions, limits.ROUND_SESSIONS)
     rounds = [np.tile(np.arange(first, min(first + limits.ROUND_SESSIONS, sessions)), each) for first in firsts]
     return Workload(names_of(sessions, prefix), np.concatenate(rounds), Noise(body_bytes, seed))
 
 
 def over_partitions(partitions: int, sessions: int, body_bytes: int, seed: int, prefix: str = "") -> Workload:
-    """Return a workload that cycles through the partitions. `sessions` is rounded up to an equal number per partition."""
+    """Return a workload that cycles through the partitions. `sessions` is rounded up to a multiple of `partitions`."""
     each = -(-sessions // partitions)
     found: list[list[str]] = [[] for _ in range(partitions)]
     number = 0

@@ -1,7 +1,7 @@
 """Plots an outcome as a self-contained PNG or SVG.
 
 The functions here return the panels from which a scenario composes its plot. Every axis has a unit, and every plot shows the
-headline, the verdict, the commit and the machine.
+headline, the verification result, the commit and the machine.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ INK, QUIET, GRID = "#1f2733", "#6b7684", "#e4e8ed"
 BLUE, AMBER, GREEN, RED = "#2f6fde", "#e09f2c", "#3a9d6e", "#c8453b"
 ROLE_COLOURS: Final = {"client": AMBER, "session": BLUE, "store": GREEN}
 BARS_MAX: Final = 24
-BARS_ROOM_MIN: Final = 8  # minimum number of bar slots, which limits bar thickness
+BARS_ROOM_MIN: Final = 8  # a panel has room for at least this many bars, so that a few bars are not drawn too thick
 FAULTS_NAMED_MAX: Final = 25
 STALL_GOAL_MS: Final = 250.0
 STYLE: Final[Any] = {
@@ -71,7 +71,7 @@ def save(outcome: BenchOutcome, path: Path) -> None:
         footer += f"{machine['cores']} cores · {machine['kernel']} · {machine['filesystem']}"
         figure.text(0.018, 0.1 / height, footer, va="bottom", fontsize=7.5, color=QUIET)
         with warnings.catch_warnings():
-            # Session names may use scripts that the font lacks. A placeholder box does not merit a warning.
+            # Session names may contain characters that the font lacks. They are drawn as boxes, which needs no warning.
             warnings.filterwarnings("ignore", message="Glyph .* missing", category=UserWarning)
             try:
                 figure.savefig(path, dpi=160)
@@ -90,7 +90,7 @@ def _legend(axes: Axes) -> None:
 
 
 def percentiles(waits_ns: Mapping[str, Ints], title: str = "Latency by percentile") -> Panel:
-    """Plot latencies by percentile, on an axis where each additional nine takes equal space. The baseline is grey."""
+    """Plot latencies by percentile, with 90, 99, 99.9 … equally spaced on the axis. The hardware baseline is grey."""
     colours = iter((BLUE, AMBER, GREEN))
     curves = [
         (name, *_curve(waits), QUIET if name.startswith("floor") else next(colours))

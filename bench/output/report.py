@@ -1,6 +1,6 @@
 """Benchmark output: a headline, a table and a plot for people, and a JSON object with stable keys for programs.
 
-Every rate is printed with the verification result of the same run. A run with anomalies reports them first.
+Every rate is printed with the verification result of the same benchmark run. Any anomalies are printed first.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class CpuUs:
 
 @dataclass(frozen=True, slots=True)
 class BaselineFigures:
-    """The hardware baseline measured in the same run."""
+    """The figures of the hardware baseline that was measured together with the benchmark."""
 
     latency_ms_p50: float
     messages_per_s: float
@@ -74,7 +74,7 @@ class BaselineFigures:
 
 @dataclass(frozen=True, slots=True)
 class BenchResult:
-    """The result that `--json` writes. `seconds` runs from the first send to the last ack; `own` has command-specific keys."""
+    """The result that `--json` writes. `seconds` lasts from the first send to the last ack; `own` has command-specific keys."""
 
     command: str
     commit: str
@@ -121,9 +121,9 @@ def _plain(value: Any) -> Any:
 class BenchOutcome:
     """A result and its human-readable presentation.
 
-    `summary` is the headline, and `read` describes what was verified. `rows` precede the standard rows, unless `tables`
-    replaces them all. `span` describes the interval over which the rate was measured. `also` counts additional anomalies.
-    `panels` are plotted from left to right, and a nested list is stacked vertically.
+    `summary` is the headline, and `read` describes what was verified. `rows` are printed before the standard rows; `tables`, if
+    given, are printed instead of all rows. `span` describes the interval over which the rate was measured. `also` counts
+    additional anomalies. `panels` are plotted from left to right, and a nested list is stacked vertically.
     """
 
     result: BenchResult
@@ -141,7 +141,7 @@ class BenchOutcome:
 
     @property
     def failed(self) -> bool:
-        """Whether verification found an anomaly, which invalidates all figures of the run."""
+        """Whether verification found an anomaly, which invalidates all figures of this result."""
         return any((self.result.lost, self.result.duplicated, self.result.reordered, *self.also.values()))
 
     @property
@@ -227,7 +227,7 @@ def table_of(label: str, *headings: str) -> Table:
 
 
 def figure(value: float | None) -> str:
-    """Format a figure with at least three significant digits from 1 upwards. An unknown one is a dash."""
+    """Format a number, with at least three significant digits if it is 1 or more. None is shown as a dash."""
     return "–" if value is None else f"{value:,.{0 if value >= 100 else 1 if value >= 10 else 2}f}"
 
 

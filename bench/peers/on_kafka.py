@@ -22,19 +22,19 @@ from trilogue.bench.output.report import Progress
 from trilogue.bench.peers.peer import PARTITIONS, Peer, PeerDeployment, free_ports, missing_library, server, wait_until
 
 TOPIC: Final = "chat"
-# The heap and collector settings of Kafka's own start script. That script would also open a JMX port on every interface.
+# The JVM settings from Kafka's start script. The script itself is not used, because it opens a JMX port on every interface.
 JVM_OPTIONS: Final = (
     "-Xms1G", "-Xmx1G", "-XX:+UseG1GC", "-XX:MaxGCPauseMillis=20", "-XX:InitiatingHeapOccupancyPercent=35",
     "-XX:+ExplicitGCInvokesConcurrent", "-XX:MaxInlineLevel=15", "-Djava.net.preferIPv4Stack=true",
 )  # fmt: skip
 CLIENT_SETTINGS: Final = {"enable.metrics.push": False, "log_level": 0, "socket.nagle.disable": True}
 PRODUCER_SETTINGS: Final = {"acks": "all", "enable.idempotence": True}
-LINGER_MS: Final = {1: 0, 64: 1, 256: 5}  # {minimum callers: linger.ms}; the fastest of these three values for each count
+LINGER_MS: Final = {1: 0, 64: 1, 256: 5}  # {minimum number of callers: linger.ms}; whichever of 0, 1 and 5 was fastest
 POLL_S: Final = 0.1
 
 
 class _AsyncProducer:
-    """A producer whose deliveries can be awaited. A thread polls for them."""
+    """A Kafka producer whose delivery reports can be awaited. A background thread polls for the reports."""
 
     def __init__(self, settings: dict[str, Any]) -> None:
         from confluent_kafka import Producer
@@ -58,7 +58,7 @@ class _AsyncProducer:
         self._reports.append((future, error, message))
 
     def _poll_reports(self) -> None:
-        """Wake the event loop once for all delivery reports of a poll."""
+        """Poll for delivery reports, and pass them to the event loop in one batch per poll."""
         while not self._closing.is_set():
             self._producer.poll(POLL_S)
             if self._reports:
@@ -108,7 +108,7 @@ class _KafkaConnection(LogConnection):
                 errors.append(error)
 
         async def acked() -> list[int]:
-            # A polling thread would compete for the GIL once per message, so the task of the oldest burst polls instead.
+            # The task that awaits the oldest burst does the polling. A thread would compete for the GIL once per message.
             async with self._polls_bursts:
                 while len(positions) < len(burst) and not errors:
                     if not self._batching.poll(0):
@@ -188,7 +188,7 @@ def _properties(k: int, ports: Sequence[int], controllers: Sequence[int]) -> str
 
 
 def _leaders(admin: Any, *, syncs: bool) -> list[int]:
-    """Create the topic if necessary. Return each partition's leader, or nothing until all replicas are in sync."""
+    """Create the topic if necessary. Return each partition's leader, or an empty list unless all replicas are in sync."""
     from confluent_kafka import KafkaException
     from confluent_kafka.admin import NewTopic
 

@@ -20,13 +20,13 @@ from trilogue.bench.peers.peer import Peer, PeerDeployment, free_ports, is_progr
 
 STREAM: Final = "chat"
 ATOMIC_BATCHES_SINCE: Final = (2, 12)
-RETRY_TIMEOUT_S: Final = 1.0  # a request that dies with the leader is sent again after this time
+RETRY_TIMEOUT_S: Final = 1.0  # a request is sent again after this time, in case it was lost when the leader died
 RETRY_PAUSE_S: Final = 0.05
 
 
 @asynccontextmanager
 async def _client(ports: Sequence[int], *, reconnect: bool = True) -> AsyncIterator[Any]:
-    """Connect to the first of these servers that accepts."""
+    """Connect to the first of these servers that accepts the connection."""
     import nats
 
     async def ignore(error: Exception) -> None:

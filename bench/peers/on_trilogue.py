@@ -1,4 +1,4 @@
-"""trilogue as `trilogue up` starts it: four partitions and three copies."""
+"""Runs trilogue for the comparison, with the defaults of `trilogue up`: four partitions and three copies."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def _deploy(directory: Path, configuration: str, progress: Progress) -> Iterator
     with running_system(SystemOptions(data=directory, partitions=PARTITIONS), progress) as system:
 
         def leader() -> list[int]:
-            """Return the PIDs to kill: a SessionActor and a store, because the other systems' leaders also hold a copy."""
+            """Return the PIDs to kill: a SessionActor and a store. In the other systems, one leader process has both roles."""
             status = system.status()
             partition = status["partitions"][0]
             return [status["actors"][name]["pid"] for name in (partition["actor"], partition["stores"][0])]

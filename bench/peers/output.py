@@ -24,7 +24,7 @@ COLOURS: Final = {"default": "#b4bcc6", "syncing": plots.QUIET}
 
 @dataclass(frozen=True, slots=True)
 class SystemResult:
-    """One system in one configuration. `measurements` are by workload name; `verdict` also covers the warm-ups."""
+    """The results of one system in one configuration. `measurements` are by workload name. `verdict` includes the warm-ups."""
 
     peer: Peer
     configuration: str

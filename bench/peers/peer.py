@@ -28,7 +28,7 @@ Value = TypeVar("Value")
 
 @dataclass(frozen=True, slots=True)
 class PeerDeployment:
-    """A running system. `pids` are its servers by role. `leader` returns the processes that a failover test kills."""
+    """A running system. `pids` are its servers' PIDs by role. `leader` returns the processes that a failover test kills."""
 
     endpoint: Endpoint
     version: str
@@ -41,8 +41,8 @@ class Peer:
     """A system that can be compared.
 
     `acks` describes what an ack means in each configuration. `missing` lists what must be installed first, with the commands.
-    ``deploy(directory, configuration, progress)`` starts it on loopback. `unsupported` gives the reason for each workload that
-    it cannot run.
+    ``deploy(directory, configuration, progress)`` starts the system on loopback. `unsupported` maps each workload that
+    the system cannot run to the reason.
     """
 
     name: str
@@ -91,7 +91,7 @@ class PeerServer:
 
 @contextmanager
 def server(command: Sequence[str | Path], log: Path) -> Iterator[PeerServer]:
-    """Run a server until the block ends."""
+    """Run a server until the `with` block ends."""
     started = PeerServer(command, log)
     try:
         yield started
@@ -101,7 +101,7 @@ def server(command: Sequence[str | Path], log: Path) -> Iterator[PeerServer]:
 
 
 def wait_until(probe: Callable[[], Value | None], what: str, servers: Sequence[PeerServer] = ()) -> Value:
-    """Return the first true result of `probe`. Raises `Unavailable` if a server exits or `UP_TIMEOUT_S` passes."""
+    """Poll `probe` and return its first truthy result. Raises `Unavailable` if a server exits or `UP_TIMEOUT_S` passes."""
     deadline = time.monotonic() + limits.UP_TIMEOUT_S
     while not (result := probe()):
         for one in servers:

@@ -11,7 +11,7 @@ from trilogue.bench.scenarios.loads.bulk_reads import export_all, read_tables
 
 
 def table(bench: Bench, *, messages: int, body_bytes: int) -> BenchOutcome:
-    """Measure reading one session into an Arrow table from a warm store."""
+    """Measure how fast one session is read into an Arrow table, when the store's caches are warm."""
     settings = {"table_messages": messages, "body_bytes": body_bytes, "seed": bench.seed}
     with bench.system() as system:
         workload = at_random(messages, 1, body_bytes, bench.seed, system.prefix)
@@ -24,7 +24,7 @@ def table(bench: Bench, *, messages: int, body_bytes: int) -> BenchOutcome:
 
 
 def export(bench: Bench, *, messages: int, sessions: int, body_bytes: int) -> BenchOutcome:
-    """Measure a full export to Parquet files on the stores' disk, run in a separate process."""
+    """Measure a full export to Parquet. The export runs in a separate process, and writes to the stores' disk."""
     if messages < sessions:
         raise UsageError(f"--messages {messages}: must be at least one for each of {sessions} sessions")
     settings = {"sessions": sessions, "body_bytes": body_bytes, "seed": bench.seed}

@@ -1,4 +1,4 @@
-"""`trilogue bench chat`: callers that wait for each response, and open-loop latency at fractions of their maximum rate."""
+"""`trilogue bench chat`: measures callers that wait for each response, then open-loop latency at fractions of their rate."""
 
 from __future__ import annotations
 

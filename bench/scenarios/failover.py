@@ -6,9 +6,9 @@ Victims are chosen from the current `trilogue status`, not by actor name. Rules:
    them, every partition is open with all its copies, and all messages submitted so far are acked.
 2. Only local Ray actor processes are signalled. A suspended process is always resumed.
 3. A stall lasts from the fault to the first ack of a message submitted after it, in every partition that the victim served.
-   Timing errors lengthen it: it starts before the signal is sent, and only messages submitted after the signal count.
+   It can only be overestimated: it starts before the signal is sent, and only messages submitted after the signal count.
 4. A partition's epoch never decreases from ack to ack, and a killed writer acks no message submitted after the kill. A
-   violation is a stale ack, which fails the run.
+   violation is a stale ack, which fails the benchmark.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ VICTIMS = {"session": "the partition's SessionActor", "store": "a store of the p
 MS: Final = 1_000_000
 STEP_MS: Final = 10.0
 BEFORE_MS: Final = 200.0
-AFTER_MS: Final = (400.0, 20_000.0)  # minimum and maximum time plotted after a fault
+AFTER_MS: Final = (400.0, 20_000.0)  # lower and upper bounds on how much time the plot shows after a fault
 MARGIN_NS: Final = 250 * MS  # long enough for every partition to be sent a message
 
 
@@ -144,7 +144,7 @@ def choose(status: Status, kind: str, index: int) -> FaultTarget:
 
 
 def recovery_problem(status: Status, before: Status, copies: int, killed_pid: int = 0) -> str:
-    """Describe the first way in which the system has not recovered to `before`, or return "" if it has recovered."""
+    """Compare `status` with the status `before` the fault. Describe the first thing that has not recovered, or return ""."""
     actors = status["actors"].values()
     if missing := sorted(set(status["missing"]) - set(before["missing"])):
         return f"{', '.join(missing)} does not answer"
@@ -220,7 +220,7 @@ class Faults:
                 break
 
     def _polls(self, worker: BenchSubprocess) -> Iterator[bool]:
-        """Yield once per poll until the recovery timeout. Only the last value is True."""
+        """Yield at each polling interval until the recovery timeout. The value is True for the last poll, and False before."""
         deadline = time.monotonic() + limits.HEALTHY_TIMEOUT_S
         while time.monotonic() < deadline:
             yield False
@@ -228,7 +228,7 @@ class Faults:
         yield True
 
     def _signal_next(self, worker: BenchSubprocess, index: int) -> Fault:
-        """Signal the next actor. Retry if the status, stale after the last fault, lists no such actor or a dead process."""
+        """Signal the next actor. Retry if the status is still stale from the last fault, and lists no such live actor."""
         for is_last in self._polls(worker):
             try:
                 victim = choose(self._system.status(), self._kind, index)
@@ -253,10 +253,10 @@ class Faults:
 
 @dataclass(frozen=True, slots=True)
 class FaultImpact:
-    """The impact of the faults. For each, `stalls_ms` has the stall and `ended_by` the epoch of the ack that ended it.
+    """The impact of the faults. `stalls_ms` has each fault's stall, and `ended_by` the epoch of the ack that ended the stall.
 
-    `strips` are ack counts per `STEP_MS`, from `BEFORE_MS` before each fault, and NaN after the next fault. `epochs` lists the
-    epochs seen in each partition's acks.
+    `strips` has one row per fault, with the number of acks in each `STEP_MS`. A row starts `BEFORE_MS` before its fault, and is
+    NaN after the next fault. `epochs` lists the epochs seen in each partition's acks.
     """
 
     stalls_ms: list[float]

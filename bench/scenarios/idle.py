@@ -9,7 +9,7 @@ from trilogue.bench.output.report import BenchOutcome
 
 
 def idle(bench: Bench, *, seconds: int, after: int) -> BenchOutcome:
-    """Measure an idle system's CPU use against the same number of empty actors, on the same Ray at the same time."""
+    """Compare an idle system's CPU use with that of as many empty actors, which run on the same Ray cluster meanwhile."""
     settings = {"idle_s": seconds, "after_s": after, "seed": bench.seed}
     with bench.system() as system:
         run = bench.measure(system, settings, send_all, at_random(20_000, 64, BODY_BYTES, bench.seed))

@@ -21,8 +21,8 @@ from trilogue.bench.output.report import BenchOutcome
 
 def scale(bench: Bench, *, counts: Sequence[int], messages: int, sessions: int) -> BenchOutcome:
     """Run the same load on a fresh system for each partition count."""
-    # Filling the outbox before yielding keeps the batch size independent of the partition count. With small bursts, more
-    # partitions would mean smaller batches, and the rows would compare batch sizes.
+    # Fill the outbox before yielding to the event loop, so that the batch size does not depend on the partition count. With
+    # small bursts, more partitions would mean smaller batches, and the results would reflect the batch size instead.
     burst = DEFAULT_LIMITS.outbox_messages_max
     settings = {"sessions": sessions, "body_bytes": BODY_BYTES, "outbox": "memory", "burst_messages": burst, "seed": bench.seed}
     warm_up = warm_up_count(messages)

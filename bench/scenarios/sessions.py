@@ -23,14 +23,14 @@ from trilogue.bench.scenarios.loads.sessions import access_cold_sessions
 def sessions(bench: Bench, *, sessions: int, body_bytes: int) -> BenchOutcome:
     """Measure the cost of many idle sessions: memory, the time of a full restart, and the latency of a first access.
 
-    Memory is each process's unique set size while idle. A restart is timed from `trilogue up`, after all processes were killed,
-    to the first ack of a client that retries from the start.
+    Memory is each process's unique set size while idle. For a restart, all processes are killed. The restart is then timed from
+    `trilogue up` to the first ack of a client that has been retrying all along.
     """
     each, cold_count = 3, min(limits.COLD_SESSIONS, sessions // 4)
     drawn = random.Random(bench.seed).sample(range(sessions), min(sessions, 2 * cold_count + limits.READ_BACK_SESSIONS))
     workload = in_rounds(each, sessions, body_bytes, bench.seed)
     filled = workload.messages
-    # Append one message for each of `cold_count` sessions that stay cold until after the restart.
+    # Extend the workload by one message for each of `cold_count` sessions. These messages are sent only after the restart.
     more = replace(workload, order=np.concatenate([workload.order, drawn[cold_count : 2 * cold_count]]))
     settings = {"sessions": sessions, "messages_each": each, "body_bytes": body_bytes, "outbox": "memory", "seed": bench.seed}
     progress = bench.progress

@@ -47,7 +47,7 @@ def latency(bench: Bench, *, messages: int) -> BenchOutcome:
 
 @contextlib.contextmanager
 def _new_outbox(path: str) -> Iterator[str | None]:
-    """Yield the path of a new outbox file and remove it afterwards, or None for "memory". Raises `UsageError` if it exists."""
+    """Yield the path of a new outbox file, or None for "memory". Remove the file on exit. Raises `UsageError` if it exists."""
     if path == "memory":
         yield None
         return

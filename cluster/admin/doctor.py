@@ -48,7 +48,7 @@ class Finding(NamedTuple):
 
 
 async def examine(address: str | None, data: Path | None) -> list[Finding]:
-    """Check the system if it is running, or else this machine. Findings that need a fix come first, grouped by topic."""
+    """Check the running system, or this machine if none runs. Findings that need a fix come first, grouped by topic."""
     directory = await data_unless_running(address, data)
     findings = await (examine_system(locate(address, data)) if directory is None else examine_machine(directory))
     topics = [one.topic for one in findings]
@@ -127,7 +127,7 @@ def of_clock(where: str, before_us: int, clock_us: int, after_us: int) -> Findin
 
 
 def of_machines(machines: Mapping[str, Mapping[str, Any]]) -> Iterator[Finding]:
-    """Evaluate each machine's `checkup`: open-file limit, memory settings, certificate and versions."""
+    """Evaluate each machine's `checkup` results: open-file limit, memory settings, certificate and versions."""
     versions = defaultdict[str, list[str]](list)
     for where, facts in machines.items():
         versions[", ".join(f"{name} {number}" for name, number in facts["versions"].items())].append(where)
@@ -143,7 +143,7 @@ def of_machines(machines: Mapping[str, Mapping[str, Any]]) -> Iterator[Finding]:
 
 
 def _of_memory(where: str, facts: Mapping[str, Any]) -> Iterator[Finding]:
-    """Check whether the actors are killed first when another program fills the machine's memory."""
+    """Check whether the actors would be the first processes killed if another program filled the machine's memory."""
     if facts["ray_memory_monitor"]:
         found = "Ray's memory monitor kills actors when any program exhausts the machine's memory"
         yield Finding("memory", where, found, "start Ray with RAY_memory_monitor_refresh_ms=0 on each node")

@@ -70,7 +70,7 @@ def stop(system: LocatedSystem, group: str) -> list[str]:
     stopped: set[str] = set()
     with contextlib.suppress(Unavailable):
         stopped.update(run(stop_workers(system, group)))
-    with contextlib.suppress(LaunchError):  # Also kill actors that are hung, or that Ray is restarting.
+    with contextlib.suppress(LaunchError):  # Also kill actors that are hung or are being restarted by Ray.
         join_system(system)
         from trilogue.cluster.on_ray.workers import actors_of
 

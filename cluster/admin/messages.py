@@ -104,7 +104,7 @@ async def tail(
         if after is None:
             last, head = limit or LAST_DEFAULT, (await client.heads([session]))[session]
             page = await client.history(session, last=last)
-            # The messages just read count toward `limit` when following.
+            # With `follow`, the messages that were just read count toward `limit` too.
             after, left = page[-1].seq if page else head, left - len(page)
             if len(page) < min(last, after):
                 on_trimmed(page[0].seq if page else after + 1)

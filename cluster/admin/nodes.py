@@ -27,7 +27,7 @@ def machines_of(status: dict[str, Any]) -> list[dict[str, Any]]:
             needed[one["partition"]] |= {name for _, stores in one["ranges"] for name in stores}
     assigned, drained = supervisor.get("machines", {}), supervisor.get("drained", [])
     found = []
-    # A machine that has never hosted anything and has nothing assigned is listed only if it was drained.
+    # List the machines that have or are assigned an actor, and the drained machines, which may have none.
     for machine in sorted({*at.values(), *assigned.values(), *supervisor.get("record", {}).get("drained", [])}):
         here = sorted(name for name, host in at.items() if host == machine)
         missing = [name for name, host in assigned.items() if host == machine and name not in at]
@@ -49,7 +49,7 @@ def machines_of(status: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 async def request_supervisor(system: LocatedSystem, message_type: MessageType, *items: Any) -> Any:
-    """Send a request to the leading Supervisor, and retry if it exits or moves. Raises `Unavailable`, also on a refusal."""
+    """Send a request to the leading Supervisor, retrying if it exits or moves. Raises `Unavailable` on failure or refusal."""
     system.trust.need_all_rights("change the system")
     wait_ms = 2 * DEFAULT_LIMITS.machine_answer_ms  # The Supervisor persists the change on every machine.
 

@@ -40,7 +40,7 @@ def problems_in_words(found: dict[str, Any]) -> list[str]:
 
 
 def head_in_words(found: Mapping[str, Any]) -> str:
-    """Return advice if Ray's head does not respond, or an empty string."""
+    """Return advice if the Ray head node does not respond, and an empty string otherwise."""
     ray = found["ray"] or {}
     if ray.get("answers") is not False:
         return ""
@@ -118,7 +118,7 @@ def _span(seconds: float) -> str:
 
 
 def niceness_in_words(actors: Mapping[str, Mapping[str, Any]]) -> str:
-    """Return a warning if stores or SessionActors run at a raised niceness, or an empty string."""
+    """Return a warning if stores or SessionActors run with a positive `nice` value, and an empty string otherwise."""
     niceness = max((int(one.get("niceness") or 0) for one in actors.values()), default=0)
     if niceness <= 0:
         return ""

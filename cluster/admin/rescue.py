@@ -1,16 +1,16 @@
-"""`trilogue rescue`: form a new register from the surviving stores after the old one has lost its majority.
+"""`trilogue rescue`: form a new metadata quorum from the surviving stores after the old quorum has lost its majority.
 
 The system must be running. The steps: inspect the stores, get the operator's confirmation, fence every partition, plan how each
-one resumes (`rescue_plan`), create the new register, and write the partition records to it. Rules:
+one resumes (`rescue_plan`), create the new quorum, and write the partition records to it. Rules:
 
 1. While a majority of the voter set responds, there is nothing to rescue, and nothing is changed.
 2. Only the operator can know that stores are permanently lost, and must name them. Nothing is changed if any other store does
    not respond, or if a named store still has its data.
-3. The operator is shown what may be lost before anything is changed. Data is discarded only with `--accept-loss`.
+3. Before anything is changed, the operator is shown what may be lost. Data is discarded only with `--accept-loss`.
 4. Every surviving store is first fenced in every partition, far above every known epoch, so that no earlier writer can get
    another ack. Only then is each partition's recovery planned.
-5. The new voter set begins a new era. A store that knows it never votes under the old one again. A partition opens when its
-   record is written. If the rescue is interrupted before that, running it again completes it.
+5. The new voter set supersedes all earlier ones: a store that knows it never votes in an earlier set again. A partition opens
+   when its record is written. If the rescue is interrupted before that, running the rescue again completes it.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ from trilogue.cluster.status import gather, leading
 from trilogue.cluster.terminal import Progress
 
 EPOCH_STEP: Final = 1 << 20
-"""A rescue fences this many epochs above the highest known epoch, to exceed any epoch that only the lost stores knew."""
+"""A rescue adds this to the highest known epoch when it fences, so as to exceed any epoch that only the lost stores knew."""
 VERSION_STEP: Final = 1 << 40
 FENCE_ATTEMPTS: Final = 5
 VOTER_SETS_BACK: Final = 64
@@ -123,7 +123,7 @@ def describe_possible_loss(facts: RescueFacts) -> str:
 
 
 def _layout(status: dict[str, Any]) -> Layout:
-    """Read the layout from the Supervisor. Raises `Unavailable` unless it is up to date, since no store may be overlooked."""
+    """Get the `Layout` from the Supervisor. Raises `Unavailable` if the Supervisor is out of date and might omit a store."""
     supervisor = leading(status["actors"])
     if not supervisor.get("is_current"):
         raise Unavailable("only a Supervisor knows which stores there are, and no up-to-date one responds: try again shortly")
@@ -173,11 +173,11 @@ class Rescue:
         return self._acceptors.get(name) == voter_set.acceptors[name]
 
     async def _check_lost(self, voter_set: VoterSet) -> bool:
-        """Refuse if the quorum has a majority or a "lost" store is intact. Return true to resume an interrupted rescue."""
+        """Raise if the quorum has a majority or a "lost" store is intact. Return true if an interrupted rescue must resume."""
         votes = [name for name in voter_set.acceptors if self._has_vote(voter_set, name)]
         enough = len(votes) >= voter_set.majority
         if enough and is_first(voter_set.number) and voter_set.number > 1 and not await self._is_complete():
-            return True  # A store named as lost may be in the new voter set: it is a replacement with the same name.
+            return True  # The new voter set may contain the name of a lost store, because a replacement keeps the name.
         for name in self._lost:
             if name in votes:
                 raise Unavailable(f"{name} responds and its state is intact: it is not lost; nothing was changed")
@@ -224,13 +224,13 @@ class Rescue:
         return found
 
     async def _accepted(self, number: int, key: str) -> bytes:
-        """Return the value of `key` that a surviving voter accepted under the highest Paxos ballot, or b"" if there is none."""
+        """Return the value of `key` with the highest Paxos ballot among the surviving voters, or b"" if they accepted none."""
         best = NO_BALLOT, b""
         for name in self._survivors:
             try:
                 response = await self._connections[name].request(MessageType.PREPARE, number, key, *NO_BALLOT)
             except Refused:
-                continue  # This store was not in that voter set.
+                continue  # This store is not a member of voter set `number`.
             vote = vote_from_prepare(response, DEFAULT_LIMITS.register_data_bytes_max)
             if vote.value is not None and vote.value.version:
                 best = max(best, (vote.accepted, vote.value.data))

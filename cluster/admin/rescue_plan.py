@@ -26,8 +26,8 @@ VACANT: Final = "nobody-"
 
 
 class SurvivingLog(NamedTuple):
-    """A fenced store's part of the partition's log. `base_prev` is the `prev_crc` of its first frame. `links` maps index to CRC
-    for each of its frames that directly precedes another store's first frame."""
+    """What one fenced store has of the partition's log. `base_prev` is the `prev_crc` of its first frame. `links` maps frame
+    index to CRC, for each of its frames that directly precedes another store's first frame."""
 
     member: Replica
     answer: FenceResponse
@@ -72,7 +72,7 @@ def is_vacant(member: Replica) -> bool:
 
 
 def least_ensemble(min_copies: int, ranges: Sequence[Range]) -> int:
-    """Return the fewest copies that any acked message had. Frames whose replicas are all placeholders are ignored."""
+    """Return the fewest copies that any acked message had. Frame ranges that list only placeholder replicas are ignored."""
     sizes = [sum(not is_vacant(member) for member in one.members) for one in ranges]
     return min([min_copies, *filter(None, sizes)])
 
@@ -105,7 +105,7 @@ def _same_end(one: SurvivingLog, other: SurvivingLog) -> bool:
 
 
 def _doubt(best: SurvivingLog, other: SurvivingLog, committed: int) -> str:
-    """Describe the possibly acked frames that `other` has and `best` lacks, or return an empty string."""
+    """Describe the frames that `other` has, `best` lacks, and that may have been acked. Return "" if there are none."""
     kept = best.crcs
     differing = [index for index, crc in other.crcs.items() if index > committed and kept.get(index) != crc]
     if not differing:

@@ -52,7 +52,7 @@ class UpResult(NamedTuple):
 
     run: RunFile
     was_running: bool
-    overshadowed: str  # the previous default system's data directory, or "" unless that system is still running
+    overshadowed: str  # the previous default system's data directory if that system is still running, otherwise ""
     changed: dict[str, tuple[Any, Any]]  # the settings that changed on a running system: {name: (before, now)}
     http: str = ""  # the URL of the gateway that `up` started, if any
 
@@ -89,7 +89,7 @@ def up(settings: Settings, ray_address: str | None, timeout_s: float, progress: 
         changed = _change(settings, run_file, timeout_s, progress)
         if joins:
             run_file = _record_addresses_on_machines(run_file)
-        else:  # The Supervisor records a new actor in the run file only after connecting to it.
+        else:  # Fetch the addresses, because the Supervisor adds a new actor to the run file only after connecting to it.
             run_file = find_run_file(settings.data) or run_file
             run_file = replace(run_file, actors=run_file.actors | _current_addresses(run_file))
         if run_file.started_by == "up" and (users := writable_user_run_file()) is not None:
@@ -98,7 +98,7 @@ def up(settings: Settings, ray_address: str | None, timeout_s: float, progress: 
 
 
 def _has_other_head(run_file: RunFile, ray_address: str | None) -> bool:
-    """Return true if Ray's head has moved to `ray_address`. A head that persists to Redis restarts the system by itself."""
+    """Return true if the Ray head has moved to `ray_address`. If the head persists to Redis, it restarts the system itself."""
     if ray_address in (None, run_file.ray.address) or run_file.ray.temp_dir:
         return False
     try:
@@ -109,7 +109,7 @@ def _has_other_head(run_file: RunFile, ray_address: str | None) -> bool:
 
 
 def _join(settings: Settings, ray_address: str | None, progress: Progress) -> RunFile | None:
-    """Join the Ray at `ray_address`. Return the run file of the system that already runs there on this data, or None."""
+    """Join the Ray cluster at `ray_address`. If a system already runs there on this data, return its run file, else None."""
     if ray_address is None:
         return None
     progress(f"joining Ray at {ray_address}")
@@ -143,7 +143,7 @@ def _record_addresses_on_machines(run_file: RunFile) -> RunFile:
 
 
 def _change(settings: Settings, run_file: RunFile, timeout_s: float, progress: Progress) -> dict[str, tuple[Any, Any]]:
-    """Have the Supervisor apply any new settings, and wait until all partitions are open. Return {setting: (before, now)}."""
+    """Send any new settings to the Supervisor, and wait until all partitions are open. Return {setting: (before, now)}."""
     requested = changes(settings)
     system = LocatedSystem.of(run_file)
     changed = run(request_supervisor(system, MessageType.CHANGE, requested)) if requested else {}
@@ -207,7 +207,7 @@ def check_same(settings: Settings, run_file: RunFile, ray_address: str | None) -
 
 
 def _other_system(data: Path) -> str:
-    """Return the data directory of the default system if that is running and is not `data`, else an empty string."""
+    """If the default system is running and its data directory is not `data`, return that directory. Otherwise return ""."""
     try:
         other = find_run_file(None)
     except TrilogueError:
@@ -216,9 +216,9 @@ def _other_system(data: Path) -> str:
 
 
 def down(address: str | None, data: Path | None, progress: Progress) -> RunFile | None:
-    """Stop the system that `up` started, and keep its data. Return its run file once it has stopped, or None if nothing ran.
+    """Stop the system that `up` started, and keep its data. Return its run file, or None if it was not running.
 
-    Raises `LaunchError` for a running system that a program launched, or that was not started on this machine.
+    Raises `LaunchError` if the running system was launched by a program, or was not started on this machine.
     """
     run_file = _find_run_file_to_stop(address, data)
     if run_file is None:
@@ -251,7 +251,7 @@ def _find_run_file_to_stop(address: str | None, data: Path | None) -> RunFile | 
     if run_file is None:
         raise LaunchError(f"the system at {found.addresses[0]} was not started on this machine: run `trilogue down` there")
     if not {*found.trust.tokens()} & {*LocatedSystem.of(run_file).trust.tokens()}:
-        # The run file was found by the address alone: no actor has checked the token yet.
+        # Check the token here: the run file was found by its address, so no actor has checked the token yet.
         raise NotAuthorized(
             f"TRILOGUE_TOKEN_FILE does not hold the token of the system at {found.addresses[0]}: nothing was stopped; "
             "unset TRILOGUE_TOKEN_FILE, or set it to that system's token file"
@@ -260,7 +260,7 @@ def _find_run_file_to_stop(address: str | None, data: Path | None) -> RunFile | 
 
 
 def _stop_on_joined_ray(run_file: RunFile) -> bool:
-    """Stop the system's actors on a Ray cluster that it joined. Return false if there were none."""
+    """Stop the actors of a system that joined an existing Ray cluster. Return false if it had no actors there."""
     try:
         join(run_file.ray.address)
     except LaunchError as error:

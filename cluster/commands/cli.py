@@ -58,7 +58,7 @@ def main() -> None:
 
 def run(arguments: list[str]) -> int:
     """Run one command line and return its exit code. Errors are one line on standard error, never a traceback."""
-    # Without a logging handler, Python would print log records next to the error message.
+    # Add a null handler. Without one, Python would print logged warnings next to the error message.
     logging.getLogger("trilogue").addHandler(logging.NullHandler())
     _add_plugins(arguments)
     try:
@@ -74,7 +74,7 @@ def run(arguments: list[str]) -> int:
     except (KeyboardInterrupt, typer.Abort):
         return _print_error("interrupted", INTERRUPTED)
     except BrokenPipeError:
-        # The output pipe is closed, so Python must not flush the rest at exit.
+        # The output pipe is closed, so prevent Python from flushing the buffered output at exit.
         silence(sys.stdout)
         return SUCCESS
     except OSError as error:
@@ -127,7 +127,7 @@ def _print_usage_error(error: Exception) -> int:
     """Print a usage error from Typer or Click, and return its exit code. Any other exception is a bug, and is re-raised."""
     message: Callable[[], str] | None = getattr(error, "format_message", None)
     if message is None:
-        sys.excepthook = sys.__excepthook__  # Ray's hook contacts the head first, and never prints if the head is down.
+        sys.excepthook = sys.__excepthook__  # Ray's hook contacts the head node first, and prints nothing if it is down.
         raise error
     if type(error).__name__ == "NoArgsIsHelpError":
         print(message())

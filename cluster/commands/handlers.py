@@ -47,7 +47,7 @@ def run_group(
     run(check_system_responds(system))
     sys.path.insert(0, os.getcwd())
     if workers > 0:
-        join_system(system)  # Connect to the system's Ray before the user's module can import Ray.
+        join_system(system)  # Connect to the system's Ray cluster before the user's module can import Ray.
     group = handler_groups.load_group(target)
     logging.getLogger("trilogue.client.handlers").addHandler(logging.StreamHandler())
     with (

@@ -175,7 +175,7 @@ def gateway(
     from trilogue.cluster.admin.gateway_launcher import parse_gateway_options
 
     options, system = parse_gateway_options(f"{listen}:{port}", key, origin, audience, issuer, leeway), locate(address, data)
-    from trilogue.cluster.gateway.standalone import serve  # Option parsing has checked the `http` extra.
+    from trilogue.cluster.gateway.standalone import serve  # The `http` extra was checked during option parsing.
 
     logging.basicConfig(format="%(asctime)s %(message)s")
     with contextlib.suppress(KeyboardInterrupt):

@@ -66,7 +66,7 @@ def _print_status(found: dict[str, Any], named: Sequence[object]) -> None:
 def _partition_row(one: dict[str, Any]) -> tuple[bool, Sequence[object]]:
     since = (one["since"] or "").replace("T", " ").removesuffix("Z")
     stores, spares = (" ".join(name.removeprefix("store-") for name in one[key]) for key in ("stores", "spares"))
-    # Show the number of committed frames and, after retention, the first frame whose messages are kept.
+    # Show the number of committed frames. If retention has trimmed some, also show the first frame that still has messages.
     frames = f"{one['committed']}, from {one['floor'] + 1}" if one["floor"] else one["committed"]
     return one["state"] == "open", (
         one["partition"], one["state"], one["actor"], since, one["epoch"], one["failovers"], one["copies"],

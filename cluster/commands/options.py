@@ -1,4 +1,4 @@
-"""Options and arguments that several commands share. A duration or size without a unit is in the option's own unit."""
+"""Options and arguments that several commands share. A duration or size given as a bare number uses the option's unit."""
 
 from __future__ import annotations
 

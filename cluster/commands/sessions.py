@@ -106,7 +106,7 @@ def _read_standard_input() -> bytes:
     if sys.stdin is not None and sys.stdin.isatty():
         print("trilogue: type the message, then press Ctrl-D", file=sys.stderr)
     body = sys.stdin.buffer.read(most + 1) if sys.stdin is not None else b""
-    if not body:  # The command before the pipe has probably failed.
+    if not body:  # Empty input probably means that the previous command in the pipeline failed.
         raise UsageError("- reads the message from standard input, which is empty: nothing was sent")
     if len(body) > most:
         raise UsageError(f"standard input has more than {most:,} bytes, the limit of one message: nothing was sent")

@@ -116,13 +116,13 @@ def _graphs(history: Sequence[ActorActivity], width: int) -> Iterator[Text | str
 
 def _graph(values: Sequence[float], width: int, style: str) -> Text:
     highest = max(values)
-    # The tallest bar is unused, so that rows do not touch.
+    # Never use the full-height bar character, so that the graphs of adjacent rows do not touch.
     bars = (BARS[round((len(BARS) - 2) * value / highest)] if value else " " for value in values)
     return Text("".join(bars).rjust(width), style)
 
 
 async def watch(system: LocatedSystem, seconds: int | None) -> None:
-    """Show a live view until Ctrl-C. With `seconds`, or without a terminal, poll for that long and print the final view."""
+    """Show a live view until Ctrl-C. With `seconds`, or without a terminal, poll for a fixed time and print only the result."""
     poller, console, clock = StatusPoller(system), OutputConsole(), asyncio.get_running_loop().time
     status = await poller.status()
     screen = Top(poller.name, status, clock())

@@ -108,7 +108,7 @@ async def _ranges_of(client: Client, sessions: list[str]) -> list[SessionBounds]
 
 
 def assign(parts: list[Part], hosts: Mapping[int, list[str]], nodes: Mapping[str, str]) -> dict[str, list[Part]]:
-    """Assign each `Part` to the least loaded Ray host that stores its partition, or to "" (any host). Return {host: parts}."""
+    """Assign each `Part` to the least loaded Ray host that stores its partition, or else to "" (any host). Group by host."""
     load: Counter[str] = Counter()
     assigned: dict[str, list[Part]] = {}
     for part in parts:

@@ -18,7 +18,7 @@ from trilogue.cluster.export.manifest import DataFile, rows_of
 from trilogue.cluster.export.target import ExportTarget
 
 Bodies = dict[str, dict[int, bytes | None]]
-"""Maps session to {seq: current body, or None if erased}."""
+"""Maps each session name to {seq: current body, or None if erased}."""
 
 
 def edit_file(target: ExportTarget, file: DataFile, ranges: pa.Table, bodies: Bodies, writer_of: Callable[[Any], Any]) -> int:

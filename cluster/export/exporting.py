@@ -1,15 +1,15 @@
 """`trilogue export`: writes the new messages of the chosen sessions as Parquet files to a directory or an object store.
 
-1. A file belongs to the export once the manifest lists it. The manifest is written after each file, so the next export resumes
-   where an interrupted one stopped, after removing the unlisted files.
-2. Only one export writes to a destination at a time. If the destination has locks, a second export is refused. Otherwise each
-   run writes a random id into the manifest and its file names, and stops when it finds another id in the manifest. The previous
-   run may be just about to list an unlisted file, so a new run takes over the manifest, waits, and removes such files only if
-   it still owns the manifest. A run that finds its new file removed takes it out of the manifest again.
-3. Trimmed messages are skipped: a range begins with the first message that the session still has.
+1. A file belongs to the export once the manifest lists it. The manifest is written after each file, so the next export removes
+   the unlisted files and resumes where an interrupted export stopped.
+2. Only one export process writes to a destination at a time. If the destination has locks, a second process is refused.
+   Otherwise each process writes a random id into the manifest and its file names, and stops when it finds another id in the
+   manifest. The previous process may be just about to list a file. So a new process takes over the manifest, waits, and removes
+   unlisted files only if it still owns the manifest. A process whose new file was removed takes it out of the manifest again.
+3. Trimmed messages are skipped: a seq range begins with the first message that the session still has.
 4. Rows are sorted by session, then by seq. Each row group has min/max statistics for session, seq, n, sender and the times, and
    a page index, so that readers can skip rows.
-5. Memory holds the pages being received, one row group being filled, one being written, and the ranges of one partition.
+5. Memory holds the pages being received, one row group being filled, one being written, and one partition's seq ranges.
 6. Messages edited since they were exported get their new bodies first (``editing``).
 7. An export of an earlier format is migrated before it is resumed (``formats``).
 """
@@ -54,7 +54,7 @@ from trilogue.cluster.locate import LocatedSystem, client_of
 from trilogue.cluster.terminal import Progress
 
 TAKEOVER_WAIT_S: Final = 2.0
-"""How long an export without a lock waits for the previous export to finish writing the manifest."""
+"""If the destination has no locks, an export waits this long so that the previous export can finish writing the manifest."""
 
 
 class ExportSelection(NamedTuple):
@@ -114,7 +114,7 @@ def _check(target: ExportTarget, cluster: str, partitions: int) -> tuple[Manifes
 
 
 def begin(target: ExportTarget, cluster: str, partitions: int, *, is_alone: bool) -> Manifest:
-    """Start an export run and write its manifest. If `is_alone` (the lock is held), first remove interrupted runs' files."""
+    """Start an export and write its manifest. If `is_alone` (the lock is held), first remove interrupted exports' files."""
     manifest, leftovers = _check(target, cluster, partitions)
     for leftover in leftovers if is_alone else ():
         target.remove(leftover)
@@ -131,7 +131,7 @@ class _Superseded(TrilogueError):
 
 
 class _ExportRun:
-    """One export run, with counters for what it has written."""
+    """One execution of `trilogue export`, with counters for what it has written."""
 
     def __init__(
         self,
@@ -221,7 +221,7 @@ class _ExportRun:
         before, paths = self.manifest, (file.path, file.ranges)
         try:
             self._write_manifest(before.with_file(file, self._chosen.after))
-            if not all(map(self._target.has_file, paths)):  # Another export removed them while this one was paused.
+            if not all(map(self._target.has_file, paths)):  # Another export removed the files while this process was paused.
                 self._write_manifest(before)
                 raise _Superseded(self._target)
         except _Superseded:

@@ -1,4 +1,4 @@
-"""Reads an export's manifest and ranges in any released format, and migrates an export before it is resumed.
+"""Reads an export's manifest and seq ranges in any released format, and migrates an export before it is resumed.
 
 ``actors.migrations.export`` handles the earlier formats, and is imported only when one of them is found.
 """

@@ -1,10 +1,10 @@
-"""Pure descriptions of an export: its files, and the message ranges in each file.
+"""Pure descriptions of an export: its files, and the seq ranges in each file.
 
 1. The manifest, `partition=00000/_trilogue.parquet`, lists every file of the export. Any other file is a leftover of an
-   interrupted run.
+   interrupted export.
 2. Each data file `part-….parquet` has a sidecar `_part-….parquet` with its ranges: (session, first_seq, last_seq) in row order,
    as an Arrow file. This keeps the manifest small for any number of sessions.
-3. Rows are only added. A later run resumes each session after the last seq in its ranges.
+3. Rows are only added. A later export resumes each session after its last exported seq.
 4. Some programs (Polars) read every file in a directory regardless of its name. The manifest and ranges are therefore stored as
    *notes*: Parquet files with the message columns and no rows, whose content is in their metadata (``target``).
 5. Ranges are read sorted by session name, and converted to Python objects in small batches.
@@ -55,16 +55,16 @@ class DataFile:
 
 @dataclass(frozen=True, slots=True)
 class Manifest:
-    """The files of an export. `run` is the number of the last export run that wrote to it."""
+    """The list of an export's files. `run` numbers the executions of `trilogue export`, and identifies the latest."""
 
     cluster: str
     partitions: int
     run: int
     files: tuple[DataFile, ...] = ()
     run_id: str = ""
-    """The random id of the last export run. The number `run` is not unique, because two runs may start at once."""
+    """The random id of the latest `trilogue export`. The number `run` is not unique, because two exports may start at once."""
     after: int = 0
-    """The highest `--after` of any export run that wrote files. Messages up to this seq may have been skipped on purpose."""
+    """The highest `--after` with which any file was written. Messages up to this seq may have been skipped on purpose."""
 
     def as_json(self) -> bytes:
         """Serialize the manifest. The inverse of `of_json`."""
@@ -72,7 +72,7 @@ class Manifest:
 
     @classmethod
     def of_json(cls, data: bytes, where: str, path: str = MANIFEST) -> Manifest:
-        """Parse the manifest `path` of this or an earlier format. Raises `NewerFormat`, or `UsageError` if it is invalid."""
+        """Parse a manifest of the current or an earlier format. Raises `NewerFormat`, or `UsageError` if it is invalid."""
         try:
             value: dict[str, Any] = json.loads(data)
             version = value.pop("trilogue_export")
@@ -87,7 +87,7 @@ class Manifest:
         raise UsageError(f"{where} has a {path} that is no manifest: {why}; name another directory")
 
     def next_run(self, run_id: str) -> Manifest:
-        """Return the manifest with which the next export run starts."""
+        """Return the manifest with which the next execution of `trilogue export` starts."""
         return replace(self, run=self.run + 1, run_id=run_id)
 
     def with_file(self, file: DataFile, after: int = 0) -> Manifest:
@@ -108,7 +108,7 @@ class Manifest:
         return [file for file in self.files if file.partition == partition]
 
     def paths(self, partition: int, number: int) -> tuple[str, str]:
-        """Return the paths of this export run's data file `number` and of its sidecar file."""
+        """Return the paths of data file `number` and of its sidecar file, for the export in progress."""
         name = f"part-{self.run:06d}-{self.run_id}-{number:05d}.parquet"
         return f"partition={partition:05d}/{name}", f"partition={partition:05d}/_{name}"
 
@@ -177,7 +177,7 @@ class Exported:
 
 
 class Coverage(NamedTuple):
-    """The extent to which an export's files cover one session's messages."""
+    """Which of one session's seqs an export's files contain, including any gaps and duplicates."""
 
     session: str
     last_seq: int

@@ -1,9 +1,9 @@
-"""One read task of `read_sessions`: read a partition's ranges from a store, and cut them into blocks.
+"""One read task of `read_sessions`: read a partition's seq ranges from a store, and cut them into blocks.
 
 1. A block ends after `part_rows_max` messages, or with the message that brings its bodies to `part_bytes`. A retried task
    therefore returns the same blocks, and Ray may keep those of the first attempt.
 2. Messages trimmed in the meantime are skipped. A retried task cannot know which blocks Ray has kept, so it fails if any
-   message of its part is gone.
+   message that it should read is gone.
 3. A task reads in an event loop on its own thread, so that connections stay open while Ray processes a block. Meanwhile one
    finished block is buffered and the next is being read.
 """
@@ -34,7 +34,7 @@ PLAIN: Final = pa.schema([f.with_type(pa.string()) if pa.types.is_dictionary(f.t
 
 
 class Part(NamedTuple):
-    """The input of one read task: seq ranges of one partition's sessions, read from a store on `host` if possible."""
+    """The input of one read task: seq ranges of one partition's sessions. The task prefers to read from a store on `host`."""
 
     address: str
     token: str
@@ -44,7 +44,7 @@ class Part(NamedTuple):
     tls: str = ""
 
 
-Part.__module__ = "trilogue.cluster.export.datasets"  # Ray pickles it under this name, also between versions.
+Part.__module__ = "trilogue.cluster.export.datasets"  # Pickles use this name, so it must not change between versions.
 
 
 def read(part: Part, columns: list[str], *, is_retry: bool, limits: Limits = DEFAULT_LIMITS) -> Iterator[pa.Table]:
@@ -99,7 +99,7 @@ class Cutter:
             run = part_of(run, run.first_seq + taken_count, count - taken_count)
 
     def rest(self) -> pa.Table | None:
-        """Return the final block, or None if no rows remain. If no block was cut so far, return it even when empty."""
+        """Return the final block, or None if no rows remain. If there was no earlier block, return an empty block, not None."""
         return self._cut() if self._columns.count or not self._blocks else None
 
     def _cut(self) -> pa.Table:

@@ -29,7 +29,7 @@ from trilogue.cluster.export.manifest import UNFINISHED, is_ours, is_read
 from trilogue.cluster.files import sync
 
 NOTE: Final = b"trilogue"
-"""The Parquet metadata key that holds the manifest or the seq ranges, in base64 because some readers require text."""
+"""The Parquet metadata key that holds the manifest or the seq ranges. The value is base64, since some readers require text."""
 NO_LOCKS = (errno.ENOLCK, errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS)
 """The errno values of a file system that does not support locks."""
 
@@ -99,7 +99,7 @@ class ExportTarget:
         try:
             return self.system.open_input_file(self._at(path))
         except OSError:
-            # S3 reports a missing object as "access denied" to credentials that may not list the whole bucket.
+            # S3 reports a missing object as "access denied" if the credentials do not allow listing the whole bucket.
             if not self.is_local and not self.has_file(path):
                 raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), self._at(path)) from None
             raise
@@ -111,8 +111,8 @@ class ExportTarget:
 
     @contextlib.contextmanager
     def writing(self, path: str, verify: Callable[[Any], None] | None = None) -> Iterator[Any]:
-        """Yield a stream to a new file, which appears at `path` when the block ends. Before that, `verify` is called with the
-        finished file. If it or the block raises, the new file is discarded."""
+        """Yield a stream to a new file, which appears at `path` when the `with` block ends. Before that, `verify` is called
+        with the finished file. If `verify` or the block raises, the new file is discarded."""
 
         def check(written: str) -> None:
             if verify is not None:
@@ -153,15 +153,15 @@ class ExportTarget:
         return bool(self.system.get_file_info(self._at(name)).type == fs.FileType.Directory)
 
     def has_file(self, path: str) -> bool:
-        """Return whether the file exists. Needs only permission to list the export."""
+        """Return whether the file exists. This needs only permission to list the export's own files."""
         return (path, False) in self._list(path.rpartition("/")[0])
 
     def _create_folder(self, folder: str) -> None:
         try:
             self.system.create_dir(self._at(folder), recursive=True)
         except OSError:
-            # An object store needs no folders. Creating one would access the bucket and every parent folder, which credentials
-            # limited to one prefix may not do. Any real problem makes the following write fail.
+            # An object store needs no folders. Creating one would access the bucket and every parent folder, which fails if the
+            # credentials are limited to one prefix. Any real problem makes the following write fail.
             if self.is_local:
                 raise
 

@@ -1,1 +1,1 @@
-"""The loads that belong to one benchmark. They run in subprocesses, so they import neither the harness nor the plots."""
+"""The load generators of individual benchmarks. They run in subprocesses, so they import neither the harness nor the plots."""

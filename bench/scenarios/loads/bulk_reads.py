@@ -105,7 +105,7 @@ def compare(expected: Expected, batches: Iterable[pa.RecordBatch], verdict: Verd
 
 
 async def _until_indexed(known: LocatedSystem) -> None:
-    """Wait until every store has indexed its committed frames, for at most `INDEXING_TIMEOUT_S`."""
+    """Wait until every store has indexed its committed frames. Give up after `INDEXING_TIMEOUT_S`."""
     with suppress(TimeoutError):
         async with asyncio.timeout(limits.INDEXING_TIMEOUT_S):
             while any(one["index"]["percent"] < 100 for one in (await gather(known))["stores"]):  # noqa: ASYNC110
@@ -113,7 +113,7 @@ async def _until_indexed(known: LocatedSystem) -> None:
 
 
 def _reset_peak() -> int:
-    """Reset the kernel's peak resident size, and return the current resident size in bytes."""
+    """Reset the kernel's record of this process's peak resident size, and return the current resident size in bytes."""
     Path("/proc/self/clear_refs").write_text("5")
     return _memory_bytes("VmRSS")
 

@@ -30,9 +30,10 @@ from trilogue.client import Subscription
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeliveryReport(Report):
-    """The deliveries made in `delivery_s`, their lag, and the slowest reader's largest backlog of acked messages.
+    """A report on deliveries to readers. `deliveries` counts those made within `delivery_s` seconds.
 
-    `alone_ns` are the send latencies before the lagging reader started.
+    `behind_messages_max` is the slowest reader's largest backlog of acked messages. `alone_ns` are the send latencies before
+    the lagging reader started.
     """
 
     deliveries: int
@@ -158,7 +159,7 @@ class ReaderPool(ExitStack):
 async def fan_out(
     parent: Parent, target: LoadTarget, workload: Workload, warm_up: int, readers: int, processes: int, per_s: int
 ) -> DeliveryReport:
-    """Send to a session with many live readers, at `per_s` messages per second, or at the slowest reader's pace if 0."""
+    """Send `per_s` messages per second to a session with many live readers. If `per_s` is 0, match the slowest reader."""
     messages = workload.messages
     with ReaderPool(parent, target, workload, messages, readers, processes) as pool:
         async with ClientLoad(parent, target, workload, burst_messages=32) as load:
@@ -180,7 +181,7 @@ async def fan_out(
 
 
 async def catch_up(parent: Parent, target: LoadTarget, workload: Workload, *, per_s: int) -> DeliveryReport:
-    """Populate a session, then time sends at `per_s` per second, first alone and then while one reader catches up."""
+    """Populate a session, then time `per_s` sends per second: first without a reader, then while one reader catches up."""
     async with ClientLoad(parent, target, workload) as load:
         parent.enter("filling the session", workload.messages)
         await load.submit_all(workload.messages)
@@ -217,7 +218,7 @@ def _delivery_report(
         if missing := sum(load.submitted - got for got in one.got):
             load.verdict.found("lost", f"readers of process {number} lack messages", missing)
     numbers, submitted_ns, acked_ns = np.array(load.numbers), np.array(load.submitted_ns), np.array(load.acked_ns)
-    # Estimate when each batch's oldest message was submitted from the nearest earlier timed message.
+    # Only some messages were timed. For each batch's oldest message, use the submission time of the last timed one before it.
     taken, taken_ns = (np.concatenate(each) for each in zip(*((one.taken, one.taken_ns) for one in results), strict=True))
     timed = np.searchsorted(numbers, taken, side="right") - 1
     taken_ns, timed = taken_ns[timed >= 0], timed[timed >= 0]

@@ -47,7 +47,7 @@ class RunningGateway:
 
 @contextlib.contextmanager
 def running(target: LoadTarget, scratch: Path) -> Iterator[RunningGateway]:
-    """Run `trilogue gateway` with a new key for the duration of the block, and issue a token without limits."""
+    """Run `trilogue gateway` with a new signing key during the `with` block, and issue an unrestricted token for it."""
     secret, key, token_file = secrets.token_hex(32), scratch / "gateway.key", scratch / "gateway.token"
     for file, text in ((key, secret), (token_file, target.token or "")):
         write_whole(file, text.encode(), mode=0o600)
@@ -81,7 +81,7 @@ class Http:
         self._writer.close()
 
     async def request(self, method: str, path: str, body: bytes = b"", headers: str = "") -> bytes:
-        """Send a request and return the response body, which is empty for a stream. Raises `Unavailable` unless 2xx."""
+        """Send a request and return the response body (empty for an SSE stream). Raises `Unavailable` unless it gets a 2xx."""
         head = f"{method} /v1/{path} HTTP/1.1\r\n{self._headers}{headers}content-length: {len(body)}\r\n\r\n"
         self._writer.write(head.encode() + body)
         received = await self._reader.readuntil(b"\r\n\r\n")
@@ -110,13 +110,13 @@ def verify_numbers(who: str, got: list[int], count: int, verdict: Verdict) -> No
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PostedReport(Report):
-    """A report on the POSTs. `sends_ns` are the latencies of the plain sends interleaved with them."""
+    """A report on the HTTP POSTs. `sends_ns` are the latencies of the `Client.send` calls that alternated with them."""
 
     sends_ns: list[int]
 
 
 async def post_and_send(parent: Parent, target: LoadTarget, gateway: RunningGateway, workload: Workload) -> PostedReport:
-    """Alternate between batches of `send` calls and of producer POSTs, with one message in flight."""
+    """Alternate between batches of `send` calls and batches of numbered HTTP POSTs, with one message in flight."""
     http, count, clock, sends_ns = await Http().open(gateway), workload.messages, time.monotonic_ns, list[int]()
     await http.request("PUT", "stream/posted")
     async with ClientLoad(parent, target, workload, timed_every=1) as load:

@@ -43,7 +43,7 @@ app = App(NAMES.group, begin="now")
 
 @app.on(f"{PREFIX}*")
 def count(event: Event, ctx: Context) -> None:
-    """Add the message to the state."""
+    """Add the message to the count and the CRC in the session's state."""
     state = ctx.state
     state["count"] = state.get("count", 0) + 1
     state["crc"] = crc32(event.body[: limits.BODY_BYTES_MIN], state.get("crc", 0))
@@ -57,14 +57,15 @@ async def trouble(event: Event, _: Context) -> None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HandledReport(Report):
-    """`seconds` runs from the first send to the last commit. `memory_mib` samples each role's largest process every second."""
+    """A report on handled messages. `seconds` lasts from the first send to the last commit. `memory_mib` has one sample per
+    second of each role's largest process."""
 
     commits: int
     memory_mib: dict[str, list[float]]
 
 
 async def worker_pids(client: Client) -> list[int]:
-    """Wait for both workers and return their PIDs, the active worker's first."""
+    """Wait for both workers and return their PIDs. The active worker comes first."""
     while True:
         workers = await operating.workers_of(PartitionAccess(client, 0), NAMES)
         if sorted(workers.values()) == [False, True]:
@@ -105,7 +106,7 @@ async def submit_all(parent: Parent, target: LoadTarget, workload: Workload, war
 
 
 def _memory_mib(pid: int) -> float:
-    """Return the resident size without shared pages, which the kernel reclaims at will, or 0 if the process has exited."""
+    """Return the resident size, or 0 if the process has exited. Shared pages are excluded: the kernel can reclaim them."""
     with contextlib.suppress(psutil.NoSuchProcess):
         memory = psutil.Process(pid).memory_info()
         return round(float(memory.rss - memory.shared) / MIB, 1)
@@ -170,8 +171,9 @@ async def _timed(parent: Parent, once: Callable[[], Awaitable[object]], times: i
 
 
 async def waits(parent: Parent, target: LoadTarget, probes: int) -> dict[str, list[int]]:
-    """Return latencies in ns: to the ack (`plain`), to the commit (`handled`), and to the commit `beside` a parked and a slow
-    session. Messages are sent back to back, except in the `_alone` series, where each one reaches an idle system."""
+    """Return lists of latencies in ns. `plain` is measured to the ack, and `handled` to the handler's commit. `beside` is
+    measured to the commit while one other session is parked and another is slow. Messages are sent back to back, except for the
+    keys that end in `_alone`: there, each message reaches an idle system."""
     parent.enter("handling one by one")
     disable_gc()
     found: dict[str, list[int]] = {"plain": [], "handled": [], "plain_alone": [], "handled_alone": []}
@@ -206,7 +208,7 @@ async def waits(parent: Parent, target: LoadTarget, probes: int) -> dict[str, li
 
 
 async def stalls(parent: Parent, target: LoadTarget, kills: int) -> list[int]:
-    """Repeatedly kill the active worker, and return the time in ns until a later message is handled."""
+    """Kill the active worker `kills` times. Return the time in ns from each kill until a later message is handled."""
     parent.enter("killing workers")
     stalls_ns: list[int] = []
     async with target.client() as client, _prober(client) as probe:

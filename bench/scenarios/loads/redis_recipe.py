@@ -6,7 +6,7 @@
    responds after its own fsync. `WAIT` counts the replicas that have received the message, synced or not.
 3. A batch runs each step for all its messages in one pipeline. All messages of a session use the same connection.
 
-A second run repeatedly kills the sender, whose successor resends the messages that got no response. Half of the kills are
+A crash test repeatedly kills the sender, whose successor resends the messages that got no response. Half of the kills are
 targeted, right after SET NX or INCR. The others happen at random times.
 """
 
@@ -37,11 +37,11 @@ from trilogue.client import Ack
 DEDUPE_S: Final = 86_400
 PAGE_ENTRIES: Final = 1_000
 CLAIMED, NUMBERED, AT_RANDOM = "claimed", "numbered", ""
-CRASHES: Final = "crashes"  # the session of the second run
+CRASHES: Final = "crashes"  # the session that the crash test sends to
 
 
 class RecipeMessage(NamedTuple):
-    """A message to send. `n` is its sender's number for it within the session."""
+    """A message to send. `n` is its number among its sender's messages in the session."""
 
     session: str
     n: int
@@ -110,7 +110,7 @@ class Recipe:
         return int(await self._client.get(f"seq:{session}") or 0)
 
     async def claimed(self, session: str, numbers: Sequence[int]) -> set[int]:
-        """Return the message numbers that have a dedupe key, whose retries would be treated as duplicates."""
+        """Return those of `numbers` that have a dedupe key. A retry of such a message would be treated as a duplicate."""
         responses = await self._execute([("EXISTS", _dedupe(session, n)) for n in numbers])
         return {n for n, exists in zip(numbers, responses, strict=True) if exists}
 
@@ -146,7 +146,8 @@ async def connected(url: str, replicas: int = 0) -> AsyncIterator[Recipe]:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RecipeReport(Report):
-    """Each message's latency is that of its whole batch. `single_ns` are the latencies of messages sent one at a time."""
+    """A report on the Redis recipe. A message sent in a batch has the latency of the whole batch. `single_ns` are the latencies
+    of messages sent one at a time."""
 
     single_ns: Ints
 
@@ -235,7 +236,7 @@ def rows_in(entries: Sequence[StreamEntry]) -> MessageColumns:
 
 
 class SenderJob(NamedTuple):
-    """A request to send messages `first` to `last`, and to halt at `halt_step` of message `halt_at` (0 to never halt)."""
+    """A request to send messages `first` to `last`, halting at step `halt_step` of message `halt_at` (never, if that is 0)."""
 
     url: str
     replicas: int

@@ -15,7 +15,7 @@ from trilogue.client import Message
 
 
 class ColdAccessReport(NamedTuple):
-    """The latencies of the first read and first send in sessions unused since the restart, and the totals read back."""
+    """The latencies of each session's first read or first send after the restart, and the totals that were read back."""
 
     pages_ns: Ints
     sends_ns: Ints
@@ -29,9 +29,9 @@ async def access_cold_sessions(
 ) -> ColdAccessReport:
     """Time the first access to sessions that have not been used since the system started.
 
-    The workload's first `filled` messages are already stored. Reads the first page of each session in `to_read`, and sends each
-    remaining message to a different session. Then checks the heads of all sessions, and all messages of the accessed sessions
-    and of `also`.
+    The workload's first `filled` messages are already stored. Read the first page of each session in `to_read`, and send each
+    remaining message to a different session. Then check the last seq of every session, and all messages of the accessed
+    sessions and of the sessions in `also`.
     """
     verdict, pages_ns, sends_ns = Verdict(), list[int](), list[int]()
     held = np.bincount(workload.order, minlength=len(workload.names)).tolist()

@@ -26,7 +26,7 @@ UNKNOWN_SENDER: Final = "lost/" + "0" * 32
 
 
 def replace_lost_frames(data: Path, record: ClusterRecord) -> None:
-    """Append each placeholder to one file-backed store; the next start backfills the others. The system must be stopped.
+    """Append each placeholder to one file-backed store; the others are backfilled at startup. The system must be stopped.
 
     A frame whose header is lost on all stores is left as it is. Raises `DataError` if a store cannot be read.
     """
@@ -68,7 +68,7 @@ def _placeholders(partition: int, stores: list[ScannedStore]) -> list[bytes]:
 
 
 def _missing_records(frames: Iterable[bytes | None]) -> dict[int, list[list[Any]]]:
-    """Map the index of each lost frame (None in `frames`) to placeholder records for the numbers found missing after it."""
+    """Map the index of each lost frame (None in `frames`) to placeholder records, which fill the gaps seen in later frames."""
     missing: dict[int, list[list[Any]]] = {}
     gaps, latest = _Gaps(), list[list[Any]]()
     for index, frame in enumerate(frames, 1):
@@ -88,7 +88,7 @@ class _Gaps:
         self._last_n: dict[tuple[str, str], int] = {}
 
     def before(self, record: Record) -> list[list[Any]]:
-        """Consume the next record, and return placeholder records for the numbers that are missing before it."""
+        """Consume the next record, and return placeholder records for the seqs and sender numbers missing before it."""
         if isinstance(record, Run | TrimmedRun):
             count = len(record.bodies) if isinstance(record, Run) else record.messages
             missing = self._seqs(record.session, record.first_seq - 1)

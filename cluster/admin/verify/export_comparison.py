@@ -8,7 +8,7 @@ Every message of every file in the manifest is compared with the stores, column 
    again. Newer messages, and those skipped by `--after`, are only counted in the notes.
 3. Column names and types are checked before the values. Equivalent encodings by other software (plain instead of dictionary
    strings, large strings) are accepted. A damaged file is reported, and never aborts the comparison.
-4. Memory holds one page from the stores, a few row groups, and the ranges of one partition.
+4. Memory holds one page from the stores, a few row groups, and the seq ranges of one partition.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ DAMAGED: Final = (OSError, pa.lib.ArrowException, UnicodeDecodeError)
 
 
 class Bounds(NamedTuple):
-    """A session's first and last stored seq, if the stores lack some of its exported messages, and its last exported seq."""
+    """A session's first and last stored seq, and its last exported seq. Used when the stores lack some exported messages."""
 
     first_seq: int
     last_seq: int
@@ -134,14 +134,14 @@ class _Comparison:
             self.findings.notes.append(f"{text}; no later export into this place adds them")
 
     def _covered(self, ours: Coverage, partition: int, others: Iterator[Coverage]) -> Coverage | None:
-        """Report the session's duplicated messages, and return the coverage of the next session."""
+        """Report a duplicated message of the session `ours`, if any. Return the next session's `Coverage` from `others`."""
         if ours.twice:
             text = f"session {ours.session!r}: seq {ours.twice} is in more than one file"
             self.findings.add("twice", f"partition {partition}", text)
         return next(others, None)
 
     def _holes(self, ours: Coverage, first_seq: int) -> int:
-        """Report gaps in a session's exported messages, and return how many of them `--after` skipped on purpose."""
+        """Report gaps in a session's exported messages, and return how many messages `--after` skipped on purpose."""
         left_out = 0
         for first, last in ours.holes:
             first = max(first, first_seq)  # Messages before `first_seq` were trimmed.
@@ -183,7 +183,7 @@ class _Comparison:
     async def _rows(
         self, file: DataFile, ranges: pa.Table, batches: Iterator[pa.RecordBatch], bounds: dict[str, Bounds], stored: Parts
     ) -> None:
-        """Compare rows up to the first difference. Then fetch `bounds` again, in case a concurrent trim caused it."""
+        """Compare a file's rows with the stores. On a difference, fetch `bounds` again, in case a concurrent trim caused it."""
         ours = SCHEMA.empty_table()
         while True:
             batch = await asyncio.to_thread(next, batches, None)
@@ -222,7 +222,7 @@ class _Comparison:
             yield pa.Table.from_batches([columns.batch(columns.cut())])
 
     async def _bounds(self, stores: PartitionStores, file: DataFile, ranges: pa.Table) -> dict[str, Bounds]:
-        """Return the `Bounds` of each of the file's sessions for which the stores no longer have every exported message."""
+        """Return `Bounds` by session, for those sessions in the file whose exported messages are no longer all stored."""
         bounds: dict[str, Bounds] = {}
         listed = self._tables.sessions(stores, above=file.first_session[:-1], reserved=True)
         present = await anext(listed, None)
@@ -269,7 +269,8 @@ def _with_export_schema(batch: pa.RecordBatch) -> pa.Table:
             column.validate(full=True)  # `_within` reads these values directly.
             column.dictionary.validate(full=True)
         columns.append(column)
-    return pa.table(columns, names=SCHEMA.names)  # Omit the schema, which forbids nulls that a file may have.
+    # Do not pass `SCHEMA` itself: it forbids nulls, and the file may contain some.
+    return pa.table(columns, names=SCHEMA.names)
 
 
 def _within(rows: pa.Table, bounds: dict[str, Bounds]) -> pa.Table:

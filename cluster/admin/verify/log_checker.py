@@ -147,7 +147,7 @@ class PartitionChecker:
         return bool(self._trims.uncovered())
 
     def take_trims(self, store: str, frames: Sequence[bytes]) -> None:
-        """Scan frames that follow the checked ones for trim records only."""
+        """Look for trim records in frames that follow the checked frames. All other records are ignored."""
         for frame in frames:
             with contextlib.suppress(ProtocolError):
                 index = header_of(frame, self._frame_bytes_max).index
@@ -347,8 +347,8 @@ class KeyChecker:
 
     def __init__(self, findings: Findings) -> None:
         self.findings, self._lifetime_us = findings, DEFAULT_LIMITS.key_honoured_ms * 1000
-        self._jumps: Times = ()  # the most recently recorded clock jumps of the log
-        self._unsure_until_us = 0  # Until this time, an alias may use a key that this checker expired too early.
+        self._jumps: Times = ()  # the clock jumps from the log's latest `ClockJumps` record
+        self._unsure_until_us = 0  # Before this time, an `Alias` may validly use a key that this checker has already expired.
         self._seqs: dict[tuple[str, str], int] = {}  # (session, key) -> the seq of its newest message
         # (session, seq) -> (key, stored_at_us, digest), oldest first
         self._keyed: dict[tuple[str, int], tuple[str, int, bytes]] = {}
@@ -367,7 +367,7 @@ class KeyChecker:
             self._keyed[run.session, seq] = key, run.stored_at_us, digest_of(run.bodies[k])
 
     def take_gone(self, record: TrimmedRun) -> None:
-        """Record the keys that remain from a run whose messages were deleted."""
+        """Remember the idempotency keys of a run whose messages were deleted."""
         self._forget(record.stored_at_us)
         for k, key, digest in record.keyed:
             self._seqs[record.session, key] = record.first_seq + k

@@ -75,7 +75,7 @@ async def verify(system: LocatedSystem, bars: Bars) -> dict[str, Any]:
 async def _read_partition(
     checker: PartitionChecker, firsts: dict[str, int], connections: dict[str, Connection], committed: int, bars: Bars
 ) -> None:
-    """Read the partition from all its stores, up to the last frame that they all have. Each must have `committed` frames."""
+    """Read the partition from all its stores, up to the last frame they all have. Each must reach frame `committed`."""
     partition, findings = checker.partition, checker.findings
     copies = [
         StoreCopy(store, connections[store], first, (await connections[store].request(MessageType.INSPECT, partition))[1])
@@ -112,7 +112,7 @@ async def _read_partition(
 
 
 async def _scan_for_trims(checker: PartitionChecker, copy: StoreCopy, end: int) -> None:
-    """Scan the frames after `end` until all missing trims are found: the system may have trimmed during the check."""
+    """Scan the frames after `end` until all missing trim records are found. The system may have trimmed during the check."""
     if not checker.misses_trims:
         return
     first, last = end + 1, (await copy.connection.request(MessageType.INSPECT, checker.partition))[1]

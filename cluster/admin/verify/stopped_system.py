@@ -47,7 +47,7 @@ class ScannedStore(NamedTuple):
 
 
 def verify_up_or_down(address: str | None, data: Path | None, bars: Bars) -> dict[str, Any]:
-    """Return the report of `trilogue verify`, from the running stores or, if the system is down, from their directories."""
+    """Return the report of `trilogue verify`. Read from the running stores, or from their directories if the system is down."""
     directory = run(data_unless_running(address, data))
     if directory is not None and read_record(directory) is not None:
         return verify_down(directory, bars)
@@ -106,7 +106,7 @@ def verify_down(data: Path, bars: Bars) -> dict[str, Any]:
 
 
 def scan_store(data: Path, record: ClusterRecord, name: str, opened: ExitStack) -> ScannedStore | None:
-    """Lock and scan the store's log, or return None if it has none on this machine. Raises `DataError` or `Unavailable`."""
+    """Lock and scan the store's log. Return None if the log is not on this machine. Raises `DataError` or `Unavailable`."""
     medium = _open_medium(data, record, name, opened)
     identity = read_identity(medium, cluster=record.cluster, log_id=record.log_id) if medium is not None else None
     if medium is None or identity is None:

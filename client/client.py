@@ -96,11 +96,11 @@ class Client:
         self._outbox = Outbox(limits, _fresh_id, lambda: None)  # A placeholder until `open`.
         self._file: OutboxOnDisk | None = None
         self._due = Timer(self._expire)  # Fires at the next message deadline.
-        self._linger = Timer(self._pump)  # Fires when delayed messages must be submitted.
+        self._linger = Timer(self._pump)  # Fires when messages that were delayed for batching must be submitted.
         self._tracker = ClientStateTracker(lambda: self._outbox.messages, NOT_OPEN, limits)
         self._links: Links | None = None
         self._tables: Tables | None = None
-        self._unsent = 0  # Messages that were pending at close, until `close` has reported them.
+        self._unsent = 0  # Number of messages that were pending at close; 0 once `close` has reported them.
 
     # ------------------------------------------------------------------ sending
 
@@ -218,7 +218,7 @@ class Client:
 
     @property
     def conflicts(self) -> list[str]:
-        """One line for each message of a previous process that was permanently refused, with the reason (the last 1000)."""
+        """Descriptions of the last 1000 permanently refused messages that a previous process left, each with the reason."""
         self._owner.check_process()
         return list(self._outbox.conflicts)
 
@@ -306,7 +306,7 @@ class Client:
         return self._subscriptions.subscribe(sessions, after, cursor, on_change)
 
     def sync(self, cursors: Mapping[str, int]) -> MissedMessages:
-        """Iterate over each session's missed messages, from after the given seq to its last message at the time of the call.
+        """Iterate over the messages after each session's given seq, up to its last message at the time of the call.
 
         Use ``async for message in client.sync({"room-42": 17, …})``. Each session is in order, with no order between sessions.
         Only sessions with new messages are read. The mapping is not modified, so track your progress to resume an interrupted
@@ -365,7 +365,7 @@ class Client:
         await self._positions.read(self._outbox.name(member), {check_session(session): seq})
 
     async def unread(self, member: str | None = None) -> dict[str, int]:
-        """Return the number of unread seqs in each of the member's sessions, counting its own and trimmed messages.
+        """Return the unread count of each of the member's sessions. The member's own messages and trimmed messages count too.
 
         The counts reflect every `send` and `read` that returned before the call, in any client. Sessions that the token may not
         read are omitted. Raises the same errors as `heads`.
@@ -496,7 +496,7 @@ class Client:
             left = self._outbox.messages - self._outbox.given_up
             for waiter in self._outbox.fail_rest():
                 if isinstance(waiter, asyncio.Future):
-                    waiter.exception()  # Mark it as retrieved: `close` raises the error, or the file keeps the message.
+                    waiter.exception()  # Mark the exception as retrieved: `close` raises it, or the file keeps the message.
         return left
 
     # ------------------------------------------------------------------ internal callbacks
@@ -529,7 +529,7 @@ class Client:
         await flushed
 
     def _watch(self, queue: SenderQueue, waiter: Waiter, deadline_s: float, passed_s: float = 0.0) -> None:
-        """Give up the queue's newest message after `deadline_s`, of which `passed_s` have already elapsed."""
+        """Give up the sender queue's newest message after `deadline_s` seconds, of which `passed_s` have already elapsed."""
         due = self._loop.time() + deadline_s - passed_s
         self._deadlines.watch(queue, waiter, due, deadline_s)
         self._due.at(due)

@@ -93,7 +93,7 @@ class SyncClient:
         self._closed = False  # Set when closing begins; new messages are then refused.
         self._opened: Future[None] = Future()
         self._ended: Future[None] = Future()  # Resolves when the client's thread exits, with any error from closing.
-        self._has_reported = False  # True once `close` has returned or raised that error.
+        self._has_reported = False  # True once `close` has returned, or has raised the error from closing.
         self._main: asyncio.Task[None] | None = None  # The main task of the client's thread.
         self._calls: set[Future[Any]] = set()  # Calls that wait for the client's thread.
         self._lock = threading.RLock()  # Reentrant, because a signal handler may call `post` during a `post`.
@@ -119,7 +119,7 @@ class SyncClient:
                 raise ClientClosed(CLOSED)
             self._client._outbox.check_room(len(self._posts), self._queued_bytes, len(body), key_bytes)
             at = monotonic() if deadline_s is not None else 0.0
-            if not self._posts:  # Schedule first, or an interrupt after the append would strand the message.
+            if not self._posts:  # Schedule `_take` first; otherwise an interrupt after the append would strand the message.
                 loop.call_soon_threadsafe(self._take)
             self._queued_bytes += len(body) + key_bytes
             self._posts.append((session, body, sender, future, key, deadline_s, at))

@@ -3,8 +3,8 @@
 1. Small values are always stored in the checkpoint.
 2. A large value is shared if its bytes are unchanged. Channel versions are unreliable here: a node may return an equal value,
    or change a value in place. Versions are compared only if the serializer is not deterministic, as with encryption.
-3. Retention removes a shared value before the checkpoints that refer to it. So a value is stored again when its age reaches a
-   small fraction of the retention period, and whenever it is found to be trimmed.
+3. Retention deletes a shared value earlier than the checkpoints that refer to it. So a value is stored again when its age
+   reaches a small fraction of the retention period, and whenever it is found to be trimmed.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ INLINE_BYTES_MAX = 1024
 CACHED_CHECKPOINTS_MAX = 4096
 SHARE_S_MAX = 24 * 3600.0  # Applies even without retention, because an operator may enable retention later.
 SHARE_OF_RETENTION_PERIOD = 0.1
-SHARE_UNDER_SIZE_RETENTION_S_MAX = 10.0  # The lifetime of a message is unknown under retention by size.
+SHARE_UNDER_SIZE_RETENTION_S_MAX = 10.0  # Short, because size-based retention may delete a message at any age.
 RETENTION_REFRESH_S = 60.0
 VERSION_DIGITS = 32
 
@@ -34,7 +34,7 @@ VERSION_DIGITS = 32
 def split(
     checkpoint: Mapping[str, Any], changed: Mapping[str, Any], dump: Callable[[Any], tuple[str, bytes]]
 ) -> tuple[Mapping[str, Any], dict[str, Reference], dict[bytes, Any], set[str]]:
-    """Return (checkpoint without large values, their references, the large values, channels with unchanged versions)."""
+    """Return (checkpoint without large values, references to them, large values, channels with unchanged versions)."""
     small, references, values, unchanged = {}, {}, {}, set()
     for name, value in checkpoint.get("channel_values", {}).items():
         kind, data = dump(value)
@@ -57,7 +57,7 @@ class SharedValues:
         self._age_s_max, self._refreshed_at = 0.0, -math.inf
 
     def remember(self, thread: Thread, entry: CheckpointEntry) -> None:
-        """Cache a stored checkpoint's value references for its children. Each reference must have its `span` set."""
+        """Cache a stored checkpoint's value references for its child checkpoints. Each `Reference.span` must be set."""
         if entry.references:
             key = thread.session, entry.ns, entry.id
             self._references[key] = entry.references
@@ -66,7 +66,7 @@ class SharedValues:
                 self._references.popitem(last=False)
 
     async def share(self, client: Client, thread: Thread, entry: CheckpointEntry, unchanged: set[str]) -> CheckpointEntry:
-        """Return the entry with references in place of the large values that its parent checkpoint has already stored."""
+        """Return the entry without the large values that its parent checkpoint has stored. References replace those values."""
         parent = self._references.get((thread.session, entry.ns, entry.parent), {})
         by_digest = {one.digest: one for one in parent.values()}
         shared = {}

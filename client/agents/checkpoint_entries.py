@@ -30,7 +30,7 @@ class Reference(NamedTuple):
     digest: bytes
     stored_at_s: float
     version: Any
-    span: RecordSpan | None = None  # None means the record of the checkpoint itself.
+    span: RecordSpan | None = None  # The seq range of the record with the value; None for the checkpoint's own record.
 
 
 class CheckpointEntry(NamedTuple):
@@ -73,7 +73,7 @@ async def append_for_run(thread: Thread, entry: CheckpointEntry, view: View | No
 
 
 async def _written_by_others(view: View, records: AsyncIterator[ThreadRecord]) -> list[CheckpointEntry] | None:
-    """Return the entries stored since this graph run last read or wrote, or None if that position was trimmed."""
+    """Return the entries stored since this graph run last read or wrote, or None if the thread was trimmed past that."""
     others: list[CheckpointEntry] = []
     async for record in records:
         if record.writer == view.writer or record.n == view.n:
@@ -109,7 +109,7 @@ def located(references: Mapping[str, Reference], own: RecordSpan) -> dict[str, R
 
 
 async def checkpoints(records: AsyncIterator[ThreadRecord], ns: str | None, oldest: str = "") -> AsyncIterator[CheckpointEntry]:
-    """Yield the checkpoints of one namespace (or all) with their writes, from the latest back to the id `oldest`."""
+    """Yield the checkpoints of namespace `ns` (None: all) with their writes, newest first, down to the id `oldest`."""
     writes: defaultdict[tuple[str, str], list[Any]] = defaultdict(list)
     waiting: deque[CheckpointEntry] = deque()  # Checkpoints that may still have writes in earlier records.
     seen = set()
@@ -130,7 +130,7 @@ async def checkpoints(records: AsyncIterator[ThreadRecord], ns: str | None, olde
 
 
 class Resolver:
-    """Reads the channel values that checkpoints refer to, fetching each record once. Create one per call of the saver."""
+    """Reads the channel values that checkpoints refer to, fetching each record once. Each saver call needs a new instance."""
 
     def __init__(self, thread: Thread) -> None:
         self._thread = thread
@@ -160,7 +160,7 @@ def self_contained(entries: Sequence[CheckpointEntry], now_s: float) -> list[Che
 
 
 def relocated(entry: CheckpointEntry, copies: Mapping[RecordSpan, RecordSpan]) -> CheckpointEntry:
-    """Point an entry's references to the copies of their records. A reference to a trimmed record stays unresolvable."""
+    """Redirect an entry's references to the copied records. A reference to a trimmed record stays unresolvable."""
     references = {
         name: one._replace(span=one.span and copies.get(one.span, RecordSpan(0, 0))) for name, one in entry.references.items()
     }

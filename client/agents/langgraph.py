@@ -1,7 +1,7 @@
 """A checkpoint saver for LangGraph. ``checkpoint_entries`` describes its records.
 
-Each graph run writes under its own id. A run begins with `get_tuple`, which puts that id and the read position (a `View`) into
-the run's config. LangGraph passes the config on to all writes of the run, and to its subgraphs.
+Each graph run writes under its own id. It begins with `get_tuple`, which puts a `View` (that id and the last message number
+read) into its config. LangGraph passes the config on to all writes of the graph run, and to its subgraphs.
 """
 
 from __future__ import annotations
@@ -62,8 +62,9 @@ Histories = Mapping[str, DeltaChannelHistory]
 class TrilogueSaver(BaseCheckpointSaver[int]):
     """A LangGraph checkpoint saver: ``builder.compile(checkpointer=TrilogueSaver(client))``.
 
-    With a `SyncClient` it supports all calls, and with a `Client` the async ones. A thread is the session `prefix + thread_id`.
-    A run raises `ConflictingRetry`, and stores nothing more, once another run has written to its thread through any saver.
+    With a `SyncClient` it supports all methods, and with a `Client` the async ones. A LangGraph thread is stored in the session
+    `prefix + thread_id`. A graph run raises `ConflictingRetry`, and stores nothing more, once another graph run has written to
+    its thread through any saver.
 
     A large channel value is stored only when it changes. With `whole_checkpoints=True` each checkpoint has all its values, so
     it survives any `Client.trim` of earlier messages, and trilogue 0.1 can read it.
@@ -166,7 +167,7 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
         checkpoint_id: str | None,
         serialize: Callable[[RunnableConfig], tuple[CheckpointEntry, set[str]]],
     ) -> Iterator[Work[RunnableConfig]]:
-        """Yield a function that stores an entry. Reads in this process wait for the write even before it is serialized."""
+        """Yield a function that stores an entry. Register the write before serializing, so that this process's reads wait."""
         with pending_writes(self._prefix + _place(config)[0]).writing(checkpoint_id or "") as finish:
             entry, unchanged = serialize(config)
 
@@ -174,7 +175,7 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
                 try:
                     return await self._put(config, entry, unchanged, client)
                 finally:
-                    finish()  # A sync reader may be blocking the event loop of the caller.
+                    finish()  # Finish here, because a sync reader may be blocking the caller's event loop.
 
             yield work
 
@@ -183,7 +184,7 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
             return with_client(self._client, work)
         if self._loop is None or not self._loop.is_running() or self._loop_thread == threading.get_ident():
             raise UsageError("this saver has a Client: use the async calls (ainvoke, aget_state), or give it a SyncClient")
-        # The caller is a sync node of an async run.
+        # The caller is a synchronous node of a graph that runs asynchronously.
         return asyncio.run_coroutine_threadsafe(work(self._client), self._loop).result()
 
     # ------------------------------------------------------------------ in the client's event loop
@@ -258,7 +259,7 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
         return (self._tuple(thread_id, one) for one in entries)
 
     async def _deltas(self, config: RunnableConfig, channels: Sequence[str], client: Client) -> Histories:
-        """Collect `DeltaChannel` histories in one pass. The base class calls `get_tuple` per ancestor, resetting the `View`."""
+        """Collect `DeltaChannel` histories in one pass. The base class would reset the `View` by calling `get_tuple`."""
         thread_id, ns = _place(config)
         thread = self._thread(client, thread_id)
 
@@ -345,7 +346,7 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
 
     def _tuple(self, thread_id: str, entry: CheckpointEntry) -> CheckpointTuple:
         rows: dict[tuple[str, int], Any] = {}
-        for row in entry.writes:  # Keep a task's first result, but its last error, interrupt or resume.
+        for row in entry.writes:  # Of a task's repeated writes, keep the first result, but the last error, interrupt or resume.
             _, task_id, index, _, _ = row
             if index < 0 or (task_id, index) not in rows:
                 rows[task_id, index] = row

@@ -51,8 +51,8 @@ class TrilogueSession:
         self._client, self._cache_bytes_max = client, cache_bytes_max
         self._thread = lru_cache(1)(partial(Thread, session=prefix + session_id))
         self._view = View(new_id(), None)
-        self._cache: tuple[int, list[str]] = 0, []  # A record's seq, and all items up to that record.
-        # A summary covers the items up to this object's last write or, if it has not written, the items that were read for it.
+        self._cache: tuple[int, list[str]] = 0, []  # The seq of the last cached record, and all items up to that record.
+        # A summary covers the items up to this object's last write. Without a write, it covers those read for summarizing.
         self._last_change_n: int | None = None
         self._not_summarized: list[str] = []  # Items from other clients that the last compaction kept.
         self._compaction_read_n: int | None = None
@@ -89,10 +89,11 @@ class TrilogueSession:
     # ------------------------------------------------------------------ the SDK's compaction
 
     async def _read_compaction_items(self, limit: int | None) -> tuple[list[TResponseInputItem], bool]:
-        """Return the items to summarize, and whether the list is complete. Overrides the SDK's cache, which may be stale."""
+        """Return the items to summarize, and whether the list is complete. Bypasses the SDK's cache, which may be stale."""
         view = self._view
         items = await self.get_items(limit)
-        self._compaction_read_n, self._view = self._view.n, view  # The running agent has not seen this read.
+        # Restore the `View`: the running agent has not seen these items.
+        self._compaction_read_n, self._view = self._view.n, view
         return items, limit is not None and len(items) < limit
 
     async def _get_compaction_snapshot(
@@ -127,7 +128,7 @@ class TrilogueSession:
         summary: list[str] = []
         token = _summary.set((self, summary))
         try:
-            await self.add_items(items)  # A subclass may transform the items there.
+            await self.add_items(items)  # Go through `add_items`, because a subclass may transform the items.
         finally:
             _summary.reset(token)
         # The SDK reads twice: the items to summarize, and then a copy for its rollback.
@@ -181,7 +182,7 @@ class TrilogueSession:
 
 
 async def _added_after(n: int, records: AsyncIterator[ThreadRecord]) -> list[str] | None:
-    """Return the items that were appended after number `n`, or None if items were also popped or replaced."""
+    """Return the items that were appended after message number `n`, or None if items were also popped or replaced."""
     added: list[str] = []
     async for record in records:
         if record.n <= n:

@@ -1,8 +1,8 @@
 """Lets a read of a LangGraph thread wait for this process's pending writes to that thread.
 
 LangGraph yields an interrupt while the graph run's writes are still queued, and passes checkpoints to the saver one at a time.
-A new run that read before those writes would miss the interrupt, and then conflict with them. All savers of the process share
-this module's state, because programs often create one saver per request.
+A new graph run that read the thread before those writes would miss the interrupt, and then conflict with them. All savers of
+the process share this module's state, because programs often create one saver per request.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from weakref import WeakValueDictionary
 
 Result = TypeVar("Result")
 
-POLL_S = 0.02  # This also covers the gap between the end of one queued write and the start of the next.
-STALL_S_MAX = 5.0  # Bounds the wait, because the reader may be blocking the event loop that has to write.
+POLL_S = 0.02  # Long enough to bridge the gap between the end of one queued write and the start of the next.
+STALL_S_MAX = 5.0  # Stop waiting if writes stall this long: the reader may be blocking the event loop that runs them.
 WAIT_S_MAX = 60.0
 READS_OF_ACTIVE_RUN_MAX = 2
 LOOP_ITERATIONS = 32
@@ -51,9 +51,9 @@ class PendingWrites:
                 finish()
 
     async def read_after(self, read: Callable[[], Awaitable[Result]], id_of_now: Callable[[], str]) -> Result:
-        """Call `read` until no write overlaps the call, and return its result.
+        """Repeat `read` until no write overlaps it, and return its last result.
 
-        This does not wait for a graph run that is still creating checkpoints, whose ids are above `id_of_now()`.
+        This does not wait for a graph run that is still creating checkpoints, which shows in ids above `id_of_now()`.
         """
         deadline, reads_of_active_run = monotonic() + WAIT_S_MAX, 0
         is_busy = bool(self._in_flight)

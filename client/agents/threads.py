@@ -58,7 +58,7 @@ class RecordPart(NamedTuple):
 
 
 class ThreadRecord(NamedTuple):
-    """A decoded record. `mark` is the greatest `mark` passed to `Thread.append` so far; it lets a backward scan stop early."""
+    """A decoded record. `mark` is the highest `mark` argument of `Thread.append` so far; a backward scan uses it to stop."""
 
     span: RecordSpan
     n: int  # The number of the record's last message.
@@ -69,7 +69,7 @@ class ThreadRecord(NamedTuple):
 
 
 class ThreadHead(NamedTuple):
-    """A thread's last message. `seq` is 0 if the thread has no stored message."""
+    """The last message of an agent's conversation thread. `seq` is 0 if the thread has no stored message."""
 
     n: int = 0
     seq: int = 0
@@ -78,7 +78,7 @@ class ThreadHead(NamedTuple):
 
 
 class Thread:
-    """An agent's conversation thread. Only its last message is cached, and may be stale. Use it in the client's event loop."""
+    """An agent's conversation thread. It caches only its last message, which may be stale. Use it in the client's loop."""
 
     def __init__(self, client: Client, session: str) -> None:
         self._client, self.session = client, session
@@ -192,7 +192,7 @@ class Thread:
 
 
 def new_id() -> str:
-    """Return a random id for a record or for `View.writer`."""
+    """Return a random id, which identifies a record or an agent run (`View.writer`)."""
     return secrets.token_hex(8)
 
 

@@ -41,7 +41,7 @@ class DiscoveredSystem(NamedTuple):
 
 
 _known: dict[str, DiscoveredSystem] = {}
-"""The systems that this process has found or launched, by namespace. The latest is the default, also in a forked child."""
+"""The systems that this process has found or launched, by namespace. The latest one is the default, even after a fork."""
 
 
 def namespace_of(name: str) -> str:
@@ -55,7 +55,7 @@ def name_of_system(namespace: str) -> str:
 
 
 def own_namespace() -> str:
-    """Return the namespace of the system that this process used last, or else of the system that TRILOGUE_NAME names."""
+    """Return the Ray namespace of the system that this process used last. If there is none, use TRILOGUE_NAME."""
     return next(reversed(_known), None) or namespace_of(os.environ.get("TRILOGUE_NAME", ""))
 
 
@@ -78,7 +78,7 @@ async def find(address: str | None, token: str | os.PathLike[str] | None, tls: s
         token = Path(file)
     if isinstance(token, os.PathLike):
         token = read_token(Path(token))
-    if token == "":  # The caller may have passed an unset variable, so do not fall back to the system's token.
+    if token == "":  # This may be an unset environment variable, so do not fall back to the system's token.
         raise NotAuthorized("token= is empty: pass a token, or omit the argument")
     if named is not None:
         addresses = split_addresses(named, source)

@@ -46,7 +46,7 @@ Read = Callable[[Any], Result]
 
 
 class Delivery(NamedTuple):
-    """Runs of one session that a SessionActor has delivered, unpacked once for all their readers."""
+    """Message runs of one session that a SessionActor has delivered. They are unpacked once and shared by all subscribers."""
 
     session: str
     first_seq: int
@@ -87,13 +87,13 @@ class DeliveryListener(Protocol):
     """The callbacks through which a link notifies a subscription."""
 
     def delivered(self, delivery: Delivery) -> None:
-        """Handle committed runs. Other readers may get the same object."""
+        """Handle newly committed message runs. Other subscribers may get the same `Delivery` object."""
 
     def ended(self, code: int, text: str, *gone: Any) -> None:
         """Handle the end of the subscription. With the code TRIMMED, `gone` is a session and its first available seq."""
 
     def changed(self, session: str) -> None:
-        """Handle a new revision of the session."""
+        """Handle the notification that a message of the session was edited."""
 
     def lost(self) -> None:
         """Handle the loss of the connection."""
@@ -110,7 +110,7 @@ class PartitionLink:
         self.connection: Connection | None = None
         self.readers: dict[int, DeliveryListener] = {}
         self.trouble = "not connected yet"
-        self.tried = False  # True once the link has been open or its first attempt has failed.
+        self.tried = False  # True once the link has been open, or its first connection attempt has failed.
         self._route: Route | None = None  # The route of the current or the last connection.
         self._routes, self._limits, self._tasks, self._on_trouble = routes, limits, tasks, on_trouble
         self._loop = asyncio.get_running_loop()
@@ -127,7 +127,7 @@ class PartitionLink:
         self._retry_at = 0.0  # When `PartitionFlow.retry` is due.
         self._check_at = 0.0  # When the timer fires.
         self._timer = Timer(self._check_connection)
-        self._is_watched = False  # True if the liveness timer uses the short interval, not the idle interval.
+        self._is_watched = False  # True if the liveness timer uses the short interval for a due response, not the idle one.
         self._move_watch: asyncio.Task[None] | None = None  # Polls whether the partition has moved.
         self._check_s = limits.look_ms / 1000
         self._tick_s, self._tick_min_s = limits.link_tick_ms / 1000, limits.link_tick_min_ms / 1000
@@ -196,7 +196,7 @@ class PartitionLink:
         return self.connection
 
     async def ask(self, connection: Connection, read: Read[Result], message_type: MessageType, *items: Any) -> Result:
-        """Send a request on a connection from `readable`, and return the response as converted by `read`.
+        """Send a request on a connection that `readable` returned. Convert the response with `read`, and return the result.
 
         Raises `Unavailable` if a retry may succeed. Closes the connection if the partition has moved or the response is
         unusable.
@@ -225,7 +225,7 @@ class PartitionLink:
             raise Unavailable(why) from None
 
     async def poll(self, wait_ms: int, message_type: MessageType, *items: Any) -> Any:
-        """Send a long poll that may take `wait_ms`. Slowness does not trigger a route look-up. Raises `Unavailable`."""
+        """Send a long poll that may take `wait_ms`. A slow response triggers no route look-up. Raises `Unavailable`."""
         connection = await self.readable(self._loop.time() + self._limits.answer_s)
         self._polls += 1
         try:
@@ -239,7 +239,7 @@ class PartitionLink:
         return response
 
     def leave(self, connection: Connection | None, why: str) -> None:
-        """Close this connection if it is still current, because its SessionActor no longer owns the partition."""
+        """Close `connection`, whose SessionActor no longer owns the partition. Do nothing if it was already replaced."""
         if connection is not None and connection is self.connection:
             connection.close(why)
             self._set_trouble(why)
@@ -415,7 +415,7 @@ class PartitionLink:
         elif not self.flow.opened(epoch):
             self.leave(connection, f"{connection.peer} has lost partition {partition} to epoch {self.flow.epoch}")
         else:
-            if self._route is None or epoch > self._route.epoch:  # The SessionActor's own epoch is authoritative.
+            if self._route is None or epoch > self._route.epoch:  # Trust the epoch that the SessionActor itself reports.
                 self._route = Route(epoch, connection.peer)
                 self._routes.note(partition, self._route)
             self._routes.dialer.answered()
@@ -518,7 +518,7 @@ class PartitionLink:
 
 
 class Links:
-    """All partition connections of one client. It reports their connectivity and errors to `tracker`."""
+    """All partition connections of one client. Their connectivity and errors are reported to `tracker`."""
 
     def __init__(self, routes: Routes, outbox: Outbox, tasks: Tasks, tracker: ClientStateTracker) -> None:
         self.routes = routes
@@ -567,7 +567,7 @@ class Links:
         return self.routes.partitions
 
     def deadline(self) -> float:
-        """Return the loop time until which a request that starts now may be retried."""
+        """Return the deadline, in event loop time, for a request that starts now and for its retries."""
         return self._loop.time() + self.limits.answer_s
 
     async def ask(
@@ -608,8 +608,8 @@ class Links:
 
     @property
     def trouble(self) -> str:
-        """A message for users on why messages cannot be sent, or "" if there is no error."""
-        return self._all_trouble(list(self._links.values()))  # Copy the list, since any thread may read this.
+        """A user-facing explanation of why messages cannot be sent, or "" if there is no error."""
+        return self._all_trouble(list(self._links.values()))  # Copy the links, since any thread may read this property.
 
     def note(self) -> None:
         """Update the client's connection state, ignoring partitions whose first connection attempt is still in progress."""

@@ -28,7 +28,7 @@ SEQ_MAX = 2**62
 
 Item = TypeVar("Item")
 Decode = Callable[[str, Any, int], list[Item] | None]
-"""Decodes (session, raw runs, after) into items, or returns None if they do not follow `after` without a gap."""
+"""Decodes (session, raw runs, after) into items. Returns None unless the runs follow seq `after` without a gap."""
 
 
 def check_count(name: str, value: object, low: int, high: int) -> int:
@@ -66,7 +66,7 @@ class History:
         return await self.left(session, after, head)
 
     async def page(self, session: str, after: int, limit: int, *size: int) -> tuple[list[Run], int]:
-        """Return one page of runs that follow `after` without a gap, and the head. The page is empty at the session's end.
+        """Return a gapless page of runs after seq `after`, and the session's last seq. At the session's end the page is empty.
 
         Raises `HistoryTrimmed` if the next message was trimmed. SessionActors of wire version 5 accept a `size` in bytes.
         """
@@ -121,7 +121,7 @@ class History:
         return {session: found[session] for session in wanted}
 
     async def heads_by_partition(self, groups: list[list[str]]) -> list[list[int]]:
-        """Return the heads of sessions with validated names. Each group must be within one partition."""
+        """Return the last seqs of the sessions. Their names must be valid, and each inner list must be in one partition."""
 
         async def of(group: list[str]) -> list[int]:
             size, heads = self.links.limits.heads_sessions_max, list[int]()
@@ -171,7 +171,7 @@ def check_head(session: str, head: int, seen: int) -> None:
 
 
 def _read_newest(session: str, seen: int, response: Any) -> tuple[list[Message], int]:
-    """Parse a NEWEST response into its messages and the head. The list is empty if there is a gap or a trim."""
+    """Parse a NEWEST response into messages and the session's last seq. After a gap or a trim, the list is empty."""
     raw, head = response
     check_head(session, head, seen)
     if type(raw) is int:

@@ -262,12 +262,12 @@ class Routes:
             self._idle.after(self._limits.questions_kept_ms / 1000)
 
     def heard(self, address: str) -> int:
-        """Return the receive counter of the request connection to `address`. It grows while a response is arriving."""
+        """Return a counter that grows as data arrives on the request connection to `address`, even mid-response."""
         connection = self._kept.get(address)
         return connection.heard if connection is not None else 0
 
     async def connect(self, address: str, *, on_message: OnMessage, on_closed: OnClosed) -> Connection:
-        """Connect through the `Dialer`. If the token is refused, reload it from its source and retry if it has changed."""
+        """Connect through the `Dialer`. If the token is refused, reload the token, and retry if the new one differs."""
         trust = self.trust
         try:
             return await self.dialer.connect(address, trust, on_message=on_message, on_closed=on_closed)
@@ -288,7 +288,7 @@ class Routes:
         return connection
 
     def _on_message(self, connection: Connection, message: list[Any]) -> None:
-        """Record the route from an OPEN message. A spare SessionActor broadcasts one when it takes over a partition."""
+        """Record the route in an OPEN message, which a spare SessionActor broadcasts when it takes over a partition."""
         match message:
             case [MessageType.OPEN, int(partition), int(epoch), *_] if connection.peer_info.get("cluster") == self.cluster:
                 self.note(partition, Route(epoch, connection.peer))

@@ -38,7 +38,7 @@ class ClientStateTracker:
         self._trouble = trouble
         self._ended = False
         self._changed: asyncio.Event | None = None  # Set on the next change; None if there is no waiter.
-        self._offline = Timer(lambda: self._become("offline", self._trouble))  # Runs while no process is reachable.
+        self._offline = Timer(lambda: self._become("offline", self._trouble))  # Pending while no process is reachable.
 
     @property
     def state(self) -> ClientState:

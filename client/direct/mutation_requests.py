@@ -54,7 +54,7 @@ class MutationSender:
         return await self._ask(Mutation(session))
 
     async def once(self, mutation: Mutation, sender: str) -> MutationResult:
-        """Apply the mutation exactly once, under a number that this client allocates."""
+        """Apply the mutation exactly once. This client allocates the mutation number that deduplicates retries."""
         channel, epoch = self._channels.pop() if self._channels else (RELAYED + secrets.token_hex(_CHANNEL_BYTES), 0)
         result = await self._ask(_numbered(mutation, sender_id_of(sender, channel), number_of(epoch, 0)))
         if epoch < EPOCH_MAX:
@@ -62,7 +62,7 @@ class MutationSender:
         return result._replace(outcome=MutationOutcome.DONE) if result.outcome == MutationOutcome.DUPLICATE else result
 
     async def of_producer(self, mutation: Mutation, sender: str, producer: str) -> MutationResult:
-        """Apply the mutation as the producer's number `mutation.n`, in the session generation `life` (default: current)."""
+        """Apply the producer's mutation number `mutation.n`. It targets the session generation `life`, or the current one."""
         life = max(mutation.life, 0)
         while True:
             sender_id = producer_id_of(sender, producer, life)
@@ -76,7 +76,7 @@ class MutationSender:
 
         The outcome is OVERTAKEN if the session already has messages but no content type. No creator is recorded in that case.
         """
-        # A random epoch distinguishes a retry of this mutation (DUPLICATE) from another CREATE by the same sender.
+        # A random producer epoch distinguishes a retry of this mutation (DUPLICATE) from the same sender's other CREATEs.
         mutation, properties = mutation._replace(n=number_of(1 + secrets.randbelow(EPOCH_MAX), 0)), Properties()
         while True:
             result = await self.of_producer(mutation._replace(life=properties.life, if_head=properties.after), sender, _CREATOR)

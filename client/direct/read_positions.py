@@ -1,4 +1,4 @@
-"""Read positions and unread counts. Seqs have no gaps, so the unread count is the head minus the position. Rules:
+"""Read positions and unread counts. Seqs have no gaps, so the unread count is the last seq minus the position. Rules:
 
 1. A member's positions are stored in the ordinary session `~read/NAME`. Each message is a JSON object {session: seq}. The
    higher seq wins, and null removes the session from the member's list. Any other content is ignored.
@@ -34,7 +34,7 @@ class MemberPositions:
     count: int = 0
 
     def take(self, body: bytes, sessions_max: int) -> None:
-        """Apply the next message of the positions session."""
+        """Apply the next message of the member's `~read/NAME` session to these read positions."""
         self.upto += 1
         try:
             update = json.loads(body)
@@ -125,7 +125,7 @@ class Positions:
                 return known
 
     def _keep(self, member: str, known: MemberPositions) -> None:
-        weight = known.count + 2 * len(known.positions) + 4  # Estimated memory, in units of one position.
+        weight = known.count + 2 * len(known.positions) + 4  # Estimated memory use, counted in read positions.
         self._weight += weight - self._kept.pop(member, (known, 0))[1]
         self._kept[member] = known, weight
         while self._weight > self._limits.positions_kept_max:

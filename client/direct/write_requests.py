@@ -1,6 +1,6 @@
 """Conditional writes: the caller chooses the number (``protocol.sequencing.conditional_writes``); no outbox is used. Rules:
 
-1. Runs that are posted for a partition in one event loop iteration are sent in order, in one WRITE as far as they fit.
+1. Runs that are posted for a partition in one event loop iteration are sent in order, and share a WRITE if they fit.
 2. Like any request, a WRITE is retried until its deadline. This is safe because each number is stored only once.
 3. If the original message was trimmed, the system reports a duplicate for any body. So `write` verifies the stored body.
 """
@@ -44,7 +44,7 @@ class Writes:
         self._history, self._links, self._limits, self._tasks = history, history.links, history.links.limits, tasks
         self._waiting: defaultdict[int, deque[tuple[list[Any], OnOutcome]]] = defaultdict(deque)  # by partition
         self._in_flight: Counter[int] = Counter()
-        self._starting: set[int] = set()  # Partitions with a WRITE task that has not collected its runs yet.
+        self._starting: set[int] = set()  # Partitions whose new WRITE task has not dequeued its message runs yet.
         self._stored_on = 0, 0, 0  # The epoch, copies and machines of the response that is being dispatched.
         self._callers: set[asyncio.Future[Any]] = set()
 
@@ -71,7 +71,7 @@ class Writes:
         return Ack(session, written.number, sender, sender_id, n, copies, epoch, written.duplicate, machines)
 
     def post(self, partition: int, session: str, sender_id: str, first_n: int, bodies: list[bytes], notify: OnOutcome) -> None:
-        """Enqueue a run of at most `body_bytes_max` for a session of this partition."""
+        """Enqueue a message run for a session of this partition. Its size must not exceed `body_bytes_max`."""
         self._waiting[partition].append(([session, sender_id, first_n, [time_ns() // 1000] * len(bodies), bodies], notify))
         if partition not in self._starting:
             self._start(partition)

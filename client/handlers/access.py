@@ -62,7 +62,7 @@ class PartitionAccess:
         return [*found.values()]
 
     async def newest(self, sessions: Sequence[str]) -> list[tuple[int, bytes | None]]:
-        """Return the last seq of each session with that message's body, or None as the body if there is no such message."""
+        """Return (last seq, body of that message) for each session. The body is None if the message does not exist."""
         heads, bodies = await self.heads(sessions), dict[str, bytes]()
         wanted = [session for session, head in heads.items() if head]
         while wanted:
@@ -83,7 +83,7 @@ class PartitionAccess:
         return runs
 
     async def alarms(self, names: GroupSessionNames, first: int, last: int) -> tuple[int, list[Run]]:
-        """Return the first ten-minute interval from `first` to `last` that has timer wake-ups, with them; else (`last`, [])."""
+        """Return (interval, timer wake-ups) for the first non-empty ten-minute interval in `first`..`last`, or (`last`, [])."""
         heads = await self.heads(map(names.alarms, range(first, last + 1)))
         for span, (session, head) in enumerate(heads.items(), first):
             if head:
@@ -95,7 +95,7 @@ class PartitionAccess:
         return await self._bulk.stores_of(self._partition).committed()
 
     async def frames(self, above: int, upto: int) -> tuple[int, list[Any]]:
-        """Read the runs for handlers from frames `above` + 1 to at most `upto`. Return the last frame read, and the runs."""
+        """Read the handlers' message runs from frames `above` + 1 to at most `upto`. Return (last frame read, runs)."""
 
         def read(frames: list[bytes]) -> tuple[int, list[Any]]:
             if not frames:
@@ -114,7 +114,7 @@ class PartitionAccess:
         return await self.links.ask(self._partition, lambda status: dict(status.get("workers", {})), MessageType.STATUS)
 
     async def write_next(self, session: str, number: int, body: bytes) -> bool:
-        """Conditionally write message `number` of a commit, checkpoint or counter session. Return whether it succeeded."""
+        """Write message `number` of an internal session, unless that number is taken. Return True on success."""
         try:
             await self.writes.write(session, sender_of(WRITER), number, body)
         except (ConflictingRetry, NumberTooHigh):

@@ -1,4 +1,4 @@
-"""The handler API (`Event`, `Context`), and the execution of a handler into a result for the ``dispatcher``.
+"""The handler API (`Event`, `Context`), and the code that runs a handler and builds its result for the ``dispatcher``.
 
 A *call* runs a handler on one timer, or on the pending messages in order. All its I/O goes through its `Host`. Rules:
 
@@ -75,7 +75,7 @@ class Handler(NamedTuple):
 
 
 class Group:
-    """Handlers that share their workers. With `begins_now`, the group skips the messages that exist at its first start."""
+    """Handlers that share their workers. With `begins_now`, messages stored before the group first starts are skipped."""
 
     warnings: tuple[str, ...] = ()  # Warnings about patterns. A class default, because older pickled groups lack it.
 
@@ -125,7 +125,7 @@ def _label(function: Function) -> str:
 
 
 def _is_redefinition(old: Function, new: Function) -> bool:
-    """Whether `new` is `old`, or comes from a notebook cell or a module that was run again."""
+    """Whether `new` is `old`, or redefines `old` because a notebook cell or a module was executed again."""
     first, second = (getattr(inspect.unwrap(one), "__code__", None) for one in (old, new))
     if old == new or first is None or second is None or first is second:
         return old == new
@@ -159,7 +159,8 @@ class Host(Protocol):
 
 
 class Context:
-    """A handler's API. Its `state`, sends and timers are committed atomically when it returns, and discarded if it raises."""
+    """The handler API. `state`, sends and timers are committed atomically if the handler returns, and discarded if it
+    raises."""
 
     __slots__ = ("_call", "state")
 
@@ -260,7 +261,7 @@ class HandlerCall:
         self.sends_bytes = self._done_sends = 0
         self._steps: Mapping[str, bytes] = commit.steps
         self._log: StepLog | None = None
-        self._claimed_at = -1  # The cursor at the time of the last claim.
+        self._claimed_at = -1  # The last handled seq when this call last claimed the session.
         self.is_over = False
         self.outcome: CallResult | None = None  # The return value of `run`.
 
@@ -294,7 +295,7 @@ class HandlerCall:
             self._steps = {}
         except InvariantBroken:
             raise
-        except BaseException as error:  # Includes `sys.exit`, `GeneratorExit`, and a cancelled task that was awaited.
+        except BaseException as error:  # Also catches `sys.exit`, `GeneratorExit`, and awaiting a cancelled task.
             self.outcome = self.end(_traceback(error), attempts_allowed_by(error))
         else:
             self.is_over = True
@@ -326,7 +327,7 @@ class HandlerCall:
             self.is_over = True
 
     def step_log(self) -> StepLog:
-        """Return the current event's `StepLog`. A call needs only one, because it handles no further event after a step."""
+        """Return the current event's `StepLog`. A call has only one, because it ends after an event that has a step."""
         if self._log is None:
             self._log = StepLog(self, self.event, self._steps)
         return self._log
@@ -389,7 +390,7 @@ class HandlerCall:
 
 
 def _traceback(error: BaseException) -> str:
-    """Format the error with its traceback, starting at the handler's frame."""
+    """Format the error with its traceback, starting at the handler's stack frame."""
     frames = error.__traceback__.tb_next if error.__traceback__ is not None else None
     text = "".join(traceback.format_exception(type(error), error, frames))
     if frames is None or frames.tb_frame.f_globals.get("__name__", "").startswith(("msgpack", __package__)):

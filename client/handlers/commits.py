@@ -36,7 +36,7 @@ WORKERS: Final = f"{RESERVED}workers/"
 WRITER: Final = sender_id_of("$", SHARED_ID)
 SPAN_US: Final = 600_000_000
 AT_ONCE: Final = 0
-"""The due time of the wake-up that an operator command schedules: immediately."""
+"""The due time that means "immediately". Operator commands use it to make a worker reload a session."""
 REMOVED: Final = b""
 """The body of the checkpoint that marks a group as removed."""
 PLAIN_NAME_BYTES_MAX: Final = 160
@@ -57,8 +57,8 @@ def unpack(body: bytes) -> Any:
 class Parked(NamedTuple):
     """The reason why a session is waiting, either for a retry at `retry_us` or for an operator.
 
-    The `skip` command skips the messages up to `seq`, the `timer` and the `refused` sends. An older worker that does not know
-    `retry_us` leaves the session parked.
+    The `skip` command skips the messages up to `seq`, the timer named `timer`, and the sends in `refused`. An older worker that
+    does not know `retry_us` leaves the session parked.
     """
 
     reason: str
@@ -76,8 +76,8 @@ class Claim(NamedTuple):
 
     worker: str  # The name under which the worker polls the partition.
     token: bytes  # Distinguishes workers that have the same name.
-    since_us: int  # When the call began.
-    deaths: int  # Number of workers that died with a claim since the session last made progress.
+    since_us: int  # When the handler call began.
+    deaths: int  # How many workers have died holding this session's claim since the session last made progress.
     is_seized: bool = False  # True if this claim replaced an expired claim.
 
 
@@ -87,22 +87,22 @@ class HandlerCommit(NamedTuple):
     cursor: int
     state: bytes = b""
     timers: Timers = {}  # noqa: RUF012
-    alarm_us: int = 0  # Due time of the wake-up that is scheduled for `timers`, or 0 if there is none.
-    steps: Mapping[str, bytes] = {}  # Results of `once` in the unfinished event.
+    alarm_us: int = 0  # When a worker is scheduled to check `timers`, or 0 if no check is scheduled.
+    steps: Mapping[str, bytes] = {}  # Stored results of the `ctx.once` steps of the unfinished event.
     steps_timer: str = ""  # The unfinished event's timer name, or "" if that event is the next message.
-    sends: Sequence[Send] = ()  # Sent after this commit is stored.
-    identity: int = 0  # Determines the sender id of the session's sends.
-    next_n: Mapping[str, int] = {}  # The next message number per target. If empty, the next send gets a new sender id.
+    sends: Sequence[Send] = ()  # The handler's outgoing messages, which are sent after this commit is stored.
+    identity: int = 0  # Determines the sender id of the handler's outgoing messages.
+    next_n: Mapping[str, int] = {}  # Next message number by target session. If empty, the next send gets a new sender id.
     parked: Parked | None = None
     claim: Claim | None = None
 
     @property
     def needs_operator(self) -> bool:
-        """Whether the session is paused, or parked without a further attempt."""
+        """Whether the session waits for an operator: it is paused, or parked with no retry scheduled."""
         return self.parked is not None and not self.parked.retry_us
 
     def sending(self, sends: Iterable[tuple[str, bytes]], number: int, targets_max: int) -> HandlerCommit:
-        """Return a copy of this commit, which will be stored as `number`, with its sends replaced by `sends`.
+        """Return a copy of this commit with `sends` as its outgoing messages. The copy will be stored as commit `number`.
 
         With more than `targets_max` target sessions, `next_n` is cleared, and later sends start at 1 under a new sender id.
         """
@@ -163,7 +163,7 @@ class Checkpoint(NamedTuple):
 
 
 def checkpoint_of(body: bytes | None, now_us: int) -> Checkpoint:
-    """Deserialize a checkpoint. If retention deleted it, start at frame 0, since all handled messages were deleted too."""
+    """Deserialize a checkpoint. If retention deleted it, start at frame 0: retention has deleted the handled messages too."""
     if not body:
         return Checkpoint(0, now_us // SPAN_US, {}, (), 0)
     return Checkpoint._make(unpack(body)[: len(Checkpoint._fields)])

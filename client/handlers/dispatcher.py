@@ -100,12 +100,12 @@ DEATHS_MAX: Final = 4
 CLAIMED_MESSAGES_MAX: Final = 256  # Maximum messages for a call that claims its session before it runs.
 CLAIM_POLL_MS: Final = 100
 MEMORY_DELAY_S_MAX: Final = 3  # A longer retry delay is committed instead of kept in memory.
-ECHOES_MAX: Final = 100  # Warn after this many consecutive commits in which a handler only triggers itself.
+ECHOES_MAX: Final = 100  # Warn after this many consecutive commits in which a handler only handles events that it caused.
 DUE_AT_ONCE_US: Final = 50_000
 
 
 class Dispatcher:
-    """Set `now_us` before each event and execute `effects` after it. Call `tick` when no effects remain, and at `due_us`."""
+    """Schedules handlers. Set `now_us` before each input, then execute `effects`. Call `tick` after them, and at `due_us`."""
 
     def __init__(
         self,
@@ -117,7 +117,7 @@ class Dispatcher:
         token: bytes,
     ) -> None:
         """`handler_of` returns None for a session that has no handler. `worker` and `token` identify this worker's claims."""
-        self.is_careful = False  # Set by the worker if a predecessor died during this partition's backlog.
+        self.is_careful = False  # If true, calls claim their session first, because an earlier worker died on this backlog.
         self._worker, self._token = worker, token
         self.now_us = 0
         self.effects: list[Effect] = []
@@ -156,7 +156,7 @@ class Dispatcher:
         return self._frame if len(self.busy) <= busy_max else None
 
     def has_seen(self, frame: int) -> bool:
-        """Return whether all sessions with messages up to `frame`, or with due timer wake-ups, have been marked busy."""
+        """Return whether every session that has a due timer wake-up, or messages up to `frame`, has been marked busy."""
         return self._frame is not None and self._frame >= frame and self._loading is None
 
     @property
@@ -165,7 +165,7 @@ class Dispatcher:
         return self._frame is not None and len(self.busy) <= self._limits.checkpoint_sessions_max
 
     def consume_feed(self, above: int, upto: int, runs: Iterable[Sequence[Any]], *, are_old: bool = False) -> None:
-        """Process the new runs of frames `above` + 1 to `upto`. With `are_old`, ignore their bodies, which may be trimmed."""
+        """Process the message runs of frames `above` + 1 to `upto`. With `are_old`, ignore the bodies, which may be trimmed."""
         if above != self._frame:
             return
         self._frame = upto
@@ -188,7 +188,7 @@ class Dispatcher:
             self._advance(cell)
 
     def tick(self) -> None:
-        """Fire due timer wake-ups, load those of the next ten-minute interval, and write a checkpoint if one is due."""
+        """Fire the timer wake-ups that are due, load the next ten minutes of wake-ups, and write a checkpoint if one is due."""
         alarms, span = self._alarms, self.now_us // SPAN_US
         while self._has_room and alarms and alarms[0][0] <= self.now_us:
             self._fire_alarm(*heappop(alarms))
@@ -278,7 +278,7 @@ class Dispatcher:
             self._span_head = max(self._span_head, run[4] + len(run[7]) - 1)
 
     def _fire_alarm(self, due_us: int, session: str, begins_after: int | None = None) -> None:
-        if due_us == AT_ONCE and session in self.busy:  # Pause, or an operator's commit would always lose the race.
+        if due_us == AT_ONCE and session in self.busy:  # Delay the session, or the worker's commits always beat an operator's.
             self.busy[session].delay_ms = self._limits.operator_ms
             self.busy[session].must_check = True
         cell = self.busy.get(session) or self._wake(session)
@@ -312,7 +312,7 @@ class Dispatcher:
                 self._idle_bytes -= self._idle.popitem(last=False)[1].commit_bytes
 
     def _keep(self, cell: HandledSession, run: Sequence[Any]) -> None:
-        """Buffer the run if it directly follows the buffered runs and the session is within its share of memory."""
+        """Buffer the message run if it directly follows the buffered runs, unless the session has used up its memory share."""
         waiting, bodies = cell.waiting, run[7]
         if waiting:
             follows = run[4] == waiting[-1].first_seq + len(waiting[-1].bodies)
@@ -409,7 +409,7 @@ class Dispatcher:
             cell.commit, cell.head = HandlerCommit(0), 0
         else:
             cell.commit, cell.head = HandlerCommit(cell.begins_after if self._begin else 0), max(cell.head, head)
-            if number:  # Handled messages were trimmed with the commit, so drop the buffer and read from a store.
+            if number:  # Retention deleted the commit and the handled messages, so read from a store, not the buffer.
                 cell.waiting, cell.waiting_bytes = [], 0
         if before is None or before.cursor != cell.commit.cursor:
             cell.tries = 0
@@ -441,7 +441,7 @@ class Dispatcher:
     # ------------------------------------------------------------------ claims
 
     def still_running(self, cell: HandledSession) -> None:
-        """Call this periodically during a handler call. While rule 16 suspends wake-ups, it applies rules 18 and 21."""
+        """Call this regularly during a handler call. It applies rules 18 and 21 while wake-ups are suspended (rule 16)."""
         if cell.is_called and not self._has_room:
             cell.must_check, cell.must_renew = True, not self.is_owner
             self._advance(cell)
@@ -464,7 +464,7 @@ class Dispatcher:
         self._responded(cell)
 
     def _watch_call(self, cell: HandledSession) -> None:
-        """Cancel a running call, check its commit or renew its claim, while it has no result to commit (rules 18 and 21)."""
+        """For a running call with no result to commit: cancel it, check its commit, or renew its claim (rules 18 and 21)."""
         commit = cell.commit
         if commit is None or commit.needs_operator:
             self.effects.append(CancelCallEffect(cell))
@@ -493,7 +493,7 @@ class Dispatcher:
     # ------------------------------------------------------------------ failures
 
     def _fail(self, cell: HandledSession, last: HandlerCommit, commit: HandlerCommit, result: CallResult) -> None:
-        """Retry, park or dead-letter the failed event (rule 6). `commit` has the call's results from before that event."""
+        """Retry, park or dead-letter the failed event (rule 6). `commit` has the results of the call's earlier events."""
         failure, before = result.failure, last.parked if commit.cursor == last.cursor else None
         assert failure is not None
         policy: RetryPolicy = cell.handler.retry
@@ -524,7 +524,7 @@ class Dispatcher:
     def _give_up(
         self, cell: HandledSession, commit: HandlerCommit, failure: Parked, sends: Sequence[tuple[str, bytes]]
     ) -> None:
-        """Park the session, or dead-letter the event. A dead-letter session parks instead of sending to itself."""
+        """Park the session, or dead-letter the event. If the session is its own dead-letter target, park it."""
         target, commit, cell.tries = cell.handler.retry.dead_letter, commit._replace(parked=failure), 0
         if target is None or target == cell.session:
             self._commit(cell, commit, sends)
@@ -545,7 +545,7 @@ class Dispatcher:
     # ------------------------------------------------------------------ commits and sends
 
     def handled(self, cell: HandledSession, result: CallResult | None) -> None:
-        """Handle the result of a call that finished or must commit a step, or None if it was cancelled or never started."""
+        """Handle a call's result: it finished, or must commit a step. `result` is None if it was cancelled or never started."""
         require(cell.is_called, "only a handler that was called has a result")
         cell.is_called = result is not None and result.waiter is not None
         if result is not None:
@@ -603,7 +603,7 @@ class Dispatcher:
     def _commit(
         self, cell: HandledSession, commit: HandlerCommit, sends: Sequence[tuple[str, bytes]] = (), waiter: Any = None
     ) -> None:
-        """Write the next commit with `sends`, adding a timer wake-up and an entry in the parked list if they are needed."""
+        """Write the next commit with `sends`. If needed, also schedule a timer wake-up or list the session as parked."""
         parked, due_us = commit.parked, None
         if parked is not None:
             if cell.commit is None or cell.commit.parked is None or not parked.retry_us:
@@ -653,7 +653,7 @@ class Dispatcher:
         self._responded(cell)
 
     def _sent(self, cell: HandledSession, write: WriteRunEffect, outcome: Written | None) -> None:
-        """Handle a send's outcome. Only a replaced SessionActor, or a closed or restored target, refuses a send."""
+        """Handle a send's outcome. A refusal means that the SessionActor was replaced, or the target was closed or restored."""
         if outcome is None:
             self.effects.append(write)
             return
@@ -680,7 +680,7 @@ def _up_to(runs: Sequence[PendingRun], seq: int) -> list[PendingRun]:
 
 
 def _after(cell: HandledSession, cursor: int) -> list[PendingRun]:
-    """Drop the handled runs. Return the rest if they start with the message after `cursor`, and otherwise []."""
+    """Drop the buffered message runs up to seq `cursor`. Return the rest if they start at `cursor` + 1, and otherwise []."""
     waiting, done = cell.waiting, 0
     for run in waiting:
         if run.first_seq + len(run.bodies) > cursor + 1:

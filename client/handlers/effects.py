@@ -20,7 +20,7 @@ class PendingRun(NamedTuple):
 
 
 class CallResult(NamedTuple):
-    """A call's output since its last result. If `waiter` is set, the call is suspended until a `ResumeCallEffect`."""
+    """What a handler call produced since its previous result. With `waiter` set, the call waits for a `ResumeCallEffect`."""
 
     cursor: int
     state: bytes
@@ -31,7 +31,7 @@ class CallResult(NamedTuple):
     failure: Parked | None = None
     waiter: Any = None
     is_claim: bool = False  # True if the call only needs to claim the session.
-    attempts_max: int | None = None  # A limit on attempts that this failure imposes, below the retry policy's.
+    attempts_max: int | None = None  # Set if this kind of failure allows fewer attempts than the retry policy.
 
 
 class Claiming(Enum):
@@ -39,7 +39,7 @@ class Claiming(Enum):
 
     ON_DEMAND = auto()  # Before the first step, or when the call turns out to be slow.
     FIRST = auto()  # Before the handler runs, because it may kill the worker.
-    NEVER = auto()  # An unresponsive worker has a claim and may still finish, so the first commit wins.
+    NEVER = auto()  # Another worker has the claim. It is unresponsive but may still finish, so the first commit wins.
 
 
 class HandledSession:
@@ -55,13 +55,14 @@ class HandledSession:
     def __init__(self, session: str, name: str, sender: str, handler: Any) -> None:
         self.session, self.name, self.sender, self.handler = session, name, sender, handler
         self.number = self.commit_bytes = 0
-        self.commit: HandlerCommit | None = None  # Message `number` of the session `name`, or None if it must be loaded.
+        # The cached commit (message `number` of session `name`), or None if not loaded.
+        self.commit: HandlerCommit | None = None
         self.is_new = False  # True if no commit is stored, and `commit` only holds the starting cursor.
         self.is_stale = False  # True if a wake-up has fired since the commit was loaded, so it must be reloaded.
         self.fired_us = 0  # Due time of the latest timer wake-up that has fired.
         self.begins_after: int | None = None  # The seq before the first message that this worker has seen.
         self.head = 0  # The last known seq.
-        self.waiting: list[PendingRun] = []  # Consecutive runs, without gaps.
+        self.waiting: list[PendingRun] = []  # Messages to be handled, as consecutive runs without gaps.
         self.waiting_bytes = 0
         self.awaited = 0  # Number of outstanding responses; the session is blocked until it is 0.
         self.is_called = False
@@ -70,11 +71,11 @@ class HandledSession:
         self.refused = False  # True if one of the sends was refused.
         self.tries = self.delay_ms = 0
         self.called_us = self.failed_us = 0  # When the call began, and when the event first failed.
-        self.must_check = self.must_renew = False  # Pending commit check and claim renewal for the running call.
+        self.must_check = self.must_renew = False  # Whether the running call's commit must be checked, or its claim renewed.
         self.watched: tuple[int, int] | None = None  # (number of a commit claimed by another worker, time first seen)
         self.dead_claim = self.expired_claim = -1  # Commit numbers whose claiming worker died or timed out, respectively.
         self.singly_upto = 0  # Messages up to this seq may have killed a worker, so they get one call each.
-        self.echoes = 0  # Consecutive commits in which the handler only triggered itself.
+        self.echoes = 0  # Consecutive commits in which the handler only handled events that it caused.
 
 
 class LoadCommitEffect(NamedTuple):

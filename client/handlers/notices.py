@@ -1,6 +1,6 @@
 """Warnings about probable mistakes. A worker logs them, and publishes them with its patterns for `trilogue handlers status`.
 
-A `Notice` has all of a worker's warnings, so only the newest counts, and only while that worker is connected.
+A `Notice` has all of a worker's warnings, so only its newest `Notice` is shown, and only while the worker is connected.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class Notice(NamedTuple):
 
 
 async def read_notices(access: PartitionAccess, names: GroupSessionNames, workers: Collection[str]) -> dict[str, Notice]:
-    """Return the newest notice of each of these workers that has published one."""
+    """Return the newest `Notice` of each worker in `workers`. Workers that have published none are omitted."""
     runs = await access.whole(names.workers, (await access.heads([names.workers]))[names.workers])
     notices = (Notice(*unpack(body)[: len(Notice._fields)]) for run in runs for body in run.bodies)
     return {notice.worker: notice for notice in notices if notice.worker in workers}

@@ -39,9 +39,9 @@ from trilogue.client.reading.bulk import SeqRange
 
 Order = Literal["retry", "skip", "pause", "resume"]
 PATIENCE_US: Final = 4_000_000
-"""`state` waits for retries that are due within this time after an event's first failure."""
+"""`state` keeps waiting for a failed event if its next retry is due at most this long after its first failure."""
 HUNG_US: Final = 1_000_000
-"""`skip` treats a handler call as hung, and may skip its event, once the call has run this long."""
+"""After a handler call has run this long, the `skip` command treats it as hung and may skip its event."""
 OVERDUE_US: Final = 10_000_000
 
 
@@ -161,7 +161,7 @@ def _is_stuck(commit: HandlerCommit) -> bool:
 
 
 async def _commit_with(client: Client, access: PartitionAccess, name: str, seq: int) -> HandlerCommit:
-    """Wait until the newest commit covers message `seq` or is parked, and return it."""
+    """Wait until the newest commit shows that message `seq` is handled or the session is parked. Return that commit."""
     while True:
         [(number, body)] = await access.newest([name])
         commit = commit_of(body) if body is not None else HandlerCommit(0)
@@ -234,7 +234,7 @@ def _changed(commit: HandlerCommit, what: Order, head: int) -> HandlerCommit | N
 
 
 async def status(client: Client, group: str) -> dict[str, Any]:
-    """Return the data of `trilogue handlers status --json`. For a large backlog, `behind` is a lower bound (not `exact`)."""
+    """Return the data of `trilogue handlers status --json`. If `exact` is false (large backlog), `behind` is a lower bound."""
     partitions = await _all_partitions(client, group)
     workers: dict[str, list[int]] = {}
     for number, found in enumerate(await asyncio.gather(*(workers_of(*one) for one in partitions))):
@@ -258,7 +258,7 @@ async def status(client: Client, group: str) -> dict[str, Any]:
 
 
 async def workers_of(access: PartitionAccess, names: GroupSessionNames) -> dict[str, bool]:
-    """Return the group's workers that poll the partition, and whether each owns it."""
+    """Return {worker: whether it owns the partition} for the group's workers that poll the partition."""
     return (await access.workers()).get(names.group, {})
 
 
@@ -319,7 +319,7 @@ async def _cursors(
 
 
 async def _noted(access: PartitionAccess, names: GroupSessionNames) -> dict[str, int]:
-    """Return the sessions in the group's parked list, each with the seq of its last entry. Some may have resumed since."""
+    """Return the sessions that the group has listed as parked, each with its last entry's seq. Some may have resumed."""
     runs = await access.whole(names.parked, (await access.heads([names.parked]))[names.parked])
     return {body.decode(): seq for run in runs for seq, body in enumerate(run.bodies, run.first_seq)}
 
@@ -331,9 +331,9 @@ async def forget_unparked(client: Client, group: str) -> None:
 
 
 async def review_parked(access: PartitionAccess, names: GroupSessionNames) -> None:
-    """Trim obsolete entries from the start of the parked list, and wake sessions whose wake-up may have been lost.
+    """Trim obsolete entries from the start of the list of parked sessions, and wake sessions whose wake-up may have been lost.
 
-    An operator command may have been interrupted before scheduling it, or an older worker may have consumed a retry's wake-up.
+    A wake-up is lost if an operator command is interrupted before scheduling it, or if an older worker consumes a retry's.
     """
     if not (noted := await _noted(access, names)):
         return

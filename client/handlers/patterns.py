@@ -9,7 +9,7 @@ _TOKEN = re.compile(r"\[!?+\]?+[^\]]*\]|.", re.DOTALL)
 
 
 def covers(wide: str, narrow: str) -> bool:
-    """Return whether `wide` matches every name that `narrow` matches. It may miss an exotic case, but True is always right."""
+    """Return whether `wide` matches every name that `narrow` matches. True is always right; False may rarely be wrong."""
     tokens = _TOKEN.findall(narrow)
     reached = {0}  # Lengths of the prefixes of `tokens` that `wide` covers so far.
     for token in _TOKEN.findall(wide):

@@ -23,7 +23,7 @@ POLL_S: Final = 0.1
 async def recover(
     access: PartitionAccess, names: GroupSessionNames, dispatcher: Dispatcher, backlog_upto: int, counted: asyncio.Event
 ) -> None:
-    """Increment the stored takeover counter and set `counted`. Reset the counter once frame `backlog_upto` is handled."""
+    """Increment the stored takeover counter, then set `counted`. Reset the counter when frame `backlog_upto` is handled."""
     [(number, body)] = await retry_forever(partial(access.newest, [names.takeovers]))
     unfinished = unpack(body)[0] if body else 0
     dispatcher.is_careful = unfinished > 0

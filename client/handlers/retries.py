@@ -69,7 +69,7 @@ DEFAULT_RETRY: Final = RetryPolicy()
 
 
 def attempts_allowed_by(error: BaseException) -> int | None:
-    """Return the limit that this error puts on the policy's attempts, if any.
+    """Return the maximum number of attempts after this error, or None if only the retry policy limits them.
 
     A `UsageError` is a mistake in the handler, which waiting does not fix. It still gets a few attempts, because it may come
     from a value that differs each time, such as a model's answer.
@@ -83,7 +83,7 @@ def attempts_allowed_by(error: BaseException) -> int | None:
 class DeadLetter:
     """An event that a handler gave up on: message `seq` of `session`, or its timer `timer` (then `seq` is 0).
 
-    `error` is the last attempt's traceback. `body` is None if it was too large for a commit; read it from `session` then.
+    `error` is the last attempt's traceback. `body` is None if it was too large for a commit; then read it from `session`.
     """
 
     app: str

@@ -17,10 +17,10 @@ from trilogue.client.handlers.dispatcher import DEATHS_MAX
 from trilogue.client.handlers.effects import CallHandlerEffect, CallResult, Claiming, HandledSession
 
 SWEEP_S: Final = 0.5
-"""After this many seconds, a call claims its session. Also the interval for renewing claims after losing the partition."""
+"""A call that runs longer than this claims its session. A worker that lost the partition renews claims at this interval."""
 SUSPECTS_AT_ONCE_MAX: Final = 32
 ISOLATION_S_MAX: Final = 30.0
-STRAY_GRACE_S: Final = 0.1  # Grace period for a task that its handler has cancelled but not awaited.
+STRAY_GRACE_S: Final = 0.1  # How long a task may take to finish if its handler cancelled it without awaiting it.
 
 spawned: ContextVar[Callable[[asyncio.Task[Any], str], None] | None] = ContextVar("spawned", default=None)
 """A callback that receives each task created in this context, and the name of the module that created it."""
@@ -40,7 +40,7 @@ class CallHost(Host, Protocol):
         """Notify the dispatcher that the session's call is still running."""
 
     async def committed(self, cell: HandledSession) -> None:
-        """Wait until the result that was reported last has been written."""
+        """Wait until the session's most recently reported call result has been written."""
 
     def warn(self, key: str, text: str) -> None:
         """Report a probable mistake, once for each key."""
@@ -116,7 +116,7 @@ class RunningCalls:
             self._interrupt(one, None)
 
     def abandon(self) -> None:
-        """Cancel all calls. Their finished events and steps are committed, without a claim."""
+        """Cancel all handler calls. Commit their finished events and steps, without claiming their sessions."""
         for one in [*self._running.values()]:
             self._interrupt(one, None if one.began_s is None else one.call.end())
 
@@ -165,7 +165,7 @@ class RunningCalls:
         one.task.cancel()
 
     def _finish(self, one: _Running, result: CallResult | None) -> bool:
-        """Report the call's result unless it was already reported. Return whether this call reported it."""
+        """Report the handler call's result and return True, or return False if it was already reported."""
         if self._running.get(one.call.cell) is not one:
             return False
         self._forget(one)
@@ -179,7 +179,8 @@ class RunningCalls:
             one.timeout.cancel()
 
     def _sweep(self) -> None:
-        """Claim the sessions of slow calls, so that other workers wait, the status lists them, and crashes are counted."""
+        """Claim the sessions of slow calls. A claim makes other workers wait, shows in the status, and lets crashes be
+        counted."""
         slow_s = self._loop.time() - SWEEP_S
         for cell, one in [*self._running.items()]:
             if one.began_s is not None and one.began_s <= slow_s and one.call.can_claim:
@@ -191,7 +192,7 @@ class RunningCalls:
 
 
 def _stack_of(coroutine: Any) -> traceback.StackSummary:
-    """Return where a suspended coroutine waits, without the worker's own frames."""
+    """Return the stack of a suspended coroutine, without the worker's own stack frames."""
     frames = []
     while (frame := getattr(coroutine, "cr_frame", None)) is not None:
         if not frame.f_globals.get("__name__", "").startswith(f"{__package__}."):

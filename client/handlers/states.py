@@ -31,7 +31,7 @@ class StateCodec:
         self._owners: dict[Any, Any] | None = None  # None if the state has no unknown fields
 
     def load(self, packed: bytes) -> Any:
-        """Return the state in a commit, or a new state if `packed` is empty. Raises `UsageError` with the field's name."""
+        """Decode a commit's state, or create a new state if `packed` is empty. A `UsageError` names the invalid field."""
         if not packed:
             return self._kind()
         if 0x80 <= packed[0] <= 0x8F or packed[0] == 0xDE:  # A plain msgpack map, which has no type annotations.
@@ -46,7 +46,7 @@ class StateCodec:
             raise UsageError(f"the state cannot be loaded: {error}") from error.__cause__
 
     def save(self, state: Any) -> tuple[bytes, Any]:
-        """Return the bytes to commit, and the state that the next event sees. Raises `UsageError` with the field's name."""
+        """Return the bytes to commit, and the state that the next event sees. A `UsageError` names the unstorable field."""
         try:
             if self._kind is dict:
                 packed = _pack_plain(state)

@@ -2,8 +2,8 @@
 
 1. Handlers run in the worker's event loop: plain functions inline, async functions as tasks.
 2. Reads are retried until the system responds. Reads of the same kind are batched across sessions.
-3. A stopped worker starts no call, and waits `worker_end_ms` for running calls and their commits and sends. Its partitions move
-   immediately; only sessions that it has claimed wait. Calls that are still running after that time are abandoned.
+3. A stopped worker starts no call, and waits `worker_end_ms` for running calls and their commits and sends. It then abandons
+   calls that are still running. Its partitions move to other workers immediately; only the sessions that it has claimed wait.
 4. Any internal error stops the worker. The next worker resumes from the stored state.
 """
 
@@ -86,7 +86,7 @@ class HandlerWorker:
         self._error: BaseException | None = None
 
     async def run(self, on_ready: Callable[[], object] = lambda: None) -> None:
-        """Run until `stop` is called or an operator stops the group. Messages stored after `on_ready` will be handled."""
+        """Run until `stop` is called or an operator stops the group. Messages stored after the `on_ready` call are handled."""
         group = self.group
         await begin_group(self.client, group)
         if await has_retention(self.client):
@@ -112,7 +112,7 @@ class HandlerWorker:
             raise self._error
 
     def stop(self, error: BaseException | None = None) -> None:
-        """Make `run` return, or raise `error` if it is given."""
+        """Make the `run` method return. If `error` is given, make `run` raise it instead."""
         self._error = self._error or error
         self.stopped.set()
 
@@ -159,7 +159,7 @@ class _PartitionWorker:
         self._timer = Timer(self._schedule)
         self._calls = RunningCalls(self, self._tasks, worker.isolation)
         self._owning: asyncio.Task[None] | None = None  # A task that runs while this worker owns the partition.
-        self._counted = asyncio.Event()  # Set once `recover` has counted the takeover.
+        self._counted = asyncio.Event()  # Set once `recover` has incremented the partition's takeover counter.
         self._checks = _Batcher(self._tasks, self._check, limits.records_sessions_max)
         self._threads = asyncio.Semaphore(limits.step_threads_max)
         self._loads = _Batcher(self._tasks, self._load, limits.records_sessions_max)
@@ -323,7 +323,7 @@ class _PartitionWorker:
     async def _load(self, loads: list[LoadCommitEffect]) -> int:
         heads = await self._access.heads(one.cell.session for one in loads if one.with_head)
         newest = await self._access.newest([one.cell.name for one in loads])
-        await self._counted.wait()  # No handler may run before the takeover is counted.
+        await self._counted.wait()  # No handler may run before the partition's takeover counter is incremented.
         for (cell, _), (number, body) in zip(loads, newest, strict=True):
             self._now().loaded(cell, number, body, heads.get(cell.session, 0))
         return len(loads)
@@ -337,7 +337,7 @@ class _PartitionWorker:
         return len(checks)
 
     def _is_alive(self, claim: Claim, connected: set[str]) -> bool:
-        if claim.worker == self._worker.slot.worker:  # A restarted container reuses the host name and process id.
+        if claim.worker == self._worker.slot.worker:  # Compare tokens, since a restarted container has the same worker name.
             return claim.token in _live_tokens
         return claim.worker in connected
 
@@ -368,7 +368,7 @@ class _PartitionWorker:
         await self._until(lambda: cell.number != number or not cell.awaited, self.limits.settle_ms)
 
     def _call_at_once(self, effect: CallHandlerEffect) -> None:
-        """Run a non-async handler inline, because a task would cost as much as the rest of the commit."""
+        """Run a non-async handler inline, because creating a task would cost as much as all other work for the commit."""
         began_s, self._plain_cell = self._loop.time(), effect.cell
         try:
             HandlerCall(effect, self).run().send(None)
@@ -404,7 +404,7 @@ class _PartitionWorker:
         return await result if inspect.isawaitable(result) else result
 
     async def _in_thread(self, function: Callable[[], Any]) -> Any:
-        """Run `function` in a daemon thread. `asyncio.to_thread` blocks exit on a hung step, and loses `StopIteration`."""
+        """Run `function` in a daemon thread. With `asyncio.to_thread`, a hung step blocks exit and `StopIteration` is lost."""
         outcome: Future[tuple[Any, BaseException | None]] = Future()
         outcome.set_running_or_notify_cancel()
 
@@ -433,7 +433,7 @@ class _PartitionWorker:
 
 
 class WorkerThread:
-    """A worker with its own client and thread. The futures `ready` and `ended` report its start and its exit, or its error."""
+    """A worker with its own client and thread. The future `ready` reports its start, `ended` its exit; both report errors."""
 
     def __init__(self, group: Group, client: Client, place: int = 0, places: int = 1) -> None:
         """Start the thread, which opens `client`."""
@@ -472,7 +472,7 @@ class WorkerThread:
         try:
             with contextlib.closing(self._loop):
                 while not work.done():
-                    # Raised in a handler's task; the handler gets it too.
+                    # These come from a handler's task, where the handler also receives them, so keep the loop running.
                     with contextlib.suppress(SystemExit, KeyboardInterrupt):
                         self._loop.run_until_complete(work)
         except BaseException as error:

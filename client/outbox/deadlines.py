@@ -46,7 +46,7 @@ class GiveUpRequest:
         if not queue.first_n <= n < queue.next_n:
             return True
         if queue.futures[n - queue.first_n] is not self.waiter:
-            return True  # It was refused before it was saved, and its number was reused.
+            return True  # The message was refused before it was saved, and its number was reused.
         return any(first <= n < first + early.messages for first, early in queue.early.items())
 
     def notify(self, may_be_stored: bool) -> None:

@@ -44,7 +44,7 @@ class OutboxCommit(NamedTuple):
     forget_retired: bool  # Delete the rows of retired sender queues, because no batch refers to them any more.
     cursors: tuple[CursorRow, ...] = ()
     given_up: tuple[NumberRow, ...] = ()
-    settled: tuple[NumberRow, ...] = ()  # Rows of `given_up` below these numbers can be deleted.
+    settled: tuple[NumberRow, ...] = ()  # In each sender queue, `given_up` rows below this number can be deleted.
 
 
 class OutboxContents(NamedTuple):
@@ -128,7 +128,7 @@ class GivenUpNumbers:
         return tuple(rows)
 
     def settled(self, queues: Iterable[QueueRow]) -> tuple[NumberRow, ...]:
-        """Return the rows that can be deleted, given the first unsettled number of each sender queue."""
+        """Return, per sender queue, the first unsettled number. The `given_up` rows below that number can be deleted."""
         rows: list[NumberRow] = []
         for session, sender, outbox_id, next_n, _ in queues if self._in_file else ():
             key = (session, sender, outbox_id)
@@ -139,7 +139,7 @@ class GivenUpNumbers:
         return tuple(rows)
 
     def notify_unsaved(self) -> None:
-        """On a full disk, report given-up messages that are still unsaved: the file can only get them marked as given up."""
+        """On a full disk, notify the waiters of unsaved given-up messages now: a later commit would save them as given up."""
         for entries in (self._waiting, self._in_flight):
             for at, (queue, place, notify) in enumerate(entries):
                 if place - queue.shift >= queue.first_n + queue.saved:
@@ -185,11 +185,11 @@ class FileOutbox(Outbox):
         self._stored_id = self.outbox_id
         self._next_batch = 1
         self._live = 0  # Number of batches in the file.
-        # The commit in flight, the messages that it saves, and how many sender queues it removes from `dirty`.
+        # The commit in flight, the messages that it saves, and the number of sender queues that it removes from `dirty`.
         self._in_flight: tuple[OutboxCommit, list[QueueSlice], int] | None = None
         self._awaits_space = False  # True while a commit that found the disk full waits for its retry.
         self._marks_done = 0  # Total number of sender queues that commits have removed from `dirty`.
-        self._savers: deque[tuple[int, OnDurable]] = deque()  # `when_saved` callbacks, with their target `_marks_done`.
+        self._savers: deque[tuple[int, OnDurable]] = deque()  # `when_saved` callbacks, each due at a value of `_marks_done`.
         self._rows: list[QueueRow] = []  # Final rows of retired or stopped sender queues, for the next commit.
         self._retired = False  # True if the file has rows of retired sender queues.
         self._released: list[FileBatch] = []  # Batches whose messages the next commit stores under new numbers.
@@ -237,7 +237,7 @@ class FileOutbox(Outbox):
             self._restart_numbering()
 
     def _restart_numbering(self) -> None:
-        """Start a new numbering, because the next numbers may have been used by messages that were lost with the WAL."""
+        """Restart message numbers under a new outbox id, because messages lost with the WAL may have used the next numbers."""
         text = f"the outbox {self.path} was not closed, and its log ({self.path}-wal) is gone"
         self.conflicts.append(f"{text}: messages that the previous process had accepted may be lost")
         logger.warning("%s", self.conflicts[-1])
@@ -329,7 +329,7 @@ class FileOutbox(Outbox):
         self._start(commit)
 
     def _take_dirty(self, batch: FileBatch) -> tuple[list[QueueSlice], int]:
-        """Select about `outbox_commit_bytes_max` of messages to save. Also return how many queues they leave fully saved."""
+        """Select about `outbox_commit_bytes_max` of unsaved messages. Return them, and the number of queues they exhaust."""
         saving: list[QueueSlice] = []
         room = self.limits.outbox_commit_bytes_max
         dirty, done = self.dirty, 0
@@ -352,7 +352,7 @@ class FileOutbox(Outbox):
         return saving, done
 
     def committed(self, error: TrilogueError | None) -> None:
-        """Handle the result of the commit. After `OutboxDiskFull` it stays in flight, and the caller must `retry` later."""
+        """Handle the commit's result. After `OutboxDiskFull` the commit stays in flight, and the caller must `retry` later."""
         assert self._in_flight is not None
         self._set_trouble(str(error) if error is not None else "")
         if isinstance(error, OutboxDiskFull):
@@ -505,7 +505,7 @@ class FileOutbox(Outbox):
 
     @property
     def _should_piggyback_deletes(self) -> bool:
-        """Whether to add the deletes to the next commit, which is the case if they affect few queues or free much data."""
+        """Whether the next commit should also delete settled batches: yes if that affects few queues or frees much data."""
         return (
             len(self._deletable_queues) <= PIGGYBACK_QUEUES_MAX
             or self._deletable_messages >= OUTBOX_DELETABLE_MAX
@@ -528,7 +528,7 @@ class FileOutbox(Outbox):
     # ------------------------------------------------------------------ message numbering
 
     def retire(self, queue: SenderQueue) -> None:
-        """Record the end of this queue's numbering in the next commit, after which its batches can be deleted."""
+        """Record in the next commit that this queue's outbox id is no longer used. Its batches can then be deleted."""
         self._rows.append((queue.session, queue.sender, queue.outbox_id, queue.next_n, 1))
         if queue.batches:
             self._released += [batch for _, batch in queue.batches if isinstance(batch, FileBatch)]

@@ -92,7 +92,7 @@ class Waiter(Protocol):
 
 
 class SubmitOutcome(NamedTuple):
-    """The outcome of `messages` consecutive numbers: stored from `first_seq` (0 if skipped), or refused with `error`."""
+    """The outcome of `messages` consecutive messages: stored from seq `first_seq` (0 if skipped), or refused with `error`."""
 
     messages: int
     first_seq: int
@@ -159,15 +159,15 @@ class SenderQueue:
         self.watched = False  # In `PartitionFlow._watched`: has messages in flight or awaiting a retry.
         # Retry and error state.
         self.held = False  # True after a transient refusal, until the next retry.
-        self.back_to = 0  # The number that the queue last rewound to, or 0 after progress.
+        self.back_to = 0  # The message number that resending last restarted from, or 0 after progress.
         self.tried_at = 0.0
         self.tries = 0
         self.conflicted = False
         self.stopped: TrilogueError | None = None
         self.refusals: dict[int, TrilogueError] = {}  # Given-up numbers, with the errors for their waiters.
         self.early: dict[int, SubmitOutcome] = {}  # Out-of-order outcomes, by their first n.
-        self.flushes: list[tuple[int, Flush]] | None = None  # Each with `n + shift` of the last message it awaits.
-        self.batches: deque[tuple[int, Batch]] | None = None  # File batches, each with this queue's last n in it.
+        self.flushes: list[tuple[int, Flush]] | None = None  # Pending flushes, each with its last message's `n + shift`.
+        self.batches: deque[tuple[int, Batch]] | None = None  # Batches in the file, each with this queue's last n in it.
 
     def rename(self, outbox_id: str) -> None:
         """Use this outbox id for all further submissions."""
@@ -187,7 +187,7 @@ class SenderQueue:
         return self.first_n + len(self.bodies)
 
     def fit(self, at: int, upto: int, messages_max: int, bytes_max: int) -> tuple[int, int]:
-        """Return the count and bytes of the messages from index `at` that fit the limits. The last may exceed `bytes_max`."""
+        """Return (count, bytes) of the messages from index `at` that fit the limits. The last one may overrun `bytes_max`."""
         messages = size = 0
         for body in self.bodies[at : min(upto, at + messages_max)]:
             messages += 1
@@ -297,7 +297,7 @@ class SenderQueue:
 class Heads:
     """A cache of the highest seq that this client has seen in each session, used to reject stale responses.
 
-    Two generations keep at least the last `sessions_max / 2` sessions. Hot paths write to `recent` directly and then call
+    Two cache generations hold at least the `sessions_max / 2` latest sessions. Hot paths write to `recent` directly, then call
     `bound`.
     """
 
@@ -324,7 +324,7 @@ class Heads:
             self.bound()
 
     def bound(self) -> None:
-        """Forget the older generation when the recent one is full."""
+        """Drop the older cache generation when `recent` is full."""
         if len(self.recent) > self.half:
             self._older = self.recent
             self.recent = {}
@@ -425,7 +425,7 @@ class Outbox:
         return body if type(body) is bytes else as_bytes(body)
 
     def check_room(self, more_messages: int, more_bytes: int, body_bytes: int, key_bytes: int) -> None:
-        """Raise `MessageTooLarge`, or `Overloaded` if the message does not fit. `more_…` counts posts not yet enqueued."""
+        """Raise `MessageTooLarge` or `Overloaded` if the message does not fit. `more_…` counts posts not yet enqueued."""
         check_size(body_bytes, self.limits)
         messages = self.messages + more_messages
         size = self.bytes + more_bytes + more_messages * MESSAGE_OVERHEAD_BYTES
@@ -556,14 +556,14 @@ class Outbox:
     # ------------------------------------------------------------------ hooks for `FileOutbox`
 
     def settled(self, queue: SenderQueue) -> None:
-        """Handle newly settled messages of this queue, whose batches the file may no longer need."""
+        """Handle newly settled messages of this queue. The outbox file may no longer need the batches that hold them."""
 
     def give_up(self, queue: SenderQueue, n: int, notify: OnDurable) -> None:
-        """Record that number `n` was given up, and call `notify` once the next process would also skip it."""
+        """Record that message number `n` was given up. Call `notify` once the number would also be skipped after a restart."""
         notify(None)
 
     def retire(self, queue: SenderQueue) -> None:
-        """Record that the queue's numbering under its current outbox id has ended."""
+        """Record that the sender queue will number no more messages under its current outbox id."""
 
     def abandon(self, queue: SenderQueue) -> None:
         """Record that the queue has stopped. Its messages fail, but stay in the file if there is one."""
@@ -754,7 +754,8 @@ class PartitionFlow:
             first, upto = queue.sent, queue.saved
             if queue.conflicted or queue.refusals or queue.stopped is not None or queue.held:
                 upto = self._submittable_upto(queue, given_up, min(messages_left, run_messages_max), now)
-                if queue.sent != first:  # Numbers were given up, so the rest of the queue goes in the next submission.
+                # Given-up numbers were just added, so the queue's other messages go in the next submission.
+                if queue.sent != first:
                     messages_left -= queue.sent - first
                     bytes_left -= (queue.sent - first) * queue.overhead_bytes
                     again.append(queue)
@@ -785,7 +786,7 @@ class PartitionFlow:
         return (runs, given_up) if runs or given_up else None
 
     def take_alone(self, queue: SenderQueue, now: float) -> list[Any] | None:
-        """Return the run for the client's only message, which must be packed immediately, or None to fall back to `take`."""
+        """Return a run with the client's only message, or None to fall back to `take`. Serialize the run immediately."""
         if not self.is_open or queue.conflicted or queue.refusals or queue.held or queue.keys or queue.stopped is not None:
             return None
         if not self.pacer.submits_alone(now):
@@ -873,7 +874,7 @@ class PartitionFlow:
     # ------------------------------------------------------------------ responses
 
     def acked(self, now: float, epoch: int, copies: int, runs: Sequence[list[Any]], machines: int = 1) -> None:
-        """Settle runs that are stored on `copies` disks on `machines` machines. This is the hot path for acks."""
+        """Settle acked message runs. Each is stored on `copies` disks, spread over `machines` machines. This is a hot path."""
         if epoch < self.epoch:
             return
         queues = self.queues
@@ -888,7 +889,7 @@ class PartitionFlow:
             if not is_next or duplicate or queue.early or queue.refusals:
                 before = queue.first_n
                 self._take_outcome(queue, first_n, SubmitOutcome(messages, first_seq, duplicate, copies, epoch, None, machines))
-                if queue.first_n != before:  # Only settling the queue's first message restarts its retry delay.
+                if queue.first_n != before:  # Restart the retry delay only if the queue's first message was settled.
                     oldest, queue.tried_at = min(oldest, queue.tried_at), now
                 continue
             sender = queue.sender
@@ -944,13 +945,13 @@ class PartitionFlow:
                 numbers = range(max(first_n, queue.first_n), min(first_n + messages, queue.submitted_n + 1))
                 self.give_up(queue, [n for n in numbers if n not in queue.refusals], error_of(code, text))
             else:
-                self._stop(queue, error_of(code, text))  # The names were refused, so no message of the queue can be stored.
+                self._stop(queue, error_of(code, text))  # The session or sender name was refused, so nothing can be stored.
         if self._outbox.drainers:
             self._outbox.wake_drainers()
         return moved
 
     def give_up(self, queue: SenderQueue, numbers: Sequence[int], error: TrilogueError) -> None:
-        """Schedule a request to skip these numbers. Their waiters will get `error`."""
+        """Schedule a request that the SessionActor skip these message numbers. Their waiters will get `error`."""
         if numbers:
             queue.refusals.update(dict.fromkeys(numbers, error))
             if numbers[0] - queue.first_n < queue.sent:
@@ -990,7 +991,7 @@ class PartitionFlow:
     # ------------------------------------------------------------------ outcomes
 
     def _take_outcome(self, queue: SenderQueue, first_n: int, outcome: SubmitOutcome) -> None:
-        """Handle an outcome off the fast path: a duplicate, an out-of-order outcome, a skip or a failure."""
+        """Handle an outcome that the fast path does not: a duplicate, an out-of-order outcome, a skip or a failure."""
         if outcome.messages <= 0 or first_n + outcome.messages - 1 > queue.submitted_n:
             raise ProtocolError(f"received a response for message numbers from {first_n} on, which were never submitted")
         if first_n + outcome.messages <= queue.first_n:

@@ -11,10 +11,10 @@ and executes the commits that ``durable`` prepares. Rules:
    exits, is not inherited by a forked child, and also excludes other SQLite programs. No other code in the process may open the
    file, because closing any descriptor of it releases the lock.
 5. A batch's CRC is checked before its messages are used.
-6. Only `close` closes a connection. If garbage collection closed it in a forked child, the parent's log (``FILE-wal``) would be
+6. Only `close` closes a connection. If garbage collection closed it in a forked child, the parent's WAL (``FILE-wal``) would be
    truncated.
-7. If the file or its log is removed, the next commit recreates it. The file stays in WAL mode until it is closed, so a file in
-   WAL mode without a log has lost its log. No number may then be reused; `log_is_lost` marks this while old numbers remain.
+7. If the file or its WAL is removed, the next commit recreates it. The file stays in WAL mode until it is closed, so a file in
+   WAL mode without ``FILE-wal`` has lost it. No number may then be reused; `log_is_lost` marks this while old numbers remain.
 8. After a failed fsync the disk contents are unknown, and the outbox accepts nothing more. On a full disk it waits for space.
 9. A file in an earlier format is migrated when it is opened (``actors.migrations.outbox``).
 
@@ -91,7 +91,7 @@ _CONFIRM = "INSERT INTO cursors VALUES (?, ?, ?) ON CONFLICT (name, session) DO 
 _pack = msgpack.Packer(use_bin_type=True, autoreset=True).pack
 
 _FileId = tuple[int, int]  # device and inode
-_open_files: dict[_FileId, int] = {}  # Maps each open file to its owner's pid, so that a forked child detects its parent's.
+_open_files: dict[_FileId, int] = {}  # The pid that opened each file, so that a forked child recognizes its parent's files.
 
 
 class OutboxFile:
@@ -153,14 +153,14 @@ class OutboxFile:
             raise _unusable(self.path, error) from error
 
     def _check_path(self) -> None:
-        """Ensure that the file and its log exist at their paths, where the next process will expect them."""
+        """Ensure that the file and its WAL exist at their paths, where the next process will expect them."""
         if os.getpid() != self._pid:
             raise OutboxUnusable(f"the outbox {self.path} belongs to process {self._pid}, from which this one was forked")
         try:
             if _file_id_of(self.path) != self._file_id:
                 self._recreate()
             if not os.path.exists(self._log):
-                self._database.execute("PRAGMA journal_mode = DELETE")  # Checkpoints the contents of the removed log.
+                self._database.execute("PRAGMA journal_mode = DELETE")  # Merges the removed WAL into the file.
                 self._database.execute("PRAGMA journal_mode = WAL")
         except (sqlite3.Error, OSError) as error:
             raise _unusable(self.path, error) from error
@@ -172,7 +172,7 @@ class OutboxFile:
             raise OutboxUnusable(f"{text}; this client keeps sending its saved messages while its process runs")
         logger.warning("the outbox %s was removed while it was in use: recreating it", self.path)
         copy = f"{self.path}-copy"
-        for rest in (copy, self._log):  # SQLite would apply the old log to the new file.
+        for rest in (copy, self._log):  # Otherwise SQLite would apply the old WAL to the new file.
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(rest)
         self._database.execute("VACUUM INTO ?", (copy,))
@@ -180,7 +180,8 @@ class OutboxFile:
             os.fsync(file.fileno())
         os.link(copy, self.path)  # Unlike a rename, this fails if the path exists by now.
         os.unlink(copy)
-        self._database, _ = _opened(self.path, self._log, None)  # Closing the old connection would remove the new log.
+        # Keep the old connection open: closing it would remove the new WAL.
+        self._database, _ = _opened(self.path, self._log, None)
         self._hold()
 
     def _hold(self) -> None:
@@ -197,7 +198,7 @@ class OutboxFile:
             raise _unusable(self.path, error) from error
 
     def close(self) -> None:
-        """Close the file and release its lock. The log is merged into the file unless the disk is full.
+        """Close the file and release its lock. The WAL is merged into the file unless the disk is full.
 
         Does nothing in a forked child. Raises `OutboxUnusable` if a removed file has messages and cannot be recreated.
         """
@@ -205,7 +206,7 @@ class OutboxFile:
             return
         try:
             if _file_id_of(self.path) != self._file_id and not self._try_recreate():
-                return  # Closing the connection would remove the log of the file that now has this path.
+                return  # Closing the connection would remove the WAL of the file that now has this path.
             with contextlib.suppress(sqlite3.OperationalError):
                 self._database.execute("PRAGMA journal_mode = DELETE")
             self._database.close()
@@ -215,7 +216,7 @@ class OutboxFile:
             ctypes.pythonapi.Py_DecRef(ctypes.py_object(self._database))
 
     def _try_recreate(self) -> bool:
-        """Recreate the removed file. Return False if that fails but the file held no messages."""
+        """Recreate the removed file. If that fails, return False if the file held no messages, and raise otherwise."""
         try:
             self._recreate()
         except (TrilogueError, sqlite3.Error, OSError):
@@ -256,7 +257,7 @@ def _file_id_of(path: str) -> _FileId:
 
 
 def _opened(path: str, log: str, outbox_id: str | None) -> tuple[sqlite3.Connection, bool]:
-    """Open and lock the file. Return the connection, and whether the file's log is lost.
+    """Open and lock the file. Return the connection, and whether the file's WAL is lost.
 
     A new file gets `outbox_id`. If that is None, a `NOT NULL` constraint prevents the creation of a new file.
     """
@@ -297,7 +298,7 @@ def _opened(path: str, log: str, outbox_id: str | None) -> tuple[sqlite3.Connect
 
 def _open_current(path: str, outbox_id: str | None) -> sqlite3.Connection:
     connect = partial(open_sqlite, path, _KIND, ("INSERT INTO outbox VALUES (?)", (outbox_id,)), timeout_s=0)
-    # This release never creates FILE-shm, so an earlier release may have the file open. Only the migration checks its lock.
+    # If FILE-shm exists, an earlier release may have the file open. Only `migrate` checks that release's lock.
     if not (os.path.exists(f"{path}-shm") and os.path.exists(path)):
         with contextlib.suppress(OlderFormat):
             return connect()

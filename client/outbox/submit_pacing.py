@@ -6,7 +6,7 @@ For the client, the SessionActor and the stores, an extra submission costs far m
 2. While a submission has no response, new messages accumulate.
 3. After the response, they accumulate until one iteration of the event loop adds none. The callers that the ack woke then join
    the same submission instead of drifting apart, and a program that posts without pause gets large batches.
-4. The delay ends `post_linger_s` after the previous submission, or `send_linger_s` after it if a caller of `send` is waiting.
+4. The delay ends `post_linger_s` after the previous submission. If a caller of `send` is waiting, `send_linger_s` applies.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class Pacer:
     ) -> None:
         self._send_linger_s, self._post_linger_s = send_linger_s, post_linger_s
         self._submit_at, self._poll = submit_at, poll
-        self._submitted_at = -inf  # Time of the submission that new messages are waiting behind.
+        self._submitted_at = -inf  # Time of the previous submission, from which the batching delay is measured.
         self._has_several_callers = self._is_polled = self.has_grown = self.is_awaited = False
 
     def delays(self, now: float) -> bool:
@@ -80,5 +80,5 @@ class Pacer:
         return True
 
     def release(self) -> None:
-        """End the delay, because the submission will not be acked."""
+        """End the batching delay, because the previous submission will never be acked."""
         self._submitted_at = -inf

@@ -41,7 +41,7 @@ from trilogue.client.connection.queries import History
 
 PAGES_AHEAD = 4
 PAGE_SHARE = 4
-"""A request aims at a quarter of the maximum page size, so that few responses are truncated."""
+"""A request is sized to fill a quarter of the maximum page size, so that few responses are truncated."""
 BYTES_EACH_FIRST = 128
 """The assumed message size until the first page has arrived."""
 
@@ -55,7 +55,7 @@ class SeqRange(NamedTuple):
 
 
 class Window(NamedTuple):
-    """A segment of a requested seq range, with the last seq of the entire range."""
+    """The part of a seq range that one request covers (`piece`), and the last seq of the entire range (`upto`)."""
 
     piece: HistoryRange
     upto: int
@@ -78,7 +78,7 @@ class ReadPlanner:
         self._wanted = 0  # Total number of messages in the queued seq ranges.
         self._begun = False  # True if part of the first seq range has been requested.
         self._bytes_each = float(BYTES_EACH_FIRST)
-        self._next_seq = 0  # The next seq to return from the range whose responses are being processed.
+        self._next_seq = 0  # The next seq to return to the caller, within the seq range that is being read.
 
     @property
     def wants_more(self) -> bool:
@@ -189,7 +189,7 @@ class PartitionStores:
     """Sends requests to the stores that hold the whole partition, preferring those on `host`."""
 
     def __init__(self, links: Links, partition: int, host: str | None, unresponsive_until: dict[str, float]) -> None:
-        """`unresponsive_until` maps each unresponsive store to the time until which it is tried last. All reads share it."""
+        """`unresponsive_until` is shared by all reads. Each store in it is tried last until the given time."""
         self.serving = ""  # Address of the store that responded last.
         self._links, self._partition, self._host, self._unresponsive_until = links, partition, host, unresponsive_until
         self._hedge_s, self._penalty_s = links.limits.hedge_ms / 1000, links.limits.request_timeout_ms / 1000
@@ -199,7 +199,7 @@ class PartitionStores:
         self._holders_lock = asyncio.Lock()
 
     async def ask(self, read: Read[Result], message_type: MessageType, *items: Any) -> Result:
-        """Retry a request until `read` accepts the response, and return its result. Raises `Unavailable` at the deadline."""
+        """Retry a request until `read` accepts the response. Return `read`'s result, or raise `Unavailable` at the deadline."""
 
         async def once() -> Result:
             named = None
@@ -216,7 +216,7 @@ class PartitionStores:
                 # After CORRUPT, another store may have an intact copy.
                 if isinstance(error, Refused) and is_final(error.code) and error.code != Code.CORRUPT:
                     raise error_of(error.code, error.text) from None
-                if named is self._holders:  # Otherwise a concurrent request has already replaced the list.
+                if named is self._holders:  # If not, a concurrent request has already refreshed the list of stores.
                     self._holders = None
                 raise Unavailable(error.text if isinstance(error, Refused) else str(error)) from None
 
@@ -226,7 +226,7 @@ class PartitionStores:
             raise Unavailable(f"{message_type.name} of partition {self._partition} failed: {error}; try again later") from None
 
     async def committed(self) -> int:
-        """Return the last committed frame, which is the upper bound of all requests."""
+        """Return the last committed frame. No request reads beyond that frame."""
         return (await self._load_holders())[0]
 
     async def addresses(self) -> list[str]:
@@ -252,7 +252,7 @@ class PartitionStores:
     async def _first_response(self, addresses: list[str], *request: Any) -> tuple[str, Any]:
         """Return the first response and the store's address. Raises `Unavailable` or `Refused` if all stores fail."""
         routes = self._links.routes
-        heard: dict[str, int] = {}  # Each store's receive counter at the time of its request.
+        heard: dict[str, int] = {}  # Each store's `Routes.heard` counter at the time when the request was sent to it.
 
         async def ask(address: str) -> tuple[str, Any]:
             before = dict(heard)
@@ -346,9 +346,9 @@ class BulkReader:
     async def edits(
         self, stores: PartitionStores, after: tuple[str, int], above: int | None = None
     ) -> tuple[list[Edit], tuple[str, int] | None]:
-        """Return a page of current edits after the (session, revision) `after`, and the next cursor or None at the end.
+        """Return a page of current edits, and the `after` of the next page (None at the end). `after` is (session, revision).
 
-        Without `above`, only that session is read. With `above`, later sessions are read too, but only frames after `above`.
+        Without `above`, only that session is read. With `above`, later sessions are read too, but only from later frames.
         """
 
         def read(response: Any) -> tuple[list[Edit], tuple[str, int] | None]:

@@ -72,7 +72,7 @@ class Inbox:
 
     def __init__(self, after: int, early_messages_max: int) -> None:
         self.at = after  # The last delivered seq.
-        self._early: dict[int, Run] | None = None  # Created lazily, since a client may have ten thousand inboxes.
+        self._early: dict[int, Run] | None = None  # Out-of-order runs. Lazy, since a client may follow ten thousand sessions.
         self._early_messages = 0
         self._early_messages_max = early_messages_max
         self._seen_upto = after
@@ -105,7 +105,7 @@ class Inbox:
 
     @property
     def missing(self) -> tuple[int, int] | None:
-        """The first gap as (after, upto), or None if there is no gap. Delivery is blocked until the gap is fetched."""
+        """The first missing seq range as (after, upto), or None. Delivery is blocked until those messages are fetched."""
         if self._early:
             return self.at, min(self._early) - 1
         if self._seen_upto > self.at:
@@ -132,10 +132,10 @@ class Inbox:
 
 
 class PartitionReader:
-    """Reads the sessions of a subscription that belong to one partition. `run` is its task."""
+    """Reads those sessions of a subscription that belong to one partition. The `run` method is its background task."""
 
     def __init__(self, buffer: Buffer, sessions: StartSeqs, history: History) -> None:
-        self.messages = self.size_bytes = 0  # The flow-control credit that the SessionActor has left.
+        self.messages = self.size_bytes = 0  # The remaining flow-control credit: how much more the SessionActor may send.
         self._buffer, self._history, self._links = buffer, history, history.links
         self._any_session = next(iter(sessions))
         self._early_max = max(EARLY_MESSAGES // len(sessions), 1)
@@ -146,7 +146,7 @@ class PartitionReader:
         self._link: PartitionLink | None = None
         self._connection: Connection | None = None
         self._number = 0
-        self._over = False  # True when subscription `_number` has ended and must be renewed.
+        self._over = False  # True when the SessionActor's subscription `_number` has ended and must be renewed.
         self._work = asyncio.Event()
 
     def give(self, messages: int, size_bytes: int) -> None:
@@ -165,7 +165,7 @@ class PartitionReader:
         self.size_bytes -= delivery.size_bytes
         inbox = self._inboxes.get(delivery.session)
         if inbox is None:
-            self._before[delivery.session] += delivery.runs  # The link treats a KeyError as a malformed message.
+            self._before[delivery.session] += delivery.runs  # For an unknown session, the link reports the KeyError.
         elif delivery.dense and inbox.follow_on(delivery.first_seq, delivery.last_seq):
             self._links.heads.note(delivery.session, delivery.last_seq)
             self._buffer.arrived(delivery.messages, delivery.size_bytes)
@@ -187,7 +187,7 @@ class PartitionReader:
             self._link.leave(connection, text)
 
     def changed(self, session: str) -> None:
-        """Notify the program that the session may have a new revision."""
+        """Notify the program that a message of the session may have been edited."""
         if self._buffer.on_change is not None:
             self._buffer.loop.call_soon(self._buffer.on_change, session)
 
@@ -363,7 +363,7 @@ class Buffer:
             self.started.set()
 
     def share(self) -> tuple[int, int]:
-        """Return the initial flow-control credit, in messages and bytes, for a `PartitionReader` that subscribes now."""
+        """Return the initial flow-control credit (messages, bytes) for a `PartitionReader` that is about to subscribe."""
         free, free_bytes = self._room()
         return min(free, self._share_messages), min(free_bytes, self._share_bytes)
 
@@ -530,7 +530,7 @@ class MissedMessages:
         subscribe: Callable[[Mapping[str, int]], Subscription],
     ) -> None:
         self._at = after  # The last seq that was read in each session.
-        self._heads: dict[str, int] | None = None  # The target seq of each unfinished session.
+        self._heads: dict[str, int] | None = None  # The last seq to read in each unfinished session.
         self._gone: dict[str, int] = {}
         self._owner, self._history, self._subscribe = owner, history, subscribe
         self._pid = ownership.pid
@@ -565,7 +565,8 @@ class MissedMessages:
             await self._messages.aclose()
 
     async def _fill(self) -> None:
-        """Read until a message is buffered. Raise `StopAsyncIteration` at the end, or `HistoryTrimmed` after a trim."""
+        """Read until a message is buffered. At the end raise `StopAsyncIteration`, or `HistoryTrimmed` if a trim caused a
+        gap."""
         self._owner.check_loop()
         async with self._read_lock:
             while not self._waiting:
@@ -668,8 +669,8 @@ class SubscriptionManager:
         return buffer
 
     async def _cursor_starts(self, file: OutboxOnDisk, cursor: str, wanted: StartSeqs) -> StartSeqs:
-        """Return the starting seq of each session for a cursor. For `after=None`, the current head is confirmed first, so that
-        a crash before the first confirmation skips no messages."""
+        """Return each session's starting seq for a cursor. For `after=None`, first store the session's last seq in the cursor,
+        so that a crash before the program's first `confirm` skips no messages."""
         known = await file.cursors(cursor)
         starts = {session: known.get(session, after) for session, after in wanted.items()}
         new = [session for session, after in starts.items() if after is None]

@@ -5,7 +5,7 @@
 2. A name that has a result, or whose step is running, may be used again only for the same function with equal arguments.
 3. A failure is committed when a different step is requested after it, and before that step runs. Later attempts get a name's
    committed failures in order, and then its result. A cancellation, as by a time-out, counts as a failure.
-4. Beyond its committed failures, a step without a result runs whenever it is requested.
+4. Once its committed failures have been replayed, a step without a result runs whenever it is requested.
 
 The records map each name to its result. The empty name holds ``[{name: type annotation}, {name: [[count, failure] …]}]``.
 """
@@ -52,10 +52,10 @@ class StepHost(Protocol):
         """Raise `Superseded` if the call has ended, or has moved on to another event."""
 
     def record_steps(self, records: Mapping[str, bytes]) -> None:
-        """Put these records into the call's next commit. Raises `MessageTooLarge`, and changes nothing, if they do not fit."""
+        """Add these step records to the call's next commit. If they do not fit, raise `MessageTooLarge` and change nothing."""
 
     async def keep(self, event: Any) -> None:
-        """Commit the records. Raises `Superseded` if the commit fails."""
+        """Commit the step records. Raises `Superseded` if the commit fails."""
 
 
 @dataclass
@@ -71,7 +71,8 @@ class _Use:
 
 @dataclass(eq=False)
 class _Failure:
-    """A failure that is not recorded yet. `record` is the description of an exception, or the seconds until a cancellation."""
+    """A step failure that is not recorded yet. `record` describes the exception; for a cancelled step it is the duration in
+    seconds."""
 
     name: str
     inputs: list[Input]
@@ -105,7 +106,7 @@ class StepLog:
         return self._run(name, work, inputs, [] if is_repeat else seen)
 
     def finish(self) -> None:
-        """Raise the `UsageError` of a misused step again, because the handler may have caught it."""
+        """If the handler misused a step, raise that `UsageError` again, because the handler may have caught it."""
         if self._mistake is not None:
             raise self._mistake
 
@@ -156,7 +157,7 @@ class StepLog:
             self._unrecorded.append(_Failure(name, use.inputs, describe(error), _current_task()))
             raise
         finally:
-            with contextlib.suppress(ValueError):  # A dropped call is garbage-collected in another context.
+            with contextlib.suppress(ValueError):  # The reset fails if garbage collection runs this in another context.
                 in_step.reset(outside)
             self._inputs.accept_changes(use.inputs)
 

@@ -33,7 +33,7 @@ def describe(error: BaseException) -> list[Any]:
 
 
 def restore(record: list[Any]) -> Exception:
-    """Return an exception of the recorded class, or else of its nearest base class that is loaded and can be instantiated."""
+    """Rebuild a recorded exception. If its class is not loaded or cannot be instantiated, use the nearest usable base class."""
     names, text, packed_args, attributes, members = record[:5]
     args: Any = (text, [*map(restore, members)]) if members else (text,)
     with contextlib.suppress(BadValue):

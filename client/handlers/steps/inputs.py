@@ -19,7 +19,7 @@ _DEPTH_MAX: Final = 32
 
 
 class Input(NamedTuple):
-    """An argument or a captured variable. `version` counts the changes that the handler had made to it."""
+    """A step's argument or captured variable. `version` counts how often the handler had changed it before the step."""
 
     value: Any
     snapshot: Any

@@ -1,4 +1,4 @@
-"""The value codec: a value is restored equal and with its type, or `BadValue` names the item that cannot be stored.
+"""The value codec, which preserves values and their types. If an item cannot be stored, it raises a `BadValue` naming it.
 
 `ValueCodec` supports any type hint. It pickles nothing and imports nothing. docs/state.md lists the supported types.
 """
@@ -28,11 +28,11 @@ class ValueCodec:
         self.hint, self._name, self._msgpack_compatible = Hint(hint), name, msgpack_compatible
 
     def dump(self, value: Any, memory: Memory | None = None) -> bytes:
-        """Return the stored form, or raise `BadValue`. Pass the `memory` of `load` to write unknown fields back."""
+        """Serialize the value, or raise `BadValue`. To preserve unknown fields, pass the `memory` that `load` filled."""
         memory = memory or Memory()
         try:
             return self._dump(value, Encoder(memory, False, self._msgpack_compatible))
-        except Exception:  # The slower second pass handles huge integers and invalid text, or reports the error.
+        except Exception:  # Retry on the slower path, which handles huge integers and invalid text, or reports the error.
             with self._naming():
                 return self._dump(value, Encoder(memory, True, self._msgpack_compatible))
 
@@ -45,7 +45,7 @@ class ValueCodec:
         return self.decode(data, mark, memory or Memory())
 
     def decode(self, data: Any, mark: Mark, memory: Memory) -> Any:
-        """Return the value for data and a type annotation that `split` has already separated. Raises `BadValue`."""
+        """Decode `data` with its type annotation `mark`, both as returned by `split`. Raises `BadValue`."""
         try:
             return Decoder(memory).decode(data, mark, self.hint)
         except Exception as error:

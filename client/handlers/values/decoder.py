@@ -96,7 +96,7 @@ class Decoder:
         return self._derived(cls, data, detail or {}, marks, option)
 
     def _derived(self, cls: Any, data: Any, detail: dict[str, Any], marks: Any, option: Option) -> Any:
-        """Build an instance of a built-in type's subclass with the built-in's methods, so that no user constructor runs."""
+        """Build an instance of a subclass of a built-in type. Only built-in methods are used, so no user constructor runs."""
         base: Any = next((one for one in BASES if issubclass(cls, one)), None)
         if base is None:
             raise Mismatch(f"a {cls.__qualname__} cannot be loaded")
@@ -269,7 +269,7 @@ class Decoder:
         return data, marks
 
     def _initialize(self, value: Any, record: RecordSchema, stored: list[str]) -> None:
-        """Run the class's initializers to compute unstored attributes, and revert their changes to stored fields."""
+        """Run the class's initializers to compute the attributes that are not stored. Undo any change to stored fields."""
         encoder = Encoder(self._memory)
         before = {name: copy.deepcopy(encoder.encode(getattr(value, name), record.hints[name])) for name in stored}
         for initialize in record.initializers:

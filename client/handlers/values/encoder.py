@@ -300,7 +300,7 @@ def _is_data(value: Any) -> bool:
 
 
 def _serialized(value: Any, hint: Hint) -> tuple[Any] | None:
-    """Return the output of the user's serializers if it restores the value exactly."""
+    """Return the output of the user's serializers, provided that the exact value can be restored from it."""
     try:
         data = hint.serialize(value)
         return (data,) if _is_same(value, hint.validate(hint.serialize(value))) else None

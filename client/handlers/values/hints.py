@@ -29,7 +29,7 @@ Variables = Mapping[Any, Any]
 
 
 class Option(NamedTuple):
-    """One class that a hint allows. `parts` are its type arguments; with `is_fixed`, one for each item of a tuple."""
+    """One class that a hint allows. `parts` are its type arguments. `is_fixed` marks a tuple with one argument per item."""
 
     cls: type
     parts: tuple[Hint, ...] = ()
@@ -42,7 +42,7 @@ class Option(NamedTuple):
 
 
 class Hint:
-    """A type hint. Without `options`, any value fits. `is_custom` means that it has a user-defined pydantic serializer."""
+    """A parsed type hint. If `options` is empty, any value fits. `is_custom` marks a user-defined pydantic serializer."""
 
     def __init__(self, source: Any = Any, variables: Variables | None = None, depth: int = 0) -> None:
         self.source = source
@@ -62,7 +62,7 @@ class Hint:
         """Values of these types are stored as they are, without a check."""
         self.is_any = self.is_open and not self.options and bool(self.exact)
         self.implied = {data_type: self._implied(data_type) for data_type in (*PRIMITIVES, list, dict)}
-        """For each msgpack type, the class that its data decodes to without a type annotation, or None if that is ambiguous."""
+        """Maps each msgpack type to the class that it decodes to when no type annotation is stored; None if ambiguous."""
 
     @cached_property
     def adapter(self) -> pydantic.TypeAdapter[Any]:
@@ -190,7 +190,7 @@ def variables_of(source: Any) -> Variables:
 
 @lru_cache(CLASSES_CACHED_MAX)
 def members_of(source: Any) -> dict[str, Hint]:
-    """Return the hints of the members of a TypedDict or a NamedTuple, and nothing for another hint."""
+    """Return the type hints of the fields of a TypedDict or a NamedTuple. For any other type, the result is empty."""
     cls = get_origin(source) or source
     if not (hasattr(cls, "__total__") or hasattr(cls, "_fields")):
         return {}

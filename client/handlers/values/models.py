@@ -19,8 +19,8 @@ _set = object.__setattr__
 
 
 class RecordSchema:
-    """Describes a dataclass or model. Its code and hints are used only if it `is_declared`, that is, reached through type
-    hints: stored data alone must not choose code to run."""
+    """Describes a dataclass or model. `is_declared` is true if the class was reached through type hints. Only then are its code
+    and hints used, because stored data alone must not choose code to run."""
 
     def __init__(self, cls: Any, source: Any, is_declared: bool) -> None:
         self.cls, self.is_declared = cls, is_declared
@@ -38,7 +38,7 @@ class RecordSchema:
         self.has_serializers = bool(decorators and (decorators.field_serializers or decorators.model_serializers))
         self.migrate: Callable[[Any], Any] | None = getattr(cls, "__migrate__", None) if is_declared else None
         self.upgrades = [one.func for one in reversed(validators) if one.info.mode == "before" and self.is_model]
-        """The model's "before" validators, which may convert older data. They run if the stored schema `stamp` differs."""
+        """The model's "before" validators, which may convert older data. They run only if the stored `stamp` differs."""
         self.initializers = self._initializers(validators) if is_declared else []
         """Functions that compute the attributes that are not fields, and so are not stored."""
         self.stamp = crc32(repr([_code_of(one) for one in self.upgrades]).encode())

@@ -19,7 +19,7 @@ _DEPTH_MAX: Final = 6
 
 
 class Shortcut(NamedTuple):
-    """Fast conversion functions. The strict packer validates the output of `dump`, and `load` may modify its input."""
+    """Fast conversion functions. `dump` leaves validation to the strict msgpack packer. `load` may modify its input."""
 
     dump: Convert
     load: Convert

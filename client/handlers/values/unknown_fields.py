@@ -1,4 +1,4 @@
-"""Preserves stored fields that a class no longer has when a handler replaces an instance with a modified copy."""
+"""Preserves unknown fields (stored, but no longer in the class) when a handler replaces an instance with a copy."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def _fields_of(value: Any) -> dict[str, Any]:
 
 
 def _records(value: Any, path: Path = ()) -> Iterator[tuple[Path, Any]]:
-    """Yield each dataclass instance and model in the value, with its position."""
+    """Yield each dataclass instance and model in the value, with its path from the root."""
     parts: Any = ()
     if is_record(type(value)):
         yield path, value
@@ -35,7 +35,7 @@ def _records(value: Any, path: Path = ()) -> Iterator[tuple[Path, Any]]:
 
 
 def owners_in(state: Any, memory: Memory) -> dict[Path, Any]:
-    """Return the instances that have unknown fields, by their position."""
+    """Return the instances that have unknown fields, keyed by their path in the state."""
     return {path: one for path, one in _records(state) if id(one) in memory.unknown}
 
 

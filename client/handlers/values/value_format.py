@@ -1,4 +1,4 @@
-"""The stored form of a value: plain msgpack data, and a type annotation (`Mark`) for what data and hints leave open.
+"""The stored form of a value: plain msgpack data, plus a type annotation (`Mark`) if data and hints do not imply the type.
 
 A mark is None or ``[tag, detail, {index or field: mark}]``. The tag names the type, and is None if the hint implies it.
 There are three layouts:
@@ -56,7 +56,7 @@ class Raw(NamedTuple):
 
 
 class Memory:
-    """State shared between decoding and encoding one value: the named classes, and stored fields that the classes lack."""
+    """State shared by the decoding and re-encoding of one value: classes by name, and stored fields that the classes lack."""
 
     __slots__ = ("classes", "unknown")
 
@@ -67,7 +67,7 @@ class Memory:
 
 
 def unpack_plain(packed: bytes) -> Any:
-    """Return the data in the plain layout."""
+    """Deserialize plain msgpack, which has no type annotation."""
     return msgpack.unpackb(packed, strict_map_key=False)
 
 
@@ -83,7 +83,7 @@ def unpack_mark(stored: Mark) -> Mark:
 
 
 def join(data: Any, mark: Mark, *, sealed: bool = False) -> bytes:
-    """Serialize data with its `Mark`, if any. The *shadowed* layout is used for a non-empty dict, unless `sealed` is set."""
+    """Serialize data with its type annotation, if any. A non-empty dict stays readable as plain msgpack, unless `sealed`."""
     packed: bytes
     if mark is None:
         packed = pack_exact(data)

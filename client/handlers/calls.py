@@ -159,8 +159,7 @@ class Host(Protocol):
 
 
 class Context:
-    """The handler API. `state`, sends and timers are committed atomically if the handler returns, and discarded if it
-    raises."""
+    """The handler API. `state`, sends and timers commit atomically if the handler returns, and are discarded otherwise."""
 
     __slots__ = ("_call", "state")
 

@@ -179,8 +179,7 @@ class RunningCalls:
             one.timeout.cancel()
 
     def _sweep(self) -> None:
-        """Claim the sessions of slow calls. A claim makes other workers wait, shows in the status, and lets crashes be
-        counted."""
+        """Claim the sessions of slow calls. Claims make other workers wait, show in the status, and let crashes be counted."""
         slow_s = self._loop.time() - SWEEP_S
         for cell, one in [*self._running.items()]:
             if one.began_s is not None and one.began_s <= slow_s and one.call.can_claim:

@@ -565,8 +565,7 @@ class MissedMessages:
             await self._messages.aclose()
 
     async def _fill(self) -> None:
-        """Read until a message is buffered. At the end raise `StopAsyncIteration`, or `HistoryTrimmed` if a trim caused a
-        gap."""
+        """Read until a message is buffered. At the end raise `StopAsyncIteration`, or `HistoryTrimmed` if there was a gap."""
         self._owner.check_loop()
         async with self._read_lock:
             while not self._waiting:

@@ -71,8 +71,7 @@ class _Use:
 
 @dataclass(eq=False)
 class _Failure:
-    """A step failure that is not recorded yet. `record` describes the exception; for a cancelled step it is the duration in
-    seconds."""
+    """An unrecorded step failure. `record` describes the exception; for a cancelled step, it is the duration in seconds."""
 
     name: str
     inputs: list[Input]

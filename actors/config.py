@@ -104,12 +104,12 @@ class SessionConfig:
     __reduce__ = by_name
 
     def ensemble(self, partition: int) -> tuple[str, ...]:
-        """Return the names of a partition's initial replicas. The current replicas are in the partition's register record."""
+        """Return the names of a partition's initial replicas. The partition record in the register lists the current ones."""
         return preferred_stores(self.first_stores or self.stores, self.copies, partition)
 
 
 def trust_of(config: StoreConfig | SessionConfig) -> Trust:
-    """Return the actor's tokens and certificates. The token file wins, since Ray restarts an actor with its old config."""
+    """Return the actor's tokens and certificates. The token file overrides `config.token`, which is stale after a restart."""
     return Trust(config.token, config.data and f"{config.data}/token", config.tls, config.mutual)
 
 

@@ -20,7 +20,7 @@ SYNCS_S_MAX: Final = 2.0
 
 
 def checkup(directory: str, tls: str = "") -> dict[str, Any]:
-    """Return host and disk diagnostics as plain values. Times syncs of a temporary file in `directory` for up to 2 s."""
+    """Return host and disk diagnostics as plain values. Spends up to 2 s measuring sync latency in `directory`."""
     from importlib.metadata import PackageNotFoundError, version
 
     found: dict[str, Any] = {

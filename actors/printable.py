@@ -13,7 +13,7 @@ _UNSAFE_CATEGORIES: Final = ("Cc", "Cf", "Cs", "Zl", "Zp")
 _JOINERS: Final = "\u200b\u200c\u200d\u200e\u200f\u061c\u180e"
 # Unicode classes these Arabic, Syriac and Kaithi signs as format characters, although they are visible.
 _VISIBLE_SIGNS: Final = "\u0600\u0601\u0602\u0603\u0604\u0605\u06dd\u070f\u0890\u0891\u08e2\U000110bd\U000110cd"
-# The flag of a region, such as Scotland, is a black flag and a code in tag characters. Other tag characters can hide text.
+# A regional flag, such as Scotland's, is a black flag emoji followed by tag characters. Elsewhere, tags can hide text.
 _REGION_FLAG: Final = "\U0001f3f4[\U000e0030-\U000e0039\U000e0061-\U000e007a]{3,7}\U000e007f"
 _CANDIDATE: Final = re.compile(f"{_REGION_FLAG}|[^ -~]")
 

@@ -12,14 +12,14 @@ __all__ = ["MAX_TEXT_FILE_BYTES", "TextFileError", "decode_text", "detect_encodi
 
 MAX_TEXT_FILE_BYTES = 16 << 20
 
-# UTF-32 comes first, because its little-endian mark starts with that of UTF-16.
+# UTF-32 is checked first, because its little-endian byte order mark starts with that of UTF-16.
 _MARKS = (
     (codecs.BOM_UTF32_LE, "utf-32-le"),
     (codecs.BOM_UTF32_BE, "utf-32-be"),
     (codecs.BOM_UTF16_LE, "utf-16-le"),
     (codecs.BOM_UTF16_BE, "utf-16-be"),
 )
-# Without a mark, the positions of the zero bytes in the first ASCII characters identify the encoding (RFC 4627, section 3).
+# Without a byte order mark, the zero bytes in the first ASCII characters identify the encoding (RFC 4627, section 3).
 _ZERO_PATTERNS = {
     (False, True, True, True): "utf-32-le",
     (True, True, True, False): "utf-32-be",
@@ -39,7 +39,7 @@ class TextFileError(OSError, ValueError):
 
 
 def detect_encoding(start: bytes) -> str:
-    """Return the codec of a text that starts with these four or more bytes. The codec keeps the byte order mark."""
+    """Return the codec for a text, given at least its first four bytes. The codec does not strip the byte order mark."""
     for mark, encoding in _MARKS:
         if start.startswith(mark):
             return encoding
@@ -50,7 +50,7 @@ def detect_encoding(start: bytes) -> str:
 def decode_text(data: bytes, name: str) -> str:
     """Decode UTF-8, UTF-16 or UTF-32, remove byte order marks at the start, and end every line with `\\n`.
 
-    Raises `TextFileError`, which calls the data `name`, if it is anything else. The error never quotes the data.
+    Raises `TextFileError` for any other data. The error refers to the data as `name`, and never quotes it.
     """
     encoding = detect_encoding(data)
     try:

@@ -3,7 +3,7 @@
 entries     the packed location of one record
 recent      the in-memory index of the newest frames
 disk_index  the on-disk (SQLite) index of all older frames
-filters     in-memory Bloom filters that rule out the newer on-disk segments for a session
+filters     in-memory Bloom filters that show which of the newer on-disk segments cannot contain a session
 partition   one partition's index, combining the in-memory and on-disk parts
 manager     manages a store's indexes: flushes them to disk and discards invalid ones
 """

@@ -218,14 +218,14 @@ class DiskIndex:
         self.path = path
         self.database = database
         self.segments: list[Segment] = []  # The live segments, oldest first.
-        # Bloom filters, oldest first. Each partition's filters cover its newest segments, without gaps.
+        # Bloom filters of session names, oldest first. A partition's filters cover its newest segments, without gaps.
         self.filters: list[Filter] = []
         self._filled: dict[tuple[str, int], list[int]] = {}  # (table, partition) -> the segments with rows in that table
         self._filtered: dict[int, tuple[int, list[SegmentFilter]]] = {}  # Caches `_filters_of` per partition.
 
     @classmethod
     def open(cls, path: Path | None, mark: str) -> DiskIndex:
-        """Open the index at `path` (None: in memory). Recreate a file that is damaged or has another identity than `mark`."""
+        """Open the index at `path` (None: in memory). Recreate the file if it is damaged or its identity is not `mark`."""
         if path is not None:
             with contextlib.suppress(sqlite3.Error, DiskIndexDamaged, OtherFile, NewerFormat):
                 return cls._opened(path, mark)
@@ -289,7 +289,7 @@ class DiskIndex:
         return upto, found
 
     def names(self, partition: int, above: str, count: int) -> list[str]:
-        """Return the first `count` session names after `above` from each segment. The result may contain duplicates."""
+        """Return, from each index segment, the first `count` session names that sort after `above`. Names may repeat."""
         segments = [segment.id for segment in self.segments if segment.partition == partition]
         return [row[0] for segment in segments for row in self.database.execute(_NAMES, (segment, above, count))]
 
@@ -307,7 +307,7 @@ class DiskIndex:
                 yield self._part(session, row)
 
     def senders(self, segments: list[int], session: str, count: int) -> dict[str, int]:
-        """Return up to `count` of the session's senders, each with its last sender number."""
+        """Return up to `count` of the session's senders, each with the `n` of its last message."""
         found: dict[str, int] = {}
         for segment in reversed(segments):
             below = ABOVE_ALL_NAMES
@@ -350,7 +350,7 @@ class DiskIndex:
         return int(before)
 
     def trimmed_sessions(self, partition: int, after: str, count: int) -> list[tuple[str, int]]:
-        """Return (session, `trimmed` seq) for up to `count` trimmed sessions after `after`, sorted by name."""
+        """Return up to `count` trimmed sessions whose names sort after `after`, in order, as (name, first untrimmed seq)."""
         found: dict[str, int] = {}
         for segment in self.segments:
             if segment.partition == partition:
@@ -359,7 +359,7 @@ class DiskIndex:
         return sorted(found.items())[:count]
 
     def filled(self, table: str, partition: int) -> list[int]:
-        """Return the segments that have rows in `table`. Most have no trims, properties or edits, so this saves queries."""
+        """Return the index segments with rows in `table`. This saves queries, as most have no trims, properties or edits."""
         if (found := self._filled.get((table, partition))) is None:
             own = [one.id for one in self.segments if one.partition == partition]
             query = f"SELECT 1 FROM {table} WHERE segment = ? LIMIT 1"
@@ -384,7 +384,7 @@ class DiskIndex:
         return NO_PROPERTIES
 
     def edits_below(self, partition: int, session: str, bound: tuple[int, ...]) -> list[EditEntry]:
-        """Return each segment's greatest `EditEntry` of the session that sorts below `bound`, a (seq, erases, revision)."""
+        """From each index segment, return the session's greatest `EditEntry` below `bound`, a (seq, erases, revision) tuple."""
         return [entry for _, entry in self._edits(self.filled("edits", partition), _EDIT_BELOW, session, *bound)]
 
     def edits_behind(
@@ -423,7 +423,7 @@ class DiskIndex:
         return None
 
     def keys(self, segments: list[int], session: str, count: int) -> tuple[dict[str, KnownKey], bool]:
-        """Return (the session's idempotency keys, True if no key was left out). `count` limits the keys read per segment."""
+        """Return (the session's idempotency keys, True if no key was left out). Reads at most `count` keys per segment."""
         found: dict[str, KnownKey] = {}
         whole = True
         for segment in segments:
@@ -599,7 +599,7 @@ class DiskIndexWriter:
             yield
 
     def _copy(self, table: str, old: list[int], new: int, after: str, only: str) -> str | None:
-        """Copy the rows of the next batch of sessions after `after`. Return the batch's last name, or None when finished."""
+        """Copy the rows of the next few sessions after the name `after`. Return the last name, or None when finished."""
         end = self._end_of_slice(table, old, after)
         until = only if end is None else f"{only} AND session <= ?3"
         columns = _TABLES[table]
@@ -611,7 +611,7 @@ class DiskIndexWriter:
         return end
 
     def _end_of_slice(self, table: str, segments: list[int], after: str) -> str | None:
-        """Return the session name about `MERGE_ROWS` rows after `after`, or None if fewer rows remain."""
+        """Return the session name that lies about `MERGE_ROWS` rows past the name `after`, or None if fewer rows remain."""
         ends = [
             row[0]
             for segment in segments
@@ -679,7 +679,7 @@ def _part_rows(segment: int, session: str, entry: RecentSession) -> Iterator[tup
 def _sender_rows(segment: int, session: str, entry: RecentSession) -> Iterator[tuple[Any, ...]]:
     whole = entry.part
     for sender_id, own in entry.senders.items():
-        if len(whole) <= PART_ENTRIES:  # Fast path for most sessions; it takes a third of the time.
+        if len(whole) <= PART_ENTRIES:  # This fast path handles most sessions, in a third of the time.
             groups = [(0, own)]
         else:
             groups = [(number, array("I", group)) for number, group in groupby(own, lambda k: k // PART_ENTRIES)]

@@ -41,7 +41,7 @@ class RecordLocation(NamedTuple):
 
     @property
     def last_n(self) -> int:
-        """The sender's message number (`n`) of the last message in this record."""
+        """The `n` (the sender's own message number) of the last message in this record."""
         return self.first_n + max(self.messages, 1) - 1
 
     @property
@@ -93,7 +93,7 @@ class IndexPart(NamedTuple):
         return _new(RecordLocation, (*fields, end - fields[0]))
 
     def from_seq(self, seq: int) -> int:
-        """Return the number of the last entry that starts at or before `seq`, or 0 if there is none."""
+        """Return the position of the last index entry that starts at or before `seq`, or 0 if there is none."""
         low, high = 0, len(self)
         while low < high:
             middle = (low + high) // 2

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 NAMES_IN_A_WORD: Final = 4
-"""Session names per word of a Bloom filter. Two bytes per name give a false positive rate of about 1 in 200."""
+"""Session names per word of a Bloom filter. This uses two bytes per name, and gives about 1 false positive in 200."""
 
 
 class Filter(NamedTuple):

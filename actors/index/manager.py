@@ -9,8 +9,8 @@ Only `status` is thread-safe. Rules:
 3. A damaged on-disk index is deleted and rebuilt from the journal. If the disk is full, the file is left unchanged, new entries
    stay in memory, and the flush is retried. If no file can be created, the SQLite database is kept in memory.
 4. Work is done in slices: each call returns soon after its deadline.
-5. A partition's compactor counts are used if they end at a frame that the journal holds and reach at least as far as the
-   on-disk index. The indexes report later trims again.
+5. The compactor's saved counts for a partition are used only if the journal holds the last counted frame and the on-disk index
+   does not extend past that frame. Trims in later frames are reported to the compactor again.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ CrcAt = Callable[[int, int], int | None]
 
 RETRY_S = 10.0
 IDLE_FLUSH_S = 60.0
-"""The interval at which an idle store flushes new entries, however few they are."""
+"""An idle store writes new index entries to disk at this interval, however few there are."""
 
 
 class IndexManager:
@@ -131,8 +131,8 @@ class IndexManager:
                 return
 
     def tidy(self, deadline: float, *, rest: bool) -> bool:
-        """Flush and merge index segments until the deadline, and return True if work remains. An idle store passes `rest` to
-        flush nearly all in-memory entries."""
+        """Flush and merge index segments until the deadline, and return True if work remains. An idle store sets `rest`, which
+        flushes nearly all in-memory entries."""
         while self._clock() < deadline:
             if self._flush is not None or self._is_full() or (rest and self._is_worth_writing()):
                 if not self._write_a_little(deadline):
@@ -145,7 +145,7 @@ class IndexManager:
         return sum(index.recent.size_bytes for index in list(self.indexes.values()))
 
     def _is_full(self) -> bool:
-        """Return True if a flush must precede further indexing. Always False while the disk is full."""
+        """Return True if index entries must be flushed before more frames are indexed. Always False while the disk is full."""
         return self._recent_bytes() >= self._limits.index_recent_bytes_max and self._may_write()
 
     def _is_worth_writing(self) -> bool:
@@ -179,7 +179,7 @@ class IndexManager:
         return True
 
     def _merge_step(self) -> bool:
-        """Do one step of merging or deleting old rows. Return False if there is nothing to do."""
+        """Do one step of an index segment merge, or delete some old rows. Return False if there is nothing to do."""
         try:
             if self._tidying is None:
                 self._tidying = self._segments.sweep() or self._segments.merge() or self._segments.shrink()

@@ -53,13 +53,13 @@ STATE_ITEM_BYTES = 24
 """The maximum size of an item in a STATES response, excluding its name."""
 
 PIECES_AT_LEAST = 64
-"""After this many requested seq ranges have been searched, a RECORDS response may end even if it is still empty."""
+"""A RECORDS response may end while it is still empty, but only after this many of the requested seq ranges were searched."""
 
 EDITS_AT_ONCE = 256
 SEQ_END = 1 << 62
 KEY_ITEM_BYTES = 64
 KEYS_WHOLE = 64
-"""A response lists all idempotency keys of a session with up to this many, so the writer knows that other keys are new."""
+"""If a session has at most this many idempotency keys, a response lists them all, so the writer knows that any other is new."""
 
 ReadFrame = Callable[[int], bytes]
 """Reads and verifies the frame with the given index."""
@@ -104,7 +104,7 @@ class PartitionIndex:
         assert self.leaving is None
         self.leaving = self.recent
         self.recent = Recent(self.leaving.upto, self.leaving.last_stored_at_us, self.leaving.floor, self.leaving.jumps)
-        self.recent.changes, self.leaving.changes = self.leaving.changes, []  # The compactor has yet to see these.
+        self.recent.changes, self.leaving.changes = self.leaving.changes, []  # Keep unread changes for the compactor.
         return self.leaving
 
     def left(self) -> None:
@@ -252,7 +252,7 @@ class PartitionIndex:
                 if max(location.first_seq, after + 1) < trimmed or location.frame_index <= floor:
                     return [b"".join(found), [session, self.first_available(session)]]
                 record = read(session, location)
-                if record.startswith(gone):  # See the `TrimmedRun` case in `runs`.
+                if record.startswith(gone):  # The run was lost, or was trimmed after the requested frame.
                     return [b"".join(found), [session, location.first_seq + location.messages]]
                 if not record.startswith(heads):
                     raise DiskIndexDamaged(f"another record is where seq {location.first_seq} of session {session!r} should be")
@@ -270,7 +270,7 @@ class PartitionIndex:
         return [b"".join(found), None]
 
     def _locations_from(self, session: str, seq: int) -> Iterator[RecordLocation]:
-        """Yield the locations of the session's runs, from the one containing `seq`. Raises `DiskIndexDamaged` on a gap."""
+        """Yield the locations of the session's runs, starting with the run that has `seq`. A gap raises `DiskIndexDamaged`."""
         for part in self._parts_from(session, seq):
             if part.last_seq < seq:
                 continue
@@ -305,7 +305,8 @@ class PartitionIndex:
         return entry.seq if entry is not None else 0
 
     def _in_force(self, session: str, first: int, count: int) -> dict[int, EditEntry]:
-        """Return the effective edit of each edited message among `count` from seq `first`. Superseded edits add no cost."""
+        """Return the edit in effect for each edited message among the `count` messages that start at seq `first`. Superseded
+        edits do not slow the search."""
         found, before = dict[int, EditEntry](), first + count
         while before > first and (entry := self._edit_below(session, (before, 0, 0))) and entry.seq >= first:
             found[before := entry.seq] = entry
@@ -343,7 +344,7 @@ class PartitionIndex:
         return edited(part_of(run, run.first_seq, count), bodies), count, size
 
     def edits_behind(self, after: tuple[str, int], above: int = 0, last: str = ABOVE_ALL_NAMES) -> list[tuple[str, EditEntry]]:
-        """Return the next edits after `after`, ordered by (session, revision). Edits in frames up to `above` may be omitted."""
+        """Return the next edits, in order, after the (session, revision) `after`. Frames up to `above` may be left out."""
         found = self._disk_index.edits_behind(self.partition, above, after, last, EDITS_AT_ONCE)
         for memory in filter(None, (self.leaving, self.recent)):
             names = [last] if after[0] == last else memory.edits
@@ -365,7 +366,8 @@ class PartitionIndex:
         return [found, after if len(entries) == EDITS_AT_ONCE else None]
 
     def erased(self, item: list[Any]) -> list[int]:
-        """Return the seqs whose bodies must be removed from this record: erased messages, or an edit's trimmed message."""
+        """Return the seqs whose bodies must be removed from this record. These are the seqs of erased messages and, if the
+        record is an edit of a trimmed message, the seq of that message."""
         first, count = (item[2], 1) if item[0] == EDIT else (item[4], len(item[7]))
         if item[0] == EDIT and first < self.first_available(item[1]):
             return [first]
@@ -419,8 +421,8 @@ class PartitionIndex:
         return max(trimmed, self._last_seq(session) + 1)
 
     def gone(self) -> Callable[[int, list[Any]], bool]:
-        """Return a predicate on (frame index, record array) that is true if the record is fully trimmed. The predicate may miss
-        trims that are indexed later."""
+        """Return a function of (frame index, record array) that is True if all of the record's messages are trimmed. The
+        function may miss trims that are indexed after this call."""
         floor = self.recent.floor
         trims: dict[str, int] = {}
 
@@ -440,12 +442,12 @@ class PartitionIndex:
         return changes
 
     def trimmed_sessions(self, after: str, count: int) -> list[tuple[str, int]]:
-        """Return (session, trim seq) for up to `count` trimmed sessions after `after` in the on-disk index, sorted by name."""
+        """Return (name, first untrimmed seq) for up to `count` trimmed sessions on disk whose names sort after `after`."""
         return self._disk_index.trimmed_sessions(self.partition, after, count)
 
     def gone_records(self, session: str, first: int, before: int, count: int) -> tuple[list[tuple[int, int]], int]:
-        """Return (frame index, uncompacted size) for up to `count` records from seq `first` that end below `before`, and the
-        `first` for the next call, or 0 if none remain."""
+        """Find up to `count` of the session's records, starting at seq `first`. Only those that end below seq `before` qualify.
+        Return (frame index, uncompacted size) for each, and the `first` for the next call (0 if no records remain)."""
         found: list[tuple[int, int]] = []
         locations = list(islice(self._locations_from(session, first), count))
         for location in locations:

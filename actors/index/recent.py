@@ -37,17 +37,17 @@ from trilogue.actors.protocol.invariants import violated
 from trilogue.actors.protocol.messages import Edit
 from trilogue.actors.protocol.timing.log_clock import Times
 
-# Measured with tracemalloc, CPython 3.11: names of 20 and 40 characters.
+# Memory per indexed item, measured with tracemalloc on CPython 3.11, using names of 20 and 40 characters.
 SESSION_BYTES = 430
 SENDER_BYTES = 140
 RECORD_BYTES = ENTRY_BYTES + 8
 KEY_BYTES = 330
 TRIM_BYTES = 200
-EDIT_BYTES = 400  # Also used for properties.
+EDIT_BYTES = 400  # A session's properties are counted at this size too.
 
 
 LastSeq = Callable[[str], int]
-"""Returns a session's last seq in earlier frames."""
+"""Returns a session's last seq in the frames that precede this in-memory index."""
 
 TrimmedBefore = Callable[[str], int]
 """Returns the seq below which a session's messages are trimmed, or 0 if it was never trimmed."""
@@ -135,7 +135,7 @@ class Recent:
         self._sender_crcs: dict[str, tuple[str, int]] = {}  # sender_id -> (shared copy of the string, CRC)
 
     def take(self, frame: bytes, last_seq_before: LastSeq, trimmed_before: TrimmedBefore) -> None:
-        """Index the next frame. This is the index's hot path, so plain runs are handled inline."""
+        """Index the next frame. This is the index's hot path, so plain message runs are handled without a function call."""
         at, payload = records_at(frame), payload_of_records(frame)
         unpacker = msgpack.Unpacker(raw=False, max_buffer_size=len(frame), read_size=len(frame))
         unpacker.feed(payload)
@@ -202,7 +202,7 @@ class Recent:
         return EDIT_BYTES + 2 * len(session)
 
     def edit_below(self, session: str, bound: tuple[int, ...]) -> EditEntry | None:
-        """Return the session's greatest `EditEntry` that sorts below `bound`, a (seq, erases, revision) tuple, or None."""
+        """Return the session's greatest `EditEntry` that sorts below the (seq, erases, revision) tuple `bound`, or None."""
         entries = self.edits.get(session, [])
         return entries[at - 1] if (at := bisect_left(entries, bound)) else None
 

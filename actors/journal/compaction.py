@@ -45,7 +45,7 @@ from trilogue.actors.protocol.invariants import require
 
 STEP_BYTES: Final = 256 * 1024
 RECORD_COST_BYTES: Final = 32 * 1024
-"""A fixed cost added to each record's size when sizing a step: a record takes at least 0.1 ms, and a step only a few ms."""
+"""Extra bytes that each record counts toward a compaction step. A record takes at least 0.1 ms; a step should take a few ms."""
 _MAGIC_BYTES: Final = MAGIC.to_bytes(4, "little")
 
 LeftOf = Callable[[int, int, Position, bytes], bytes]
@@ -59,7 +59,7 @@ Record = tuple[int, Header, bytes]
 
 
 class Moves:
-    """The new location of each frame, per partition, in segment order. Packed, because there can be hundreds of thousands."""
+    """The frames' new locations after a compaction, by partition, in segment order. Packed, as there can be over 100,000."""
 
     def __init__(self) -> None:
         self._rows: dict[int, tuple[array[int], ...]] = {}
@@ -103,7 +103,7 @@ class Compaction:
         """
         draft = self._draft = self._medium.draft(self.number)
         own, following = self._head_of(self.number), self._head_of(self.number + 1)
-        head = own or HeadRecord(SEGMENT_FORMAT, self._identity.store, 1, 0, 0)  # Later segments repeat a lost HEAD's data.
+        head = own or HeadRecord(SEGMENT_FORMAT, self._identity.store, 1, 0, 0)  # Later HEADs repeat a lost HEAD's data.
         should_end = head.end if head.original_bytes else following.previous_bytes if following is not None else 0
         first = self._encoded(head, 0)  # Reserves space for the final HEAD record, which has the same size.
         draft.write(first)
@@ -180,7 +180,7 @@ class Compaction:
             yield None
 
     def _next_record(self, old: SegmentReader, offset: int) -> int:
-        """Return the offset of the first intact header after damage that passes `_belongs`, or the segment's size."""
+        """Return the offset of the first intact header that follows the damage and passes `_belongs`, else the segment size."""
         while offset < old.size:
             block = old.read(offset, BLOCK_BYTES + HEADER_BYTES)
             at = block.find(_MAGIC_BYTES)
@@ -200,7 +200,7 @@ class Compaction:
         return header.log_id == self._identity.log_id and self._belongs(offset, header)
 
     def _belongs(self, offset: int, header: Header) -> bool:
-        """Return True for a control record that embeds this location, or a frame that the store expects at this location."""
+        """Return True if the record belongs at `offset`: a control record must name it, and a frame must be expected there."""
         if header.flags:
             return (header.count, header.index) == (self.number, offset)
         return self._is_held(header.partition, header.index, Position(self.number, offset, header.frame_bytes))

@@ -82,7 +82,7 @@ class FramesFound(NamedTuple):
 
 
 class FenceRecord(NamedTuple):
-    """A journal record that says that the store accepts this writer for the partition and refuses lower epochs."""
+    """A journal record of a fence: the store accepts this writer for the partition and refuses lower epochs."""
 
     partition: int
     epoch: int
@@ -124,20 +124,20 @@ class FrameFilled(NamedTuple):
 
 
 class FramesFilled(NamedTuple):
-    """A replayed batch of backfilled frames. It directly precedes the partition's chain and follows all other older frames."""
+    """A replayed batch of backfilled frames. They lie directly before the partition's chain, and after all other frames."""
 
     frames: FramesFound
 
 
 class FrameUnreadable(NamedTuple):
-    """A replayed frame with an intact header and a damaged payload, which must be backfilled."""
+    """A frame that replay found with an intact header but a damaged payload. The frame must be backfilled."""
 
     header: Header
     position: Position
 
 
 class ChainBroken(NamedTuple):
-    """Reports during replay that frames are missing before frame `first`. `prev_crc` is the CRC of frame `first - 1`."""
+    """A replay entry that means frames are missing before frame `first`. `prev_crc` is the CRC of frame `first - 1`."""
 
     partition: int
     first: int
@@ -155,7 +155,7 @@ class SegmentClosed(NamedTuple):
 
 
 class Gap(NamedTuple):
-    """Marks where a compaction dropped unreadable data, after the store had obtained new copies of that data."""
+    """Marks where a compaction dropped unreadable data. The store had already obtained new copies of that data."""
 
 
 class HeadRecord(NamedTuple):

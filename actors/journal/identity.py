@@ -173,7 +173,7 @@ def unusable(directory: Path, error: OSError) -> DirectoryUnusable:
 
 
 def _try_to_write(directory: Path) -> None:
-    """Create and remove a file, because permission bits mislead for root and read-only mounts. A full disk is tolerated."""
+    """Create and remove a test file, as permission bits mislead for root and on read-only mounts. A full disk is no error."""
     probe = directory / "probe.tmp"
     try:
         os.close(os.open(probe, os.O_WRONLY | os.O_CREAT, 0o600))

@@ -50,7 +50,7 @@ from trilogue.actors.protocol.invariants import require, violated
 _new = tuple.__new__
 
 Record = FenceRecord | JoinRecord | FillRecord
-"""The record types that can be appended in addition to frames."""
+"""The types of control record that can be appended to the journal."""
 Copied = Buffer | Record | IncarnationRaised | Gap
 """The entries that can be copied from another log."""
 
@@ -67,7 +67,7 @@ class Journal:
         self.damage = scanner.damage
         """The byte ranges that were unreadable when the journal was opened."""
         self._medium = medium
-        self._read_part: Callable[[int, int, int], bytes] = getattr(medium, "read_part", medium.read)  # Only files have it.
+        self._read_part: Callable[[int, int, int], bytes] = getattr(medium, "read_part", medium.read)  # `FilesMedium` only.
         self._fences = scanner.fences
         self._joins = {partition: state.joins for partition, state in scanner.partitions.items() if state.joins}
         self._number = tail.segment
@@ -139,11 +139,11 @@ class Journal:
     # ------------------------------------------------------------------ appending
 
     def copy(self, entries: Sequence[Copied]) -> list[Position]:
-        """Append entries that come from another log, and return their positions. Compacted frames get their new location."""
+        """Append entries from another log, and return their positions. Each compacted frame's embedded location is updated."""
         return self._append(entries, are_copies=True)
 
     def append(self, entries: Sequence[Buffer | Record]) -> list[Position]:
-        """Durably write frames and control records in order, and return their positions (for a `FillRecord`, its frame's).
+        """Durably write frames and control records in order. Return their positions (for a `FillRecord`, the inner frame's).
 
         Frames are not validated. Raises `JournalFull` (no entry was written) or `JournalBroken` (the process must exit).
         """
@@ -205,7 +205,7 @@ class Journal:
         return buffers
 
     def _with(self, controls: Sequence[Record | IncarnationRaised | Gap]) -> tuple[dict[int, FenceRecord], dict[int, int]]:
-        """Return the fences and join numbers in effect after these records. A stale fence or join violates an invariant."""
+        """Return the fences and join numbers in effect after these control records. A stale one violates an invariant."""
         in_force, joins = dict(self._fences), dict(self._joins)
         for record in controls:
             if not isinstance(record, FenceRecord | JoinRecord):
@@ -235,7 +235,7 @@ class Journal:
             try:
                 self._medium.append(number, 0, [head], len(head), total + CLOSED_BYTES)
             except JournalFull:
-                if not self._must_roll:  # Remove the CLOSED record, or the next `open` would report a missing segment.
+                if not self._must_roll:  # Remove the CLOSED record. Otherwise the next `open` reports a missing segment.
                     self._medium.resume(self._number, self._offset, cut=True)
                 raise
         except (JournalFull, JournalBroken) as failure:
@@ -246,7 +246,7 @@ class Journal:
         self._number, self._offset = number, len(head)
 
     def _make_ready(self, *, cut: bool) -> None:
-        """Truncate a torn write, and record a raised incarnation in the log."""
+        """Truncate any torn write. If the store's incarnation was raised, append a record of that to the log."""
         try:
             if not self._must_roll:
                 self._medium.resume(self._number, self._offset, cut=cut)

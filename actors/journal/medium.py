@@ -97,7 +97,7 @@ class Medium(Source, Protocol):
     capacity: int
     """The capacity of the last segment, in bytes."""
     next_incarnation: int
-    """If the backend may have lost acknowledged data, an incarnation number that the store has never used; otherwise 0."""
+    """An incarnation number that the store has never used, or 0. It is set if the backend may have lost acknowledged data."""
 
     def read_identity(self) -> bytes | None:
         """Return the identity stored by `write_identity`, or None for a new store."""
@@ -157,7 +157,7 @@ class SegmentReader:
         return self._block[at : at + size]
 
     def read(self, offset: int, size: int) -> bytes:
-        """Read `size` bytes, unbuffered. Unreadable sectors become 0xFF bytes, which parse as damage, not as the end."""
+        """Read `size` bytes, unbuffered. Unreadable sectors are filled with 0xFF, as zeros would look like the log's end."""
         size = min(size, max(0, self.size - offset))
         try:
             return self._source.read(self.number, offset, size)

@@ -20,11 +20,11 @@ from trilogue.actors.protocol.format.compacted_frame import header_of
 from trilogue.actors.protocol.format.frames import HEADER_BYTES, Header, decode_frame, padded
 from trilogue.actors.protocol.storage.partition_state import PartitionState
 
-_RECORD_BYTES_MAX = 1024 * 1024  # Bounds a length field that is used before its CRC is checked. Larger records gain nothing.
+_RECORD_BYTES_MAX = 1024 * 1024  # Limits a record's length before its CRC is checked. Larger ones need no batching.
 
 
 class _Frames:
-    """Consecutive frames of one partition. `index`, `crc` and `epoch` describe the end at which the next frame is attached."""
+    """Consecutive frames of one partition. `index`, `crc` and `epoch` describe the growing end of the sequence."""
 
     __slots__ = ("committed_upto", "crc", "crcs", "epoch", "epochs", "index", "offsets", "sizes")
 
@@ -93,7 +93,7 @@ class ReplayBatch:
         return is_own and self.filled(inner, offset + HEADER_BYTES, size)
 
     def filled(self, header: Header, offset: int, size: int) -> bool:
-        """Add a verified, backfilled frame to the batch if it directly precedes its chain (rule 1). Return True if added."""
+        """Add a verified, backfilled frame if it directly precedes the partition's chain (rule 1). Return True if added."""
         state, index = self._states.get(header.partition), header.index
         if state is None or index <= (state.older[-1].last if state.older else 0):
             return False

@@ -99,7 +99,7 @@ class Damage(NamedTuple):
 
 
 class _UnreadableRecord(Exception):
-    """The record at `offset` is damaged or misplaced. `header` is set if the header is intact; the whole record is skipped."""
+    """The record at `offset` is damaged or misplaced. If its header is intact, `header` is set and the record is skipped."""
 
     def __init__(self, offset: int, what: str, header: Header | None = None, *, is_stray: bool = True) -> None:
         super().__init__(what)
@@ -152,7 +152,7 @@ class Scanner:
     damage: list[Damage] = field(default_factory=list)
     """All unreadable ranges, including those before the last INCARNATION record."""
     _may_break: bool = False  # True once unreadable data has been skipped (rule 1).
-    _settled: set[int] = field(default_factory=set)  # Partitions with a frame since the last unreadable data.
+    _settled: set[int] = field(default_factory=set)  # Partitions that have had a frame since the last damage.
     _unread: list[tuple[int, int]] = field(default_factory=list)  # Unreadable frames since the last INCARNATION record.
     _is_closed: bool = False  # True if the last record was CLOSED, so another segment must follow.
 
@@ -230,8 +230,8 @@ class Scanner:
 
     @staticmethod
     def _end_of(head: HeadRecord | None, following: HeadRecord | None) -> int:
-        """Return a closed segment's end offset (0 if unknown) from its own HEAD record if compacted, else from the next
-        HEAD."""
+        """Return the offset at which a closed segment's records end, or 0 if unknown. A compacted segment has the offset in its
+        own HEAD record. Otherwise it is in the next segment's HEAD record."""
         if head is not None and head.original_bytes:
             return head.end if not head.wrong_end else 0
         return following.previous_bytes if following is not None else 0
@@ -275,7 +275,8 @@ class Scanner:
         self.older_bytes += summary.end
 
     def _walk(self, segment: _Segment, end: int, *, last: bool) -> tuple[int, str]:
-        """Replay the readable records up to `end`. Return (their end offset, why the `last` segment ends in a torn write)."""
+        """Replay the readable records up to `end`. Return their end offset, and a description of any torn write (or ""). Only
+        the `last` segment can end in a torn write."""
         file = segment.file
         assert file is not None
         offset = 0 if segment.head is not None else self._next_record(file, _UnreadableRecord(0, ""), end)
@@ -364,7 +365,8 @@ class Scanner:
         return False
 
     def _intact_headers(self, file: SegmentReader, offset: int) -> Iterator[tuple[int, Header, bool]]:
-        """Yield (offset, header, payload is intact) for each intact header from `offset` on, except those inside a record."""
+        """Yield (offset, header, True if the payload is intact) for each intact header from `offset` on. Headers that lie
+        inside another record are skipped."""
         skip_to = offset
         while offset < file.size:
             block = file.read(offset, BLOCK_BYTES + HEADER_BYTES)
@@ -413,7 +415,7 @@ class Scanner:
         return header, data
 
     def _take(self, number: int, offset: int, header: Header, data: memoryview) -> None:
-        """Replay an intact record if it belongs here."""
+        """Replay an intact record, unless it is misplaced in the journal."""
         position = Position(number, offset, header.frame_bytes)
         if header.flags == 0:
             self._take_frame(offset, header, position, payload_of(data, header))

@@ -1,4 +1,4 @@
-"""Summaries of closed segments (`journal-00000001.sum`), which avoid reading every segment at startup.
+"""Summaries of closed segments (`journal-00000001.sum`), so that startup need not read every segment.
 
 1. A summary is built from an intact closed segment, after all of its records have been read and verified.
 2. A summary is used only if its own CRC is valid and it matches the segment: same head, size and last record, and the end

@@ -139,7 +139,7 @@ STEPS: Final[tuple[Step[Callable[[Migration, Fields], Fields]], ...]] = (
 
 
 def migrate(migration: Migration, read_manifest: Callable[[], tuple[Fields, int] | None]) -> None:
-    """Bring an export to the current format, and remove what the JSON layout has left. The caller holds the export's lock.
+    """Bring an export to the current format, and remove leftover JSON layout files. The caller holds the export's lock.
 
     `read_manifest` returns the validated manifest and its number in `STEPS`. Raises `DirectoryInUse` while an earlier release
     exports, `TrilogueError` or `OSError`. After an error the export is still complete, and the next call continues.

@@ -37,7 +37,7 @@ Progress = Callable[[str, float], None]
 
 @dataclass(frozen=True, slots=True)
 class StoreLocation:
-    """A store to migrate. `url` names its Redis server, if any. `old_directory` is where it was before."""
+    """A store to migrate. `url` names its Redis server, if any. `old_directory` is its directory in the earlier release."""
 
     name: str
     directory: Path

@@ -74,11 +74,11 @@ def migrate(path: str, kind: FileKind, verify: Callable[[sqlite3.Connection], ob
         database.execute("BEGIN EXCLUSIVE")  # The lock stays until the connection is closed.
         database.execute("COMMIT")
         if not log_is_lost:
-            Path(f"{path}-shm").unlink(missing_ok=True)  # If left behind, it would suggest that the -wal file was lost.
+            Path(f"{path}-shm").unlink(missing_ok=True)  # A leftover -shm file would suggest a lost -wal file.
         _check_free_space(path)
         _check_pages(database, path)
-        database.execute("PRAGMA journal_mode = DELETE")  # This merges the log into the file.
-        database.execute("BEGIN EXCLUSIVE")  # Closing the connection after an error rolls it back.
+        database.execute("PRAGMA journal_mode = DELETE")  # This merges the write-ahead log into the database file.
+        database.execute("BEGIN EXCLUSIVE")  # After an error, closing the connection rolls this transaction back.
         for step in steps:
             step.apply(database)
         if log_is_lost:
@@ -97,7 +97,7 @@ def _lock_file_held(path: str) -> Iterator[None]:
     """Hold the lock that clients of formats 1 and 2 take before they open the file. Raises `OutboxInUse`."""
     lock_path = f"{path}.lock"
     if not os.path.exists(lock_path):
-        yield  # SQLite's own lock excludes a client that starts now.
+        yield  # There is no lock file. SQLite's own lock keeps out a client that starts during the migration.
         return
     with open(lock_path, "rb+") as lock:
         try:

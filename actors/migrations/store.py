@@ -62,7 +62,7 @@ def migrate_stores(stores: Sequence[StoreLocation], progress: Callable[[str, str
             with _disk_errors(store):
                 locks.enter_context(lock_out_old_release(store.old_directory))
                 if store.url:
-                    _identity_of(store)  # An unusable server is refused before the store's directory is renamed.
+                    _identity_of(store)  # This raises if the Redis server is unusable, before the directory is renamed.
                 if store.old_directory != store.directory and store.old_directory.is_dir():
                     if check_only:
                         store = replace(store, directory=store.old_directory)
@@ -85,7 +85,7 @@ def migrate_stores(stores: Sequence[StoreLocation], progress: Callable[[str, str
 
 
 def _identity_of(store: StoreLocation) -> tuple[int, Identity] | None:
-    """Return the store's (format, identity), or None if it has neither. The store's process handles that case at startup."""
+    """Return the store's (format, identity), or None if none is found. The store's process handles that case at startup."""
     encoded = store_redis_v1.read_identity(store) if store.url else FilesMedium(store.directory).read_identity()
     version, identity = parse_identity(encoded or b"") or (1, None if store.url else store_files_v1.identity_in_log(store))
     if identity is not None and (identity.cluster, identity.log_id) != (store.cluster, store.log_id):

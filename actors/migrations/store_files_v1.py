@@ -54,7 +54,7 @@ VERIFIED: Final = "migration.done"
 
 
 def recover(directory: Path) -> None:
-    """Complete or discard whatever a crash has interrupted: this migration, or a `verify --repair` of the earlier release."""
+    """Complete or discard work that a crash interrupted: this migration, or a `verify --repair` by the earlier release."""
     shutil.rmtree(directory / BUILDING, ignore_errors=True)
     if (directory / VERIFIED).is_dir():
         _install(directory)
@@ -75,7 +75,7 @@ def recover(directory: Path) -> None:
 
 
 def identity_in_log(store: StoreLocation) -> Identity | None:
-    """Rebuild a lost identity from the newest readable old-format segment, with an incarnation number never used before."""
+    """Rebuild a lost store identity from the newest readable old-format segment. It gets an unused incarnation number."""
     medium = FilesMedium(store.directory)
     for number in reversed(medium.segments()):
         with contextlib.suppress(Corrupt, ProtocolError):
@@ -123,7 +123,7 @@ def migrate(store: StoreLocation, identity: Identity, progress: Progress) -> Non
 def _install(directory: Path) -> None:
     verified = directory / VERIFIED
     if (verified / IDENTITY).exists():
-        # Replace the identity first, so that the earlier release refuses the directory instead of reading a mixture.
+        # Replace the identity first, so the earlier release refuses the directory instead of reading files of two formats.
         os.rename(verified / IDENTITY, directory / IDENTITY)
         sync_directory(directory)
     # Segments are moved in ascending order, so after a crash the highest remaining number is still the segment count.

@@ -1,16 +1,16 @@
 """A connection between two processes: requests and responses, and back-pressure.
 
-``framing`` defines the frames, ``protocol.format.wire_messages`` the messages, and ``handshake`` the start. Rules:
+``framing`` defines wire frames, ``protocol.format.wire_messages`` the messages, and ``handshake`` the opening exchange. Rules:
 
-1. Oversized frames are refused. Until the peer is authenticated, the size limit is `handshake_bytes_max`.
+1. Oversized wire frames are refused. Until the peer is authenticated, the size limit is `handshake_bytes_max`.
 2. Messages are delivered only after the peer has proved that it knows the token.
-3. A malformed frame closes its connection with a reason (`GOODBYE`) and affects nothing else.
+3. A malformed wire frame closes its connection with a reason (`GOODBYE`) and affects nothing else.
 4. Nothing is ever pickled.
 5. Every request completes. If the connection is lost, it raises `Unavailable`.
-6. A connection handles at most `turn_frames_max` frames or `turn_bytes` per event loop iteration. The remaining frames wait for
-   the next iteration, and the socket is not read until then.
-7. An acceptor *holds back* a peer's frames while the peer does not read its responses, has too many requests in flight, or has
-   exhausted its budget. A connector never holds frames back, so the two sides cannot deadlock.
+6. A connection handles at most `turn_frames_max` wire frames or `turn_bytes` per event loop iteration. The rest wait for the
+   next iteration, and the socket is not read until then.
+7. The accepting side *holds back* a peer's wire frames while the peer does not read its responses, has too many requests in
+   flight, or is over its rate limits. The connecting side never holds any back, so the two sides cannot deadlock.
 8. Responses to the requests of one received chunk share a write, as do concurrent requests of one loop iteration. Any other
    message is written immediately, after the batched ones, so the order never changes.
 """
@@ -75,7 +75,7 @@ class Principal(NamedTuple):
 
 
 class ConnectionAcceptor(Protocol):
-    """The interface of `Server` that its accepted connections call."""
+    """The methods of `Server` that are called by the connections it has accepted."""
 
     counts: Counts
 
@@ -149,7 +149,7 @@ class Connection(asyncio.Protocol):
         self.heard = 0  # number of chunks received; an increase shows that the peer is alive
         self.authenticated: asyncio.Future[None] = self._loop.create_future()
         self.principal: Principal | None = None  # None if the peer has all rights
-        self.answers_max = sys.maxsize  # limit on outstanding requests, at which frames are held back
+        self.answers_max = sys.maxsize  # at this many outstanding requests, the peer's wire frames are held back
         self._trust, self._acceptor = Trust.of(trust), acceptor
         self._handshake = Handshake(self._trust, info, token=token)
         self._counts = acceptor.counts if acceptor is not None else Counts()
@@ -163,12 +163,12 @@ class Connection(asyncio.Protocol):
         self._bytes_max = limits.handshake_bytes_max
         self._transport: asyncio.Transport | None = None
         self._buffer = bytearray()
-        self._gathered = bytearray()  # frames batched for the next write (rule 8)
+        self._gathered = bytearray()  # wire frames batched for the next write (rule 8)
         self._was_concurrent = False  # True if the last request overlapped another, so requests are batched.
-        self._has_more = False  # whether more data follows the frame being handled
+        self._has_more = False  # whether more data follows the wire frame being handled
         self._must_yield = False
-        self._is_behind = False  # buffered frames are waiting for the next loop iteration
-        self._is_held = False  # buffered frames are held back (rule 7)
+        self._is_behind = False  # buffered wire frames are waiting for the next loop iteration
+        self._is_held = False  # buffered wire frames are held back (rule 7)
         self._is_paused = False  # between `pause_reading` and `resume_reading`
         self._requests: dict[int, tuple[asyncio.Future[Any], MessageType, float]] = {}  # by request id: future, type, deadline
         self._late = Timer(self._fail_late_requests)
@@ -196,7 +196,7 @@ class Connection(asyncio.Protocol):
         self.send_packed(pack(message))
 
     def send_packed(self, packed: bytes) -> None:
-        """Send a frame that `pack` has serialized."""
+        """Send a wire frame that `pack` has serialized."""
         if self._gathered:
             self._gather(packed)
             self._flush()
@@ -208,7 +208,7 @@ class Connection(asyncio.Protocol):
             self.spend(len(packed))
 
     def _gather(self, packed: bytes) -> None:
-        """Buffer a frame for the next write. The caller must ensure a `_flush` in this loop iteration or the next."""
+        """Buffer a wire frame for the next write. The caller must ensure a `_flush` in this loop iteration or the next."""
         if self._write is not None:
             self._gathered += packed
             self._counts.bytes_out += len(packed)
@@ -271,7 +271,7 @@ class Connection(asyncio.Protocol):
             del future  # break the cycle through the exception's traceback, which would keep `items` alive
 
     def _fail_late_requests(self) -> None:
-        """Fail the requests that have timed out. They share one timer, since a timer each would double a request's cost."""
+        """Fail the requests that have timed out. All share one timer, because separate timers would double a request's cost."""
         now_s = self._loop.time() + 0.001  # uvloop's timers have a resolution of 1 ms
         for future, message_type, due_s in self._requests.values():
             if due_s > now_s:
@@ -410,11 +410,11 @@ class Connection(asyncio.Protocol):
             used = self._take(view)
         if began_s is not None:
             self.spend(used, thread_time() - began_s)
-        if self.closed or used:  # copy instead of resizing, since an exception or a profiler may still hold a view
+        if self.closed or used:  # copy the buffer: it cannot be resized while an exception or a profiler holds a view of it
             self._buffer = bytearray() if self.closed else self._buffer[used:]
 
     def _resume_frames(self) -> None:
-        """Handle the frames left over from the previous loop iteration."""
+        """Handle the wire frames left over from the previous loop iteration."""
         self._is_behind = self._is_held = False
         if not self.closed:
             self._take_buffered()
@@ -435,7 +435,7 @@ class Connection(asyncio.Protocol):
     # ------------------------------------------------------------------ receiving frames
 
     def _take(self, view: memoryview) -> int:
-        """Handle the complete frames in `view`, within the limits of one loop iteration, and return the bytes consumed."""
+        """Handle the complete wire frames in `view`, up to the limits for one loop iteration. Return the bytes consumed."""
         offset, size = 0, len(view)
         self._must_yield = False
         frames_left, turn_bytes = self._limits.turn_frames_max, self._limits.turn_bytes
@@ -448,7 +448,7 @@ class Connection(asyncio.Protocol):
                     raise ProtocolError(f"a frame of {length} bytes: {self._bytes_max} at most")
                 start = offset + PREFIX_BYTES
                 end = start + length
-                # After `yield_to_loop`, even a partial frame pauses reading. Otherwise uvloop would read up to 8 MB more.
+                # After `yield_to_loop`, pause even on a partial wire frame. Otherwise uvloop would read up to 8 MB more.
                 if size < end and not self._must_yield:
                     break
                 if offset >= turn_bytes or not frames_left or self._must_yield:
@@ -486,14 +486,14 @@ class Connection(asyncio.Protocol):
         return offset
 
     def _unpack_untrusted(self, payload: memoryview) -> Any:
-        """Unpack untrusted data. msgpack preallocates arrays by their declared length, and map keys may collide."""
+        """Unpack untrusted data with limits: msgpack preallocates an array's declared length, and map keys may collide."""
         whole = msgpack.Unpacker(read_size=len(payload) + 1, max_buffer_size=len(payload) + 1)
         whole.feed(payload)
         whole.skip()
         return _unpack(payload, max_array_len=DEFAULT_LIMITS.heads_sessions_max, max_ext_len=0)
 
     def _holds_back(self) -> bool:
-        """Return whether the peer's next frame must wait because of back-pressure (rule 7), and set `_is_held` if so."""
+        """Return whether back-pressure delays the peer's next wire frame (rule 7), and set `_is_held` if so."""
         loop = self._loop
         if self._acceptor is None:
             return False
@@ -501,7 +501,7 @@ class Connection(asyncio.Protocol):
             if self.principal is None:
                 return False
             if not (wait_s := self.principal.budget.wait_s(loop.time())):
-                self._must_yield = True  # charge the budget for this frame before handling the next
+                self._must_yield = True  # charge this wire frame to the peer's rate limits before handling the next
                 return False
             loop.call_later(wait_s + 0.001, self._resume_frames)
         self._is_behind = self._is_held = True
@@ -580,7 +580,7 @@ class Connection(asyncio.Protocol):
             self.send(self._handshake.challenge())
 
     def _fail(self, error: TrilogueError) -> None:
-        # A refused connector raises the error to its caller, so it does not also log it.
+        # When the connecting side is refused, its caller gets the error, so the error is not logged too.
         if self._acceptor is not None or isinstance(error, ProtocolError):
             logger.warning("connection with %s ended: %s", self.peer, error)
         self._fail_authentication(type(error)(*error.args))  # drop the traceback, which keeps all buffers alive
@@ -605,7 +605,7 @@ class Connection(asyncio.Protocol):
     def _end(self, reason: str) -> None:
         if self.closed:
             return
-        self.closed, self._write, self._tls = True, None, None  # free OpenSSL's buffers without waiting for a collection
+        self.closed, self._write, self._tls = True, None, None  # free OpenSSL's buffers before the next garbage collection
         self._reason, self._gathered = reason, bytearray()
         self._timer.cancel()
         self._wake_writers()

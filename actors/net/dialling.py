@@ -26,7 +26,7 @@ async def connect(
         except VersionMismatch:
             raise
         except NotAuthorized:
-            continue  # the peer may not have this token yet
+            continue  # the peer may not have received this token yet, so try the next token
     return await _connect(address, trust, oldest, on_message, on_closed, limits)
 
 

@@ -1,4 +1,4 @@
-"""The frames of a connection: ``magic u16 · framing u8 · 0 u8 · length u32 · crc u32``, then a msgpack array."""
+"""The wire frame format: ``magic u16 · framing u8 · 0 u8 · length u32 · crc u32``, then a msgpack array."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from zlib_ng.zlib_ng import crc32
 from trilogue.actors.protocol.errors import ProtocolError, VersionMismatch
 
 MAGIC: Final = 0x4C54  # b"TL"
-FRAMING: Final = 2  # version of the frame header, independent of the message protocol version
+FRAMING: Final = 2  # version of the wire frame header, independent of the message protocol version
 MARK: Final = MAGIC | FRAMING << 16  # magic, framing and the zero byte as one integer
 PREFIX_BYTES: Final = 12
 pack_prefix = struct.Struct("<III").pack
@@ -21,17 +21,17 @@ _pack_array_head: Callable[[int], bytes] = msgpack.Packer(autoreset=True).pack_a
 _ARRAYS = [bytes([0x90 | length]) for length in range(16)]  # msgpack headers of short arrays, by length
 
 pack_item: Callable[[Any], bytes] = msgpack.Packer(use_bin_type=True, autoreset=True).pack
-"""Serializes one message item for `pack_items`, so that it is packed only once for several messages."""
+"""Serializes one item for `pack_items`. An item that several messages share is then serialized only once."""
 
 
 def pack(message: list[Any]) -> bytes:
-    """Serialize a message as a frame for `Connection.send_packed`, so that it is packed only once for several peers."""
+    """Serialize a message as a wire frame, which `Connection.send_packed` can send to several peers."""
     payload = pack_item(message)
     return pack_prefix(MARK, len(payload), crc32(payload)) + payload
 
 
 def pack_items(*items: bytes) -> bytes:
-    """Build a frame from at most 15 items serialized by `pack_item`."""
+    """Build a wire frame from at most 15 items serialized by `pack_item`."""
     payload = b"".join((_ARRAYS[len(items)], *items))
     return pack_prefix(MARK, len(payload), crc32(payload)) + payload
 
@@ -42,7 +42,7 @@ def array_head(length: int) -> bytes:
 
 
 def wrong_mark(mark: int, peer: str) -> ProtocolError | VersionMismatch:
-    """Return the error for a frame that does not start with the expected magic and framing version (`MARK`)."""
+    """Return the error for a wire frame that does not start with the expected magic and framing version (`MARK`)."""
     magic, framing, zero = mark & 0xFFFF, mark >> 16 & 0xFF, mark >> 24
     if magic != MAGIC or zero:
         return ProtocolError(f"wrong magic {magic:#06x}: this is not the trilogue protocol")

@@ -62,12 +62,12 @@ class Handshake:
         self.accepting = info is not None
         self._oldest = oldest
         self._trust, self._info = Trust.of(trust), info
-        self._token = token  # on the acceptor: the system token from which the peer's token derives
+        self._token = token  # on the accepting side, the system token that the peer's token was derived from
         self._nonce = secrets.token_bytes(NONCE_BYTES)
         self._peer_nonce = b""
 
     def challenge(self) -> list[Any]:
-        """Return the acceptor's first message."""
+        """Return the challenge, which is the accepting side's first message."""
         return [b"TRLG", self.version, self._nonce]
 
     def take(self, message: list[Any], send: Send, peer: str, refusal_reason: Callable[[], str] = str) -> bool:
@@ -91,7 +91,7 @@ class Handshake:
         return False
 
     def has_ended(self, tokens: Sequence[str]) -> bool:
-        """Return whether the peer's token has expired or was not issued by any of the system `tokens`. Acceptor only."""
+        """Return whether the peer's token has expired or was not issued by any of the system `tokens`. Accepting side only."""
         return self._token not in tokens or _has_expired(self.rights)
 
     def reauthenticate(self, message: list[Any], send: Send, peer: str) -> None:
@@ -120,7 +120,7 @@ class Handshake:
                 raise ProtocolError("the peer's first frame is not a trilogue challenge")
 
     def _on_answer(self, message: list[Any], send: Send, peer: str, refusal_reason: Callable[[], str]) -> None:
-        """Verify the connector's proof and send the acceptor's own."""
+        """Verify the connecting side's proof of the token, and send this side's proof."""
         try:
             self._token, self.rights, own_proof = self._proved(message)
             if message[1] < self._oldest:
@@ -134,10 +134,10 @@ class Handshake:
         send([0, own_proof, self._info])
 
     def _proved(self, answer: list[Any]) -> tuple[str, Rights | None, bytes]:
-        """Verify a response, and return the matching system token, the peer's rights and the acceptor's proof."""
+        """Verify a response to the challenge. Return the matching system token, the peer's rights and this side's proof."""
         match answer if len(answer) != 4 else [*answer, ""]:
             case [b"TRLG", int(), bytes(nonce), bytes(proof), str(grant)] if len(nonce) == NONCE_BYTES:
-                # Earlier releases treat a file's byte order mark as part of the token, and derive tokens with rights from that.
+                # Earlier releases treat a file's byte order mark as part of the token, also when they derive restricted tokens.
                 for token, mark in product(self._trust.tokens(), ("", "\ufeff")):
                     secret = secret_of(mark + token, grant)
                     if hmac.compare_digest(proof, _proof(secret, b"connector", self._nonce, nonce)):
@@ -162,7 +162,7 @@ class Handshake:
                 raise ProtocolError("the handshake result has an unknown shape")
 
     def _too_old(self, peer: str, newest: int) -> str:
-        """Return a message asking the user to upgrade `peer`. It names the role too, because both sides may share a host."""
+        """Return a message that asks the user to upgrade `peer`. It says client or server, as both may be on one host."""
         host = peer.rpartition(":")[0] or peer
         need = f"it speaks version {newest}, and {self._oldest} is needed"
         side = _CLIENT_IS_OLDER if self.accepting else _SERVER_IS_OLDER

@@ -1,8 +1,9 @@
 """Listens on an address and admits only authenticated peers. Rules:
 
-1. Unauthenticated connections never displace others: above their limit, the host with the most loses its oldest.
-   TLS handshakes are expensive, so a host whose handshakes fail repeatedly is *suspect*: its new handshakes start one every
-   `suspect_gap_ms`, in a thread. If authenticated peers share its address, a connection waits behind at most `suspects_max`.
+1. Unauthenticated connections never displace authenticated ones. When there are too many, the host that has the most of them
+   loses its oldest. TLS handshakes are expensive, so a host whose handshakes fail repeatedly is *suspect*: its new handshakes
+   run in a thread, and one starts every `suspect_gap_ms`. If that host also has authenticated peers, a new connection from it
+   waits behind at most `suspects_max` others.
 2. Every message from a principal is authorized here, on every port (``protocol.rights``), and is read only as fast as its rate
    limits allow. A quarter of all connections is reserved for the system token.
 3. When a peer's token expires or is retired, the peer must prove another one with the same rights or be disconnected.
@@ -48,7 +49,7 @@ class Server:
         self.counts = Counts()
         self._unauthenticated: dict[str, dict[Connection, None]] = {}  # unauthenticated connections by host, oldest first
         self._unauthenticated_count = 0
-        self._failed_upto_s: dict[str, float] = {}  # end of each host's penalty time; a failed handshake adds `failure_ms`
+        self._failed_upto_s: dict[str, float] = {}  # by host, when its penalty ends; each failed handshake adds `failure_ms`
         self._suspects: dict[Connection, None] = {}  # connections from suspect hosts that await their handshake
         self._tls_executor = ThreadPoolExecutor(1, thread_name_prefix="trilogue-handshakes")
         self._greeting = Timer(self._greet_suspect)
@@ -79,7 +80,7 @@ class Server:
             connection.close("this actor is shutting down")
 
     def status(self) -> dict[str, Any]:
-        """Return the server's fields of the actor's status."""
+        """Return the fields that this server adds to the actor's status."""
         tls = "mutual" if self._trust.tls and self._trust.mutual else "on" if self._trust.tls else "off"
         guard = {"tls": tls, "tokens": len(self._trust.tokens()), "strangers": self._unauthenticated_count}
         return {"address": self.address, "connections": len(self.connections), **guard, "counts": self.counts.status()}
@@ -104,7 +105,7 @@ class Server:
             next(iter(most)).close("too many connections have not proved a token")
 
     def refusal_reason(self, connection: Connection) -> str:
-        """Return the connection limit that this authenticated peer would exceed, as a message, or "" if there is none."""
+        """Return an error message if admitting this authenticated peer would exceed a connection limit, otherwise ""."""
         rights, most = connection.rights, self._limits.connections_max
         if rights is not None:
             most -= most // 4
@@ -185,7 +186,7 @@ class Server:
 
 
 async def listen_preferring(server: Server, address: str) -> None:
-    """Listen on `address`, or on any free port of the same host if its port is in use."""
+    """Listen on `address`. If that port is in use, listen on any free port of the same host."""
     try:
         await server.listen(address)
     except OSError:

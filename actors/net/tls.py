@@ -67,7 +67,7 @@ class Tls:
         return self._early is not None
 
     def prepare(self, data: bytes) -> None:
-        """Process handshake bytes on the acceptor, in any thread. The caller must then call `take(b"")`."""
+        """Process handshake bytes on the accepting side, in any thread. The caller must then call `take(b"")`."""
         self._in.write(data)
         try:
             self._ssl.do_handshake()
@@ -77,7 +77,7 @@ class Tls:
             self._error = error.with_traceback(None)
 
     def take(self, data: bytes) -> bytes:
-        """Return the plaintext of all complete records received so far. Raises `NotAuthorized` or `ProtocolError`."""
+        """Return the plaintext of all complete TLS records received so far. Raises `NotAuthorized` or `ProtocolError`."""
         if awaited := self._awaited:
             if data[: len(awaited)] != awaited[: len(data)]:
                 raise NotAuthorized(f"the system speaks no TLS: start it with --tls DIR, or name no certificates here ({HOW})")
@@ -129,7 +129,7 @@ def check_actors_files(directory: str, mutual: bool) -> None:
 
 
 def _context(directory: str, accepts: bool, mutual: bool) -> tuple[ssl.SSLContext, str]:
-    """Return the SSL context for the current files, and the name expected in the actors' certificate."""
+    """Return the SSL context for the current certificate files, and the name that the actors' certificate must have."""
     key, marks = (directory, accepts, mutual), [_mark(os.path.join(directory, name)) for name in FILES]
     known = _contexts.get(key)
     if known is None or known[0] != marks:
@@ -180,7 +180,7 @@ def read_pem(path: str | os.PathLike[str]) -> bytes:
     except TextFileError as error:
         if error.errno != errno.EILSEQ:
             raise
-        return Path(path).read_bytes()  # PEM allows any bytes between its blocks, so the PEM parser decides.
+        return Path(path).read_bytes()  # PEM allows any bytes between its blocks, so leave validation to the parser.
     return "".join(f"{line}\n" for line in lines if line).encode()
 
 

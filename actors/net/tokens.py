@@ -50,7 +50,7 @@ class Trust:
         if self.token_file:
             with contextlib.suppress(NotAuthorized):
                 self.token = read_token(self.token_file)
-        # A byte order mark remains where a program has read the file itself, or where two files were concatenated.
+        # Strip byte order marks, which remain if the caller read the token file itself or concatenated two files.
         return [*filter(None, map(str.strip, self.token.replace("\ufeff", "").splitlines()))][:TOKENS_MAX]
 
     @property
@@ -59,7 +59,7 @@ class Trust:
         return rights_in(split_token(self.tokens()[0])[0]) if PREFIX in self.token else None
 
     def need_all_rights(self, what: str) -> None:
-        """Raise `Forbidden` unless this is the system token. Call it before work that the actors would refuse halfway."""
+        """Raise `Forbidden` unless this is the system token. Call it first, so that a long operation is not refused halfway."""
         if (rights := self.rights) is not None:
             raise Forbidden(f"the token of {rights.name} may not {what}: {NEEDS_ALL}")
 
@@ -77,7 +77,7 @@ def read_token(path: str | Path) -> str:
 
 
 def new_token(system_token: str, rights: Rights) -> str:
-    """Issue a token with these rights from the contents of the system's token file. The system is not contacted.
+    """Issue a token with these rights. `system_token` is the text of the token file. The system is not contacted.
 
     Raises `UsageError` for invalid rights, and `Forbidden` if `system_token` is itself a token with rights.
     """
@@ -104,7 +104,8 @@ def secret_of(system_token: str, grant: str) -> str:
 
 @lru_cache(maxsize=256)
 def rights_in(grant: str) -> Rights | None:
-    """Decode a token's rights (None if empty). Raises `NotAuthorized`, even for unknown fields, which may restrict access."""
+    """Decode a token's rights, or return None if `grant` is empty. Raises `NotAuthorized` if it is invalid. An unknown field is
+    invalid too, because it might restrict access."""
     try:
         return check_rights(Rights(**json.loads(base64.urlsafe_b64decode(grant + "==")))) if grant else None
     except (ValueError, TypeError, RecursionError, UsageError):

@@ -116,7 +116,7 @@ class RegisterClient:
         return outcome
 
     def learn(self, voter_set: VoterSet) -> None:
-        """Cache a decided voter set learned from another process, which saves requesting it from a store."""
+        """Cache a decided voter set that another process has reported, so that it need not be requested from a store."""
         self._voter_sets.learn(voter_set)
 
     async def voter_set(self, *, timeout_ms: int | None = None) -> VoterSet:
@@ -139,7 +139,7 @@ class RegisterClient:
         await self._bounded("move its keys", self._move_keys(tuple(map(check_key, keys))), timeout_ms)
 
     async def adopt(self, voter_set: VoterSet) -> None:
-        """Adopt a rescue's voter set, and send it to all its stores. Raises `Unavailable` if any does not respond."""
+        """Adopt the voter set that a rescue chose, and send it to its stores. Raises `Unavailable` unless all respond."""
         confirmed = await self.tell(voter_set, voter_set.acceptors)
         if missing := sorted(set(voter_set.acceptors) - confirmed):
             reasons = ", ".join(f"{name} ({self._problems.get(name, 'not connected')})" for name in missing)
@@ -149,7 +149,7 @@ class RegisterClient:
     async def restore(
         self, key: str, version: int, data: bytes, *, timeout_ms: int | None = None
     ) -> ValueWritten | VersionConflict:
-        """Set `key` to the value that a rescue found, unless it has a newer value. Raises `Unavailable`."""
+        """Set `key` to the value found during a quorum rescue, unless the key has a newer value. Raises `Unavailable`."""
         outcome = await self._bounded(f"restore {key!r}", self._operate(check_key(key), Restore(version, data)), timeout_ms)
         assert not isinstance(outcome, ValueFound)
         return outcome
@@ -261,7 +261,8 @@ class RegisterClient:
         return self._voter_sets.newest or await self._until_done(self._find_or_found)
 
     async def _find(self, number: int) -> None:
-        """Request voter set `number` from all stores and cache the first response. Voters of this and the next set know it."""
+        """Request voter set `number` from all stores and cache the first response. It is known to its own voters and to those
+        of the next voter set."""
 
         async def ask(connection: Connection) -> VoterSet:
             match await self._request(connection, MessageType.VOTER_SET, number):
@@ -352,7 +353,7 @@ class RegisterClient:
         return chosen
 
     async def _acceptors_of(self, stores: tuple[str, ...], present: VoterSet) -> dict[str, str]:
-        """Request each store's acceptor id. A current voter that does not respond keeps its id."""
+        """Request each store's acceptor id. For a current voter that does not respond, use the id that is already known."""
 
         async def once() -> dict[str, str]:
             found = {**present.acceptors, **await self._learn(stores, 0)}
@@ -374,6 +375,6 @@ class RegisterClient:
         await self._until_done(once)
 
     async def _move_keys(self, keys: tuple[str, ...]) -> None:
-        """Migrate these keys to the current voter set, which is a side effect of reading them."""
+        """Migrate these keys to the current voter set by reading them; a read migrates its key."""
         for key in keys:
             await self._operate(key, RegisterRead())

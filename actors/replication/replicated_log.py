@@ -8,8 +8,8 @@ It performs the I/O for the pure state machine in ``protocol.replication.partiti
    resumes.
 3. A writer sends every store a heartbeat every `writer_ping_ms`, or `writer_rest_ping_ms` when idle. A store responds only to
    report another writer or corrupt frames, which are then backfilled from other stores.
-4. The attempt gets a `WriterTickEvent` every `tick_ms`, or when idle, with each heartbeat and before any other event. Ticks
-   count only the time that this process ran, so a suspended or busy writer does not mistake its stores for slow
+4. The attempt gets a `WriterTickEvent` every `tick_ms`. While idle, it gets one only with each heartbeat and before any other
+   event. Ticks count only the time that this process ran, so a suspended or busy writer does not mistake its stores for slow
    (``protocol.timing.failure_detector``).
 """
 
@@ -91,7 +91,7 @@ class ReplicatedLog:
         self._log: LogWriter | None = None
         self._logged: object = None  # the partition record that was last logged
         self._backfilling: set[str] = set()  # stores whose corrupt frames are being backfilled
-        self._resting: asyncio.Future[None] | None = None  # completing it wakes an idle log
+        self._resting: asyncio.Future[None] | None = None  # completing this future ends the sleep in `_rest`
         self._awake = AwakeTime(_now_ms(), config.limits.writer_ping_ms)
         self._began_ms = self._awake.ms
         self._ordered = time.monotonic()
@@ -99,7 +99,7 @@ class ReplicatedLog:
         self.writer = ""
         self.epoch = 0  # this writer's epoch; 0 until it has one
         self.machines = 1  # number of machines that host the replicas; cached because every ack includes it
-        self.took_ms: dict[str, float] = {}  # time from the takeover order to the completion of each step
+        self.took_ms: dict[str, float] = {}  # for each takeover step, the ms from the `TAKE` request to its completion
 
     # ------------------------------------------------------------------ called by the SessionActor
 
@@ -109,7 +109,7 @@ class ReplicatedLog:
         spawn(self._warm_up(), "voter set discovery")
 
     def learn(self, voter_set: VoterSet) -> None:
-        """Cache the register's voter set, which would be slow to discover just after a machine has become unresponsive."""
+        """Cache the register's voter set. Discovering it would be slow just after a machine has become unresponsive."""
         self._register.learn(voter_set)
 
     def change(self, config: SessionConfig) -> None:
@@ -200,7 +200,7 @@ class ReplicatedLog:
 
     @property
     def holders(self) -> list[str]:
-        """The addresses of the stores with the whole log. The first one keeps its index up to date."""
+        """The addresses of the stores that hold every frame of the log. The first store keeps its index up to date."""
         links = self._links.by_key
         return [links[key].peer for key in (self._log.whole if self._log is not None else ()) if key in links]
 
@@ -227,7 +227,7 @@ class ReplicatedLog:
         self._feed(IdleEvent())
 
     async def ask(self, message_type: MessageType, *items: Any) -> Any:
-        """Send a read-only request to a store with the whole log, and to another if it fails or takes over `hedge_ms`.
+        """Send a read-only request to a store that has every frame. Try another store after a failure or after `hedge_ms`.
 
         Raises `Unavailable` if no store responds.
         """
@@ -243,7 +243,7 @@ class ReplicatedLog:
             raise Unavailable(f"no store of partition {self.partition} answers: {why}") from None
 
     async def where(self, known: dict[str, Any]) -> dict[str, Any]:
-        """Build the response to WHERE from the SessionActor's `known` fields and the writers that the stores report."""
+        """Build the WHERE response: the fields in `known`, plus each partition's writer as reported by the stores."""
         return await where(self._links.by_key.values(), self._limits, known)
 
     async def read_clocks(self) -> ClockReading:
@@ -299,11 +299,11 @@ class ReplicatedLog:
             self._run(attempt, attempt.handle(event))
 
     def is_current(self, attempt: PartitionWriter) -> bool:
-        """Return whether `attempt` is still the active attempt."""
+        """Return whether `attempt` is still this process's active attempt to own the partition."""
         return attempt is self._attempt
 
     def answered(self, attempt: PartitionWriter, event: Any) -> None:
-        """Pass a response to the active attempt, and ignore responses to earlier attempts."""
+        """Pass a response to the `PartitionWriter` that requested it, unless that writer is no longer active."""
         if attempt is self._attempt:
             self._run(attempt, attempt.handle(event))
 
@@ -368,7 +368,7 @@ class ReplicatedLog:
             last_index = log.last_index
             if rests or now >= due:
                 self._send_heartbeats(log)
-                # half a tick early, to round to the nearest tick
+                # Schedule the heartbeat half a tick early, so that it is sent on the nearest tick.
                 due = now + (limits.writer_ping_ms - limits.tick_ms / 2) / 1000
             if not rests or not await self._rest(aligned_delay_s(limits.writer_rest_ping_ms / 1000)):
                 await asyncio.sleep(limits.tick_ms / 1000)
@@ -397,8 +397,8 @@ class ReplicatedLog:
             connection.send([HEARTBEAT, self.partition, log.epoch, self.writer, key in warm])
 
     def _warm_stores(self, log: LogWriter) -> list[str]:
-        """Return the stores that must keep their index up to date, so that the next writer can query them without delay. They
-        are on two machines, because one machine may be lost together with this writer."""
+        """Return the stores that must keep their index up to date, so that the next writer can query them without delay. The
+        stores are on two machines, because one machine may be lost together with this writer."""
         links, first_on = self._links.by_key, dict[str, str]()
         for key in log.whole:
             if key in links:

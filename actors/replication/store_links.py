@@ -37,7 +37,7 @@ class StoreLinks:
         self._on_message, self._on_up, self._on_lost = on_message, on_up, on_lost
         self.by_key: dict[str, Connection] = {}  # `by_key` and `keys` are read-only outside this class
         self.keys: dict[Connection, str] = {}
-        self.last_lost: dict[str, str] = {}  # by store name, the key of the most recently lost connection
+        self.last_lost: dict[str, str] = {}  # store name -> the store's key when its connection was last lost
         self._by_name: dict[str, Connection] = {}
         self._members: dict[str, Replica] = {}
         self._problems: dict[str, str] = {}
@@ -46,7 +46,7 @@ class StoreLinks:
         self._sought: set[str] = set()  # stores with a running `_keep_connected` task
 
     def connect_to(self, stores: Sequence[str]) -> None:
-        """Set the stores to stay connected to. Connections to other stores stay open but are not reestablished."""
+        """Set the stores to stay connected to. Connections to other stores stay open, but are not reestablished if lost."""
         self._wanted = set(stores)
         for store in stores:
             if store not in self._sought:

@@ -16,7 +16,7 @@ from trilogue.actors.runtime.clocks import boot_us
 
 
 async def where(stores: Iterable[Connection], limits: Limits, known: dict[str, Any]) -> dict[str, Any]:
-    """Build a WHERE response by adding the writers to `known`. The `writers` key is absent if no store responds."""
+    """Build a WHERE response: `known` plus each partition's writer. The `writers` key is absent if no store responds."""
     asks = [partial(_route, store) for store in stores]
     routes = await responses_within(asks, limits.where_gather_ms / 1000)
     if not routes:

@@ -61,7 +61,7 @@ Answer = TypeVar("Answer")
 
 COPY_REST_S_MAX = 0.1
 SMALL_FRAMES_FACTOR = 4
-"""Small frames are copied in batches of this factor times `fill_frames_max`, as a batch costs two round trips and a sync."""
+"""A batch of small frames has up to this many times `fill_frames_max` frames. Each batch costs two round trips and a sync."""
 
 
 class WriterIdentity(NamedTuple):
@@ -77,7 +77,7 @@ class RequestsOwner(Protocol):
     """The callbacks through which `ReplicatedLog` receives the results of requests."""
 
     def is_current(self, attempt: PartitionWriter) -> bool:
-        """Return whether `attempt` is still the active attempt."""
+        """Return whether `attempt` is still this process's active attempt to own the partition."""
 
     def answered(self, attempt: PartitionWriter, event: Any) -> None:
         """Handle `event`, the response to a request of this attempt."""
@@ -90,7 +90,7 @@ class RequestsOwner(Protocol):
 
 
 class StoreRequests:
-    """The requests of one attempt to own a partition."""
+    """Sends the store and register requests of one `PartitionWriter`, which is one attempt to own a partition."""
 
     def __init__(
         self, order: WriterIdentity, limits: Limits, links: StoreLinks, register: RegisterClient, owner: RequestsOwner
@@ -250,9 +250,9 @@ class StoreRequests:
     async def _fetch(
         self, index: int, crc: int, first: int, sources: Iterable[str], fetched: dict[tuple[int, int], bytes], are_small: bool
     ) -> bytes | None:
-        """Fetch the frame with this CRC from the first store that has it, or None. Other fetched frames go in `fetched`."""
+        """Return the frame with this CRC from the first store that has it, or None. Other frames received go in `fetched`."""
         usual = self._limits.fill_frames_max
-        # A page stops at a gap in the source's log and may miss the frame, so each retry requests fewer frames.
+        # A fetch stops at a gap in the source's log, possibly before the wanted frame, so each retry requests fewer frames.
         pages = [(SMALL_FRAMES_FACTOR * usual, self._limits.frame_bytes_target)] if are_small else []
         for source in sources:
             for count, bytes_max in (*pages, (usual, math.inf), (1, math.inf)):
@@ -267,7 +267,7 @@ class StoreRequests:
 
     async def _replaced(self, index: int, crc: int, store: str) -> bytes | None:
         """Build a placeholder for a frame that is lost on all stores. Return None if an unreachable store may still have the
-        frame, or if no store's index knows the frame's seqs, because those seqs must never be reassigned."""
+        frame. Also return None if no store's index knows the frame's seqs, because they must never be reassigned."""
         partition, log = self._order.partition, self._attempt.log
         if log is None:
             return None

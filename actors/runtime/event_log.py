@@ -62,7 +62,7 @@ class EventLog(RotatingFileHandler):
 
 
 def begin_logs(data: str, system: str, actor: str) -> None:
-    """Send this process's `trilogue` log records to the actor's event log."""
+    """Route this process's output from the `trilogue` logger to the actor's event log."""
     directory, logger = Path(data, "logs"), logging.getLogger("trilogue")
     with contextlib.suppress(OSError):
         directory.mkdir(mode=0o700, exist_ok=True)
@@ -87,7 +87,7 @@ def read_own_logs(after: str, level: int, last: int) -> list[Event]:
 
 
 def read_logs(directory: Path, after: str, level: int, last: int) -> list[Event]:
-    """Return the `last` newest events later than `after` with at least this level, oldest first."""
+    """Return the newest `last` events, oldest first. Only events later than `after` and of at least `level` are included."""
     events, last = list[Event](), min(last, LOG_EVENTS_MAX)
     for path in directory.glob("*.jsonl*"):
         with contextlib.suppress(OSError):

@@ -1,4 +1,4 @@
-"""Platform requirements of a system. They do not apply to clients, which also run on macOS and with an older SQLite."""
+"""What a machine needs to run a trilogue system. Clients need less: they also run on macOS and with an older SQLite."""
 
 from __future__ import annotations
 

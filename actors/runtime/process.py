@@ -1,6 +1,6 @@
 """Tunes an actor's process, and terminates it when a callback or a background task fails.
 
-Ray restarts a process that exits, whereas after an exception in a method it would let the actor continue to serve.
+Ray restarts a process that exits. If a method only raised an exception, Ray would let the actor continue to serve.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ BUSY_NEW_OBJECTS_MAX = 500_000  # allocations between garbage collections while 
 BUSY_CORES = 0.1  # CPU use, in cores, above which a process is busy
 BUSY_WINDOW_S = 5.0  # interval over which CPU use is averaged
 REUSED_BUFFER_BYTES_MAX = 8 * 1024 * 1024
-FREE_HEAP_BYTES_MAX = 16 * 1024 * 1024  # Free memory at the top of a heap beyond this is returned to the kernel.
+FREE_HEAP_BYTES_MAX = 16 * 1024 * 1024  # Free memory at the top of a heap is returned to the kernel above this size.
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # These parameters are defined in glibc's malloc.h.
 Arguments = TypeVarTuple("Arguments")
 

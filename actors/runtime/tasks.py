@@ -68,7 +68,7 @@ class Tasks:
 
 
 class Timer:
-    """Calls `callback` once, at the earliest time set since the timer last fired."""
+    """A one-shot timer that calls `callback`. If it is set several times before it fires, the earliest time applies."""
 
     __slots__ = ("_callback", "_handle", "_when")
 

@@ -116,7 +116,7 @@ class SessionActor:
         self._loop = asyncio.get_running_loop()
         self._changes, self._supervisor = 0, ""  # the last `PLAN` message's version, and the Supervisor's address
         self._open = False
-        self._lease_ends_s = 0.0  # Until this loop time, the previous writer may still serve reads from its cache.
+        self._lease_ends_s = 0.0  # The previous writer may serve reads from its cache until this event loop time.
         self._waiting_text = SPARE
         self._takeover_failure = ""  # why the last takeover failed
         self._paused = False
@@ -212,7 +212,7 @@ class SessionActor:
         self.log_waits(SPARE)
 
     def log_waits(self, reason: str) -> None:
-        """Notify all clients why acks are blocked, or that they have resumed if `reason` is empty."""
+        """Tell all clients why acks are blocked. An empty `reason` tells them that acks have resumed."""
         if reason == self._waiting_text or (not self._open and not reason):
             return
         if self._open and reason:
@@ -231,7 +231,7 @@ class SessionActor:
         sequencer = self._sequencer
         effects = sequencer.committed(upto)
         if self._feeds.groups:
-            effects.sort(key=lambda effect: not isinstance(effect, ReadableEffect))  # notify readers before the worker
+            effects.sort(key=lambda effect: not isinstance(effect, ReadableEffect))  # subscribers before handler workers
             runs = effects[0].runs if effects and isinstance(effects[0], ReadableEffect) else ()
             self._feed(self._feeds.committed(upto, runs, self._now_ms()))
         self._run_effects(effects)
@@ -315,7 +315,7 @@ class SessionActor:
             parked_bytes = sequencer.parked_bytes
             if effects := submit(connection, runs, self._time.now_us()):
                 self._run_effects(effects)
-            if sequencer.parked_bytes > parked_bytes:  # new senders cost ten times as much as known ones
+            if sequencer.parked_bytes > parked_bytes:  # a new sender costs ten times as much CPU as a known one
                 connection.yield_to_loop()
             if self._log.is_idle:  # no frame is in flight, so send one now
                 self._cut_now()
@@ -358,7 +358,7 @@ class SessionActor:
                 raise ProtocolError("a message of unknown shape to a SessionActor")
 
     def _allowed(self, connection: Connection, items: list[Any]) -> list[Any]:
-        """Return the runs or GIVE_UP items that the peer's rights allow, and send refusals for the rest."""
+        """Return the submitted runs or GIVE_UP items that the peer's rights allow, and send refusals for the rest."""
         if (rights := connection.rights) is None:
             return items
         checked = [(item, rights.run_refusal(item)) for item in items]
@@ -485,7 +485,7 @@ class SessionActor:
             await asyncio.sleep(wait_s)
 
     async def _old(self, before_us: int, size: int) -> int:
-        """Return the last frame that is older than `before_us` or is followed by more than `size` bytes of frames."""
+        """Return the last frame that is older than `before_us`, or that has more than `size` bytes of frames after it."""
         upto: int = await self._log.ask(MessageType.OLD, self._partition, self._log.committed, before_us, size)
         return upto
 
@@ -546,13 +546,13 @@ class SessionActor:
             source.asker.reply(source.request, [log.epoch, log.copies, log.machines, source.outcomes])
 
     def _count(self, runs: list[Run]) -> None:
-        """Update the counters for committed runs. All their messages are assigned the first run's latency."""
+        """Update the counters for committed runs of messages. The first run's latency is recorded for every message."""
         messages = sum([len(run[7]) for run in runs])
         self._counts.messages_in += messages
         self._counts.waited(max(0, self._time.now_us() - runs[0][5]) / 1e6, messages)
 
     async def _recall(self, retry: Retry) -> None:
-        """Fetch the original records of a retry from a store, and pass them to the sequencer."""
+        """Fetch from a store the records that a client has sent again, and pass the stored originals to the sequencer."""
         self._counts.retries += len(retry.bodies)
         asker = retry.source.asker if isinstance(retry.source, PendingWrite) else retry.source
         assert isinstance(asker, Connection)
@@ -565,7 +565,7 @@ class SessionActor:
             retry = retry._replace(first_n=retry.first_n + count, bodies=retry.bodies[count:])
 
     async def _originals(self, asker: Connection, session: str, sender_id: str, *numbers: int) -> list[Numbered] | None:
-        """Return a sender's records between the two `numbers` (first, last), or None if no store responds."""
+        """Return a sender's records whose `n` is in the range `numbers` (first, last), or None if no store responds."""
         try:
             async with asker.turn():
                 raw = await self._log.ask(

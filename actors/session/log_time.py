@@ -20,7 +20,7 @@ class LogTime:
     """The log-time clock. Call `begin` once the end of the log is known, then `run`."""
 
     def __init__(self, log: ReplicatedLog, limits: Limits, notify: Callable[[ClockJumps], None]) -> None:
-        """`notify` must append its record to the log ahead of any later submission."""
+        """`notify` receives a `ClockJumps` record, and must append it to the log ahead of any later submission."""
         self._log, self._limits, self._notify = log, limits, notify
         self._clock = LogClock(0, (), ClockReading(0), boot_us(), limits)
 

@@ -1,10 +1,10 @@
-"""Loads the state of uncached sessions from the stores, and the time at the end of the log after a takeover. Rules:
+"""Loads the state of uncached sessions from the stores, and, after a takeover, the time of the last record. Rules:
 
 1. Only a store with the whole log is queried (`ReplicatedLog.ask`). Its response covers all frames up to the requested one.
 2. If a store's index has frames that this writer has not committed, another writer has taken over, and this process exits.
 3. After a takeover, the query is retried until a store responds. Later, if no store responds for a second, the waiting
    submissions get a temporary refusal, so that they do not accumulate.
-4. Sessions are queried in name order, in which a store finds thousands among a million twice as fast.
+4. Sessions are queried in name order, which halves the time a store needs to find thousands among a million.
 5. Results are applied in request order, because a client resends a message if only later ones are acknowledged.
 """
 
@@ -46,7 +46,7 @@ class Lookups:
         self._last: asyncio.Task[None] | None = None
 
     async def time_at_end(self, upto: int, waits: Callable[[str], None]) -> tuple[int, Times]:
-        """Return the time of the log's last record in µs, and the log's clock jumps. `upto` is its last frame, committed."""
+        """Return the last record's time in µs, and the log's clock jumps. `upto` is the last frame, which must be committed."""
         last_stored_at_us, covered, _, jumps = await retry_until(
             math.inf, partial(self._ask, upto, []), lambda error: waits(str(error))
         )

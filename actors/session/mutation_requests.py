@@ -1,4 +1,4 @@
-"""Serves mutation requests, adding the checks that need a store to the pure rules in ``protocol.sequencing.mutations``."""
+"""Serves mutation requests. ``protocol.sequencing.mutations`` has the pure rules; this module adds checks that read a store."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class MutationRequests:
     _counts: Counts
     _page: Page
     _owns: Callable[[str], bool]
-    _submit: Callable[[Connection, int, Mutation], None]  # passes a mutation to the sequencer, which leads to `decided`
+    _submit: Callable[[Connection, int, Mutation], None]  # passes a mutation to the sequencer; `decided` gets the result
     _originals: Callable[[Connection, str, str, int, int], Awaitable[list[Numbered] | None]]
     _lease_left_s: Callable[[], float]  # how long the previous writer may still serve reads from its cache
 
@@ -88,7 +88,7 @@ class MutationRequests:
         self._respond((connection, request), MutationResult(outcome))
 
     def decided(self, effect: MutationDecidedEffect) -> None:
-        """Respond with the sequencer's decision. A duplicate is first compared with its original."""
+        """Respond with the sequencer's decision. A repeated mutation is first compared with the stored original."""
         if effect.answer.outcome == MutationOutcome.DUPLICATE:
             spawn(self._compare(*effect), "recall")
         else:

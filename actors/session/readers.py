@@ -45,7 +45,7 @@ Page = Callable[[str, int, int, int], Awaitable[list[Any] | int]]
 """Reads a page: (session, after, messages, bytes) -> raw records, or the first available seq if the range was trimmed."""
 
 Load = Callable[[list[str], Callable[[list[int]], None]], Awaitable[None]]
-"""(sessions, then): calls `then` with the last readable seq of each session, once all are loaded (`Reads.load`)."""
+"""Takes (sessions, then). Loads the sessions, and calls `then` with the last readable seq of each (`Reads.load`)."""
 
 
 class Readers:
@@ -53,7 +53,7 @@ class Readers:
 
     def __init__(self, limits: Limits, counts: Counts, load: Load, page: Page, tails: Tails) -> None:
         self._tails = tails
-        self.now_us: Callable[[], int] = int  # log time, for the cache's lease; set by `Reads`
+        self.now_us: Callable[[], int] = int  # returns log time, to check if the cache may be used; set by `Reads`
         self._limits, self._counts, self._load, self._page = limits, counts, load, page
         self._page_again_s = limits.page_again_ms / 1000
         self._subscriptions = PartitionSubscriptions(limits.page_messages_max, limits.page_bytes_max, limits.credit_bytes_max)
@@ -119,7 +119,8 @@ class Readers:
             self._run(subscriptions.handle(RunsCommittedEvent(of_session)))
 
     def changed(self, session: str) -> None:
-        """Notify subscriptions of the session's new revision. Those on a full socket are closed and must resubscribe."""
+        """Notify subscriptions of the session's new revision. If a socket's send buffer is full, its subscriptions are closed
+        instead, and the client must resubscribe."""
         for connection, number in self._subscriptions.followers(session):
             assert isinstance(connection, Connection)
             if not connection.writable:
@@ -150,7 +151,8 @@ class Readers:
 
     @staticmethod
     def _charge(asker: Any, reading: asyncio.Task[None]) -> None:
-        """Charge a page read to a restricted token. It takes no concurrency slot, as other readers may share the page."""
+        """Charge a page read to a restricted token's rate limits. The read does not count toward the token's concurrency limit,
+        because other readers may share the page."""
         if asker.principal is not None:
             asker.owes(1)
             reading.add_done_callback(lambda _: asker.owes(-1))

@@ -40,7 +40,7 @@ Note = Callable[[Unnumbered], Awaitable[None]]
 
 
 class Reads:
-    """Serves one SessionActor's read and trim requests. `want` requests sessions' last seqs from the sequencer."""
+    """Serves one SessionActor's read and trim requests. The `want` callback asks the sequencer for sessions' last seqs."""
 
     def __init__(
         self,
@@ -158,7 +158,7 @@ class Reads:
         return True
 
     async def _history(self, session: str, after: int | None, limit: int, size: int = 0) -> list[Any]:
-        """Return the response to HISTORY, a page after seq `after`, or to NEWEST if `after` is None."""
+        """Return the response to HISTORY (the page after seq `after`). If `after` is None, return the response to NEWEST."""
 
         def admit(heads: list[int]) -> tuple[int, SessionTail | None]:
             depth = limit if after is None else heads[0] - after
@@ -232,7 +232,7 @@ class Reads:
 
     def _check_read(self, session: Any, after: Any, limit: Any) -> None:
         self._check_session(session)
-        if isinstance(after, list | dict) or isinstance(limit, list | dict):  # it may be nested too deeply for `repr`
+        if isinstance(after, list | dict) or isinstance(limit, list | dict):  # such a value may be nested too deeply for `repr`
             raise ProtocolError("a read has an unknown shape")
         if type(after) is not int or after < 0:
             raise InvalidRange(f"after={after!r:.40}: a seq must be 0 or more")
@@ -240,7 +240,7 @@ class Reads:
             raise InvalidRange(f"limit={limit!r:.40}: the page size must be 1 to {self._limits.history_messages_max}")
 
     def _places(self, sessions: list[Any]) -> dict[str, int | None]:
-        """Validate the sessions of a SUBSCRIBE. Return the seq to start after for each, or None for new messages only."""
+        """Validate the sessions of a SUBSCRIBE. Map each to the seq after which delivery starts (None: new messages only)."""
         if not 0 < len(sessions) <= self._limits.subscribe_sessions_max:
             raise InvalidRange(f"SUBSCRIBE must name 1 to {self._limits.subscribe_sessions_max} sessions, not {len(sessions)}")
         places: dict[str, int | None] = {}

@@ -7,7 +7,7 @@ It serves CHARTER, FOUND, PREPARE and ACCEPT requests. ``protocol.register`` def
    does not vote in voter sets that name the old one (``protocol.register.voter_set``, rule 1).
 3. A dedicated thread accesses the file and runs all queued requests in one transaction, so the event loop never blocks.
 4. If a row fails its CRC or SQLite reports corruption, votes may be lost, so the acceptor never votes again (`Corrupt`).
-5. An acceptor that knows of a rescue does not vote in voter sets of an earlier era, but still reports what it accepted there.
+5. An acceptor that knows of a rescue does not vote in voter sets from before it, but still reports what it accepted there.
 6. If the disk is full, the transaction is rolled back and its requests are refused. Any other disk error makes the process
    exit, because the file's state is unknown after a failed sync.
 """
@@ -84,7 +84,7 @@ class Acceptor:
         self._waiting: list[tuple[_Work, asyncio.Future[Any]]] = []
         self._busy = False
         self._over: Corrupt | Refused | None = None
-        """The error for all further requests, once the acceptor is damaged or closed."""
+        """The error that all further requests get. It is set once the acceptor is damaged or closed."""
 
     @classmethod
     def open(cls, directory: Path, *, cluster: str, fresh_acceptor: str, limits: Limits) -> Acceptor:
@@ -161,7 +161,7 @@ class Acceptor:
         spawn(answer(), "answer of the acceptor")
 
     async def answer(self, message_type: int, arguments: list[Any]) -> Any:
-        """Like `serve`, but return the response. Raises `ProtocolError`, `Refused` or `Corrupt`."""
+        """Execute one of the `VOTES` requests and return the response. Raises `ProtocolError`, `Refused` or `Corrupt`."""
         return await self._do(self._work(message_type, arguments))
 
     def _work(self, message_type: int, arguments: list[Any]) -> _Work:

@@ -75,7 +75,7 @@ BAD_REPORTED_MAX = 64
 EPOCH_END = 1 << 63
 _APPEND_TYPES = [int, int, int, str, list]
 _HEARTBEAT_TYPES = [int, int, int, str, bool]
-_FRAMES_TYPES = {bytes}  # The allowed item types of a frame list: only bytes, and at least one item.
+_FRAMES_TYPES = {bytes}  # The set of item types in a valid list of frames. An empty list does not match.
 _new = tuple.__new__
 
 
@@ -115,7 +115,8 @@ class StoreActor:
     # ------------------------------------------------------------------ called by Ray and by commands
 
     async def ready(self) -> str:
-        """Return the address once the journal is open or waiting for Redis. Raises the `DataError` that prevents opening."""
+        """Wait until the journal is open or is waiting for Redis, and return the store's address. Raises `DataError` if the
+        journal cannot be opened."""
         await asyncio.shield(self._settled)
         if self._problem is not None and not isinstance(self._problem, ServerUnusable):
             raise self._problem
@@ -175,7 +176,7 @@ class StoreActor:
             journal = await self._open()
         except DirectoryInUse as problem:
             self._settle(problem)
-            raise  # The process exits; its successor finds the directory free or fails in the same way.
+            raise  # The process exits. The next process either gets the directory's lock or fails in the same way.
         except DataError as problem:
             self._settle(problem)
             logger.error("refuses to serve: %s", problem)
@@ -192,7 +193,7 @@ class StoreActor:
         self._indexes = IndexManager(journal.directory, mark, self._held.crc_at, self._limits)
         for partition, state in self._held.state.partitions.items():
             newest = self._indexes.catalogue.newest(partition)
-            if newest is not None:  # Indexed frames were committed, so this detects frames lost on all stores.
+            if newest is not None:  # Every indexed frame was committed, so the index reveals frames that all stores lost.
                 state.committed_upto = max(state.committed_upto, newest.upto)
         self._reader = StoreReader(journal, self._held, self._indexes, self._found_bad, self._limits)
         frames = FramesOnDisk(self._held.state.partitions, self._held.places)
@@ -335,7 +336,7 @@ class StoreActor:
             raise ProtocolError(f"a store knows no request {message_type} of this shape")
 
     def _read_for_principal(self, read: Callable[[], Any], message_type: int, partition: int, upto: int) -> Any:
-        """Serve a read for a token with limited rights. `upto` is checked, because only committed frames may be indexed."""
+        """Serve a read for a restricted token. Frame `upto` must be known to be committed, as only such frames are indexed."""
         if not 0 <= partition < self._partitions or upto > self._held.committed_upto(partition):
             raise Unavailable(
                 f"this store has not heard yet that frame {upto} of partition {partition} is committed: ask again"
@@ -416,7 +417,7 @@ class StoreActor:
             elif isinstance(effect, RespondEffect):
                 if effect.after_sync:
                     self._tells.append(effect)
-                    # Only the current writer gets such a response, so its request counts as a heartbeat.
+                    # Only the current writer gets a response after a sync, so its request counts as a heartbeat.
                     self._note_heard(event.partition, effect.source)
                 else:
                     effect.source.send(effect.message)
@@ -456,7 +457,7 @@ class StoreActor:
             source.send(message)
         if buffers:
             self._server.counts.waited(took_s)
-        # Done last, so that responses wait only for the disk. No read can intervene within one loop iteration.
+        # This comes last, so that responses wait only for the disk. No read can run earlier in this loop iteration.
         self._held.stored(writes, positions)
 
     def _on_full(self, responses: list[RespondEffect]) -> None:

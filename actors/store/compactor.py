@@ -57,7 +57,7 @@ class Compactor:
         compacted: Callable[[int], None],
         found_bad: Callable[[int, int, str], None],
     ) -> None:
-        """`compacted` is called with each compacted segment; `found_bad` with (partition, index, reason) of a damaged frame."""
+        """`compacted` receives each compacted segment. `found_bad` receives a damaged frame's (partition, index, reason)."""
         self.segments_compacted = 0
         self._journal, self._held, self._places, self._indexes = journal, held, held.places, indexes
         self._key_honoured_us = limits.key_honoured_ms * 1000
@@ -73,11 +73,11 @@ class Compactor:
         self._noted: tuple[int, int] | None = None  # (jobs done, newest index segment) when the counts were last saved
         self._job: Generator[None] | None = None
         self._erase_every_s, self._erase_at_s = limits.erase_every_ms / 1000, 0.0
-        self._erasing: set[int] = set()  # The segments in the current erasure batch (rule 4).
+        self._erasing: set[int] = set()  # The segments that are now being compacted to remove erased bodies (rule 4).
 
     @property
     def erases_upto(self) -> int:
-        """The highest segment in the current batch of erasures (0 if none), which the store must close. Thread-safe."""
+        """The highest journal segment that is due for erasure, or 0 if none. The store must close it. Thread-safe."""
         return max(self._erasing, default=0)
 
     def to_erase(self) -> set[int]:
@@ -130,7 +130,8 @@ class Compactor:
         return False
 
     def _count(self, index: PartitionIndex, counted: int, floor: int, changes: list[TrimOrEdit]) -> Iterator[None]:
-        """Count the reclaimable bytes of frames `counted + 1` to `floor` and of `changes` (all trims if `counted` is -1)."""
+        """Count the bytes that can be reclaimed from frames `counted + 1` to `floor`, and through the trims and edits in
+        `changes`. If `counted` is -1, count all trims in the index."""
         for frame_index in range(max(counted, 0) + 1, floor + 1):
             position = self._places[index.partition].at(frame_index)
             if position is not None:
@@ -268,7 +269,7 @@ class Compactor:
         return places is not None and places.at(frame_index) == location
 
     def _lacks(self, segment: int, moves: Moves) -> bool:
-        """Return True if the store still needs unreadable frames of this segment, and report them for backfill."""
+        """Report this segment's unreadable frames for backfill if the store still needs them. Return True if there are any."""
         lacks = False
         for partition, places in list(self._places.items()):
             read = {index for index, *_ in moves.of(partition)} if partition in moves.partitions else set()
@@ -279,8 +280,8 @@ class Compactor:
         return lacks
 
     def _left_of(self, erases: bool) -> LeftOf:
-        """Return the function that compacts a frame. It leaves unindexed frames unchanged, and removes only erased bodies from
-        frames that have moved or been superseded."""
+        """Return the function that compacts a frame. Unindexed frames are left unchanged. If a frame has moved or been
+        superseded, only its erased bodies are removed."""
         gone: dict[int, Callable[[int, list[Any]], bool]] = {}
 
         def left_of(partition: int, frame_index: int, location: Position, frame: bytes) -> bytes:

@@ -32,12 +32,12 @@ _SIZE_BYTES_MAX: Final = ((1 << 32) - 1) * ALIGNMENT
 _MOVED_AT_ONCE = 1024
 _ROW_FRAMES_MAX = 128
 _ROW_GAP_BYTES_MAX = 32 * 1024  # Reading across a gap of this size is cheaper than another system call.
-_SUMMED_AT_ONCE = 4096  # The number of frames per cached sum of sizes. Must be a power of two.
+_SUMMED_AT_ONCE = 4096  # Frame sizes are summed and cached in groups of this many. Must be a power of two.
 _new = tuple.__new__
 
 
 class MovedFrames(NamedTuple):
-    """The indexes, old and new positions, and new sizes of frames that move in a segment, packed as in `PackedPositions`."""
+    """Frames that a compaction moves: their indexes, old and new positions (packed as in `PackedPositions`) and new sizes."""
 
     indexes: array[int]
     was: array[int]
@@ -67,7 +67,7 @@ class PackedPositions:
             yield _new(Position, (where >> _OFFSET_BITS, (where & _MASK) * ALIGNMENT, size * ALIGNMENT))
 
     def prepare(self, segment: int, moves: list[tuple[int, int, int, int]]) -> MovedFrames:
-        """Pack moves within one segment, each given as (index, old offset, new offset, new size)."""
+        """Pack the moves of frames within one segment. Each move is (index, old offset, new offset, new size)."""
         indexes, old, new, sizes = zip(*moves, strict=True)
         for offset, size in ((min(new), min(sizes)), (max(new), max(sizes)), (new[-1], sizes[-1])):
             self._check(segment, offset, size)
@@ -165,7 +165,7 @@ class FramePositions:
             return held[0][held[1]] if held is not None else None
 
     def prepare(self, segment: int, moves: Iterable[tuple[int, int, int, int]]) -> Iterator[MovedFrames]:
-        """Pack (index, old offset, new offset, new size) moves within a segment into small batches for `move`.
+        """Pack frame moves into small batches for `move`. Each move is (index, old offset, new offset, new size).
 
         Packing in advance keeps `move` fast, which matters because the frames are unreadable until all have moved.
         """
@@ -232,7 +232,7 @@ class FramePositions:
         return found
 
     def before_last(self, upto: int, floor: int, bytes_max: int, may_continue: Callable[[], bool] = lambda: True) -> int:
-        """Return the lowest index, not below `floor`, after which the frames up to `upto` total at most `bytes_max` bytes.
+        """Return the lowest index i >= `floor` such that frames i + 1 to `upto` total at most `bytes_max` bytes.
 
         Return `floor` if `may_continue` returns False first. Partial sums are cached, so the next call gets further.
         """
@@ -311,7 +311,7 @@ class FramePositions:
             self._settle(base)
 
     def fill_run(self, segment: int, offsets: array[int], sizes: array[int], base: int) -> None:
-        """Record consecutive backfilled frames of one segment, which lie directly before the chain and after all older
+        """Record consecutive backfilled frames of one segment. They lie directly before the chain, and after all other
         frames."""
         places = PackedPositions()
         places.extend(segment, offsets, sizes)

@@ -39,7 +39,7 @@ JUMP_BITS = 40
 
 
 class Watched(Protocol):
-    """An object that is polled every second for a reason to exit the process."""
+    """An object that is polled every second to learn whether the process must exit."""
 
     def reason_to_end(self) -> str:
         """Return why the process must exit, or "" if it need not. May block."""

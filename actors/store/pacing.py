@@ -23,8 +23,8 @@ class Slice(NamedTuple):
 
     took_s: float
     more: bool  # True if any work remains.
-    warm_frames: int = 0  # Unindexed committed frames of partitions whose next writer would query this store first.
-    other_frames: int = 0  # Unindexed committed frames of the other partitions that are being indexed.
+    warm_frames: int = 0  # Committed frames not yet indexed, in partitions whose next writer would query this store first.
+    other_frames: int = 0  # Committed frames not yet indexed, in the other partitions that this store indexes.
 
 
 class Pacing:

@@ -63,21 +63,21 @@ READS = (
     MessageType.EDITS,
 )
 SLICE_S = 0.002
-"""The time slice for one kind of background work. A read that arrives meanwhile waits for the slice to end."""
+"""The maximum duration of one step of background work. A read that arrives during the step waits for it to end."""
 ASKED_SLICE_S = 0.25
-"""The maximum time spent catching up an index for one request, before the request is refused as retryable."""
+"""A request waits at most this long for a lagging index to catch up. It is then refused, and may be retried."""
 STATES_SLICE_S = 0.05
-"""The maximum time that one request may spend on session lookups (70 µs each) or record reads. The response then ends early."""
+"""One request may spend this long on looking up sessions (70 µs each) or reading records. Its response is then cut short."""
 OLD_SLICE_S = 0.02
 """The maximum duration of one retention search. The search resumes after `retention_look_ms`."""
 READ_AHEAD_BYTES = 256 * 1024
 QUIET_S = 0.25
-"""The time without writes after which a store no longer counts as busy."""
+"""A store counts as busy for this long after its last write."""
 REST_S = 3.0
-"""The time without writes after which a store flushes its indexes to disk."""
+"""A store flushes its indexes to disk after this long without a write."""
 LOOK_AGAIN_S = 0.1
 IDLE_POLL_S = 1.0
-"""The polling interval for background work once a store has been idle for `REST_S`."""
+"""Once a store has been idle for `REST_S`, it checks for background work at this interval."""
 
 
 class StoreReader:
@@ -100,7 +100,7 @@ class StoreReader:
         self._warm: set[int] = set()  # Partitions whose next writer would query this store first.
         self._awaited: set[int] = set()  # Partitions whose lagging index has delayed a request.
         self._turn = count(1)
-        self._turns: dict[int, int] = {}  # A sequence number of each partition's last indexing slice, for round robin.
+        self._turns: dict[int, int] = {}  # partition -> a counter value from when it was last indexed, for round robin
         self._ahead: dict[int, ReadAhead] = {}
         self._expired: dict[int, RetentionSearch] = {}
         self._summary: Iterator[None] | None = None  # The job that is summarising segment `_summarised`.
@@ -167,7 +167,7 @@ class StoreReader:
         raise ProtocolError(f"a read {message_type} of unknown shape")
 
     def keep_warm(self, partition: int, warm: bool) -> None:
-        """Record whether the partition's next writer would query this store first (rule 4)."""
+        """Record whether this store is the first that the partition's next writer would query (rule 4)."""
         (self._warm.add if warm else self._warm.discard)(partition)
 
     async def keep_up(self) -> None:

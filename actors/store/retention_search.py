@@ -1,10 +1,10 @@
-"""Finds the last frame of a partition that exceeds the age or size limit, for ``session.retention``.
+"""Finds a partition's newest frame that is outside the retention limits for age or size, for ``session.retention``.
 
 It runs in the reader thread and caches its results, so a search is cheap regardless of the log's length.
 
 1. A search stops soon after its deadline, and the next search resumes from there.
-2. The result is never a frame without messages. A new low watermark is itself such a frame, so an idle partition would
-   otherwise get another one after every search.
+2. The result is never a frame without messages. A new low watermark is itself logged in such a frame, so an idle partition
+   would otherwise log another watermark after every search.
 3. A frame without messages never gains any, so rule 2 reads each frame only once.
 """
 
@@ -27,8 +27,8 @@ class RetentionSearch:
         self._nothing = 0, 0  # (a, b): frames a + 1 to b are known to have no messages.
 
     def upto(self, floor: int, upto: int, before_us: int, bytes_max: int, deadline: float) -> int:
-        """Return the last expired frame that has messages, between `floor` and `upto`, or `floor` if there is none. A frame is
-        expired if it is older than `before_us` or lies outside the newest `bytes_max` bytes."""
+        """Return the last frame from `floor` to `upto` that is expired and has messages, or `floor` if there is none. A frame
+        is expired if it is older than `before_us` or lies outside the newest `bytes_max` bytes."""
         old = self._older_than(before_us, floor, upto)
         if bytes_max < (upto - floor) * self._frame_bytes_max:
             old = max(old, self._places.before_last(upto, floor, bytes_max, lambda: monotonic() < deadline))

@@ -21,7 +21,7 @@ from trilogue.actors.protocol.storage.partition_state import PartitionState
 from trilogue.actors.store.frame_positions import FramePositions
 
 FRAME_COST_BYTES = 48 * 1024
-"""The extra cost charged per frame for its disk read. With only 4 KiB, tiny frames would keep the reader thread 50% busy."""
+"""Each frame counts as this many extra bytes, for its disk read. At 4 KiB, tiny frames would use 50% of the reader thread."""
 BATCH_BYTES = 256 * 1024
 
 InThread = Callable[[Callable[[], Any]], Awaitable[Any]]
@@ -72,7 +72,7 @@ class Round:
     """Decides which frames the scrubber reads next, and when. It does no I/O, and the time is passed in."""
 
     def __init__(self, frames: FramesOnDisk, limits: Limits) -> None:
-        self.finished = 0  # The number of completed rounds.
+        self.finished = 0  # The number of completed passes over all frames.
         self._frames = frames
         self._bytes_per_s = limits.scrub_bytes_per_s
         self._round_s = limits.scrub_round_ms / 1000

@@ -30,7 +30,7 @@ from trilogue.actors.runtime.platforms import check_platform
 IDENTITY: Final = "store.json"
 IOVECS_MAX = 1024  # Linux's IOV_MAX
 KEPT_FILES_MAX: Final = 8
-"""The maximum number of files kept open for reading single records."""
+"""The maximum number of segment files that are kept open for reads of individual records."""
 
 _ENDS = "the store exits, and reads its disk again when it restarts"
 _FULL = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
@@ -65,7 +65,7 @@ class FilesMedium:
             raise self.damaged(0, 0, f"it cannot be read: {error.strerror}") from error
 
     def lock(self, known: Identity | None) -> None:
-        """Remove the temporary files left by a former owner."""
+        """Remove the temporary files left by the process that last held the directory's lock."""
         for path in self.directory.glob("journal-*.trl.tmp"):
             path.unlink(missing_ok=True)
 
@@ -181,7 +181,7 @@ class FilesMedium:
             os.fdatasync(self._fd)
         except OSError as error:
             failure = disk_error(error, f"cannot sync {self._path}")
-            failure.final = True  # Even after ENOSPC, pages that are not on disk may be marked clean.
+            failure.final = True  # A failed sync may mark unwritten pages as clean, even if the error is ENOSPC.
             raise failure from error
 
     def _cut(self, end: int) -> None:
@@ -214,7 +214,7 @@ class FilesMedium:
         try:
             sync_directory(self.directory)
         except OSError as error:
-            # The new file may survive a crash, in which case the previous file must not have grown, so stop writing.
+            # Stop writing. The new file may survive a crash, and the previous file must not grow once it has a successor.
             os.close(fd)
             raise JournalBroken(f"{what}: {error.strerror}; {_ENDS}") from error
         self._close_last()
@@ -294,7 +294,7 @@ class FileDraft:
         self._temporary.unlink(missing_ok=True)
 
 
-@lru_cache(maxsize=1024)  # Called for every record read, and building a path takes twice as long as opening the file.
+@lru_cache(maxsize=1024)  # Cached because every record read needs a path, which takes twice as long to build as to open.
 def segment_path(directory: Path, segment: int) -> Path:
     return directory / f"journal-{segment:08d}.trl"
 

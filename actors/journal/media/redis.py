@@ -186,7 +186,7 @@ class RedisMedium:
         self._address, self._timeout_ms = address, limits.redis_timeout_ms
         self._owner, self._jump = owner, jump
         self._key = store_key(cluster, name)
-        self._identity: Identity | None = None  # Also None while a possible data loss is not yet recorded.
+        self._identity: Identity | None = None  # None also if data may have been lost and that is not yet recorded.
         self._segment = self._changes = 0
         self._witness = read_witness(directory)
         self._store = self._witness.store if self._witness is not None else ""  # The store's UUID.
@@ -209,7 +209,7 @@ class RedisMedium:
         return stored
 
     def lock(self, known: Identity | None) -> None:
-        """Take ownership. Raises `ServerUnusable` if another process races for it, or if there is no space for a new store."""
+        """Become the log's owner. Raises `ServerUnusable` if another process competes, or if a new store does not fit."""
         owner, changes = (word.decode() if word else "" for word in self._reads.ask("HMGET", self._key, "owner", "changes"))
         if known is not None and known.incarnation:
             self._compare(known, owner, int(changes or 0))
@@ -226,7 +226,7 @@ class RedisMedium:
         self._identity = known if not self.next_incarnation else None
 
     def _compare(self, known: Identity, owner: str, changes: int) -> None:
-        """Detect data loss on the server. Persist the result, so that it survives restarts until the incarnation is raised."""
+        """Check if the server has lost data. The result is saved, and survives restarts until the incarnation is raised."""
         witness = self._witness
         if witness is None or witness.store != known.store:
             self.next_incarnation = known.incarnation + 1 + self._jump
@@ -351,7 +351,7 @@ class RedisMedium:
         return JournalFull(f"{self.name} is out of memory: give it more (maxmemory), then start the store again")
 
     def _stop(self, reason: str) -> JournalBroken:
-        """Stop writing permanently, and save `witness.json` after any append in flight has finished. Thread-safe."""
+        """Stop writing permanently. Wait for any append in flight, then save `witness.json`. Thread-safe."""
         with self._appending:
             stopped = self._stopped = self._stopped or JournalBroken(f"{reason}; {_ENDS}")
             if self._identity is not None:
@@ -380,7 +380,7 @@ class RedisMedium:
     # ------------------------------------------------------------------ monitoring the server
 
     def reason_to_end(self, full: bool) -> str:
-        """Check the Redis server, update `witness.json`, and return a reason to restart or "". A reason stops all writes."""
+        """Check the server and update `witness.json`. Return why the process must restart (all writes then stop), or ""."""
         reason = self._reason_to_end(full)
         if reason:
             self._stop(reason)
@@ -490,7 +490,7 @@ def _text(response: object) -> str:
 
 
 class UnusableStoreWatcher:
-    """Polls a store that could not be opened, until an operator removes or replaces its data on the server. Read-only.
+    """Polls the Redis data of a store that could not be opened, until an operator removes or replaces that data. Read-only.
 
     The store must be reopened if its identity or owner changes; a restored backup has a different owner.
     """

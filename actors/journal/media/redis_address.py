@@ -17,7 +17,7 @@ PORT: Final = 6379
 DATABASES_MAX: Final = 1 << 20
 REPLICAS_MAX: Final = 16
 _PLAIN: Final = "/+,:=;~!$'()*"
-"""Characters of a file name, other than letters and digits, that need no URL quoting."""
+"""The characters other than letters and digits that need no URL quoting in a file name."""
 _HOST: Final = re.compile(r"(?:[\w.-]+|\[[0-9a-fA-F:.]+\])(?::\d{1,5})?(?:/\d{1,7}(?=$|\?)|(?=$|[/?]))", re.ASCII)
 _OPTION: Final = re.compile(r"[a-z_]{1,20}")
 

@@ -45,7 +45,7 @@ class RedisErrorReply(NamedTuple):
 
 
 def _authority(ca_file: str) -> dict[str, str | None]:
-    """Return redis-py's option for the CA certificate: the file's path, or its normalised PEM if an editor reformatted it."""
+    """Return redis-py's option for the CA certificate: the file's path, or the cleaned PEM text if the file was reformatted."""
     with contextlib.suppress(OSError):  # The first connection reports a file that cannot be read.
         if ca_file and (pem := read_pem(ca_file)) != Path(ca_file).read_bytes() and b"BEGIN CERTIFICATE" in pem:
             return {"ssl_ca_data": pem.decode("ascii", "ignore")}
@@ -162,7 +162,7 @@ def _line(error: Exception) -> str:
 
 
 class CheckedRedisServer:
-    """The Redis node that holds a store's keys. `promise` is what it reported at the last check; `nodes` lists its cluster."""
+    """The Redis node with a store's keys. `promise` is its last reported `RedisServerInfo`; `nodes` are its cluster's nodes."""
 
     def __init__(self, link: RedisConnection, promise: RedisServerInfo, nodes: Sequence[RedisClusterNode]) -> None:
         self.link, self.promise, self.nodes = link, promise, tuple(nodes)
@@ -212,7 +212,7 @@ class CheckedRedisServer:
 def _locate(
     link: RedisConnection, key: bytes, known: Sequence[RedisClusterNode]
 ) -> tuple[list[RedisClusterNode], tuple[str, int]]:
-    """Return the cluster's nodes and the address that holds `key`. If `known` is given, the nodes must overlap with it."""
+    """Return the cluster's nodes and the address of the node with `key`. If `known` is given, one of them must be in it."""
     ranges = _slots(link)
     nodes = [node for _, _, some in ranges for node in some]
     if known and not {node.name for node in known} & {node.name for node in nodes}:
@@ -270,7 +270,7 @@ class RedisServerInfo(NamedTuple):
 
     @property
     def has_room(self) -> bool:
-        """True if the server has enough free memory for a store that ran out of space to resume writing for a while."""
+        """True if the server has enough free memory that a store which ran out of space can write again for a while."""
         free = self.bytes_free
         return free is None or free >= min(ROOM_BYTES, self.memory_max // ROOM_SHARE)
 
@@ -317,7 +317,7 @@ GET_SYNC_SETTINGS: Final = ("CONFIG", "GET", "appendfsync", "no-appendfsync-on-r
 
 
 def not_durable_message(place: RedisAddress, problem: str) -> str:
-    """Return the message that refuses a server because of `problem`."""
+    """Return the error message for a server that is not durable because of `problem`."""
     return f"{place.shown} cannot guarantee durability: {problem}"
 
 

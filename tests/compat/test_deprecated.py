@@ -73,14 +73,14 @@ def test_a_deprecated_limit_is_accepted_readable_and_replaceable(name, default):
     assert [notice.filename for notice in notices] == [__file__] * 2
 
 
-def test_the_register_backoff_limits_set_the_backoff():
+def test_deprecated_register_backoff_options_still_determine_the_retry_delays():
     assert [register_after_s(k, 0, DEFAULT_LIMITS) for k in range(6)] == [0.02, 0.04, 0.08, 0.16, 0.3, 0.3]
     with pytest.warns(FutureWarning):
         limits = Limits(register_backoff_ms=5, register_backoff_longest_ms=30, register_round_ms=50)
     assert [register_after_s(k, 0, limits) for k in range(3)] == [0.01, 0.02, 0.03]
 
 
-def test_limits_check_is_accepted():
+def test_the_deprecated_limits_check_method_only_warns():
     with pytest.warns(FutureWarning, match="Limits.check"):
         assert Limits().check() is None
 
@@ -111,7 +111,7 @@ def test_limits_of_the_first_release_are_compatible_with_fields_added_later(fiel
         ((), {"first_available": 7}, {"room": 7}),
     ],
 )
-def test_history_trimmed_can_be_created_without_first_gone(args, kwargs, gone):
+def test_history_trimmed_error_can_be_created_without_the_first_gone_argument(args, kwargs, gone):
     with pytest.warns(FutureWarning, match="HistoryTrimmed"):
         error = HistoryTrimmed("room", *args, **kwargs)
     for one in (error, pickle.loads(pickle.dumps(error))):  # noqa: S301
@@ -122,17 +122,17 @@ def test_history_trimmed_can_be_created_without_first_gone(args, kwargs, gone):
     ("args", "kwargs"),
     [((5, 7), {}), ((5, 7, None), {}), ((5,), {"first_available": 7}), ((), {"first_gone": 5, "first_available": 7})],
 )
-def test_history_trimmed_can_be_created_with_first_gone(args, kwargs):
+def test_history_trimmed_error_accepts_the_first_gone_argument(args, kwargs):
     error = HistoryTrimmed("room", *args, **kwargs)
     assert (error.first_gone, error.first_available, error.gone) == (5, 7, {"room": 7})
 
 
-def test_message_and_ack_have_nine_tuple_fields_permanently():
+def test_message_and_ack_tuples_keep_exactly_their_nine_fields():
     assert Message._fields == ("session", "seq", "sender", "sender_id", "n", "body", "sent_at_us", "stored_at_us", "edit")
     assert Ack._fields == ("session", "seq", "sender", "sender_id", "n", "copies", "epoch", "duplicate", "machines")
 
 
-def test_a_notice_is_visible_by_default_outside_the_main_module(tmp_path):
+def test_a_deprecation_warning_is_shown_by_default_outside_the_main_module(tmp_path):
     (tmp_path / "library.py").write_text("from trilogue.client import Limits\nLimits().check()\n")
     done = subprocess.run([sys.executable, "-c", "import library"], cwd=tmp_path, capture_output=True, text=True, check=True)
     assert "library.py:2: FutureWarning: Limits.check() is deprecated" in done.stderr

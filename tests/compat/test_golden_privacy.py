@@ -46,12 +46,12 @@ def test_archive_has_no_path_address_owner_or_real_secret(path):
         ("run.json", b'{"token": "%s"}' % (b"5e" * 32)),
     ],
 )
-def test_a_private_detail_is_detected(name, content):
+def test_the_privacy_check_detects_each_kind_of_private_data(name, content):
     assert private_details(name, content)
 
 
 @pytest.mark.parametrize("release", golden.RELEASES)
-def test_release_has_all_its_archives_and_a_clean_record(release):
+def test_each_release_has_all_its_archives_and_no_private_data_in_expected_json(release):
     record = (golden.FOLDER / release / "expected.json").read_bytes()
     assert private_details("expected.json", record) == []
     parts = {"data", "outbox", "export"} | ({"backup"} & set(json.loads(record)["features"]))

@@ -159,7 +159,7 @@ def test_a_kill_before_any_durable_operation_loses_nothing(tmp_path, server):
     assert operations > 40
 
 
-def test_a_migration_keeps_every_identity_and_reports_each_store(old, capsys):
+def test_a_migration_copies_every_store_without_changing_its_incarnation(old, capsys):
     before = old.incarnations()
     assert migrate_data(old.data)
     assert old.incarnations() == before
@@ -169,14 +169,14 @@ def test_a_migration_keeps_every_identity_and_reports_each_store(old, capsys):
     assert not migrate_data(old.data)
 
 
-def test_verify_names_the_command_that_migrates_and_changes_nothing(old):
+def test_verify_suggests_the_migration_command_without_changing_the_stores(old):
     before = old.files()
     with pytest.raises(DirectoryUnusable, match=f"`trilogue up --data {old.data}` migrates it"):
         verify_down(old.data, NO_BARS)
     assert old.files() == before
 
 
-def test_nothing_is_changed_without_enough_disk_space(old, monkeypatch):
+def test_migration_changes_nothing_without_enough_disk_space(old, monkeypatch):
     before = old.files()
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=1 << 20))
     with pytest.raises(DirectoryUnusable, match="MiB of free disk space, and there are 1 MiB"):
@@ -184,7 +184,7 @@ def test_nothing_is_changed_without_enough_disk_space(old, monkeypatch):
     assert old.files() == before
 
 
-def test_nothing_is_changed_without_enough_memory_on_a_redis_server(old):
+def test_migration_changes_nothing_without_enough_memory_on_a_redis_server(old):
     before, admin = old.files(), old.database(0)
     admin.config_set("maxmemory", admin.info()["used_memory"])
     with pytest.raises(ServerUnusable, match="raise its maxmemory"):
@@ -192,7 +192,7 @@ def test_nothing_is_changed_without_enough_memory_on_a_redis_server(old):
     assert old.files() == before
 
 
-def test_nothing_is_changed_while_the_earlier_release_runs_a_store(old):
+def test_migration_changes_nothing_while_the_earlier_release_runs_a_store(old):
     before = old.files()
     with (old.data / "store-5" / "lock").open() as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -225,7 +225,7 @@ def test_a_redis_user_with_the_documented_rights_can_migrate(old, monkeypatch):
     assert {old.database(2).strlen(key) for key in old.database(2).keys("*:log")} == {0}
 
 
-def test_a_server_that_syncs_every_second_stops_the_migration_until_it_is_fixed(old):
+def test_migration_is_refused_while_a_redis_server_syncs_only_once_a_second(old):
     before, keys = old.files(), sorted(old.old_keys())
     old.database(0).config_set("appendfsync", "everysec")
     with pytest.raises(ServerUnusable, match="set `appendfsync always`"):
@@ -294,7 +294,7 @@ def test_an_interrupted_repair_of_the_earlier_release_is_completed_first(old, st
     assert old.verified_counts()["sessions"] == len(old.sent)
 
 
-def test_stores_on_several_machines_need_their_ray_cluster(old, monkeypatch):
+def test_migrating_stores_on_several_machines_requires_their_ray_cluster(old, monkeypatch):
     monkeypatch.delitem(sys.modules, "ray", raising=False)  # Other tests in this process may be connected to Ray.
     places = json.loads((old.data / "places.json").read_bytes())
     places["hosts"]["store-1"] = "127.0.0.2"

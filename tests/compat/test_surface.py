@@ -43,7 +43,7 @@ def test_only_compatible_changes_of_a_signature_pass(changed, is_compatible):
     assert (not breaks(before, after)) == is_compatible
 
 
-def test_the_update_adds_lines_and_refuses_to_drop_one(tmp_path, monkeypatch):
+def test_updating_the_snapshot_can_add_lines_but_never_remove_them(tmp_path, monkeypatch):
     path = tmp_path / "surface.txt"
     path.write_text("json status: .rows\npython a\n")
     monkeypatch.setattr(public_surface, "SNAPSHOT", path)

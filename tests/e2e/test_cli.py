@@ -151,7 +151,7 @@ def test_tail_follow_prints_new_messages(running: Shell) -> None:
         assert watching.wait(DEADLINE_S) == 0
 
 
-def test_trimmed_messages_are_gone_for_every_reader_and_the_first_available_seq_is_reported(running: Shell) -> None:
+def test_readers_of_a_trimmed_session_start_at_the_first_available_seq(running: Shell) -> None:
     """G8: a reader is always notified of a gap."""
     for number in range(1, 6):
         running("send", "trimmed", f"text {number}", "--sender", "alice")

@@ -43,7 +43,7 @@ def status_of(url: str) -> int:
     return 0
 
 
-def test_gateway_started_by_up_serves_the_documented_curl_commands_restarts_and_is_replaced(system: LocalSystem) -> None:
+def test_up_manages_a_gateway_that_serves_the_documented_curl_commands(system: LocalSystem) -> None:
     url = json.loads(system.try_up("--http", "0", "--json").stdout)["http"]
     session = re.search(r"```console\n.*?\n(.*?)\$ curl -N", DOCUMENT, re.DOTALL)[1].replace("http://127.0.0.1:4437", url)
     script = "\n".join(line[2:] for line in session.splitlines() if line.startswith("$ "))

@@ -23,7 +23,7 @@ def add(event, ctx):
 """
 
 
-def test_a_group_is_run_unparked_stopped_and_removed_and_exits_with_its_system() -> None:
+def test_handlers_commands_manage_a_group_from_its_start_to_its_removal() -> None:
     def output_of(*words: str, code: int = 0) -> str:
         done = system.run(*words)
         assert done.returncode == code, done.stdout + done.stderr

@@ -286,7 +286,7 @@ def test_refused_message_stays_visible_and_does_not_block_later_messages(device:
     assert room.texts() == ["later", "refused"]
 
 
-def test_messages_for_a_session_deleted_in_the_meantime_recreate_it(device: Device, room: Room) -> None:
+def test_messages_written_offline_recreate_a_session_that_was_deleted_meanwhile(device: Device, room: Room) -> None:
     write(page := device.signed_in(), "old")
     shows(page, ["old"], ["stored"])
     device.go_offline()

@@ -59,7 +59,7 @@ async def intrude(token: str, tls: str, *addresses: str) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("has_tls", [False, True])
 @pytest.mark.guarantee("G11")
-def test_a_client_is_still_served_beside_invalid_half_open_and_never_reading_connections(tmp_path: Path, has_tls: bool) -> None:
+def test_invalid_half_open_or_stalled_connections_do_not_block_a_normal_client(tmp_path: Path, has_tls: bool) -> None:
     tls = str(issue(tmp_path)) if has_tls else ""
 
     async def waits_s(client: Client, should_continue: Callable[[int], bool]) -> list[float]:

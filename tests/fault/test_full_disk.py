@@ -51,7 +51,7 @@ def campaign(system: LocalSystem, new_campaign: Callable[[LocalSystem, int], Cam
 
 
 @pytest.mark.guarantee("G1", "G2", "G5", "G8", "G11")
-def test_a_store_with_a_full_disk_is_replaced_serves_reads_and_returns_when_space_is_freed(
+def test_a_store_with_a_full_disk_is_read_only_until_space_is_freed(
     campaign: Campaign,
 ) -> None:
     system = campaign.system

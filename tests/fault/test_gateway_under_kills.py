@@ -103,7 +103,7 @@ def test_exactly_the_listed_conformance_tests_pass(system: LocalSystem, gateway:
 
 @pytest.mark.long
 @pytest.mark.guarantee("G1", "G3", "G5", "G7")
-def test_the_suite_passes_while_writers_are_killed(system: LocalSystem, gateway: LocalGateway) -> None:
+def test_the_conformance_suite_passes_while_writers_are_killed(system: LocalSystem, gateway: LocalGateway) -> None:
     assert {name: why for name, why in suite(system, gateway, PASSING, kills=True).items() if why} == {}
 
 

@@ -64,7 +64,7 @@ class RestartingWorker:
     ("sessions", "kills", "stops", "actors"), [(100, 10, 2, 1), pytest.param(3_000, 200, 40, 20, marks=pytest.mark.long)]
 )
 @pytest.mark.guarantee("G5")
-def test_states_match_their_sessions_sends_are_stored_once_and_step_results_never_change(
+def test_handler_effects_are_stored_exactly_once_while_processes_are_killed(
     sessions: int, kills: int, stops: int, actors: int
 ) -> None:
     print(f"TRILOGUE_FAULT_SEED={(seed := seed_of_this_run())}")

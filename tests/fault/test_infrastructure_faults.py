@@ -91,7 +91,7 @@ def use_store_2_again(system: BareSystem) -> None:
 
 
 @pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5", "G11")
-def test_a_store_with_a_full_disk_serves_reads_is_replaced_and_is_used_again_once_space_is_freed(tmp_path: Path) -> None:
+def test_a_store_replaced_for_a_full_disk_is_used_again_once_space_is_freed(tmp_path: Path) -> None:
     large = [bytes([k]) * MIB for k in range(10)]
     with (
         small_disk(tmp_path / "store-2", size_bytes=128 * MIB, free_bytes=14 * MIB) as ballast,  # Room for one journal file.
@@ -114,9 +114,7 @@ def test_a_store_with_a_full_disk_serves_reads_is_replaced_and_is_used_again_onc
 
 
 @pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5", "G11")
-def test_a_store_whose_redis_server_is_killed_is_replaced_and_is_used_again_once_the_server_is_back(
-    new_server: NewServer, tmp_path: Path
-) -> None:
+def test_a_store_replaced_after_a_redis_crash_is_used_again_once_redis_is_back(new_server: NewServer, tmp_path: Path) -> None:
     server = new_server(**DURABLE)
     with BareSystem(tmp_path, stores=4, urls={"store-2": server.url}) as system:
         system.start(*FIRST_REPLICAS, WRITER)

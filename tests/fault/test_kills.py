@@ -70,7 +70,7 @@ def test_killing_a_sender_loses_no_message_in_its_outbox(running: Campaign) -> N
 
 
 @pytest.mark.guarantee("G1", "G2")
-def test_verify_finds_nothing_and_down_leaves_nothing_but_the_data(running: Campaign) -> None:
+def test_a_system_verifies_and_shuts_down_cleanly_after_all_kills(running: Campaign) -> None:
     running.until_acked(200)
     running.rest()
     report = running.system.verify()

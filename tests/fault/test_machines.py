@@ -38,7 +38,7 @@ def machines() -> Iterator[Machines]:
 
 
 @pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5", "G11")
-def test_any_machine_but_the_head_may_fail_and_copies_spread_again_when_it_returns(
+def test_the_system_recovers_from_the_failure_of_any_machine_except_the_ray_head(
     machines: Machines,
 ) -> None:
     assert copies_are_apart(machines)
@@ -55,7 +55,7 @@ def test_any_machine_but_the_head_may_fail_and_copies_spread_again_when_it_retur
 
 
 @pytest.mark.guarantee("G1", "G2", "G3", "G5")
-def test_any_machine_including_the_supervisors_can_be_drained_under_load_and_reused(machines: Machines) -> None:
+def test_any_machine_can_be_drained_under_load_even_if_it_runs_a_supervisor(machines: Machines) -> None:
     """G1, G2: a drained machine holds nothing, so powering it off has no effect."""
     sender = Sender(machines, 1)
     for leaves in (1, 2, 3) * ROUNDS:
@@ -121,7 +121,9 @@ def actors_on(machines: Machines, machine: int) -> set[str]:
 
 @pytest.mark.parametrize("kind", ["machines", "machines_with_redis"])
 @pytest.mark.guarantee("G2", "G11")
-def test_one_up_on_any_machine_recovers_after_all_machines_change_address(kind: str, request: pytest.FixtureRequest) -> None:
+def test_running_up_on_any_machine_recovers_the_system_after_all_addresses_change(
+    kind: str, request: pytest.FixtureRequest
+) -> None:
     machines: Machines = request.getfixturevalue(kind)
     machines.trilogue(1, "send", "room", "before")
     for machine in machines.addresses:
@@ -210,7 +212,7 @@ def places_of(machines: Machines, watcher: int) -> set[str]:
 
 
 @pytest.mark.guarantee("G1", "G2", "G3", "G5", "G11")
-def test_copies_change_from_three_to_five_and_back_online_and_any_machine_may_fail(
+def test_the_number_of_copies_can_be_raised_and_lowered_while_the_system_runs(
     machines: Machines,
 ) -> None:
     """With five copies on three machines, one machine failure loses two copies at once."""

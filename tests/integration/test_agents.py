@@ -145,7 +145,7 @@ def test_saver_passes_the_conformance_suite(bare: BareSystem) -> None:
 
 @DURABILITIES
 @pytest.mark.parametrize("kind", ["invoke", "ainvoke", "ainvoke with a SyncClient"])
-def test_another_saver_resumes_parallel_branches_and_repeats_none(
+def test_another_saver_resumes_parallel_branches_without_repeating_any(
     bare: BareSystem, client: SyncClient, thread: Any, kind: str, durability: str
 ) -> None:
     branches = ["outer"].pop, nested(["inner"].pop, ask), nested(["beside"].pop)  # Each `pop` fails if it runs twice.
@@ -164,7 +164,7 @@ def test_another_saver_resumes_parallel_branches_and_repeats_none(
 
 @DURABILITIES
 @pytest.mark.parametrize("deltas", [False, True])
-def test_savers_can_alternate_and_prune_keeps_the_state(
+def test_pruning_keeps_the_state_of_a_thread_written_by_two_savers(
     client: SyncClient, thread: Any, name: str, deltas: bool, durability: str
 ) -> None:
     graphs = [graph_of(saver_on(client), nested(), state=state_of_deltas() if deltas else State) for _ in range(2)]
@@ -189,7 +189,7 @@ def test_delta_channel_with_trimmed_ancestors_raises(client: SyncClient, thread:
 @pytest.mark.parametrize("shared", [False, True])
 @pytest.mark.parametrize("earlier_turns", [0, 1])
 @pytest.mark.parametrize("durability", ["sync", "exit"])
-def test_graph_is_refused_after_a_second_writer(
+def test_graph_run_is_refused_after_another_run_wrote_to_its_thread(
     client: SyncClient, thread: Any, name: str, shared: bool, earlier_turns: int, durability: str
 ) -> None:
     saver = saver_on(client)
@@ -211,9 +211,7 @@ def test_graph_is_refused_after_a_second_writer(
 
 
 @DURABILITIES
-def test_second_writer_that_answers_the_same_interrupt_is_refused(
-    client: SyncClient, thread: Any, name: str, durability: str
-) -> None:
+def test_second_answer_to_the_same_interrupt_is_refused(client: SyncClient, thread: Any, name: str, durability: str) -> None:
     graph, slow = graph_of(saver_on(client), nested(ask)), saver_on(client)
     graph.invoke({"said": []}, thread)
     get = slow.aget_tuple
@@ -240,7 +238,7 @@ def test_sync_call_inside_the_loop_of_an_async_client_raises_with_advice(bare: B
         asyncio.run(call())
 
 
-def test_reader_does_not_disturb_a_run(client: SyncClient, thread: Any) -> None:
+def test_reading_a_thread_does_not_disturb_a_running_graph(client: SyncClient, thread: Any) -> None:
     graph: Any = graph_of(saver_on(client), lambda: apart(graph.get_state, thread) and "ok")
     assert graph.invoke({"said": []}, thread) == {"said": ["ok"]}
 
@@ -298,7 +296,7 @@ def test_new_saver_resumes_as_soon_as_the_stream_yields_the_interrupt(bare, clie
     assert "".join(asyncio.run(run())["said"]) == "........yes"
 
 
-def test_sync_run_resumes_inside_the_loop_over_its_stream(client, thread):
+def test_sync_graph_can_be_resumed_while_its_stream_is_being_iterated(client, thread):
     graph = chain_that_asks(saver_on(client))
     results = [graph.invoke(resume("yes"), thread) for event in graph.stream({"said": []}, thread) if "__interrupt__" in event]
     assert ["".join(one["said"]) for one in results] == ["........yes"]
@@ -318,7 +316,7 @@ def test_late_write_of_an_interrupt_does_not_conflict_with_its_answer(client, th
     assert graph_of(first, ask).get_state(thread).values == {"said": ["yes"]}
 
 
-def test_interrupt_of_a_run_that_was_overtaken_is_refused(client, thread):
+def test_interrupt_is_refused_after_another_graph_run_wrote_to_the_thread(client, thread):
     def overtaken():
         apart(graph_of(saver_on(client)).invoke, {"said": ["second"]}, thread)
         return ask()
@@ -340,7 +338,7 @@ def test_async_calls_finish_while_the_default_thread_pool_is_full(client, thread
 
 
 @pytest.mark.parametrize("version", ["9", "v3", "00000000000000000000000000000009.0.25", 1.5, 7])
-def test_versions_of_any_saver_keep_increasing(client, version):
+def test_next_channel_version_is_higher_whichever_saver_made_the_previous_version(client, version):
     for _ in range(12):
         previous, version = version, saver_on(client).get_next_version(version, None)
         assert version > previous
@@ -416,7 +414,7 @@ def test_value_that_a_node_changes_in_place_is_stored(client, thread):
     assert counter_on(saver_on(client)).get_state(thread).values["image"][1:] == [0, 1, 2]
 
 
-def test_shared_value_survives_copy_and_prune(client, thread, name):
+def test_value_shared_by_checkpoints_survives_copying_and_pruning_the_thread(client, thread, name):
     saver, copy = saver_on(client), {"configurable": {"thread_id": f"{name}-copy"}}
     counter_on(saver).invoke({"image": IMAGE, "count": 0}, thread)
     client.send(f"langgraph/{name}-copy", b"This shifts the seqs of the copy.")
@@ -447,14 +445,14 @@ def test_checkpoint_whose_value_was_trimmed_raises_until_the_thread_is_deleted(c
     assert counter_on(saver).invoke({"count": 0}, thread) == {"count": 3}
 
 
-def test_whole_checkpoints_survive_a_trim_and_have_the_first_format(client, thread, name):
+def test_whole_checkpoints_option_writes_format_1_checkpoints_that_survive_a_trim(client, thread, name):
     saver = saver_on(client, whole_checkpoints=True)
     assert state_after_the_first_turn_is_trimmed(client, thread, saver) == {"image": IMAGE, "count": 6}
     assert {message.body[1] for message in client.history(f"langgraph/{name}", last=100)} == {1}
 
 
 @pytest.mark.parametrize("retention", [{"keep_s": 10 * 3600}, {"keep_bytes": 2**40}])
-def test_shared_value_is_stored_again_before_retention_removes_it(client, thread, monkeypatch, retention):
+def test_value_shared_by_checkpoints_is_stored_again_before_it_expires(client, thread, monkeypatch, retention):
     ask_actor = Links.ask
 
     async def with_retention(links, where, read, message_type, *rest):
@@ -515,7 +513,7 @@ async def turn(session: TrilogueSession, text: str, meanwhile: Any = None, strea
     return texts_of(model.calls[0].input)
 
 
-def test_runners_can_alternate_and_the_model_sees_all_items(client: SyncClient, name: str) -> None:
+def test_model_sees_all_items_when_two_runners_take_turns_on_a_session(client: SyncClient, name: str) -> None:
     one, other = TrilogueSession(name, client), TrilogueSession(name, client)
     asyncio.run(turn(one, "a"))
     asyncio.run(turn(other, "b"))
@@ -523,14 +521,14 @@ def test_runners_can_alternate_and_the_model_sees_all_items(client: SyncClient, 
 
 
 @pytest.mark.parametrize("streamed", [False, True])
-def test_runner_is_refused_after_a_second_writer(client: SyncClient, name: str, streamed: bool) -> None:
+def test_runner_is_refused_after_another_runner_wrote_to_its_session(client: SyncClient, name: str, streamed: bool) -> None:
     one, other = TrilogueSession(name, client), TrilogueSession(name, client)
     with pytest.raises(ConflictingRetry):
         asyncio.run(turn(one, "a", turn(other, "b"), streamed))
     assert asyncio.run(turn(one, "c")) == [*"abBc"]
 
 
-def test_only_one_racing_writer_succeeds_even_with_equal_items(bare: BareSystem, name: str) -> None:
+def test_only_one_of_the_racing_writes_succeeds_even_with_equal_items(bare: BareSystem, name: str) -> None:
     async def race() -> None:
         async with bare.client("one") as one, bare.client("other") as other:
             sessions = [TrilogueSession(name, client) for client in (one, other) * 3]
@@ -742,6 +740,6 @@ def test_documented_example_runs_unchanged(bare: BareSystem, tmp_path: Path, k: 
     assert (done.returncode, done.stdout.strip(), done.stderr) == (0, printed, "")
 
 
-def test_client_imports_none_of_these_libraries() -> None:
+def test_client_imports_no_agent_framework() -> None:
     code = "import sys, trilogue.client; assert not {'agents', 'openai', 'langgraph', 'langchain_core'} & set(sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True, timeout=PATIENCE_S)

@@ -32,7 +32,7 @@ def counter(code: str) -> App:
 
 
 @pytest.mark.guarantee("G5")
-def test_workers_restart_after_a_kill_and_are_replaced_by_new_code_that_needs_their_cpus(system: Any) -> None:
+def test_handler_states_survive_a_worker_kill_and_a_deployment_of_new_code(system: Any) -> None:
     old, new, sessions = counter("old"), counter("new"), [f"on-ray-{k}" for k in range(8)]
 
     def workers() -> set[str]:

@@ -69,7 +69,7 @@ def test_two_named_systems_on_one_ray_are_isolated(system: Any, tmp_path: Path) 
         assert [message.body for message in client.history("named")] == [system.data.name.encode()]
 
 
-def test_ray_reserves_the_requested_resources_and_a_start_without_enough_is_refused(system: Any, tmp_path: Path) -> None:
+def test_launch_succeeds_only_if_ray_can_reserve_the_requested_resources(system: Any, tmp_path: Path) -> None:
     import ray
 
     options: dict[str, Any] = {"name": "roomy", "data": tmp_path / "roomy", "partitions": 1, "allow_tmpfs": True}
@@ -97,7 +97,7 @@ def test_data_in_use_by_a_running_system_is_refused_before_anything_starts(syste
         check_free(settings_of(data=system.data))
 
 
-def test_a_task_of_the_same_ray_finds_the_system_and_sends_while_another_reads(system: Any) -> None:
+def test_ray_tasks_can_use_the_system_that_runs_on_their_cluster(system: Any) -> None:
     import ray
 
     @ray.remote(num_cpus=0)

@@ -34,7 +34,7 @@ def place() -> Iterator[Path]:
 
 
 @pytest.mark.parametrize("redis_binary", ["redis-server"], indirect=True)
-def test_recipe_loses_messages_only_when_its_sender_is_killed_between_set_nx_and_xadd(
+def test_redis_recipe_loses_messages_only_if_killed_between_setnx_and_xadd(
     redis_binary: Path, place: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     children_before = set(psutil.Process().children())

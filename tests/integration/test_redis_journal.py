@@ -217,7 +217,9 @@ def test_a_server_that_hides_its_sync_settings_is_refused(server, tmp_path):
 
 
 @pytest.mark.guarantee("G9")
-def test_a_replica_and_a_demoted_master_are_refused(new_server: NewServer, store: RedisStore, tmp_path: Path) -> None:
+def test_a_redis_replica_is_refused_even_if_it_was_the_master_before(
+    new_server: NewServer, store: RedisStore, tmp_path: Path
+) -> None:
     replica = new_server(**DURABLE, replicaof=f"{HOST} {store.server.port}")
     with pytest.raises(ServerUnusable, match="it is a read-only replica: name its master"):
         RedisStore(replica, tmp_path / "other").open()
@@ -321,7 +323,7 @@ def can_wait(server: RedisServer) -> bool:
 
 
 @pytest.mark.guarantee("G2")
-def test_a_flushed_server_yields_a_new_store(store: RedisStore) -> None:
+def test_a_store_gets_a_new_identity_after_its_server_is_flushed(store: RedisStore) -> None:
     was = store.opened.identity
     client_of(store.server).flushall()
     with pytest.raises(JournalBroken, match="its keys are gone"):
@@ -334,7 +336,9 @@ def test_a_flushed_server_yields_a_new_store(store: RedisStore) -> None:
 
 
 @pytest.mark.guarantee("G2")
-def test_a_server_restored_from_a_backup_raises_the_incarnation(store: RedisStore, tmp_path: Path) -> None:
+def test_a_store_gets_a_higher_incarnation_after_its_server_is_restored_from_a_backup(
+    store: RedisStore, tmp_path: Path
+) -> None:
     before = len(store.book)
     backup = tmp_path / "backup"
     store.server.stop()
@@ -395,7 +399,7 @@ def test_loss_of_writes_acked_in_the_last_second_is_detected_after_any_exit_reas
 
 
 @pytest.mark.guarantee("G2")
-def test_an_append_concurrent_with_a_failed_check_is_witnessed_or_refused(
+def test_an_append_during_a_failing_server_check_is_recorded_locally_or_refused(
     store: RedisStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     journal, ask_all = store.opened, RedisConnection.ask_all
@@ -426,7 +430,7 @@ def test_an_append_concurrent_with_a_failed_check_is_witnessed_or_refused(
 
 
 @pytest.mark.guarantee("G2")
-def test_a_log_with_the_same_length_and_a_different_tail_is_detected(store: RedisStore, tmp_path: Path) -> None:
+def test_a_log_replaced_by_another_of_the_same_length_is_detected(store: RedisStore, tmp_path: Path) -> None:
     """A promoted replica may hold another writer's frames."""
     twin = tmp_path / "twin"
     store.server.stop()
@@ -449,7 +453,7 @@ def test_a_log_with_the_same_length_and_a_different_tail_is_detected(store: Redi
     assert store.opened.incarnation == 3
 
 
-def test_a_store_without_a_witness_takes_a_never_used_incarnation(store: RedisStore) -> None:
+def test_a_store_that_lost_its_local_record_of_the_log_takes_an_unused_incarnation(store: RedisStore) -> None:
     (store.directory / "witness.json").unlink()
     assert store.open()[-1] == IncarnationRaised(2 + JUMP)
     (store.directory / "witness.json").write_bytes(b"half a wit")
@@ -484,7 +488,7 @@ def test_possible_data_loss_is_remembered_until_the_incarnation_is_raised(
 
 
 @pytest.mark.guarantee("G2")
-def test_a_log_with_damaged_or_missing_segments_opens_with_holes(store: RedisStore) -> None:
+def test_a_log_still_opens_when_segments_are_damaged_or_missing(store: RedisStore) -> None:
     position = found(store, "FrameFound")[0]
     hit(store, position)
     assert [type(entry).__name__ for entry in store.open() if entry not in store.book] == ["FrameUnreadable"]
@@ -564,7 +568,7 @@ def test_an_idle_store_survives_the_servers_idle_connection_timeout(new_server: 
     assert store.open() == store.book
 
 
-def test_out_of_memory_server_refuses_writes_serves_reads_and_is_reopened_when_memory_is_freed(store: RedisStore) -> None:
+def test_a_store_is_read_only_while_its_server_is_out_of_memory(store: RedisStore) -> None:
     client = client_of(store.server)
     client.config_set("maxmemory", str(client.info("memory")["used_memory"]))
     with pytest.raises(JournalFull, match="out of memory"):
@@ -594,7 +598,9 @@ def test_the_password_comes_from_the_credentials_and_never_appears_in_errors(new
     assert "sesame" not in shown
 
 
-def test_a_user_needs_few_rights_and_its_name_never_appears_in_errors(new_server: NewServer, tmp_path: Path) -> None:
+def test_a_store_works_as_a_restricted_redis_user_without_revealing_the_user_name(
+    new_server: NewServer, tmp_path: Path
+) -> None:
     server = new_server(**DURABLE)
     client = client_of(server)
     rights = "+info +config|get +command|info +eval +hget +hset +hsetnx +hmget +append +strlen +getrange +ping"

@@ -52,7 +52,7 @@ def test_a_server_exits_with_its_parent_process_even_after_kill_9(redis_binary: 
     eventually(lambda: not Path(f"/proc/{pid}").exists(), 200.0, "the server has exited")
 
 
-def test_without_a_server_a_test_is_skipped_with_a_warning_and_fails_in_ci(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_redis_server_skips_a_test_locally_but_fails_it_in_ci(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(os.environ, "CI", raising=False)
     with pytest.raises(pytest.skip.Exception, match="NOT TESTED: no redis-server"):
         missing("redis-server")

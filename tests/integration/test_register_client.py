@@ -276,7 +276,7 @@ def test_interrupted_voter_set_change_is_finished_by_another_client(tmp_path: Pa
     run_scenario(tmp_path, scenario)
 
 
-def test_concurrent_voter_set_changes_agree_on_one_set_per_number(tmp_path: Path) -> None:
+def test_concurrent_changes_never_give_two_voter_sets_the_same_number(tmp_path: Path) -> None:
     async def scenario(system: System) -> None:
         first, second = system.client(), system.client()
         await first.compare_and_set("k", 0, b"a")

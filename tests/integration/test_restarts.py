@@ -66,9 +66,7 @@ def _session_of(about: str, partition: int = 0) -> str:
 
 
 @pytest.mark.parametrize("partition", range(PARTITIONS))
-def test_the_spare_takes_over_from_a_killed_owner_which_restarts_as_the_spare(
-    system: Any, kill: Callable[[str], int], partition: int
-) -> None:
+def test_a_killed_writer_swaps_roles_with_the_spare(system: Any, kill: Callable[[str], int], partition: int) -> None:
     """G2, G3, G4, G5, G11."""
     owner, (spare,) = owner_of(system, partition), system.status()["spare_sessions"]
     epoch = system.status()["partitions"][partition]["epoch"]

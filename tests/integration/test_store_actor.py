@@ -198,7 +198,7 @@ def test_joined_store_eventually_holds_and_serves_the_whole_log_even_after_a_cra
 
 
 @pytest.mark.guarantee("G2")
-def test_damaged_store_serves_its_intact_frames_and_requests_backfill_even_after_a_join_and_restart(
+def test_damaged_store_keeps_its_intact_frames_while_it_is_backfilled(
     run: Callable[[Scenario], None],
 ) -> None:
     async def scenario(world: World) -> None:

@@ -111,7 +111,7 @@ def test_trims_survive_a_takeover_and_old_messages_expire_automatically(system: 
 
 
 @pytest.mark.guarantee("G8")
-def test_a_new_writer_removes_nothing_until_the_cache_of_its_predecessor_has_expired(tmp_path):
+def test_a_new_writer_delays_trims_and_erasures_until_the_old_writers_cache_expires(tmp_path):
     async def remove_after_takeover(system, writer, successor, remove):
         async with asyncio.timeout(PATIENCE_S), system.client("dan") as client:
             began_s = time.monotonic()

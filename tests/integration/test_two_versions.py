@@ -62,9 +62,7 @@ def send_with(system: BareSystem, code: Path, body: str) -> list[bytes]:
 
 @pytest.mark.parametrize("first_is_later", [False, True], ids=["the old one first", "the new one first"])
 @pytest.mark.guarantee("G1", "G2", "G3")
-def test_stores_writers_and_clients_of_two_versions_work_together_and_take_over_from_each_other(
-    tmp_path: Path, later: Path, first_is_later: bool
-) -> None:
+def test_processes_of_two_versions_work_together_across_takeovers(tmp_path: Path, later: Path, first_is_later: bool) -> None:
     versions = [later, None] if first_is_later else [None, later]
     with BareSystem(tmp_path, stores=3, sessions=2) as system:
         system.start("store-1", "session-0", code=versions[0])
@@ -82,7 +80,7 @@ def test_stores_writers_and_clients_of_two_versions_work_together_and_take_over_
 
 
 @pytest.mark.long
-def test_large_bodies_wait_for_the_upgrade_and_the_released_version_reads_them(tmp_path: Path) -> None:
+def test_large_bodies_are_refused_until_the_stores_are_upgraded(tmp_path: Path) -> None:
     released, large = releases.install(releases.PREVIOUS, tmp_path / "released"), b"x" * (2 << 20)
 
     async def post(seq: int, body: bytes) -> int:

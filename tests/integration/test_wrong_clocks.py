@@ -65,7 +65,7 @@ def test_clocks_briefly_a_year_ahead_have_no_effect_even_during_a_takeover(
 
 
 @pytest.mark.guarantee("G5")
-def test_log_written_with_a_clock_a_year_ahead_keeps_recent_keys_and_reports_the_skew(system: BareSystem) -> None:
+def test_idempotency_keys_survive_a_restart_with_all_clocks_a_year_ahead(system: BareSystem) -> None:
     order(system, "7")
     system.kill(*system.stores, *system.sessions)
     system.set_clocks(YEAR_S)  # All processes start with the wrong time, so none can detect it.

@@ -16,7 +16,7 @@ def test_every_patch_names_an_existing_attribute() -> None:
     check_targets([*patches, *GATEWAY_BUGS.values(), *CACHE_BUGS.values(), *WITHOUT_INVARIANTS, *without_invariants()])
 
 
-def test_planting_changes_nothing_if_a_target_is_missing() -> None:
+def test_planting_a_bug_changes_nothing_if_an_attribute_to_patch_is_missing() -> None:
     class Target:
         present = 1
 
@@ -27,7 +27,7 @@ def test_planting_changes_nothing_if_a_target_is_missing() -> None:
     assert Target.present == 2
 
 
-def test_a_programming_error_does_not_count_as_detection() -> None:
+def test_a_programming_error_does_not_count_as_detecting_a_planted_bug() -> None:
     errors = ["crash: KeyError: 3", "invariant: store-1 exited: AttributeError: 'StoreActor' object has no attribute '_x'"]
     assert first_detection(errors) == ""
     assert first_detection([*errors, "lost: a message"]) == "lost: a message"

@@ -90,7 +90,7 @@ def test_same_seed_gives_the_same_run_of_the_real_processes_for_any_hash_seed() 
 
 
 @pytest.mark.timeout(5_400)
-def test_each_bug_planted_in_the_shells_is_detected_within_its_seed_limit(pool: ProcessPoolExecutor) -> None:
+def test_each_bug_planted_in_the_real_processes_is_detected_within_its_seed_limit(pool: ProcessPoolExecutor) -> None:
     known = known_seeds(TABLE.read_text())
     found = dict(
         zip(REAL_BUGS, pool.map(first_real_anomaly, REAL_BUGS, [known.get(name, 0) for name in REAL_BUGS]), strict=True)

@@ -101,7 +101,7 @@ def test_regression_seeds_violate_no_guarantee(name: str) -> None:
     assert anomalies_of(*SCENARIOS[name]) == []
 
 
-def test_removing_steps_leaves_the_other_steps_unchanged() -> None:
+def test_removing_steps_from_a_seeded_run_leaves_its_other_steps_unchanged() -> None:
     steps = PartitionRun(3).steps
     few = PartitionRun(3, only={step.number for step in steps[::3]}).steps
     assert few == steps[::3]
@@ -147,7 +147,7 @@ def test_each_planted_bug_is_detected_within_its_seed_limit(pool: ProcessPoolExe
 
 
 @pytest.mark.timeout(5_400)
-def test_the_checker_detects_the_bug_without_the_products_invariants(pool: ProcessPoolExecutor) -> None:
+def test_the_checker_detects_planted_bugs_without_help_from_invariant_checks(pool: ProcessPoolExecutor) -> None:
     names = DETECTED_WITHOUT_INVARIANTS
     found = dict(zip(names, pool.map(first_anomaly, names, [True] * len(names)), strict=True))
     assert [name for name in names if not found[name].seeds] == []

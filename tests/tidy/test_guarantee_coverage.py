@@ -80,7 +80,7 @@ def test_ci_tests_each_guarantee_on_two_levels(marked: list[tuple[Path, MarkedTe
         ("pytestmark = [pytest.mark.timeout(1), pytest.mark.long]", False),
     ],
 )
-def test_long_and_skipped_tests_do_not_count(before: str, runs_in_ci: bool) -> None:
+def test_long_and_skipped_tests_do_not_count_as_covering_a_guarantee(before: str, runs_in_ci: bool) -> None:
     module = ast.parse(f"{before}\n@pytest.mark.guarantee('G1', 'G5')\ndef test_it(): ...")
     assert [*marked_tests(module)] == [("test_it", ["G1", "G5"], runs_in_ci)]
 

@@ -91,7 +91,7 @@ def test_no_new_module_can_escape_the_layers_of_import_linter() -> None:
 @pytest.mark.parametrize(
     "module", ["trilogue.client", "trilogue.actors", "trilogue.actors.session.actor", "trilogue.actors.store.actor"]
 )
-def test_public_import_imports_neither_ray_nor_arrow(module: str) -> None:
+def test_importing_a_public_package_loads_neither_ray_nor_arrow(module: str) -> None:
     slow = "('ray', 'pyarrow', 'numpy')"
     code = f"import sys, {module}; sys.exit(any(name.partition('.')[0] in {slow} for name in sys.modules))"
     assert subprocess.run([sys.executable, "-c", code], check=False, timeout=60, env={**os.environ}).returncode == 0

@@ -52,7 +52,7 @@ def test_every_name_in_the_architecture_is_defined():
     assert sorted(name for name in names if not {name, f"MessageType.{name}"} & definitions().keys()) == []
 
 
-def test_a_name_in_the_architecture_is_defined_in_the_file_that_follows_it():
+def test_the_architecture_document_cites_the_right_file_for_each_name():
     pairs = re.findall(r"`([\w.]+)`\s+\(`([\w/]+\.py)`\)", ARCHITECTURE)
     assert len(pairs) > 20
     assert [(name, path, definitions().get(name)) for name, path in pairs if path not in definitions().get(name, ())] == []

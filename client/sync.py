@@ -129,6 +129,8 @@ class SyncClient:
         self, session: str, body: bytes, *, sender: str | None = None, deadline_s: float | None = None, key: str | None = None
     ) -> Ack:
         """Send a message and wait for its `Ack`. An interrupt only stops the waiting. See `Client.send`."""
+        if threading.current_thread() is self._thread:
+            raise UsageError(OWN_THREAD)
         return self.post(session, body, sender=sender, deadline_s=deadline_s, key=key).result()
 
     def write(self, session: str, body: bytes, *, n: int, sender: str | None = None) -> Ack:

@@ -213,3 +213,21 @@ def public_calls(kind: type) -> dict[str, object]:
 
 def test_both_clients_have_the_same_calls_and_parameters() -> None:
     assert public_calls(SyncClient) == public_calls(Client)
+
+
+def test_send_in_a_done_callback_raises_instead_of_blocking_the_client(actor: FakeSessionActor) -> None:
+    errors = []
+
+    def send_again(_):
+        try:
+            client.send("room", b"2")
+        except UsageError as error:
+            errors.append(error)
+
+    with opened(actor) as client:
+        actor.holding = True
+        client.post("room", b"1").add_done_callback(send_again)
+        actor.in_its_thread(actor.release)
+        assert client.post("room", b"3").result(10).seq == 2
+        client.flush()
+    assert (len(errors), actor.cluster.bodies("room")) == (1, [b"1", b"3"])

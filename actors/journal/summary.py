@@ -71,7 +71,7 @@ class _SummaryBuilder:
                 header.partition, index, header.prev_crc, 0, array("Q"), array("I"), self.number, array("Q"), array("I")
             )
         if header.committed_upto >= index:
-            raise ProtocolError(f"frame {index} vouches for itself")
+            raise ProtocolError(f"frame {index} claims to be committed already")
         frames.epochs.append(header.epoch)
         frames.crcs.append(crc)
         frames.offsets.append(offset)

@@ -267,7 +267,7 @@ class StoreRequests:
 
     async def _replaced(self, index: int, crc: int, store: str) -> bytes | None:
         """Build a placeholder for a frame that is lost on all stores. Return None if an unreachable store may still have the
-        frame. Also return None if no store's index knows the frame's seqs, because they must never be reassigned."""
+        frame. Also return None if no store's index knows the frame's seqs: without them, a seq could be assigned twice."""
         partition, log = self._order.partition, self._attempt.log
         if log is None:
             return None

@@ -228,7 +228,7 @@ class SenderQueue:
         return size
 
     def recall(self, messages: int) -> tuple[int, int]:
-        """Mark all but the first `messages` messages as no longer in flight, and return their count and bytes."""
+        """Keep only the first `messages` in flight. Return how many messages and bytes were taken out of flight."""
         if messages >= self.sent:
             return 0, 0
         self.retried_n = self.submitted_n

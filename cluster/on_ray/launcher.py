@@ -281,7 +281,7 @@ def join_system(known: LocatedSystem | None) -> None:
         raise LaunchError("workers on Ray must be started from a machine of the system: run this there, or give workers=0")
     ray_run = known.run.ray
     if ray_run.temp_dir and not ray_run.session_id:
-        raise LaunchError("the Ray of this system belongs to the program that has launched it: give workers=0")
+        raise LaunchError("this system runs on another program's private Ray cluster: pass workers=0")
     if ray_run.session_id and "ray" in sys.modules:  # Ray reads its connection settings on import.
         raise LaunchError(
             "this program has imported Ray, so it cannot join the Ray of `trilogue up`: import it inside the handlers, or "

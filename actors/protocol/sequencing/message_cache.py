@@ -8,9 +8,9 @@ Pure. A session's *tail* is a contiguous suffix of its committed messages. Rules
    requested for a dropped tail is ignored, because the store may have read it before the change.
 3. A tail keeps about as many messages as the longest read of it requested, within `session_bytes_max`.
 4. Above `bytes_max` or `sessions_max`, the least recently read tail is evicted.
-5. A writer that was replaced without noticing misses its successor's trims and edits. A commit proves that the writer had not
-   been replaced when the run was numbered. Tails are therefore used only for `LEASE_US` of log time after that, and a new
-   writer accepts no trim, edit or deletion until `LEASE_WAIT_S` after it has opened the partition.
+5. A replaced writer does not see its successor's trims and edits, so it could serve removed messages. A lease prevents this.
+   Each commit allows reads from the cache for `LEASE_US`, counted from when its last run was numbered. A replaced writer cannot
+   commit, so its lease expires. A new writer waits `LEASE_WAIT_S` before it accepts a trim, an edit or a deletion.
 """
 
 from __future__ import annotations

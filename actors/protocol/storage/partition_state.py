@@ -274,7 +274,7 @@ class PartitionState:
         if header.prev_crc != (chain.crcs[at - 1] if at else chain.prev_crc):
             return f"frame {index} does not chain to the one before"
         if header.committed_upto >= index:
-            return f"frame {index} vouches for itself"
+            return f"frame {index} claims to be committed already"
         if at and header.epoch < chain.epochs[at - 1]:
             return f"frame {index} of epoch {header.epoch}: its epoch goes back"
         return self._supersede_problem(header, at) if at < length else ""
@@ -299,7 +299,7 @@ class PartitionState:
         elif header.prev_crc != self.last_crc:
             violated("frame {} does not chain", index)
         elif committed_upto >= index:
-            violated("frame {} vouches for itself", index)
+            violated("frame {} claims to be committed already", index)
         elif epoch < self.last_epoch:
             violated("frame {} of epoch {}: its epoch goes back", index, epoch)
         chain = self.chain

@@ -135,7 +135,7 @@ def test_corrupted_row_is_never_used(tmp_path: Path, change: str) -> None:
         ask()
 
 
-def test_deleted_last_index_row_of_a_session_is_detected_as_a_hole(tmp_path: Path) -> None:
+def test_deleting_the_last_index_row_of_a_session_is_detected_as_damage(tmp_path: Path) -> None:
     log = Log(STEPS)
     written(log, tmp_path, 20)
     with sqlite3.connect(tmp_path / FILE) as database:

@@ -230,7 +230,7 @@ def test_unknown_session_has_no_runs_and_no_records() -> None:
 
 
 @pytest.mark.guarantee("G5")
-def test_last_n_of_a_sender_is_found_in_the_in_memory_and_on_disk_index() -> None:
+def test_last_n_of_a_sender_is_found_both_in_memory_and_on_disk() -> None:
     log = Log([(0, 1, 1), (0, 0, 1), (0, 1, 1), (0, 0, 1), (0, 1, 1), (0, 0, 1)])
     keeper = log.keeper()
     for upto, last_n in ((1, 1), (2, 1), (3, 2), (4, 2), (5, 3)):

@@ -68,7 +68,7 @@ def test_a_segment_can_be_compacted_repeatedly(store: Store) -> None:
 
 
 @pytest.mark.guarantee("G2")
-def test_compacted_segment_is_not_appended_to_when_later_segments_are_lost(store: Store) -> None:
+def test_compacted_segment_is_never_appended_to_even_if_later_segments_are_lost(store: Store) -> None:
     files, last = dict(store.whole()), store.segments
     end = len(files[segment_name(last - 1)].rstrip(b"\0"))
     del files[segment_name(last)]
@@ -81,7 +81,7 @@ def test_compacted_segment_is_not_appended_to_when_later_segments_are_lost(store
 @ON_FILES
 @pytest.mark.parametrize("is_renamed", [False, True])
 @pytest.mark.guarantee("G2")
-def test_a_crash_leaves_the_old_segment_or_the_new_one(store: Store, is_renamed: bool) -> None:
+def test_crash_during_compaction_leaves_either_the_old_or_the_new_segment(store: Store, is_renamed: bool) -> None:
     deque(store.opened.summarise(1))
     was = store.holdings()
     deque(store.opened.compaction(1, without_s, lambda *_: True).write())

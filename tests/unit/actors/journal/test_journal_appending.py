@@ -60,7 +60,7 @@ def test_replay_returns_the_appended_frames_and_fences_in_order(small: Store) ->
     assert small.places == [w.position for w in small.book if w.key[0] == "frame"]
 
 
-def test_read_returns_each_frames_bytes(store: Store) -> None:
+def test_reading_a_frame_returns_the_bytes_that_were_appended(store: Store) -> None:
     frames = [store.frame(body=bytes([k]) * k) for k in range(20)]
     positions = store.append(*frames[:7]) + store.append(*(memoryview(f) for f in frames[7:]))
     assert [store.opened.read(position) for position in positions] == frames
@@ -94,7 +94,7 @@ def test_short_writes_are_continued(store: Store, monkeypatch: pytest.MonkeyPatc
     assert store.open() == store.keys
 
 
-def test_more_buffers_than_one_system_call_takes_are_appended_at_once(make_store: Callable[..., Store]) -> None:
+def test_one_append_may_have_more_buffers_than_a_system_call_accepts(make_store: Callable[..., Store]) -> None:
     store = make_store(file_bytes=1 << 20)
     store.open()
     store.append(*[store.frame() for _ in range(2500)])
@@ -136,7 +136,7 @@ def test_stale_fence_violates_an_invariant_and_writes_nothing(store: Store) -> N
     assert store.open() == store.keys
 
 
-def test_read_refuses_a_control_record_and_an_out_of_range_position(small: Store) -> None:
+def test_reading_a_control_record_or_an_out_of_range_position_is_refused(small: Store) -> None:
     fence = small.book[0].position
     frame = small.book[2].position
     for wrong in (fence, frame._replace(size=frame.size + 8), frame._replace(segment=7), Position(1, 1 << 20, 72)):
@@ -151,7 +151,7 @@ def test_disk_read_error_is_raised_as_corruption(small: Store, monkeypatch: pyte
         small.opened.read(small.book[2].position)
 
 
-def test_other_threads_read_while_appends_roll_over_files(make_store: Callable[..., Store]) -> None:
+def test_other_threads_can_read_during_segment_rollover(make_store: Callable[..., Store]) -> None:
     store = make_store(file_bytes=2048)
     store.open()
     known: list[tuple[Position, bytes]] = []
@@ -211,7 +211,7 @@ def test_failed_sync_while_opening_breaks_the_journal(small: Store, monkeypatch:
 
 
 @ON_FILES
-def test_opening_syncs_each_file_and_drops_its_cached_pages_before_it_reads_it(
+def test_each_file_is_synced_and_evicted_from_the_page_cache_before_replay(
     small: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     small.close()
@@ -256,7 +256,7 @@ def test_failed_sync_during_segment_rollover_breaks_the_journal(
 @ON_FILES
 @pytest.mark.parametrize("number", [errno.ENOSPC, errno.EDQUOT])
 @pytest.mark.parametrize("written", [0, 1, 50, 100])
-def test_write_on_a_full_disk_leaves_no_partial_record_and_reads_still_work(
+def test_write_on_a_full_disk_leaves_the_journal_intact_and_readable(
     small: Store, monkeypatch: pytest.MonkeyPatch, number: int, written: int
 ) -> None:
     room = [written]
@@ -278,7 +278,7 @@ def test_write_on_a_full_disk_leaves_no_partial_record_and_reads_still_work(
 
 
 @ON_FILES
-def test_no_space_during_sync_stops_all_writes(small: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_disk_during_a_sync_stops_all_writes(small: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[int] = []
     monkeypatch.setattr(os, "fdatasync", fails_with(errno.ENOSPC, calls))
     for _ in range(3):
@@ -309,7 +309,9 @@ def test_segment_rollover_on_a_full_disk_succeeds_once_space_is_freed(
 
 
 @ON_FILES
-def test_real_full_disk_keeps_its_data_and_opens_read_only(tiny_disk: Path, make_store: Callable[..., Store]) -> None:
+def test_journal_on_a_real_full_disk_opens_read_only_with_all_its_data(
+    tiny_disk: Path, make_store: Callable[..., Store]
+) -> None:
     store = make_store(file_bytes=32 * 1024)
     store.directory = store.place.directory = tiny_disk / "store"
     store.directory.mkdir()
@@ -378,7 +380,7 @@ def test_file_is_preallocated_and_closing_twice_is_harmless(small: Store) -> Non
 
 @ON_FILES
 @pytest.mark.parametrize("step", ["store.json", "cut", "record"])
-def test_crash_while_truncating_a_torn_tail_loses_nothing_more(
+def test_crash_while_truncating_a_torn_write_loses_no_further_records(
     small: Store, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
     last = small.book[-1].position

@@ -61,7 +61,7 @@ def test_a_segment_truncated_anywhere_keeps_its_remaining_records(log: Store, re
 
 
 @pytest.mark.guarantee("G2")
-def test_a_missing_segment_is_detected_once_even_if_it_was_the_last(log: Store) -> None:
+def test_loss_of_any_segment_is_detected_including_the_last(log: Store) -> None:
     files = log.whole()
     for number in range(1, log.segments + 1 if log.segments > 1 else 1):
         log.open_damaged({name: data for name, data in files.items() if number_of(name) != number})
@@ -176,7 +176,7 @@ def test_checker_detects_a_journal_scan_that_breaks_the_recovery_rules(
 
 
 @pytest.mark.guarantee("G2")
-def test_incarnation_rises_only_if_a_fence_join_or_uncommitted_frame_may_be_lost(log: Store) -> None:
+def test_damage_raises_the_incarnation_only_for_fences_joins_and_uncommitted_frames(log: Store) -> None:
     files = log.whole()
     last, ends = log.segments, log.truth.partitions
     for (key, _), (number, start, _) in zip(log.book, log.extents, strict=True):
@@ -212,7 +212,7 @@ def test_a_store_resumes_appending_after_a_truncation(small: Store) -> None:
     assert small.opened.incarnation == 2
 
 
-def test_a_write_of_which_only_a_later_part_reached_the_disk_is_truncated(store: Store) -> None:
+def test_write_whose_beginning_never_reached_the_disk_is_truncated(store: Store) -> None:
     store.append(store.frame(body=b"one"))
     store.append(store.frame(committed=1, body=b"two"), store.frame(committed=1, body=b"three"), store.frame(1))
     _, offset, size = store.book[1].position

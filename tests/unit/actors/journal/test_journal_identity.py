@@ -37,7 +37,7 @@ def reopen(store: Store, cluster: str = CLUSTER, log_id: int = LOG_ID) -> Identi
     return open_identity(store.medium, cluster=cluster, log_id=log_id, fresh_store="cd" * 16, jump=1000)
 
 
-def test_empty_location_is_initialized_as_a_store_and_keeps_its_identity(small: Store) -> None:
+def test_empty_location_becomes_a_store_with_a_persistent_identity(small: Store) -> None:
     assert reopen(small) == Identity(STORE, 1, CLUSTER, LOG_ID)
     written = json.loads(small.place.snapshot()[IDENTITY])
     assert {key: written[key] for key in ("format", "store", "incarnation", "cluster", "log_id")} == {
@@ -56,7 +56,7 @@ def test_log_of_another_cluster_is_refused(small: Store, cluster: str, log_id: i
 
 
 @pytest.mark.guarantee("G2")
-def test_bit_flip_in_any_byte_of_the_identity_keeps_the_store_and_raises_its_incarnation(small: Store) -> None:
+def test_bit_flip_in_the_identity_file_only_raises_the_incarnation(small: Store) -> None:
     files = small.place.snapshot()
     good = files[IDENTITY]
     for at in small.each(range(len(good.rstrip()))):
@@ -106,7 +106,7 @@ def test_a_segment_of_another_store_is_skipped(make_store: Callable[..., Store],
 
 
 @pytest.mark.guarantee("G2")
-def test_restoring_an_old_identity_gives_a_higher_incarnation_than_the_log_records(small: Store) -> None:
+def test_restoring_an_old_identity_file_still_raises_the_incarnation(small: Store) -> None:
     old = small.place.snapshot()[IDENTITY]
     small.overwrite(1, small.book[-1].position.offset + 70, b"\xff")
     small.open()
@@ -141,7 +141,7 @@ def test_crash_before_the_identity_is_first_written_does_not_count_as_data_loss(
         (1, DirectoryUnusable, "has format 1, and the rest of the system has format 3"),
     ],
 )
-def test_identity_of_another_format_is_refused_in_one_line(
+def test_identity_file_of_another_format_is_refused_with_a_one_line_error(
     small: Store, version: int, error: type[Exception], line: str
 ) -> None:
     files = small.place.snapshot()
@@ -240,7 +240,7 @@ def test_read_only_file_system_is_refused(tmp_path: Path) -> None:
         subprocess.run(["umount", "--lazy", str(tmp_path)], check=True)
 
 
-def test_path_of_a_file_is_refused(tmp_path: Path) -> None:
+def test_regular_file_is_refused_as_a_store_directory(tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"")
     with pytest.raises(DirectoryUnusable):
         try_lock(tmp_path / "file", allow_tmpfs=True)

@@ -17,7 +17,7 @@ def open_files(directory):
     return [name for name in names if name.startswith(f"{directory}/")]
 
 
-def test_open_files_are_bounded_and_exclude_those_replaced_by_compaction(tmp_path):
+def test_journal_closes_files_beyond_its_limit_and_files_replaced_by_compaction(tmp_path):
     medium = FilesMedium(tmp_path, 4096)
     for segment in range(1, 21):
         medium.append(segment, 0, [b"old %02d" % segment], 6)

@@ -70,7 +70,7 @@ def test_a_write_torn_by_a_machine_crash_loses_no_acknowledged_data(make_store: 
 
 
 @pytest.mark.parametrize("kind", ["memory"], indirect=True)
-def test_a_full_backend_refuses_writes_serves_reads_and_resumes_when_space_is_freed(small: Store) -> None:
+def test_full_storage_backend_is_read_only_until_space_is_freed(small: Store) -> None:
     small.place.disk.bytes_free = 10
     frame = small.frame(1)
     with pytest.raises(JournalFull):

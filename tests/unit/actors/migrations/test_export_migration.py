@@ -99,7 +99,7 @@ async def test_verify_reads_a_json_export_without_changing_it(old, any_file_syst
 
 
 @in_loop
-async def test_json_export_is_continued_and_all_files_have_one_schema(old, any_file_system, caplog):
+async def test_continuing_a_json_export_gives_all_its_files_the_same_schema(old, any_file_system, caplog):
     async with system() as known:
         assert (await continue_export(known, old))["messages"] == 4
         assert (await continue_export(known, old))["messages"] == 0
@@ -112,7 +112,7 @@ async def test_json_export_is_continued_and_all_files_have_one_schema(old, any_f
 
 
 @in_loop
-async def test_parquet_manifest_of_format_1_is_verified_and_continued(old):
+async def test_export_with_a_format_1_parquet_manifest_can_be_continued(old):
     async with system() as known:
         await export(known, str(old), ExportSelection(["b"], None, 0), lambda _: None)
         ExportTarget.open(str(old)).write(MANIFEST, json.dumps(stored_manifest(old) | {"trilogue_export": 1}).encode())
@@ -228,7 +228,7 @@ async def test_export_is_not_changed_while_it_is_locked_or_the_disk_is_full(old,
     ],
 )
 @in_loop
-async def test_foreign_or_invalid_export_is_refused_unchanged(old, text, replacement, error, message):
+async def test_foreign_or_invalid_export_is_refused_without_being_changed(old, text, replacement, error, message):
     (old / JSON_MANIFEST).write_text((old / JSON_MANIFEST).read_text().replace(text, replacement))
     before = contents(old)
     async with system() as known:

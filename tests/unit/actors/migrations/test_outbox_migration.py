@@ -45,7 +45,7 @@ def load(path):
 
 
 @pytest.mark.parametrize("state", STATES)
-def test_migration_keeps_every_row_logs_once_and_leaves_one_file(old, state, caplog):
+def test_outbox_is_migrated_once_with_all_its_rows(old, state, caplog):
     path = old / state / "outbox.db"
     number, tables = inspect(path)
     assert number == int(state[0])
@@ -147,7 +147,7 @@ for limit in itertools.count():
 
 
 @pytest.mark.parametrize("state", ["1-closed", "2-crashed"])
-def test_kill_before_any_sql_statement_loses_nothing(old, state):
+def test_killing_the_migration_before_any_sql_statement_loses_no_data(old, state):
     number, tables = inspect(old / state / "outbox.db")
     done = subprocess.run([sys.executable, "-c", KILLER, old / state], capture_output=True, text=True, timeout=600, check=False)
     assert set(done.stdout.split()) == {str(-signal.SIGKILL), "0"}, done.stderr

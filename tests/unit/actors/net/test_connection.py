@@ -171,7 +171,7 @@ def test_handshake_and_messages_survive_any_split_of_the_bytes(piece: int) -> No
     check()
 
 
-def test_frames_split_at_every_byte_boundary_arrive_whole() -> None:
+def test_wire_frames_split_at_any_byte_arrive_intact() -> None:
     @in_loop
     def check() -> None:
         data = pack([MessageType.PING, 1]) + pack([MessageType.WAITING, 0, "why"]) + pack([MessageType.PING, 2])
@@ -185,7 +185,7 @@ def test_frames_split_at_every_byte_boundary_arrive_whole() -> None:
 
 
 @pytest.mark.parametrize("size", [10, 60_000])
-def test_buffered_frames_are_handled_in_order_in_bounded_batches_while_reading_is_paused(
+def test_buffered_wire_frames_are_handled_in_bounded_batches_while_reading_is_paused(
     size: int,
 ) -> None:
     async def check() -> None:
@@ -209,7 +209,7 @@ def test_buffered_frames_are_handled_in_order_in_bounded_batches_while_reading_i
     run(check())
 
 
-def test_yield_to_loop_pauses_reading_even_if_the_next_frame_is_incomplete() -> None:
+def test_yielding_to_the_event_loop_pauses_reading_even_within_a_wire_frame() -> None:
     async def check() -> None:
         acceptor, connector = End({"name": "session-0"}, on_message=Connection.yield_to_loop), End(None)
         flow(acceptor, connector)
@@ -223,7 +223,7 @@ def test_yield_to_loop_pauses_reading_even_if_the_next_frame_is_incomplete() -> 
     run(check())
 
 
-def test_paused_connection_stays_paused_after_its_buffered_frames_are_handled() -> None:
+def test_paused_connection_stays_paused_after_its_buffered_wire_frames_are_handled() -> None:
     async def check() -> None:
         acceptor, _ = pair()
         acceptor.connection.pause_reading()
@@ -238,7 +238,7 @@ def test_paused_connection_stays_paused_after_its_buffered_frames_are_handled() 
 
 
 @pytest.mark.parametrize("piece", [1, 7, 1 << 20])
-def test_wrong_token_is_refused_with_advice_and_no_token_is_transmitted(piece: int) -> None:
+def test_wrong_token_is_refused_without_either_token_being_transmitted(piece: int) -> None:
     @in_loop
     def check() -> None:
         acceptor, connector = End({}), End(None, "another token")
@@ -308,7 +308,7 @@ BAD_FRAMES = {
 
 @pytest.mark.parametrize("name", BAD_FRAMES)
 @pytest.mark.parametrize("authenticated", [True, False])
-def test_malformed_frame_closes_only_its_own_connection_with_a_reason(name: str, authenticated: bool) -> None:
+def test_malformed_wire_frame_closes_only_its_own_connection_with_a_reason(name: str, authenticated: bool) -> None:
     @in_loop
     def check() -> None:
         data, reason = BAD_FRAMES[name]
@@ -369,7 +369,7 @@ def test_no_message_is_delivered_from_an_unauthenticated_peer(answer: list[Any])
     check()
 
 
-def test_frame_size_limit_is_raised_to_wire_bytes_max_only_after_the_handshake() -> None:
+def test_wire_frame_size_limit_is_raised_only_after_the_handshake() -> None:
     @in_loop
     def check() -> None:
         stranger = End({})
@@ -432,7 +432,7 @@ def test_nothing_is_sent_or_delivered_after_close() -> None:
 # ---------------------------------------------------------------------- back-pressure and requests
 
 
-def test_sending_waits_while_the_buffer_is_full_and_all_waiters_are_woken() -> None:
+def test_all_senders_wait_until_the_full_send_buffer_has_room() -> None:
     async def check() -> None:
         acceptor, _ = pair()
         connection = acceptor.connection
@@ -490,7 +490,7 @@ def test_refused_request_leaves_no_reference_cycle() -> None:
         gc.enable()
 
 
-def test_first_request_is_sent_immediately_and_later_requests_and_responses_are_batched() -> None:
+def test_requests_after_the_first_are_batched_and_so_are_their_responses() -> None:
     async def check() -> None:
         acceptor = End({}, on_message=lambda one: one.reply_packed(number := acceptor.heard[-1][1], msgpack.packb([number])))
         connector = End(None)
@@ -508,7 +508,7 @@ def test_first_request_is_sent_immediately_and_later_requests_and_responses_are_
 
 
 @pytest.mark.parametrize("ending", ["send", "close", "many"])
-def test_batched_requests_are_flushed_in_order_by_send_close_or_the_size_limit(ending: str) -> None:
+def test_sending_closing_or_reaching_the_size_limit_flushes_batched_requests_in_order(ending: str) -> None:
     async def check() -> None:
         _, connector = pair()
         body = b"x" * (40 * KIB if ending == "many" else 1)
@@ -622,7 +622,7 @@ def test_client_and_server_connect_over_a_socket() -> None:
     run(check())
 
 
-def test_wrong_token_over_a_socket_is_not_authorized_and_the_server_keeps_serving() -> None:
+def test_server_keeps_serving_after_refusing_a_wrong_token_over_a_socket() -> None:
     async def check() -> None:
         async with server() as (one, _, ended):
             with pytest.raises(NotAuthorized, match="token"):
@@ -635,7 +635,7 @@ def test_wrong_token_over_a_socket_is_not_authorized_and_the_server_keeps_servin
     run(check())
 
 
-def test_address_without_a_listener_raises_unavailable() -> None:
+def test_connecting_to_an_address_without_a_listener_raises_unavailable() -> None:
     async def check() -> None:
         async with server() as (one, _, _ended):
             address = one.address
@@ -673,7 +673,7 @@ def test_connection_above_the_limit_is_rejected_with_a_reason() -> None:
     run(check())
 
 
-def test_reader_that_stops_reading_applies_back_pressure_to_the_writer() -> None:
+def test_peer_that_stops_reading_applies_back_pressure_to_the_sending_side() -> None:
     async def check() -> None:
         async with server() as (one, heard, _):
             connection = await dial(one.address)
@@ -696,7 +696,7 @@ def test_reader_that_stops_reading_applies_back_pressure_to_the_writer() -> None
     run(check())
 
 
-def test_malformed_frame_over_a_socket_closes_only_that_connection() -> None:
+def test_malformed_wire_frame_over_a_socket_closes_only_that_connection() -> None:
     async def check() -> None:
         async with server() as (one, heard, ended):
             good, lost = await dial(one.address), []
@@ -713,11 +713,11 @@ def test_malformed_frame_over_a_socket_closes_only_that_connection() -> None:
 
 
 @pytest.mark.parametrize("address", ["", "host", "host:", ":1", "host:port", "host:65536", "host:-1"])
-def test_invalid_address_is_refused_with_the_expected_format(address: str) -> None:
+def test_error_for_an_invalid_address_shows_the_expected_format(address: str) -> None:
     with pytest.raises(Unavailable, match="HOST:PORT"):
         split_address(address)
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1:80", "[::1]:65535", "name.example:1"])
-def test_split_and_join_address_round_trip(address: str) -> None:
+def test_splitting_and_joining_an_address_are_inverse_operations(address: str) -> None:
     assert join_address(*split_address(address)) == address

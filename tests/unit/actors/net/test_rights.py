@@ -51,7 +51,7 @@ async def test_a_token_can_use_every_call_on_the_sessions_that_its_patterns_allo
 
 @in_system
 @pytest.mark.guarantee("G8")
-async def test_each_call_on_a_session_without_the_right_is_forbidden_and_changes_nothing(system: System) -> None:
+async def test_forbidden_call_on_a_session_changes_nothing(system: System) -> None:
     await system.client.send("vault", b"gold")
     async with client_of(system, read=["room-*"], write=["room-*"], trim=["room-*"]) as eve:
         for call in (
@@ -85,7 +85,7 @@ async def test_a_client_that_skips_its_own_checks_is_refused_by_the_partition(
 
 
 @in_system
-async def test_a_read_token_can_do_nothing_else_on_any_port(system: System) -> None:
+async def test_read_only_token_permits_only_reads_on_every_port(system: System) -> None:
     others = [
         message_type
         for message_type in MessageType
@@ -133,7 +133,7 @@ async def test_message_that_would_poison_the_log_or_hang_the_parser_closes_the_c
 
 @in_system
 @pytest.mark.guarantee("G5")
-async def test_retry_with_empty_bodies_of_ten_large_messages_is_refused_as_a_conflict(system: System) -> None:
+async def test_retrying_ten_large_messages_with_empty_bodies_is_a_conflict(system: System) -> None:
     for n in range(1, 11):
         ack = await system.client.write("room", bytes(MIB), n=n, sender="eve")
     retry = ["room", ack.sender_id, 1, [5] * 10, [b""] * 10]
@@ -194,7 +194,7 @@ async def test_connection_and_subscription_limits_are_shared_by_all_clients_of_a
 
 
 @in_system
-async def test_a_client_that_stops_reading_gets_backpressure_and_later_receives_all_responses(system: System) -> None:
+async def test_client_that_pauses_reading_receives_all_responses_when_it_resumes(system: System) -> None:
     await system.client.send("room", bytes(256 * KIB))
     address = writer_of(system, "room")
     deaf = await dial(address, token_of(read=["*"], bytes_per_s=1 << 40))

@@ -110,7 +110,7 @@ def test_startup_check_refuses_certificates_that_actors_cannot_use(certs: dict[s
 
 
 @in_loop
-async def test_renewed_certificates_apply_immediately_and_a_partial_renewal_is_ignored(certs: dict[str, str]) -> None:
+async def test_renewed_certificate_applies_as_soon_as_both_of_its_files_are_replaced(certs: dict[str, str]) -> None:
     server = await echo(Trust("t", tls=certs["system"]))
     before = await dial(server, Trust("t", tls=certs["client"]))
     for name, believer in (("tls.key", "client"), ("tls.crt", "foreign")):

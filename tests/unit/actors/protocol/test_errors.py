@@ -59,7 +59,7 @@ def test_request_refusal_and_broken_invariant_survive_pickling() -> None:
     assert str(pickle.loads(pickle.dumps(invariants.InvariantBroken("x")))) == "x"  # noqa: S301
 
 
-def test_tree_in_the_docstring_matches_the_class_hierarchy() -> None:
+def test_error_tree_in_the_docstring_matches_the_class_hierarchy() -> None:
     assert errors.__doc__ is not None
     drawn: dict[str, str] = {}
     path: dict[int, str] = {0: "TrilogueError"}

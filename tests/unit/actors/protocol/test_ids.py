@@ -66,12 +66,12 @@ def test_valid_session_is_returned_unchanged(session: str) -> None:
         (None, "a str, not NoneType"),
     ],
 )
-def test_invalid_session_is_refused_with_advice(session: Any, what: str) -> None:
+def test_invalid_session_name_is_refused_with_advice(session: Any, what: str) -> None:
     with pytest.raises(InvalidSession, match=what):
         check_session(session)
 
 
-def test_session_of_255_bytes_is_valid() -> None:
+def test_session_name_of_255_bytes_is_valid() -> None:
     assert check_session("s" * 255)
     assert check_session("é" * 127 + "s")
 
@@ -88,7 +88,7 @@ def test_session_of_255_bytes_is_valid() -> None:
         (b"alice", "a str, not bytes"),
     ],
 )
-def test_invalid_sender_is_refused_with_advice(sender: Any, what: str) -> None:
+def test_invalid_sender_name_is_refused_with_advice(sender: Any, what: str) -> None:
     with pytest.raises(InvalidSender, match=what):
         check_sender(sender)
 

@@ -42,7 +42,7 @@ def test_inconsistent_limits_are_refused(changed: dict[str, Any], what: str) -> 
         Limits(**changed)
 
 
-def test_limits_chosen_for_bodies_of_one_mib_stay_valid() -> None:
+def test_small_buffer_limits_lower_the_default_body_limit_to_one_mib() -> None:
     assert DEFAULT_LIMITS.body_bytes_max == 2 * MIB
     for chosen in (
         {"submit_bytes_max": 2 * MIB},

@@ -69,7 +69,7 @@ ballots = st.builds(Ballot, st.integers(1, 5), st.sampled_from("pqr"))
 # ---------------------------------------------------------------------- an acceptor
 
 
-def test_promise_is_stored_and_reports_the_accepted_value() -> None:
+def test_prepare_stores_a_promise_and_returns_the_accepted_value() -> None:
     kept, vote = prepare(AcceptorCell(ONE, ONE, X1), TWO)
     assert (kept, vote) == (AcceptorCell(TWO, ONE, X1), Vote(True, TWO, ONE, X1))
 
@@ -196,7 +196,7 @@ def test_bytes_that_are_not_a_voter_set_are_refused(data: bytes) -> None:
         decode_voter_set(data)
 
 
-def test_wiped_directory_under_an_old_name_does_not_vote() -> None:
+def test_store_with_a_wiped_directory_does_not_vote_under_its_old_name() -> None:
     assert is_voter(FIRST, "id a")
     assert not is_voter(FIRST, "id of a, emptied")
     assert not is_voter(None, "id a")
@@ -225,7 +225,7 @@ def test_first_three_stores_are_the_initial_voters() -> None:
     assert founders_of(["a"]) == ("a",)
 
 
-def test_rescue_starts_a_new_generation_of_voter_sets_and_retires_all_earlier_sets() -> None:
+def test_rescue_retires_all_earlier_voter_sets() -> None:
     first = rescued(7, {A: "id a"})
     assert first == VoterSet(ERA, {A: "id a"})
     assert rescued(ERA + 3, {A: "id a"}).number == 2 * ERA
@@ -335,7 +335,7 @@ def test_compare_and_set_that_finds_its_own_data_has_succeeded() -> None:
     assert Talk(RegisterCompareAndSet(0, b"x"), a=held(X1)).rounds(A, B) == ValueWritten(1)
 
 
-def test_same_data_at_another_version_is_not_a_success() -> None:
+def test_compare_and_set_that_finds_its_data_at_another_version_is_a_conflict() -> None:
     talk = Talk(RegisterCompareAndSet(0, b"x"), a=held(Value(7, b"x", False)), b=held(Value(7, b"x", False)))
     assert talk.rounds(A, B) == VersionConflict(7, b"x", False)
 
@@ -352,7 +352,7 @@ def test_one_failed_acceptor_of_three_does_not_block_the_operation() -> None:
     assert talk.outcome == ValueWritten(1)
 
 
-def test_retry_that_finds_another_version_reports_that_it_had_proposed_its_data() -> None:
+def test_version_conflict_after_a_retry_reports_that_the_data_was_already_proposed() -> None:
     talk = Talk(RegisterCompareAndSet(0, b"x")).start().hear(A, B).miss(A, B)
     for name in (A, B, C):
         talk.cells[1, "k", name] = held(Y1, Ballot(5, "q"))
@@ -422,7 +422,7 @@ def decided(talk: Talk) -> Talk:
     return talk
 
 
-def test_moved_key_is_followed_to_the_successor_voter_set() -> None:
+def test_operation_follows_a_moved_key_to_the_next_voter_set() -> None:
     talk = decided(Talk(RegisterCompareAndSet(1, b"z"), a=held(MOVED), b=held(MOVED)))
     assert talk.rounds(A, B) == ValueWritten(2)
     assert talk.voter_sets.newest == SECOND
@@ -430,20 +430,20 @@ def test_moved_key_is_followed_to_the_successor_voter_set() -> None:
     assert talk.cells[1, "k", A].value == MOVED
 
 
-def test_moved_marker_on_one_acceptor_is_committed_before_the_next_voter_set_is_used() -> None:
+def test_moved_marker_is_committed_before_the_next_voter_set_is_used() -> None:
     talk = decided(Talk(RegisterRead(), a=held(MOVED)))
     assert talk.rounds(A, B) == ValueFound(1, b"x")
     assert talk.cells[1, "k", B].value == MOVED
 
 
-def test_key_that_is_empty_under_the_new_voter_set_is_first_marked_moved_under_the_old() -> None:
+def test_key_is_marked_moved_in_the_old_voter_set_before_the_new_set_stores_it() -> None:
     talk = Talk(RegisterRead(), FIRST, SECOND, a=held(X1), b=held(X1))
     assert talk.rounds(A, B) == ValueFound(1, b"x")
     assert talk.cells[1, "k", A].value == MOVED
     assert talk.cells[2, "k", A].value == X1
 
 
-def test_absent_key_is_also_marked_moved() -> None:
+def test_absent_key_is_marked_moved_in_the_old_voter_set() -> None:
     talk = Talk(RegisterCompareAndSet(0, b"x"), FIRST, SECOND)
     assert talk.rounds(A, B) == ValueWritten(1)
     assert talk.cells[1, "k", B].value == Value(0, b"", True)
@@ -457,14 +457,14 @@ def test_key_moves_through_all_intermediate_voter_sets() -> None:
     assert [talk.cells[number, "k", A].value for number in (1, 2, 3)] == [MOVED, MOVED, X1]
 
 
-def test_key_with_a_value_under_the_new_voter_set_is_not_looked_up_under_the_old() -> None:
+def test_key_found_in_the_new_voter_set_is_not_looked_up_in_the_old_set() -> None:
     talk = Talk(RegisterRead(), FIRST, SECOND)
     talk.cells[2, "k", A] = talk.cells[2, "k", B] = held(Y1)
     assert talk.rounds(A, B) == ValueFound(1, b"y")
     assert {ask.voter_set.number for ask in talk.asks} == {2}
 
 
-def test_unknown_earlier_voter_set_is_requested() -> None:
+def test_operation_requests_an_earlier_voter_set_that_it_does_not_know() -> None:
     talk = Talk(RegisterRead(), SECOND).start().hear(A, B)
     assert talk.again == FetchVoterSetEffect(1)
     talk.voter_sets.learn(FIRST)
@@ -488,7 +488,7 @@ def test_successor_voter_set_is_written_once_and_never_moves() -> None:
     assert found == VersionConflict(1, encode_voter_set(SECOND), False)
 
 
-def test_round_that_fails_during_the_lookup_of_the_next_voter_set_is_retried() -> None:
+def test_round_is_retried_if_looking_up_the_next_voter_set_fails() -> None:
     talk = decided(Talk(RegisterRead(), a=held(MOVED), b=held(MOVED))).start().hear(A, B)
     assert talk.asks[-1].key == VOTER_SET_KEY
     talk.miss(A, B)
@@ -496,7 +496,7 @@ def test_round_that_fails_during_the_lookup_of_the_next_voter_set_is_retried() -
     assert talk.rounds(A, B) == ValueFound(1, b"x")
 
 
-def test_only_operations_that_choose_the_next_voter_set_are_pinned_to_a_voter_set() -> None:
+def test_only_operations_on_the_voter_set_key_are_pinned_to_one_voter_set() -> None:
     with pytest.raises(InvariantBroken):
         Talk(RegisterRead(), key="k", pinned=1)
     with pytest.raises(InvariantBroken):
@@ -518,7 +518,7 @@ X9 = Value(9, b"x", False)
 
 @pytest.mark.parametrize("operation", [RegisterRead(), RegisterCompareAndSet(0, b"y")])
 @pytest.mark.guarantee("G8")
-def test_key_that_is_not_restored_yet_causes_a_retry_and_is_never_reported_absent(operation: Any) -> None:
+def test_key_awaiting_restoration_after_a_rescue_is_never_reported_absent(operation: Any) -> None:
     talk = Talk(operation, FIRST, SAVED, a=held(X1), b=held(X1)).start().hear(A, B)
     assert talk.again == RetryRoundEffect(False)
     assert talk.outcome is None

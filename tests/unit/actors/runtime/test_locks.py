@@ -27,7 +27,7 @@ def test_directory_stays_locked_when_its_files_are_deleted(tmp_path: Path) -> No
     lock_directory(tmp_path).release()
 
 
-def test_renamed_directory_stays_locked_and_a_new_one_at_its_old_path_is_free(tmp_path: Path) -> None:
+def test_lock_follows_a_renamed_directory_instead_of_its_old_path(tmp_path: Path) -> None:
     there, elsewhere = tmp_path / "there", tmp_path / "elsewhere"
     there.mkdir()
     first = lock_directory(there)
@@ -41,7 +41,7 @@ def test_renamed_directory_stays_locked_and_a_new_one_at_its_old_path_is_free(tm
     second.release()
 
 
-def test_directory_replaced_during_locking_gets_the_lock_on_its_replacement(
+def test_lock_goes_to_the_new_directory_if_it_is_replaced_during_locking(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     there, flock = tmp_path / "there", fcntl.flock

@@ -27,7 +27,7 @@ def cause(request, monkeypatch):
     return request.param
 
 
-def test_up_and_launch_name_the_unsupported_platform_and_create_nothing(cause, tmp_path, capsys):
+def test_starting_a_system_on_an_unsupported_platform_fails_without_creating_files(cause, tmp_path, capsys):
     assert run(["up", "--data", str(tmp_path / "data")]) == 1
     [line] = capsys.readouterr().err.splitlines()
     assert cause in line
@@ -36,7 +36,7 @@ def test_up_and_launch_name_the_unsupported_platform_and_create_nothing(cause, t
     assert not (tmp_path / "data").exists()
 
 
-def test_doctor_names_the_unsupported_platform(cause, tmp_path, capsys):
+def test_doctor_command_names_the_unsupported_platform(cause, tmp_path, capsys):
     assert run(["doctor", "--json", "--data", str(tmp_path)]) == 1
     assert cause in capsys.readouterr().out
 

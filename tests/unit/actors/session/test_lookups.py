@@ -91,7 +91,7 @@ def test_sessions_are_queried_in_name_order_and_reported_in_request_order() -> N
     assert [(event.asked, [one.last_seq for one in event.told]) for event in told] == [([u, t], [2, 1]), ([s], [0])]
 
 
-def test_large_result_is_reported_over_several_loop_iterations() -> None:
+def test_large_lookup_result_is_reported_over_several_event_loop_iterations() -> None:
     states = [[seq, {}, True, {}, True] for seq in range(3)]
     assert [event.asked for event in look_up(Stores([1, 5, states, []]))] == [ORDER.asked[:2], ORDER.asked[2:]]
 

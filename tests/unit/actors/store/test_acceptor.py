@@ -169,7 +169,7 @@ def test_different_voter_set_with_a_known_number_is_refused(founded: Opened) -> 
 
 
 @pytest.mark.guarantee("G9")
-def test_after_a_rescue_old_voter_sets_get_no_votes_but_accepted_values_are_reported(
+def test_voter_sets_from_before_a_rescue_are_read_only(
     founded: Opened,
 ) -> None:
     founded.ask(MessageType.ACCEPT, 1, "k", 5, "p", VALUE)
@@ -202,7 +202,9 @@ def test_queued_requests_run_in_order_in_one_transaction(one: Opened, databases:
     assert isinstance(answers[5], Refused)
 
 
-def test_full_disk_refuses_requests_and_stores_nothing(databases: list[sqlite3.Connection], founded: Opened) -> None:
+def test_acceptor_on_a_full_disk_refuses_requests_without_storing_anything(
+    databases: list[sqlite3.Connection], founded: Opened
+) -> None:
     (pages,) = databases[0].execute("PRAGMA page_count").fetchone()
     databases[0].execute(f"PRAGMA max_page_count = {pages}")
     big = [1, bytes(DEFAULT_LIMITS.register_data_bytes_max), False]
@@ -241,7 +243,7 @@ def alter(one: Opened, *statements: str) -> None:
 @pytest.mark.parametrize(
     ("version", "error", "line"), [(2, NewerFormat, "upgrade"), (0, DirectoryUnusable, "use the version that wrote it")]
 )
-def test_file_of_another_format_is_left_unchanged_and_loses_no_vote(
+def test_acceptor_file_of_another_format_is_left_unchanged(
     founded: Opened, version: int, error: type[Exception], line: str
 ) -> None:
     founded.close()

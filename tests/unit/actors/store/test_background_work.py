@@ -53,7 +53,7 @@ def test_spare_store_pauses_while_indexing_unless_a_request_is_waiting() -> None
     assert [Pacing().rest_s(behind, 0, busy=busy, asked=True) for busy in (False, True)] == [0, 0]
 
 
-def test_closed_files_are_summarised_while_the_index_is_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_closed_segments_are_summarised_even_while_the_index_is_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = Store(tmp_path)
     for k in range(200):
         store.append(run("s", 4 * k + 1))
@@ -68,7 +68,9 @@ def test_closed_files_are_summarised_while_the_index_is_behind(tmp_path: Path, m
     store.close()
 
 
-def test_frames_for_another_store_take_one_disk_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_serving_consecutive_frames_to_another_store_takes_one_disk_read(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     store = filled(tmp_path, 10)
     frames, reads, read = [store.frame(index) for index in range(1, 11)], [], store.medium.read
     monkeypatch.setattr(store.medium, "read", lambda *place: reads.append(place) or read(*place))

@@ -51,7 +51,7 @@ def lies_bad(store: Store, index: int) -> None:
     store.found_bad(0, index, "a test changed it")
 
 
-def test_trimming_a_session_frees_its_disk_space_and_leaves_another_session_intact(store: Store) -> None:
+def test_trimming_a_session_frees_its_disk_space_without_affecting_other_sessions(store: Store) -> None:
     before, other = store.disk_bytes(), store.runs("t", 0)
     store.append((TRIM, "s", 301, 9))
     store.thin()
@@ -63,7 +63,7 @@ def test_trimming_a_session_frees_its_disk_space_and_leaves_another_session_inta
     assert seqs(store.runs("s", 300)) == [*range(301, 401)]
 
 
-def test_a_low_watermark_frees_everything_below_it(store: Store) -> None:
+def test_low_watermark_frees_the_disk_space_of_all_frames_below_it(store: Store) -> None:
     before = store.disk_bytes()
     store.append((FLOOR, 150, 9))
     store.thin()
@@ -206,7 +206,7 @@ def test_failed_compaction_is_retried_after_a_restart(store: Store, monkeypatch:
     again.journal.close()
 
 
-def test_trim_counts_older_than_the_on_disk_index_are_discarded(store: Store) -> None:
+def test_saved_counts_of_trimmed_data_are_discarded_if_older_than_the_index(store: Store) -> None:
     """After a crash between the two writes, the trims in the newest index segment would otherwise never be counted."""
     store.thin()
     store.append((TRIM, "s", 401, 9))
@@ -234,7 +234,7 @@ def test_a_trim_that_is_flushed_immediately_frees_its_space_without_a_restart(st
     assert store.disk_bytes() < before - 300_000
 
 
-def test_index_segments_may_be_merged_and_swept_while_trims_are_counted(tmp_path: Path) -> None:
+def test_counting_trimmed_data_survives_a_merge_of_index_segments(tmp_path: Path) -> None:
     """Regression: counting continued in deleted index segments, which caused the whole index to be discarded."""
     store = Store(tmp_path / "store")
     for segment in range(SMALL.index_merge_segments_max):
@@ -384,7 +384,7 @@ def test_a_frame_not_known_to_be_committed_is_not_compacted(store: Store) -> Non
     assert {index for index in range(1, 200) if is_compacted(store.frame(index))} <= {*range(1, 21)}
 
 
-def test_remaining_records_are_preserved_byte_for_byte(tmp_path: Path) -> None:
+def test_compaction_preserves_the_remaining_records_byte_for_byte(tmp_path: Path) -> None:
     store = Store(tmp_path / "store")
     for k in range(100):
         store.append(run("s", 4 * k + 1), run("t", 4 * k + 1))

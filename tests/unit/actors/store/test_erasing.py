@@ -52,7 +52,7 @@ def problems(store: Store) -> list[str]:
 
 @pytest.mark.parametrize("index", ["in memory", "written", "lost"])
 @pytest.mark.guarantee("G5")
-def test_erasure_removes_all_bodies_from_the_files_and_keeps_deduplication_by_retry_and_key(tmp_path: Path, index: str) -> None:
+def test_erasure_removes_bodies_from_the_files_without_breaking_deduplication(tmp_path: Path, index: str) -> None:
     def restarted(store: Store) -> Store:
         if index == "written":
             store.write_index()
@@ -81,7 +81,7 @@ def test_erasure_removes_all_bodies_from_the_files_and_keeps_deduplication_by_re
         store = restarted(store)
 
 
-def test_a_second_erasure_waits_for_the_next_batch_and_survives_a_restart(tmp_path: Path) -> None:
+def test_erasure_that_waits_for_the_next_compaction_survives_a_restart(tmp_path: Path) -> None:
     store = Store(tmp_path)
     store.append((RUN, "s", ANN, 1, 1, 5, [1] * 3, BODIES))
     edit(store, 1, 3, None)
@@ -107,7 +107,7 @@ def test_a_body_restored_by_a_backfill_is_erased_again_exactly_once(tmp_path: Pa
         assert store.compactor.segments_compacted == compactions
 
 
-def test_a_trim_frees_the_space_of_replacement_bodies(tmp_path: Path) -> None:
+def test_trim_frees_the_space_of_edited_bodies(tmp_path: Path) -> None:
     store = Store(tmp_path)
     store.append(run("s", 1, 3))
     for revision in range(1, 200):
@@ -124,7 +124,7 @@ def test_verify_reports_a_message_after_close_a_missing_revision_and_a_gap_in_n(
 
 
 @pytest.mark.guarantee("G1", "G8")
-def test_the_records_of_a_mutation_share_one_frame_and_no_response_depends_on_uncommitted_data() -> None:
+def test_mutation_is_answered_only_after_all_its_records_commit_in_one_frame() -> None:
     sequencer = Sequencer(0, 1, Limits(frame_bytes_target=1))
     last = Mutation("s", APPEND, producer_id_of("ann", "p", 0), 1, body=b"bye", closes=True)
     [look_up] = sequencer.mutate("first", last, 5)

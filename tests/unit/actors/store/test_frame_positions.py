@@ -48,7 +48,7 @@ def test_only_frames_of_the_rewritten_segment_move(base: int, order: str) -> Non
     ]
 
 
-def test_a_frame_relocated_in_the_meantime_stays_while_its_neighbours_move() -> None:
+def test_compaction_does_not_overwrite_the_position_of_a_concurrently_moved_frame() -> None:
     made = places()
     move(made, [(100, 8000, 8, 16)])
     found = move(made, [(index, 80 * index, 40 * index, 40) for index in range(1, FRAMES + 1)])

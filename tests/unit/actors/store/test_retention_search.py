@@ -103,7 +103,7 @@ def test_a_log_that_cannot_exceed_the_size_limit_is_not_searched(looking: Lookin
     assert looking.look(1) == 0
 
 
-def test_frames_without_messages_are_read_once(looking: Looking) -> None:
+def test_retention_search_reads_frames_without_messages_only_once(looking: Looking) -> None:
     """Regression: each search read all manually trimmed frames down to the low watermark."""
     assert looking.look(7) == 0
     assert len(looking.read) > 100
@@ -118,7 +118,9 @@ def test_frames_without_messages_are_read_once(looking: Looking) -> None:
     assert looking.look(21) == 171
 
 
-def test_a_search_resumes_where_the_previous_one_hit_its_deadline(looking: Looking, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_retention_search_resumes_where_the_previous_search_hit_its_deadline(
+    looking: Looking, monkeypatch: pytest.MonkeyPatch
+) -> None:
     now = 0.0
 
     def monotonic() -> float:

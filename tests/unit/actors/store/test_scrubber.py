@@ -66,7 +66,7 @@ def test_every_frame_including_new_ones_is_read_once_per_scrub_pass() -> None:
     assert keys(scrub.take(100.0)) == [(0, 1), (0, 2), (1, 1), (3, 5), (3, 9)]
 
 
-def test_reading_never_exceeds_its_rate_even_after_a_long_pause() -> None:
+def test_scrubber_never_exceeds_its_read_rate_even_after_a_long_pause() -> None:
     size = 50_000
     scrub = Round(made_up(*((0, index, size) for index in range(1, 101))), LIMITS)
     now, read = 1000.0, 0
@@ -81,7 +81,7 @@ def test_reading_never_exceeds_its_rate_even_after_a_long_pause() -> None:
     assert len(scrub.take(now)) * size < BATCH_BYTES + size
 
 
-def test_a_small_store_is_read_once_per_interval_and_an_empty_one_costs_nothing() -> None:
+def test_scrubber_reads_a_small_store_at_most_once_per_interval() -> None:
     limits = replace(LIMITS, scrub_round_ms=60_000)
     scrub = Round(made_up((0, 1, 100)), limits)
     assert keys(scrub.take(5.0)) == [(0, 1)]
@@ -195,7 +195,7 @@ def test_a_corrupted_frame_that_the_store_no_longer_holds_is_not_reported(store:
     assert store.bad == []
 
 
-def test_a_misplaced_frame_is_not_mistaken_for_the_stored_one(store: Store) -> None:
+def test_misplaced_frame_is_not_mistaken_for_the_expected_frame(store: Store) -> None:
     """A misdirected write leaves an intact frame, but the wrong one."""
     position = store.targets[1].position
     with (store.directory / "journal-00000001.trl").open("r+b") as file:

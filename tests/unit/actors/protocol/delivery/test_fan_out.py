@@ -161,7 +161,7 @@ def test_new_run_is_delivered_immediately_to_a_caught_up_reader() -> None:
 
 
 @pytest.mark.guarantee("G7")
-def test_credit_granted_before_the_first_session_is_added_counts() -> None:
+def test_credit_granted_before_a_subscription_has_a_session_is_kept() -> None:
     """The client may grant more credit while the sessions' heads are being looked up."""
     readers = Readers()
     readers.commit(5)
@@ -194,7 +194,7 @@ def test_reader_without_credit_gets_nothing_and_causes_no_reads() -> None:
     assert readers.got[1] == [1, 2, 3]
 
 
-def test_reader_that_starts_at_the_head_gets_only_later_messages() -> None:
+def test_reader_that_starts_at_the_last_seq_gets_only_new_messages() -> None:
     readers = Readers()
     readers.commit(5)
     readers.subscribe(1, 5, 10)
@@ -202,7 +202,7 @@ def test_reader_that_starts_at_the_head_gets_only_later_messages() -> None:
     assert readers.got[1] == [6]
 
 
-def test_reader_that_starts_beyond_the_head_gets_nothing_below_its_start() -> None:
+def test_reader_that_starts_beyond_the_last_seq_gets_nothing_before_its_start() -> None:
     readers = Readers()
     readers.subscribe(1, 3, 10)
     readers.commit(2)
@@ -232,7 +232,7 @@ def test_ended_subscription_is_removed_with_its_pending_page_read() -> None:
     assert (readers.machine.has("c", 1), readers.machine.count("c"), readers.machine.count()) == (False, 0, 0)
 
 
-def test_page_read_for_an_ended_subscription_is_not_sent_to_one_that_reuses_its_number() -> None:
+def test_page_of_an_ended_subscription_is_not_sent_to_a_subscription_reusing_its_number() -> None:
     readers = Readers()
     readers.commit(3)
     readers.subscribe(1, 0, 10)
@@ -267,7 +267,7 @@ def test_page_with_a_gap_breaks_an_invariant() -> None:
         readers.machine.handle(PageReadEvent("s", 0, [run_at(2, 1)], 3))
 
 
-def test_run_for_many_readers_of_one_connection_is_one_delivery() -> None:
+def test_run_is_sent_once_to_a_connection_with_many_readers() -> None:
     readers = Readers()
     for number in range(5):
         readers.subscribe(number, 0, 10, source="c" if number < 3 else "d")
@@ -277,7 +277,7 @@ def test_run_for_many_readers_of_one_connection_is_one_delivery() -> None:
     assert all(readers.got[number] == [1, 2, 3] for number in range(5))
 
 
-def test_readers_lagging_at_the_same_seq_share_a_page_within_their_own_credit() -> None:
+def test_readers_lagging_at_the_same_seq_share_one_page_read() -> None:
     readers = Readers()
     readers.commit(3, 1)
     readers.subscribe(1, 0, 10)
@@ -291,7 +291,7 @@ def test_readers_lagging_at_the_same_seq_share_a_page_within_their_own_credit() 
     assert readers.got == {1: [1, 2, 3, 4], 2: [1, 2, 3, 4], 3: [1, 2, 3, 4]}
 
 
-def test_byte_credit_is_a_separate_limit_but_admits_one_large_message() -> None:
+def test_delivery_exceeds_the_byte_credit_by_at_most_one_message() -> None:
     readers = Readers()
     readers.subscribe(1, 0, 100, size_bytes=1000)
     readers.commit(5, body_bytes=400)

@@ -24,7 +24,7 @@ def ask(feeds: Feeds, name: str, above: int | None = None, committed: int = 0, n
     return feeds.ask(name, 1, SEATS[name], above, committed, now_ms)
 
 
-def test_ownership_moves_to_the_next_worker_on_disconnect_and_back_on_reconnect() -> None:
+def test_next_worker_owns_a_partition_only_while_its_first_worker_is_disconnected() -> None:
     feeds = Feeds(1, DEFAULT_LIMITS)
     assert [turns(ask(feeds, name)) for name in "bac"] == [{"b": FeedOwnership.ON}, {}, {}]
     assert turns(feeds.lost("b", 0)) == {"c": FeedOwnership.ON}
@@ -42,7 +42,7 @@ def test_workers_in_the_same_slot_share_the_partitions() -> None:
     assert [*map(first_of, range(4))] == [*"xyxy"]
 
 
-def test_unresponsive_worker_loses_ownership_and_is_notified_before_regaining_it() -> None:
+def test_unresponsive_worker_is_notified_of_lost_ownership_before_it_regains_ownership() -> None:
     feeds, silent_ms = Feeds(0, DEFAULT_LIMITS), DEFAULT_LIMITS.feed_silent_ms
     ask(feeds, "a")
     ask(feeds, "b")

@@ -45,7 +45,7 @@ def example(payload: bytes = b"hello") -> bytes:
     return frame
 
 
-def test_layout_matches_the_test_vector() -> None:
+def test_frame_layout_matches_the_test_vector() -> None:
     assert crc32(b"hello") == 0x3610A686
     head = VECTOR + crc32(VECTOR).to_bytes(4, "little")
     assert len(head) == HEADER_BYTES

@@ -110,7 +110,7 @@ def partition(request: pytest.FixtureRequest) -> Partition:
 
 
 @pytest.mark.guarantee("G4", "G5")
-def test_repeated_key_is_logged_as_an_alias_record_that_uses_up_its_n(partition: Partition) -> None:
+def test_repeated_key_is_logged_as_a_duplicate_key_record_that_consumes_its_n(partition: Partition) -> None:
     assert partition.submit(ANN, 1, (b"pay", "k")) == [("s", ANN, 1, 1, 1, False)]
     heard = partition.submit(ANN, 2, (b"pay", "k"), (b"next", None))
     assert heard == [("s", ANN, 2, 1, 1, REPEATED_KEY), ("s", ANN, 3, 1, 2, False)]
@@ -129,7 +129,7 @@ def test_key_repeated_within_one_run_is_stored_once(partition: Partition) -> Non
     assert [ack[2:] for ack in heard] == [(1, 2, 1, False), (3, 1, 1, REPEATED_KEY), (4, 1, 3, False), (5, 1, 3, REPEATED_KEY)]
 
 
-def test_repeat_of_an_uncommitted_key_is_deduplicated_and_commits_after_the_original(partition: Partition) -> None:
+def test_duplicate_of_an_uncommitted_keyed_message_commits_after_the_original(partition: Partition) -> None:
     partition.submit(ANN, 1, (b"0", None))
     partition.submit(BOB, 1, (b"0", None))
     for sender_id in (ANN, BOB):
@@ -143,7 +143,7 @@ def test_repeat_of_an_uncommitted_key_is_deduplicated_and_commits_after_the_orig
 
 
 @pytest.mark.guarantee("G8")
-def test_conflicting_key_is_refused_permanently_and_later_messages_are_out_of_order(partition: Partition) -> None:
+def test_conflicting_key_blocks_later_messages_until_its_n_is_abandoned(partition: Partition) -> None:
     partition.submit(ANN, 1, (b"pay", "k"))
     heard = partition.submit(ANN, 2, (b"a", None), (b"other", "k"), (b"b", None), (b"c", "l"))
     assert heard[0][2:5] == (3, 1, Code.CONFLICTING_KEY)
@@ -224,7 +224,7 @@ def test_new_upto_stops_before_the_first_duplicate(keys: list[str | None], at: i
 # ---------------------------------------------------------------------- memory
 
 
-def test_key_lookup_runs_once_if_a_session_has_few_keys_and_per_key_if_it_has_many() -> None:
+def test_keys_are_looked_up_individually_only_in_a_session_with_many_keys() -> None:
     few, many = Partition(tells_all=True), Partition(tells_all=False)
     for partition in (few, many):
         for n in range(1, 6):

@@ -78,7 +78,7 @@ def test_store_missing_from_the_configured_order_is_chosen_last() -> None:
     assert wanted(ABC, up=(unlisted, B, A), failed=[C]) == {A, B, unlisted}
 
 
-def test_replica_that_truncated_a_damaged_tail_is_preferred_over_other_spares() -> None:
+def test_replica_that_truncated_its_damaged_log_is_preferred_over_other_spares() -> None:
     options = STRICT._replace(order=tuple(reversed(ORDER)))
     assert wanted(ABC, up=(A, B, damaged(C), D), failed=[C], options=options) == {A, B, damaged(C)}
 
@@ -187,7 +187,7 @@ def test_unresponsive_replica_is_not_replaced_by_a_store_on_the_same_machine() -
 
 
 @pytest.mark.guarantee("G2")
-def test_copies_spread_again_once_a_store_on_a_third_machine_has_stayed_connected() -> None:
+def test_copies_are_spread_over_three_machines_once_a_third_machine_stays_connected() -> None:
     up = {A: "1", B: "2", D: "1", E: "3"}
     assert spread((A, B, D), up) is None, "a new store may disconnect again soon"
     assert spread((A, B, D), up, settled=[E]) == {A, B, E}
@@ -230,7 +230,7 @@ def test_draining_store_is_replaced_by_a_spare_and_is_never_chosen() -> None:
 
 
 @pytest.mark.guarantee("G2")
-def test_extra_copies_are_added_on_spare_stores_and_existing_replicas_stay() -> None:
+def test_raising_the_number_of_copies_adds_spares_to_the_existing_replicas() -> None:
     five = ReplicationOptions(5, 3, ORDER)
     assert wanted(ABC, up=(A, B, C, D, E), options=five) == {A, B, C, D, E}
     assert wanted(ABC, up=(A, B, C, D), options=five) == {A, B, C, D}, "one extra copy is better than none"
@@ -330,7 +330,7 @@ def test_new_frame_range_is_appended_if_the_last_range_has_committed_frames() ->
     assert with_range((Range(1, ABC),), 11, (A, B, D)) == (Range(1, ABC), Range(11, (A, B, D)))
 
 
-def test_new_frame_range_replaces_a_last_range_that_does_not_start_before_it() -> None:
+def test_new_frame_range_replaces_a_last_range_with_the_same_start() -> None:
     ranges = (Range(1, ABC), Range(11, (A, B, D)))
     assert with_range(ranges, 11, (A, B, E)) == (Range(1, ABC), Range(11, (A, B, E)))
     assert with_range((Range(1, ABC),), 1, (A, B, D)) == (Range(1, (A, B, D)),)

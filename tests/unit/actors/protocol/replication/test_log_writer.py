@@ -315,7 +315,7 @@ def test_fence_response_from_a_disconnected_store_is_ignored(driver: Driver) -> 
 # ---------------------------------------------------------------------- rule 3: a bounded window
 
 
-def test_frames_in_flight_are_bounded_and_commits_make_room_for_more(driver: Driver) -> None:
+def test_frames_in_flight_stay_within_their_limit(driver: Driver) -> None:
     frames = [driver.propose() for _ in range(LIMITS.frames_in_flight_max)]
     assert not driver.log.has_room
     with pytest.raises(InvariantBroken, match="beyond the window"):
@@ -328,16 +328,14 @@ def test_frames_in_flight_are_bounded_and_commits_make_room_for_more(driver: Dri
 
 
 @pytest.mark.guarantee("G11")
-def test_lost_replica_is_replaced_by_a_spare_that_joins_at_the_first_uncommitted_frame(driver: Driver) -> None:
+def test_replacement_of_a_lost_replica_joins_at_the_first_uncommitted_frame(driver: Driver) -> None:
     driver.up(D)
     driver.propose()
     assert driver.lost(C) == [SendJoinEffect(D.key, 1, 11, LAST_CRC, [])]
 
 
 @pytest.mark.parametrize(("spare", "intervals"), [(D, [(1, 3), (6, 7)]), (damaged(D), []), (E, [])])
-def test_join_request_lists_the_frames_that_the_partition_record_says_the_store_has(
-    spare: Replica, intervals: list[tuple[int, int]]
-) -> None:
+def test_join_request_lists_the_frames_recorded_for_the_joining_store(spare: Replica, intervals: list[tuple[int, int]]) -> None:
     driver = Driver(ranges=(Range(1, (A, D)), Range(4, (B, C)), Range(6, (C, D)), Range(8, ABC)))
     driver.up(spare)
     assert driver.lost(C) == [SendJoinEffect(spare.key, 1, 11, LAST_CRC, intervals)]
@@ -423,7 +421,7 @@ def test_join_response_from_a_disconnected_store_is_ignored(driver: Driver) -> N
     assert driver.joined(D, 1) == []
 
 
-def test_abandoned_ensemble_change_leaves_no_confirmation_behind() -> None:
+def test_confirmations_from_an_abandoned_ensemble_change_are_discarded() -> None:
     driver = Driver(options=REDUCED, tail=TAIL)
     driver.up(D)
     driver.lost(C)
@@ -437,7 +435,7 @@ def test_abandoned_ensemble_change_leaves_no_confirmation_behind() -> None:
 
 
 @pytest.mark.guarantee("G11")
-def test_commits_wait_for_a_caught_up_new_store_and_continue_if_it_is_lost() -> None:
+def test_commits_wait_for_a_joined_store_unless_it_is_lost() -> None:
     driver = Driver(A, B, options=REDUCED)
     driver.up(C)
     frames = [driver.propose(), driver.propose()]
@@ -532,14 +530,12 @@ def test_replica_that_never_connected_is_replaced_after_a_grace_period() -> None
 
 
 @pytest.mark.parametrize("restarted", [damaged(C), emptied(C)], ids=["damaged", "emptied"])
-def test_store_with_a_new_identity_is_not_the_replica_but_may_replace_it_immediately(
-    driver: Driver, restarted: Replica
-) -> None:
+def test_store_with_a_new_identity_may_replace_its_former_identity_immediately(driver: Driver, restarted: Replica) -> None:
     driver.lost(C)
     assert driver.up(restarted) == [SendJoinEffect(restarted.key, 1, 11, LAST_CRC, [])]
 
 
-def test_replica_with_a_full_disk_is_replaced_unless_it_refused_an_earlier_epoch(driver: Driver) -> None:
+def test_replica_that_reports_a_full_disk_in_the_current_epoch_is_replaced(driver: Driver) -> None:
     driver.up(D)
     assert driver.told(FramesRefusedEvent(A.key, EPOCH - 1, Code.DEPOSED, "old")) == []
     assert asks_join(driver.told(FramesRefusedEvent(A.key, EPOCH, Code.FULL, "no room"))) == [(D.key, 1)]
@@ -599,7 +595,7 @@ def test_replica_that_does_not_respond_to_the_fence_counts_as_lagging(driver: Dr
 
 
 @pytest.mark.parametrize(("later_ms", "joins"), [(LIMITS.member_grace_ms - 1, [(D.key, 1)]), (LIMITS.member_grace_ms, [])])
-def test_slow_status_of_a_store_expires(driver: Driver, later_ms: int, joins: list[tuple[str, int]]) -> None:
+def test_store_is_marked_slow_only_for_a_limited_time(driver: Driver, later_ms: int, joins: list[tuple[str, int]]) -> None:
     driver.lost(C)
     driver.up(C)
     driver.tick(0)
@@ -649,7 +645,7 @@ def test_isolated_writer_does_not_keep_swapping_in_spares(driver: Driver) -> Non
     assert asks_join(driver.fenced(B)) == [(D.key, 2)]
 
 
-def test_replica_set_shrinks_without_a_join_and_acks_report_fewer_copies() -> None:
+def test_replica_set_shrinks_without_a_join_request() -> None:
     driver = Driver(options=REDUCED)
     assert range_of(driver.lost(C)) == Range(11, (A, B))
     assert driver.log.copies == 3, "not declared yet"
@@ -733,7 +729,7 @@ def test_frame_ranges_merge_when_every_replica_holds_the_older_range() -> None:
     assert driver.log.whole == list(keys(A, B, D))
 
 
-def test_incomplete_backfill_is_retried_and_no_frame_ranges_merge() -> None:
+def test_incomplete_backfill_is_retried_without_merging_frame_ranges() -> None:
     driver, _ = merging()
     (copy,) = driver.told(BackfillDoneEvent(1, D.key, 6))
     assert (copy.store, copy.first, copy.last) == (D.key, 1, 5)
@@ -765,7 +761,7 @@ def test_no_backfill_starts_before_the_recovered_frames_are_committed() -> None:
     assert kinds(driver.everybody_stored(OWN) + driver.tick(0)) == ["FramesCommittedEffect", "Backfill"]
 
 
-def test_no_backfill_starts_while_an_earlier_replica_in_the_ensemble_is_disconnected() -> None:
+def test_no_backfill_starts_while_a_preceding_replica_in_ensemble_order_is_disconnected() -> None:
     driver, _ = merging()
     driver.lost(D)
     driver.up(D)
@@ -805,7 +801,7 @@ def test_ensemble_change_waits_for_a_pending_merge_of_frame_ranges() -> None:
 
 
 @pytest.mark.guarantee("G2")
-def test_joining_store_becomes_a_replica_only_with_all_frames_committed_since_its_join() -> None:
+def test_joining_store_needs_all_frames_committed_since_its_join_to_become_a_replica() -> None:
     """Otherwise ranges would merge over frames that the store lacks, and a takeover from that store alone would lose them."""
     driver = Driver(A, B, options=REDUCED)
     driver.up(C)
@@ -818,7 +814,7 @@ def test_joining_store_becomes_a_replica_only_with_all_frames_committed_since_it
 
 
 @pytest.mark.guarantee("G2")
-def test_ranges_never_merge_over_frames_that_a_replica_lacks() -> None:
+def test_frame_ranges_never_merge_while_a_replica_lacks_some_of_their_frames() -> None:
     driver = Driver(A, B, options=REDUCED)
     driver.up(C)
     frames = [driver.propose(), driver.propose()]
@@ -862,7 +858,7 @@ def test_late_event_from_an_earlier_startup_stage_is_ignored(driver: Driver) -> 
 # ---------------------------------------------------------------------- rule 6: the tail first
 
 
-def test_recovered_frames_are_resent_unchanged_and_committed_before_the_partition_opens() -> None:
+def test_recovered_frames_are_committed_unchanged_before_the_partition_opens() -> None:
     driver = Driver(tail=TAIL, fenced=False)
     assert (driver.log.open_at, driver.log.committed, driver.log.last_index, driver.log.has_room) == (14, 10, 14, False)
     driver.up(A)
@@ -932,7 +928,7 @@ def test_connected_but_unresponsive_replica_is_reported() -> None:
 
 
 @pytest.mark.guarantee("G2")
-def test_backfill_of_a_store_that_left_the_ensemble_and_rejoined_is_ignored() -> None:
+def test_backfill_result_is_ignored_if_its_store_has_left_and_rejoined() -> None:
     """The new join may have truncated the backfilled frames, and a merge would still credit the store with them."""
     driver, (copy,) = merging()
     frame = driver.propose()

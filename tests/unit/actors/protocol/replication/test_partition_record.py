@@ -71,7 +71,7 @@ def test_bytes_that_are_not_a_record_are_refused(data: bytes) -> None:
         decode_record(data)
 
 
-def test_record_that_could_not_be_decoded_is_not_encoded() -> None:
+def test_encoding_refuses_a_record_that_decoding_would_reject() -> None:
     with pytest.raises(ProtocolError):
         encode_record(GOOD._replace(ranges=()))
     with pytest.raises(ProtocolError):

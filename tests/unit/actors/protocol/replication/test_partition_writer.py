@@ -122,7 +122,7 @@ def record_of(*ranges: tuple[int, tuple[Replica, ...]]) -> PartitionRecord:
 
 
 @pytest.mark.guarantee("G11")
-def test_partition_without_a_record_is_created_on_its_initial_stores_and_opens() -> None:
+def test_partition_without_a_record_is_created_on_its_initial_stores() -> None:
     calm = Calm(InMemoryStore(A), InMemoryStore(B), InMemoryStore(C))
     assert isinstance(calm.effects[0], ReadRecord)
     assert {effect.store for effect in calm.found(Inspect)} == {A.key, B.key, C.key}
@@ -141,7 +141,7 @@ def test_creation_waits_until_every_initial_store_has_responded() -> None:
 
 
 @pytest.mark.guarantee("G9")
-def test_epoch_of_a_new_partition_is_above_all_that_its_stores_have_seen() -> None:
+def test_epoch_of_a_new_partition_exceeds_every_epoch_seen_by_its_stores() -> None:
     assert Calm(InMemoryStore(A), InMemoryStore(B, epoch=7), InMemoryStore(C)).machine.epoch == 8
 
 

@@ -196,7 +196,7 @@ def test_writer_whose_heartbeat_expires_during_the_takeover_check_is_replaced(si
     assert isinstance(attempt.heard(C, silent_ms)[0], WriteRecordEffect)
 
 
-def test_store_that_was_never_fenced_does_not_count_as_receiving_writer_heartbeats() -> None:
+def test_never_fenced_store_does_not_count_as_receiving_writer_heartbeats() -> None:
     attempt = Attempt()
     attempt.up(A, B)
     attempt.read()
@@ -214,14 +214,14 @@ def test_heartbeat_report_of_a_lost_store_is_discarded() -> None:
     assert isinstance(attempt.heard(C)[0], WriteRecordEffect)
 
 
-def test_spare_stores_are_not_consulted() -> None:
+def test_takeover_does_not_query_spare_stores_for_heartbeats() -> None:
     attempt = Attempt()
     attempt.up(D)
     assert attempt.read() == []
     assert attempt.ticked(10 * SILENT_MS) == []
 
 
-def test_new_incarnation_of_a_replica_is_consulted_but_a_new_store_with_its_name_is_not() -> None:
+def test_takeover_queries_a_replicas_new_incarnation_but_not_a_new_store_with_its_name() -> None:
     attempt = Attempt()
     attempt.up(damaged(A), emptied(B))
     assert attempt.read() == [QueryHeartbeatEffect(damaged(A).key)]
@@ -230,7 +230,7 @@ def test_new_incarnation_of_a_replica_is_consulted_but_a_new_store_with_its_name
 # ---------------------------------------------------------------------- rule 3: the claim, then the fences
 
 
-def test_fences_follow_the_compare_and_set_and_go_to_the_replicas_of_the_last_range() -> None:
+def test_takeover_fences_the_latest_replicas_after_claiming_the_partition() -> None:
     attempt = Attempt(RECORD._replace(ranges=(Range(1, (B, C, D)), Range(3, ABC))))
     attempt.up(D)
     assert attempt.claimed(A, B) == [SendFenceEffect(A.key, 5), SendFenceEffect(B.key, 5)]
@@ -359,7 +359,7 @@ def test_replicas_that_may_have_lost_data_are_used_only_when_all_have_responded(
 
 
 @pytest.mark.guarantee("G2")
-def test_replicas_that_may_have_lost_data_backfill_each_other_before_a_log_is_chosen() -> None:
+def test_replicas_with_possible_data_loss_backfill_each_other_before_a_log_is_chosen() -> None:
     a, b, c = (damaged(member) for member in ABC)
     log = chain(1, 2, 4, 4, 4)
     attempt = Attempt()
@@ -387,7 +387,7 @@ def test_new_store_with_a_replicas_name_does_not_count_as_that_replica() -> None
     assert attempt.ticked(60_000) == []
 
 
-def test_incarnation_in_the_partition_record_is_trusted_even_if_it_reports_possible_loss() -> None:
+def test_replica_reporting_possible_data_loss_is_trusted_if_its_incarnation_is_recorded() -> None:
     """The partition's creator accepted this replica along with all others, and the record names this incarnation."""
     attempt = Attempt(RECORD._replace(ranges=(Range(1, (damaged(A), B, C)),)))
     attempt.claimed(damaged(A))

@@ -155,7 +155,7 @@ def refusals(effects: list[Any]) -> list[Any]:
 
 
 @pytest.mark.guarantee("G1")
-def test_new_run_gets_the_sessions_next_seqs_and_is_acked_when_it_is_committed(partition: Partition) -> None:
+def test_new_run_is_acked_on_commit_with_the_next_seqs_of_its_session(partition: Partition) -> None:
     assert partition.submit(1, b"a", b"b") == []
     assert partition.submit(1, b"c", sender=BOB) == []
     assert partition.machine.waiting == 2
@@ -215,7 +215,7 @@ def test_stored_at_timestamp_never_decreases_even_if_the_clock_does() -> None:
 
 
 @pytest.mark.guarantee("G4")
-def test_run_that_leaves_a_gap_is_refused_with_the_expected_number_and_is_not_stored(
+def test_run_that_leaves_a_gap_is_refused_with_the_expected_n(
     partition: Partition,
 ) -> None:
     partition.store(1, b"a")
@@ -254,7 +254,7 @@ def test_retry_of_an_uncommitted_message_waits_for_the_commit(partition: Partiti
 
 
 @pytest.mark.guarantee("G1")
-def test_retry_waits_for_the_frame_of_its_original_when_the_backlog_spans_several_frames(partition: Partition) -> None:
+def test_retry_waits_for_the_particular_frame_that_holds_its_original(partition: Partition) -> None:
     for n in range(1, 11):
         partition.submit(n, b"12345678")
     partition.submit(10, b"12345678", source="again")
@@ -318,7 +318,7 @@ def test_retry_of_runs_interleaved_with_other_senders_gets_each_original_seq(par
 
 
 @pytest.mark.guarantee("G5", "G8")
-def test_same_number_with_a_different_body_is_a_conflict_and_the_rest_is_acked(partition: Partition) -> None:
+def test_retry_with_one_changed_body_conflicts_only_for_that_message(partition: Partition) -> None:
     partition.store(1, b"a", b"b", b"c")
     effects = partition.recall(partition.submit(1, b"a", b"B", b"c"))
     assert acks(effects) == [("s", ALICE, 1, 1, 1, True), ("s", ALICE, 3, 1, 3, True)]
@@ -394,7 +394,7 @@ def test_invalid_names_are_refused_and_leave_no_state(session: str, sender: str,
 
 
 @pytest.mark.parametrize("first_n", [1, 7])
-def test_session_of_another_partition_is_refused_regardless_of_the_number(first_n: int) -> None:
+def test_message_for_a_session_of_another_partition_is_refused_whatever_its_n(first_n: int) -> None:
     here = partition_of("s", 8)
     partition = Partition(partitions=8, partition=(here + 1) % 8)
     (refusal,) = refusals(partition.submit(first_n, b"a"))
@@ -448,7 +448,7 @@ def test_malformed_run_is_a_protocol_error(run: Any) -> None:
 
 
 @pytest.mark.guarantee("G3")
-def test_abandoned_message_uses_up_its_n_but_gets_no_seq(partition: Partition) -> None:
+def test_abandoned_message_consumes_its_n_but_gets_no_seq(partition: Partition) -> None:
     partition.submit(1, b"a")
     partition.give_up(2)
     partition.submit(3, b"c")
@@ -466,7 +466,7 @@ def test_abandoning_a_stored_message_is_acked_with_its_original_seq(partition: P
     assert acks(partition.recall(partition.give_up(1))) == [("s", ALICE, 1, 1, 1, True)]
 
 
-def test_retry_of_a_skipped_number_is_acked_as_a_skip(partition: Partition) -> None:
+def test_retry_of_an_abandoned_message_is_acked_without_a_seq(partition: Partition) -> None:
     partition.store(1, b"a")
     partition.give_up(2)
     partition.cut()
@@ -478,7 +478,7 @@ def test_retry_of_a_skipped_number_is_acked_as_a_skip(partition: Partition) -> N
     assert acks(partition.recall(partition.give_up(2))) == [("s", ALICE, 2, 1, 0, True)]
 
 
-def test_abandoning_a_number_out_of_order_is_refused(partition: Partition) -> None:
+def test_abandoning_an_n_out_of_order_is_refused(partition: Partition) -> None:
     (refusal,) = refusals(partition.give_up(2))
     assert (refusal.code, refusal.expected_n) == (Code.OUT_OF_ORDER, 1)
 

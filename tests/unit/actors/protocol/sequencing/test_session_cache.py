@@ -107,14 +107,14 @@ def test_retry_in_an_uncached_session_is_resolved_from_the_log_regardless_of_age
 
 
 @pytest.mark.guarantee("G4")
-def test_uncached_session_refuses_a_number_that_leaves_a_gap(writer: Writer) -> None:
+def test_uncached_session_refuses_an_n_that_leaves_a_gap(writer: Writer) -> None:
     writer.submit(("s", ALICE, 9))
     (effect,) = writer.tell(StoredSessionState(7, {ALICE: 3}, True))
     assert [(r.code, r.expected_n) for r in effect.refusals] == [(Code.OUT_OF_ORDER, 4)]
 
 
 @pytest.mark.guarantee("G3")
-def test_abandoned_number_in_an_uncached_session_also_waits_for_the_state(writer: Writer) -> None:
+def test_abandoning_an_n_in_an_uncached_session_waits_for_the_session_lookup(writer: Writer) -> None:
     assert writer.do(NumbersAbandonedEvent("c", [["s", ALICE, 4]], 7)) == []
     writer.submit(("s", ALICE, 5))
     assert writer.tell(StoredSessionState(7, {ALICE: 3}, True)) == []
@@ -228,7 +228,7 @@ def test_sender_with_uncommitted_records_is_not_evicted(writer: Writer) -> None:
 # ---------------------------------------------------------------------- 3: the frames that a lookup must cover
 
 
-def test_lookups_need_only_pre_takeover_frames_until_a_modified_session_is_evicted(writer: Writer) -> None:
+def test_lookups_need_post_takeover_frames_only_after_a_modified_session_is_evicted(writer: Writer) -> None:
     for session in "st":
         writer.store(session)
     writer.submit(("u", ALICE, 1))
@@ -239,7 +239,7 @@ def test_lookups_need_only_pre_takeover_frames_until_a_modified_session_is_evict
     assert writer.asked[-1].upto == 12, "frame 12 was the last commit before the eviction"
 
 
-def test_evicting_an_unmodified_state_does_not_make_lookups_cover_newer_frames(writer: Writer) -> None:
+def test_evicting_an_unmodified_session_does_not_make_lookups_need_newer_frames(writer: Writer) -> None:
     for session in "stu":
         writer.do(HeadsRequestedEvent("reader", [session]))
         writer.tell(StoredSessionState(3, {ALICE: 3}, True))
@@ -267,7 +267,7 @@ def test_other_sessions_continue_while_one_is_looked_up(writer: Writer) -> None:
     assert acked(writer.commit()) == [("t", ALICE, 2, 2)]
 
 
-def test_cached_sender_waits_behind_an_uncached_sender_and_keeps_its_numbers(writer: Writer) -> None:
+def test_cached_sender_waits_in_order_behind_an_uncached_sender(writer: Writer) -> None:
     writer.store("s", ALICE, StoredSessionState(7, {ALICE: 3}, False))
     writer.submit(("s", ALICE, 5))
     writer.submit(("s", BOB, 1))
@@ -278,7 +278,7 @@ def test_cached_sender_waits_behind_an_uncached_sender_and_keeps_its_numbers(wri
 
 
 @pytest.mark.guarantee("G8")
-def test_failed_lookup_temporarily_refuses_the_waiting_runs_and_preserves_order(writer: Writer) -> None:
+def test_failed_lookup_temporarily_refuses_the_waiting_runs_without_breaking_their_order(writer: Writer) -> None:
     writer.submit(("s", ALICE, 1), ("s", ALICE, 2))
     writer.do(NumbersAbandonedEvent("c", [["s", BOB, 1]], 7))
     writer.do(HeadsRequestedEvent("reader", ["s"]))
@@ -292,7 +292,7 @@ def test_failed_lookup_temporarily_refuses_the_waiting_runs_and_preserves_order(
 # ---------------------------------------------------------------------- 6: the size of lookups
 
 
-def test_sessions_per_lookup_are_limited_and_the_rest_are_looked_up_later() -> None:
+def test_sessions_beyond_the_lookup_limit_wait_for_the_next_lookup() -> None:
     writer = Writer(replace(FEW, states_names_max=4))
     writer.submit(*((f"s{k}", ALICE, 1) for k in range(5)))
     assert [len(order.asked) for order in writer.asked] == [2]
@@ -320,7 +320,7 @@ def test_senders_beyond_the_lookup_limit_are_looked_up_in_batches() -> None:
 
 
 @pytest.mark.guarantee("G7")
-def test_reader_gets_the_current_heads_once_its_last_session_is_loaded(writer: Writer) -> None:
+def test_reader_gets_the_current_last_seqs_once_all_its_sessions_are_loaded(writer: Writer) -> None:
     writer.store("s")
     assert writer.do(HeadsRequestedEvent("r", ["s", "t", "u"])) == []
     writer.submit(("s", ALICE, 2))
@@ -338,7 +338,7 @@ def test_reader_of_a_cached_session_does_not_wait_for_a_sender_lookup(writer: Wr
     assert writer.do(HeadsRequestedEvent("r", ["s"])) == [HeadsLoadedEffect("r", [8])]
 
 
-def test_reader_is_notified_once_of_a_failed_lookup_and_pins_no_session() -> None:
+def test_failed_lookup_releases_its_reader_with_a_single_notification() -> None:
     writer = Writer(replace(FEW, states_names_max=2))
     writer.do(HeadsRequestedEvent("r", ["s", "t", "u"]))
     assert writer.do(LookupResultEvent(writer.asked.pop(0).asked, None, 7)) == [HeadsLoadedEffect("r", None)]

@@ -226,7 +226,7 @@ def test_join_at_a_frame_that_the_store_already_has_truncates_nothing() -> None:
 
 
 @pytest.mark.guarantee("G2")
-def test_join_beyond_the_stored_log_keeps_only_committed_and_listed_frames() -> None:
+def test_join_beyond_the_stored_log_keeps_only_committed_frames_and_those_it_lists() -> None:
     state = holding(*chain_of(10, committed=8))
     assert state.committed_upto == 2
     assert state.join(1, 20, 99, [(5, 7), (9, 9)]) == [(1, 2), (5, 7), (9, 9)]
@@ -275,7 +275,7 @@ def test_joined_store_accepts_frames_from_its_join_index_onward() -> None:
 
 @pytest.mark.parametrize("order", ["rising", "falling", "odd ones first"])
 @pytest.mark.guarantee("G2")
-def test_backfilled_frames_join_the_chain_as_soon_as_they_connect(order: str) -> None:
+def test_backfilled_frames_extend_the_chain_as_soon_as_no_gap_remains(order: str) -> None:
     state = PartitionState(certain=True)
     state.obey(Fence(4, "w", ""))
     state.join(1, 21, LOG[19].header_crc, [])
@@ -321,7 +321,7 @@ def filled_in(state: PartitionState) -> list[int]:
 
 
 @pytest.mark.guarantee("G2")
-def test_missing_frames_are_requested_newest_first_and_then_corrupted_frames() -> None:
+def test_backfill_requests_missing_frames_newest_first_before_corrupted_frames() -> None:
     state = damaged(4, 5, 9, bad=(2, 11))
     assert (state.base, held(state)) == (10, [1, 2, 3, 6, 7, 8, 10, 11, 12])
     assert filled_in(state) == [9, 5, 4, 11, 2]
@@ -329,7 +329,7 @@ def test_missing_frames_are_requested_newest_first_and_then_corrupted_frames() -
 
 
 @pytest.mark.guarantee("G2")
-def test_wrong_frame_below_a_hole_is_ignored_and_replaced() -> None:
+def test_superseded_frame_before_a_gap_in_the_log_is_replaced_by_backfill() -> None:
     """A lost frame may have superseded it: for example, an uncommitted frame 6 of epoch 1 becomes visible again."""
     wrong = header(6, 1, LOG[4], 0, b"superseded")
     state = damaged(7, candidates=(wrong,))

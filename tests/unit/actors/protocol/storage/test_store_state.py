@@ -91,7 +91,7 @@ def refusal(effects: list[Any]) -> Code:
 # ---------------------------------------------------------------------- fences
 
 
-def test_fence_is_written_and_its_response_waits_for_the_sync() -> None:
+def test_fence_response_waits_until_the_fence_is_synced() -> None:
     write, tell = Book().fence(1)
     assert write == WriteFence(PARTITION, Fence(1, "w", "host:1"))
     assert tell == RespondEffect("source", [MessageType.REPLY, 9, 0, [0, True, 1, []]], after_sync=True)
@@ -121,7 +121,7 @@ def test_refused_fence_changes_nothing(store: Book) -> None:
     assert [type(effect) for effect in store.append(F2)] == [WriteFrame, RespondEffect]
 
 
-def test_epoch_of_a_frame_blocks_lower_fences_like_the_epoch_of_a_fence() -> None:
+def test_stored_frame_blocks_fences_of_other_writers_up_to_its_epoch() -> None:
     store = Book()
     store.fence(5)
     store.append(frame(1, 5), epoch=5)
@@ -132,7 +132,7 @@ def test_epoch_of_a_frame_blocks_lower_fences_like_the_epoch_of_a_fence() -> Non
     assert refusal(list(effects)) == Code.DEPOSED
 
 
-def test_fence_response_covers_all_accepted_frames_from_the_last_committed_frame(store: Book) -> None:
+def test_fence_response_lists_the_last_committed_frame_and_all_later_frames(store: Book) -> None:
     store.append(F1, F2, F3)
     assert store.answer(2) == FenceResponse(
         1, True, 1, [TailEntry(1, 1, crc(F1)), TailEntry(2, 1, crc(F2)), TailEntry(3, 1, crc(F3))]
@@ -150,7 +150,7 @@ def test_partitions_do_not_share_a_fence(store: Book) -> None:
 
 
 @pytest.mark.guarantee("G1")
-def test_append_is_written_and_its_confirmation_waits_for_the_sync(store: Book) -> None:
+def test_append_confirmation_waits_until_the_frame_is_synced(store: Book) -> None:
     assert store.append(F1, F2) == [
         WriteFrame(PARTITION, 1, F1),
         WriteFrame(PARTITION, 2, F2),
@@ -198,7 +198,7 @@ def test_frame_at_an_occupied_index_that_does_not_chain_is_refused(store: Book) 
     assert refusal(store.append(frame(2, 2, F2), epoch=2)) == Code.NOT_CHAINED
 
 
-def test_frame_of_a_later_epoch_supersedes_its_index_and_all_after_it(store: Book) -> None:
+def test_frame_of_a_later_epoch_supersedes_all_frames_from_its_index_onward(store: Book) -> None:
     store.append(F1, F2, F3)
     store.fence(2)
     other = frame(2, 2, F1)
@@ -297,7 +297,7 @@ def test_store_with_a_damaged_log_end_reports_possible_data_loss_until_it_rejoin
     assert store.answer(4).certain
 
 
-def test_store_also_reports_possible_data_loss_for_a_partition_that_it_lost_entirely() -> None:
+def test_store_reports_possible_data_loss_for_a_partition_that_it_lost_entirely() -> None:
     store = replayed(None)
     assert not store.answer(1).certain
     store.join(1, 1, 0)
@@ -319,7 +319,7 @@ def test_decreasing_fences_in_the_journal_break_an_invariant() -> None:
 
 
 @pytest.mark.guarantee("G9")
-def test_join_is_written_with_the_kept_intervals_and_its_response_waits_for_the_sync() -> None:
+def test_join_response_waits_until_the_join_record_is_synced() -> None:
     store = Book()
     write, tell = store.join(1, 50, 7, (3, 4), epoch=2)
     fence = Fence(2, "w", "host:1")
@@ -354,7 +354,7 @@ def lacks(base: int, index: int = 0, wanted: int = 0) -> RespondEffect:
 
 
 @pytest.mark.guarantee("G2")
-def test_joined_store_accepts_new_frames_and_is_backfilled_with_earlier_frames() -> None:
+def test_joined_store_accepts_both_new_and_backfilled_frames() -> None:
     store = Book()
     store.join(1, 3, crc(F2), epoch=2)
     assert refusal(store.append(F1, epoch=2)) == Code.NOT_CHAINED
@@ -382,7 +382,7 @@ def test_corrupted_frame_is_repaired_only_by_the_same_frame(store: Book) -> None
 
 
 @pytest.mark.guarantee("G9")
-def test_only_the_fenced_writer_may_backfill() -> None:
+def test_only_the_writer_that_fenced_a_store_may_backfill_it() -> None:
     store = Book()
     store.join(1, 3, crc(F2), epoch=2)
     assert refusal(store.fill(F1, epoch=1)) == Code.DEPOSED

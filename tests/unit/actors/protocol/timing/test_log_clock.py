@@ -29,7 +29,7 @@ UNSET = 5 * S
 # ---------------------------------------------------------------------- a store's steady clock
 
 
-def test_a_wall_clock_that_is_wrong_for_seconds_changes_nothing() -> None:
+def test_brief_wall_clock_error_is_ignored() -> None:
     clock = SteadyClock(TODAY, 0, LIMITS)
     for second in range(1, 30):
         assert clock.read(TODAY + second * S + YEAR, second * S).clock_us == TODAY + second * S
@@ -75,7 +75,7 @@ def test_a_new_writer_starts_from_the_time_of_its_stores() -> None:
     assert clock.look(TODAY + HOUR, 7 + HOUR) is None
 
 
-def test_log_written_by_a_clock_that_was_ahead_causes_no_early_expiry_and_time_advances() -> None:
+def test_timestamps_from_a_clock_that_was_ahead_cause_no_early_expiry() -> None:
     last = TODAY + YEAR
     clock = LogClock(last, (), ClockReading(TODAY), 0, LIMITS)
     record = clock.look(TODAY, 0)
@@ -94,7 +94,7 @@ def test_future_timestamps_cause_no_early_expiry_before_a_writer_logs_the_clock_
     assert expiry_cutoff_us((), TODAY, last, DAY) == TODAY - DAY, "the store's own clock is wrong"
 
 
-def test_next_writer_of_a_log_with_future_timestamps_adds_no_jump_and_keeps_the_ages() -> None:
+def test_record_ages_survive_a_takeover_of_a_log_with_future_timestamps() -> None:
     first = LogClock(TODAY + YEAR, (), ClockReading(TODAY), 0, LIMITS)
     jumps = first.look(TODAY, 0)
     assert jumps is not None
@@ -142,7 +142,7 @@ def test_clock_set_back_by_an_hour_catches_up_with_log_time_within_a_day() -> No
     assert clock.now_us(30 * HOUR) == TODAY + 29 * HOUR
 
 
-def test_recorded_clock_jumps_are_bounded_and_merging_them_makes_no_record_older() -> None:
+def test_merging_clock_jumps_to_bound_their_number_makes_no_record_older() -> None:
     clock = LogClock(0, (), ClockReading(TODAY), 0, LIMITS)
     for hour in range(1, 30):
         record = clock.look(TODAY + hour * (DAY + HOUR), hour * HOUR)

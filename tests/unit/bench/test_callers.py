@@ -57,7 +57,7 @@ def test_checker_counts_lost_duplicated_and_reordered_messages(damage, expected)
 
 
 @pytest.mark.parametrize(("counts_from_one", "expected"), [(True, (0, 0, 2)), (False, (0, 0, 0))])
-def test_gaps_between_positions_count_only_where_the_log_promises_none(counts_from_one, expected):
+def test_position_gaps_are_anomalies_only_if_the_log_promises_consecutive_positions(counts_from_one, expected):
     receipts = new_receipts(counts_from_one)
     assert findings(receipts, acked(receipts, "aa", [5, 9])) == expected
 
@@ -169,7 +169,7 @@ def generate_ms(clock, request):
 
 
 @pytest.mark.parametrize(("in_flight_max", "delays"), [(100, [0] * 6), (1, [0, 0, 25, 15, 5, 0])])
-def test_stall_of_the_system_shows_in_every_request_that_was_due_during_it(in_flight_max, delays, monkeypatch):
+def test_system_stall_adds_latency_to_every_request_due_during_it(in_flight_max, delays, monkeypatch):
     monkeypatch.setattr(limits, "OPEN_LOOP_REQUESTS_MAX", in_flight_max)
     clock = SteppedClock()
 
@@ -180,7 +180,7 @@ def test_stall_of_the_system_shows_in_every_request_that_was_due_during_it(in_fl
     assert generate_ms(clock, request) == [[0, 35, 25, 15, 5, 0], delays]
 
 
-def test_stall_of_the_generator_counts_as_latency():
+def test_load_generator_stall_counts_as_latency():
     clock = SteppedClock()
 
     async def request(k):

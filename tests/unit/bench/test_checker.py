@@ -106,7 +106,7 @@ def test_sender_numbering_may_restart_at_one() -> None:
     assert anomalies(acks, history) == Verdict()
 
 
-def test_verdicts_sum_their_counts_and_limit_their_examples() -> None:
+def test_combined_check_results_sum_their_counts_and_limit_their_examples() -> None:
     total = Verdict()
     for _ in range(2 * EXAMPLES_MAX):
         total.add(anomalies(run()[0], []))

@@ -83,7 +83,7 @@ def test_usage_error_prints_one_line_and_exits_with_2(
     ("peer", "variable", "command"),
     [("kafka", "KAFKA_HOME", "curl"), ("nats", "NATS_SERVER", "go install"), ("redis", "REDIS_SERVER", "apt install")],
 )
-def test_missing_peer_is_named_with_an_install_command(peer, variable, command, monkeypatch, capsys, tmp_path):
+def test_error_for_a_missing_rival_system_shows_how_to_install_it(peer, variable, command, monkeypatch, capsys, tmp_path):
     monkeypatch.setenv(variable, str(tmp_path / "absent"))
     assert run(["bench", "peers", "--peers", peer]) == 1
     message = capsys.readouterr().err
@@ -100,7 +100,7 @@ def test_missing_redis_server_prints_install_advice(
 
 
 @pytest.mark.parametrize("command", get_group(app).commands)
-def test_each_command_reaches_its_scenario_with_options_that_it_accepts(command, monkeypatch, capsys, tmp_path):
+def test_each_command_passes_valid_options_to_its_scenario(command, monkeypatch, capsys, tmp_path):
     def refuse():
         raise Unavailable("the scenario asked for a directory")
 
@@ -140,7 +140,7 @@ def test_scratch_directory_is_removed_with_the_parents_created_for_it(monkeypatc
     assert list(tmp_path.iterdir()) == []
 
 
-def test_directory_of_a_killed_benchmark_is_removed_and_that_of_a_running_one_is_kept(
+def test_scratch_directories_are_removed_for_killed_benchmarks_but_not_running_ones(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(system, "filesystem_of", lambda _: "ext4")
@@ -223,7 +223,7 @@ def test_json_has_the_common_keys_followed_by_command_specific_keys(tmp_path: Pa
     assert set(written["rows"][0]) == {*KEYS, "partitions", "nodes"} - {"rows"}
 
 
-def test_headline_includes_the_verdict_and_unknown_cpu_time_is_not_shown_as_zero() -> None:
+def test_report_shows_the_anomaly_counts_first_and_unmeasured_cpu_time_as_not_known() -> None:
     text = shown(
         BenchOutcome(result=result(), summary="100,000 messages/s", read="1,000 messages read back", also={"stale acks": 0})
     )
@@ -274,7 +274,7 @@ ROWS = [result(own={"partitions": count}) for count in (1, 2)]
         ),
     ],
 )
-def test_each_panel_is_drawn_with_the_headline_and_the_verdict(
+def test_each_chart_shows_the_headline_and_the_anomaly_counts(
     panels: list[Callable[..., None]], drawn: str, tmp_path: Path
 ) -> None:
     outcome = BenchOutcome(result=result(), summary="100 messages/s", read="all read back", panels=panels)

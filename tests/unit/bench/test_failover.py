@@ -54,7 +54,7 @@ def status(
     return {"actors": actors, "partitions": partitions, "missing": list(missing)}
 
 
-def test_victims_cycle_through_the_active_writers_or_the_replicas() -> None:
+def test_fault_targets_cycle_through_the_active_writers_or_the_replicas() -> None:
     moved = status({0: "session-2", 1: "session-1"})
     assert [choose(moved, "session", turn).name for turn in range(3)] == ["session-2", "session-1", "session-2"]
     assert choose(moved, "session", 0) == FaultTarget("session-2", PID, [0], 5)
@@ -64,7 +64,7 @@ def test_victims_cycle_through_the_active_writers_or_the_replicas() -> None:
     assert choose(moved, "supervisor", 7) == FaultTarget("supervisor", PID, [0, 1], 0)
 
 
-def test_victim_must_be_a_local_ray_actor_that_serves_a_partition() -> None:
+def test_fault_target_must_be_a_local_ray_actor_that_serves_a_partition() -> None:
     waiting = status()
     waiting["partitions"][0] |= {"state": "waiting: store-2 does not answer"}
     with pytest.raises(Unavailable, match="no session to kill"):
@@ -145,7 +145,7 @@ def test_uncertainty_about_the_signal_time_lengthens_a_stall() -> None:
     assert of([(1011, 1011.5, 1), (1013, 1200, 2)], kill(1010, 1012, epoch=1)).stalls_ms == [190]
 
 
-def test_stall_lasts_until_every_partition_of_the_victim_has_acked() -> None:
+def test_stall_lasts_until_every_affected_partition_has_acked() -> None:
     told = [(1000, 1001, 1), (1000, 1001, 7), (1011, 1200, 2), (1012, 1013, 7), (1014, 1300, 2), (1015, 1320, 7)]
     faults = [kill(1010, None, 0), kill(1010, None, 1), kill(1010, None, 0, 1)]
     found = [of(told, fault, partitions=2) for fault in faults]
@@ -169,7 +169,7 @@ def test_acks_from_a_deposed_or_killed_writer_are_stale() -> None:
     assert of(lives, kill(1010, epoch=4), paused=True).stale == [], "a paused writer may resume unless deposed"
 
 
-def test_a_strip_counts_the_acks_around_a_fault_up_to_the_next_one() -> None:
+def test_ack_timeline_of_a_fault_ends_at_the_next_fault() -> None:
     told = [(1000, 1005, 1), (1000, 1006, 1), (1011, 1035, 2), (1012, 1036, 2), (1900, 1901, 2), (2001, 2002, 2)]
     first, second = of(told, kill(1010, epoch=1), kill(1110)).strips
     zero = int(BEFORE_MS / 10)

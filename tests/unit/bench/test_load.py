@@ -124,7 +124,7 @@ def test_message_that_cannot_be_read_back_counts_as_lost(parent: Any) -> None:
     assert (report.verdict.lost, report.verdict.duplicated, report.verdict.reordered) == (1, 0, 0)
 
 
-def test_paced_load_continues_through_a_stall_and_skips_sends_above_the_in_flight_limit(parent: Any) -> None:
+def test_paced_load_skips_sends_above_the_in_flight_limit_during_a_stall(parent: Any) -> None:
     system: Any = FakeSystem()
     system.is_full_at = 0
 
@@ -172,7 +172,7 @@ def test_subprocess_exits_silently_when_its_parent_is_killed() -> None:
     assert (done.stdout, done.stderr) == (b"", b"")
 
 
-def test_a_load_imports_neither_ray_nor_matplotlib_and_shows_no_token() -> None:
+def test_load_generator_modules_import_neither_ray_nor_matplotlib() -> None:
     modules = ", ".join(f"{loads.__name__}.{module.name}" for module in pkgutil.iter_modules(loads.__path__))
     code = f"import sys, {modules}; sys.exit(any(name in sys.modules for name in ('ray', 'matplotlib')))"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0

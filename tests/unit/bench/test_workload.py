@@ -33,14 +33,14 @@ def test_bodies_are_unique_and_have_the_requested_size(body_bytes: int) -> None:
     assert {len(body) for body in bodies} == {body_bytes}
 
 
-def test_in_rounds_each_session_gets_its_messages_and_never_two_in_a_row(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_round_based_workload_never_sends_to_one_session_twice_in_a_row(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "ROUND_SESSIONS", 10)
     order = in_rounds(3, 25, 32, seed=1).order.tolist()
     assert sorted(order) == sorted([*range(25)] * 3)
     assert all(one != other for one, other in pairwise(order))
 
 
-def test_over_partitions_cycles_through_the_partitions_indefinitely() -> None:
+def test_per_partition_workload_cycles_through_the_partitions_indefinitely() -> None:
     sessions, _ = over_partitions(4, 10, 32, seed=1).addressing(0, 100)
     assert len(set(sessions)) == 12
     assert [partition_of(session, 4) for session in sessions] == [0, 1, 2, 3] * 25

@@ -174,7 +174,7 @@ async def test_the_successor_is_found_when_the_first_address_is_permanently_down
 
 
 @in_loop
-async def test_nothing_is_submitted_before_open_and_the_reason_is_reported() -> None:
+async def test_the_client_submits_nothing_until_the_partition_is_open() -> None:
     async with system() as (client, actor):
         actor.waiting_text = "store-2 is missing"
         future = client.post("room", b"1")
@@ -329,7 +329,7 @@ async def test_messages_pass_through_an_outbox_file_and_are_all_stored(tmp_path:
 
 
 @in_loop
-async def test_saved_raises_without_an_outbox_file() -> None:
+async def test_the_saved_call_raises_without_an_outbox_file() -> None:
     async with system() as (client, _):
         with pytest.raises(UsageError, match="outbox=FILE"):
             await client.saved()
@@ -369,7 +369,7 @@ class FullDisk:
 
 @in_loop
 @pytest.mark.guarantee("G8")
-async def test_a_full_outbox_disk_is_reported_and_the_client_recovers_when_there_is_space(
+async def test_the_client_recovers_from_a_full_outbox_disk_once_there_is_space(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     disk = FullDisk(monkeypatch)

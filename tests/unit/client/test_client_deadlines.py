@@ -36,7 +36,7 @@ async def fails(future: asyncio.Future[Ack]) -> GivenUp:
 
 @in_loop
 @pytest.mark.guarantee("G4", "G8")
-async def test_a_message_that_was_never_sent_is_not_stored_and_the_next_one_follows() -> None:
+async def test_a_message_that_expires_unsent_is_skipped_without_blocking_later_messages() -> None:
     async with system() as (client, actor):
         await shut(client, actor)
         future = client.post("room", b"1", deadline_s=SOON_S)
@@ -54,7 +54,7 @@ async def test_a_message_that_was_never_sent_is_not_stored_and_the_next_one_foll
 
 @in_loop
 @pytest.mark.guarantee("G5", "G8")
-async def test_a_message_that_was_stored_before_its_deadline_is_acked_late() -> None:
+async def test_a_message_stored_before_its_deadline_can_be_acked_after_the_deadline() -> None:
     async with system() as (client, actor):
         actor.holding = True
         future = client.post("room", b"1", deadline_s=SOON_S)
@@ -69,7 +69,7 @@ async def test_a_message_that_was_stored_before_its_deadline_is_acked_late() -> 
 
 @in_loop
 @pytest.mark.guarantee("G8")
-async def test_an_unanswered_message_is_reported_as_maybe_stored_and_settles_later() -> None:
+async def test_an_unacked_message_is_reported_as_maybe_stored_until_its_outcome_is_known() -> None:
     async with system() as (client, actor):
         actor.holding = True
         future = client.post("room", b"1", deadline_s=SOON_S)

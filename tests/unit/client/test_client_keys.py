@@ -31,7 +31,7 @@ async def started() -> FakeSessionActor:
 
 @in_loop
 @pytest.mark.guarantee("G4", "G5")
-async def test_a_repeated_key_gets_the_original_seq_and_later_messages_follow() -> None:
+async def test_a_send_with_a_repeated_key_returns_the_original_seq() -> None:
     actor = await started()
     async with client_of(actor) as ann, client_of(actor, sender="bob") as bob:
         first = await ann.send("room", b"pay 7", key="order-7")
@@ -81,7 +81,7 @@ async def test_a_message_resent_from_a_restored_outbox_is_a_duplicate(tmp_path: 
 
 @in_loop
 @pytest.mark.guarantee("G4", "G8")
-async def test_a_key_with_a_different_body_raises_and_leaves_no_gap() -> None:
+async def test_reusing_a_key_with_a_different_body_raises_without_leaving_a_seq_gap() -> None:
     actor = await started()
     async with client_of(actor) as client:
         await client.send("room", b"pay 7", key="order-7")
@@ -96,7 +96,7 @@ async def test_a_key_with_a_different_body_raises_and_leaves_no_gap() -> None:
 
 
 @in_loop
-async def test_runs_without_keys_have_no_key_field_and_keyed_runs_are_bounded() -> None:
+async def test_only_runs_with_idempotency_keys_have_a_key_field() -> None:
     actor = await started()
     async with client_of(actor) as client:
         await client.send("room", b"plain")
@@ -143,7 +143,7 @@ def test_a_key_counts_against_the_outbox_byte_limit_until_its_message_is_settled
     assert (bench.outbox.messages, bench.outbox.bytes) == (0, 0)
 
 
-def test_key_bytes_are_released_on_refusal_and_counted_again_after_a_restart() -> None:
+def test_outbox_byte_count_for_keys_stays_correct_after_a_refusal_or_restart() -> None:
     outbox, commits = file_outbox()
     outbox.enqueue("red", b"pay 7", "ann", Caller(), now_us=1, key="order-7")
     outbox.save()

@@ -155,7 +155,7 @@ def report_change(actor: FakeSessionActor, session: str) -> None:
 
 
 @pytest.mark.parametrize("error", [KeyError, SystemExit])
-def test_on_change_may_call_the_client_and_may_raise(actor: FakeSessionActor, caplog, error: type[BaseException]) -> None:
+def test_a_change_callback_may_call_the_client_or_raise(actor: FakeSessionActor, caplog, error: type[BaseException]) -> None:
     calls = queue.Queue()
 
     def on_change(session: str) -> None:
@@ -172,7 +172,7 @@ def test_on_change_may_call_the_client_and_may_raise(actor: FakeSessionActor, ca
 
 
 @pytest.mark.parametrize(("closed", "expected"), [("nothing", ["a", "b", "a"]), ("subscription", ["a"]), ("client", ["a"])])
-def test_changes_during_a_slow_on_change_are_merged_and_end_at_close(actor: FakeSessionActor, closed: str, expected) -> None:
+def test_changes_during_a_slow_callback_are_coalesced(actor: FakeSessionActor, closed: str, expected) -> None:
     calls, threads, resume = [], queue.Queue(), threading.Event()
 
     def on_change(session: str) -> None:
@@ -195,7 +195,7 @@ def test_changes_during_a_slow_on_change_are_merged_and_end_at_close(actor: Fake
 
 
 @pytest.mark.parametrize("on_change", ["room", Client.flush])
-def test_on_change_must_be_a_plain_function(actor: FakeSessionActor, on_change) -> None:
+def test_the_on_change_callback_must_be_a_plain_function(actor: FakeSessionActor, on_change) -> None:
     with opened(actor) as client, pytest.raises(UsageError, match="plain function"):
         client.subscribe("room", on_change=on_change)
 

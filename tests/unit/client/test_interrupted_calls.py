@@ -264,7 +264,7 @@ def test_an_interrupted_close_continues_and_the_next_close_waits_for_it(actor: F
 
 
 @pytest.mark.guarantee("G8")
-def test_the_close_after_an_interrupted_close_raises_unsent(actor: FakeSessionActor) -> None:
+def test_closing_again_after_an_interrupted_close_raises_unsent_error(actor: FakeSessionActor) -> None:
     client = opened(actor, close_timeout_s=0.5).open()
     actor.holding = True
     client.post("room", b"1")
@@ -325,7 +325,7 @@ async def test_a_cancelled_wait_consumes_no_message_and_keeps_the_iterator_usabl
 
 @in_loop
 @pytest.mark.guarantee("G8")
-async def test_the_close_after_a_cancelled_close_raises_unsent() -> None:
+async def test_closing_again_after_a_cancelled_close_raises_unsent_error() -> None:
     with threaded_actor() as actor:
         client = await Client("ann", address=actor.server.address, token=TOKEN).open()
         actor.holding = True

@@ -147,7 +147,7 @@ def test_removing_run_files_leaves_those_of_other_systems(tmp_path: Path) -> Non
     assert find_run_file(None) is None
 
 
-def test_explicitly_given_location_takes_precedence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_explicit_address_or_data_directory_takes_precedence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     one, other = run_file(tmp_path / "one", "one"), run_file(tmp_path / "other", "other")
     one.write(tmp_path / "one" / "run.json")
     other.write(user_run_file())
@@ -242,7 +242,7 @@ def test_ray_starts_only_after_the_run_file_is_written(tmp_path: Path, monkeypat
 
 
 @pytest.mark.parametrize("home", [None, "", "relative", "/proc"])
-def test_user_without_a_writable_home_has_no_run_file_and_finds_the_system_by_data_directory(
+def test_user_without_a_writable_home_finds_the_system_by_its_data_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, home: str | None
 ) -> None:
     """This happens in a container with an unknown uid, under `env -i`, or in a service."""
@@ -299,7 +299,7 @@ def test_failed_start_removes_its_run_files_only_after_its_processes_have_exited
     assert (find_run_file(data), find_run_file(None)) == (None, None)
 
 
-def test_down_with_another_systems_token_stops_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_down_command_with_another_systems_token_stops_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ended: list[str] = []
     monkeypatch.setattr(up_down, "end_head", lambda ray, data: ended.append(str(data)) or True)
     known = run_file(tmp_path / "data")

@@ -19,7 +19,7 @@ def run_as_on_macos(program, *arguments):
     return subprocess.run([sys.executable, "-c", AS_ON_MACOS + program, *arguments], capture_output=True, text=True)
 
 
-def test_up_reports_in_one_line_that_it_needs_linux(tmp_path):
+def test_up_command_reports_in_one_line_that_it_needs_linux(tmp_path):
     done = run_as_on_macos("from trilogue.cluster.commands.cli import main; main()", "up", "--data", tmp_path)
     [line] = done.stderr.splitlines()
     assert (done.returncode, "needs Linux, and this is macOS" in line) == (1, True)

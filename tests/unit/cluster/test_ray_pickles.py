@@ -59,7 +59,7 @@ STORE = StoreConfig("store-1", "/data/store-1", "c", 7, 2, "secret", "127.0.0.1:
 
 
 @pytest.mark.parametrize("module", CROSSES_RAY)
-def test_names_pickled_through_ray_keep_their_module_and_arguments(module: str) -> None:
+def test_classes_and_functions_pickled_through_ray_keep_their_module_and_arguments(module: str) -> None:
     for entry in CROSSES_RAY[module].split():
         name, _, arguments = entry.removesuffix(")").partition("(")
         if module == "cluster.export.datasource":  # It imports Ray, which unit tests cannot, so only its source is read.
@@ -108,7 +108,7 @@ def test_record_fields_from_a_later_version_are_preserved() -> None:
     assert fields_of(pickle.loads(pickle.dumps(record))) == later  # noqa: S301
 
 
-def test_a_handler_with_the_default_retry_policy_is_pickled_in_the_form_of_the_previous_release():
+def test_a_handler_with_default_retries_is_pickled_in_the_previous_releases_format():
     plain, patient = Handler("a", dict, print, False), Handler("a", dict, print, False, RetryPolicy(attempts=2))
     assert b"RetryPolicy" not in pickle.dumps(plain)
     assert pickle.loads(pickle.dumps([plain, patient])) == [plain, patient]  # noqa: S301

@@ -70,7 +70,7 @@ def test_tolerable_store_losses_are_computed_from_replicas_spares_and_voters(
     assert (found["register"]["at_once"], found["register"]["in_turn"]) == of_register
 
 
-def test_a_stopped_partition_or_metadata_quorum_reports_no_tolerable_loss_count() -> None:
+def test_tolerable_store_losses_are_undefined_once_a_partition_or_quorum_has_stopped() -> None:
     found = margins([partition(state="waiting: …")], register(1), 4, 3)
     assert found == {"acks": {"at_once": None, "in_turn": None}, "register": {"at_once": None, "in_turn": None}}
     assert "already stopped" in margins_in_words(found)
@@ -102,12 +102,12 @@ def test_status_warns_only_of_a_log_time_that_is_ahead_and_of_clock_jumps() -> N
     assert back.startswith("store-2: its machine's clock has jumped back by 0:01:00")
 
 
-def test_status_names_the_setting_to_change_when_the_actors_run_at_a_raised_niceness() -> None:
+def test_status_names_the_setting_to_change_when_actors_run_at_low_cpu_priority() -> None:
     assert "RAY_worker_niceness=0" in niceness_in_words({"store-1": {"niceness": 15}, "supervisor": {}})
     assert niceness_in_words({"store-1": {"niceness": 0}, "supervisor": {}}) == ""
 
 
-def test_a_change_is_complete_when_the_new_stores_are_open_even_if_old_ones_are_missing() -> None:
+def test_adding_stores_completes_once_they_are_open_even_if_old_stores_are_missing() -> None:
     status = {"partitions": [partition()], "stores": [{"name": "store-5", "state": "open"}], "missing": ["store-2"]}
     assert is_change_complete(status, ["store-5"])
     assert not is_change_complete(status, ["store-5", "store-6"])

@@ -74,7 +74,7 @@ def test_a_small_number_without_a_unit_warns_at_the_callers_line(tmp_path, name,
     assert caught[0].filename == __file__
 
 
-def test_a_unit_or_a_plausible_number_does_not_warn(tmp_path):
+def test_a_quantity_with_a_unit_or_a_plausible_value_causes_no_warning(tmp_path):
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         assert settings_of(data=tmp_path, keep_bytes="50B", keep_for="30s", memory=1 << 30).keep_bytes == 50
@@ -189,7 +189,7 @@ SCOTLAND = "🏴\U000e0067\U000e0062\U000e0073\U000e0063\U000e0074\U000e007f"
         "a\u00a0b",
     ],
 )
-def test_tail_leaves_emoji_sequences_and_scripts_intact(text, capsys):
+def test_tail_command_leaves_emoji_and_non_latin_text_intact(text, capsys):
     sessions.print_line(Message("room", 1, text, "id", 1, text.encode(), 0, 0))
     assert capsys.readouterr().out.endswith(f"  {text}  {text}\n")
 
@@ -197,7 +197,7 @@ def test_tail_leaves_emoji_sequences_and_scripts_intact(text, capsys):
 @pytest.mark.parametrize(
     ("text", "shown"), [("ali\u200dce", r"ali\u200dce"), ("👍\U000e0068", r"👍\U000e0068"), ("é\u202e", r"é\u202e")]
 )
-def test_tail_escapes_characters_that_hide_or_reorder_text(text, shown):
+def test_tail_command_escapes_characters_that_hide_or_reorder_text(text, shown):
     assert sessions.printable(text.encode()) == shown
 
 

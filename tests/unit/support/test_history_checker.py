@@ -134,7 +134,7 @@ def test_an_unacked_message_may_or_may_not_be_stored(run: GoodRun) -> None:
     assert run.kinds() == set()
 
 
-def test_a_skipped_number_is_neither_a_gap_nor_a_message(run: GoodRun) -> None:
+def test_an_explicitly_skipped_sender_number_is_not_reported_as_a_gap(run: GoodRun) -> None:
     run.places.append((7, ALICE, 6))
     run.enqueue(6, ALICE, at_ns=900)
     run.history.acked.append(run.ack(6, at_ns=950))
@@ -171,12 +171,12 @@ def test_a_loss_reported_by_a_client_is_an_anomaly(run: GoodRun) -> None:
     assert run.kinds() == {Kind.LOST}
 
 
-def test_a_message_missing_from_a_read_to_the_end_is_lost(run: GoodRun) -> None:
+def test_a_message_missing_from_a_complete_read_of_its_session_is_lost(run: GoodRun) -> None:
     del run.history.readings[0].reads[5]
     assert run.kinds() == {Kind.LOST}
 
 
-def test_a_session_end_reported_below_an_earlier_ack_is_a_loss(run: GoodRun) -> None:
+def test_a_reported_last_seq_below_an_already_acked_seq_is_a_loss(run: GoodRun) -> None:
     reading = run.history.readings[0]
     del reading.reads[4:]
     reading.read_upto, reading.began_ns = 4, 475
@@ -437,7 +437,7 @@ def test_a_partly_trimmed_run_must_not_be_compacted(run: GoodRun) -> None:
     assert run.kinds() == {Kind.NOT_TRIMMED}
 
 
-def test_an_ack_with_different_numbers_does_not_identify_a_compacted_message(run: GoodRun) -> None:
+def test_an_ack_with_a_different_sender_number_does_not_match_a_compacted_message(run: GoodRun) -> None:
     run.append_to_all(TRIM_BELOW_4)
     give_up(run, 2)
     run.history.readings = []
@@ -452,7 +452,7 @@ def test_a_compacted_message_that_is_also_stored_at_another_seq_is_duplicated(ru
     assert Kind.DUPLICATED in run.kinds()
 
 
-def test_different_numbers_in_a_compacted_copy_are_a_disagreement(run: GoodRun) -> None:
+def test_a_different_sender_number_in_one_compacted_copy_is_a_disagreement(run: GoodRun) -> None:
     run.append_to_all(TRIM_BELOW_4)
     give_up(run, 2, stores=(1,))
     chain = run.stores[1].partitions[0].chain
@@ -485,7 +485,7 @@ def test_reporting_more_as_trimmed_than_was_trimmed_is_a_loss(run: GoodRun) -> N
     assert run.kinds() == {Kind.LOST}
 
 
-def test_a_compacted_message_may_account_for_a_saved_message_that_has_no_recorded_ack(run: GoodRun) -> None:
+def test_a_saved_but_unacked_message_is_not_lost_if_a_compacted_message_matches(run: GoodRun) -> None:
     run.append_to_all(TRIM_BELOW_4)
     give_up(run, 2)
     run.history.readings = []
@@ -541,7 +541,7 @@ def test_a_replica_with_a_changed_identity_or_incarnation_does_not_count_as_a_co
     assert run.kinds() == {Kind.STORES_DISAGREE}, "the store has since truncated a damaged tail"
 
 
-def test_a_new_replica_needs_the_frames_before_its_range_only_after_the_ranges_merge(run: GoodRun) -> None:
+def test_a_new_replica_must_hold_earlier_frames_only_after_the_frame_ranges_merge(run: GoodRun) -> None:
     run.stores.append(filled_from(run, 4))
     run.declare_ranges((1, "123"), (4, "124"))
     assert run.kinds() == set()

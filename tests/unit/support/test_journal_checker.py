@@ -189,7 +189,7 @@ def held(tmp_path: Path) -> Holding:
     return contents.partitions[0]
 
 
-def test_a_store_that_joined_has_the_frames_from_its_join_index_on(journal: Journal, tmp_path: Path) -> None:
+def test_a_store_added_as_a_replica_holds_frames_from_its_join_index_onwards(journal: Journal, tmp_path: Path) -> None:
     frames = frames_of(6)
     journal.append([join(3, 4, crc_of(frames[2])), *frames[3:]])
     holding = held(tmp_path)
@@ -209,7 +209,7 @@ def test_backfilled_frames_join_the_chain_once_they_reach_the_join_index(journal
     assert [frame.crc for frame in holding.chain] == [crc_of(frame) for frame in frames]
 
 
-def test_a_join_drops_uncommitted_frames_only_if_it_is_beyond_the_stored_log(journal: Journal, tmp_path: Path) -> None:
+def test_a_join_record_beyond_the_end_of_the_log_drops_uncommitted_frames(journal: Journal, tmp_path: Path) -> None:
     frames = frames_of(6)
     journal.append([FenceRecord(0, 1, WRITER, WHERE), *frames[:5]])
     journal.append([join(2, 3, crc_of(frames[1]))])
@@ -219,14 +219,14 @@ def test_a_join_drops_uncommitted_frames_only_if_it_is_beyond_the_stored_log(jou
     assert (holding.base, holding.last, sorted(holding.older)) == (8, 7, [1, 2, 3, 4]), "frame 5 is not known to be committed"
 
 
-def test_a_join_keeps_the_intervals_listed_in_its_record(journal: Journal, tmp_path: Path) -> None:
+def test_a_join_record_keeps_the_older_frame_ranges_that_it_lists(journal: Journal, tmp_path: Path) -> None:
     writer = Writer()
     journal.append([writer.frame(0, run_of(k, k, b"m"), upto=0) for k in range(1, 7)])
     journal.append([join(3, 8, 77, (2, 3))])
     assert sorted(held(tmp_path).older) == [2, 3]
 
 
-def test_needless_backfills_frames_above_the_fence_and_stale_fences_are_detected(tmp_path: Path) -> None:
+def test_invalid_backfills_and_fence_violations_are_detected(tmp_path: Path) -> None:
     frames = frames_of(6)
     other = Writer().frame(0, run_of(1, 1, b"another"), epoch=9)
     write_journal(tmp_path, frames[:5], join(3, 8, 77), FillRecord(0, other))

@@ -58,7 +58,7 @@ def found(address: str | None = None, token: str | None = None) -> DiscoveredSys
     return asyncio.run(find(address, token))
 
 
-def test_arguments_override_the_environment_then_ray_then_the_run_file(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_discovery_order_is_arguments_environment_ray_then_run_file(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     write_run_file(tmp_path, ["run:1"])
     assert found() == DiscoveredSystem(["run:1"], "token of the run file", str(run_file()))
     pretend_ray(monkeypatch, {"addresses": ["ray:1"], "token": "token of the Supervisor"})
@@ -69,7 +69,7 @@ def test_arguments_override_the_environment_then_ray_then_the_run_file(monkeypat
     assert found("arg:1") == DiscoveredSystem(["arg:1"], "token of the environment", "address=")
 
 
-def test_trilogue_name_selects_the_ray_namespace(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_trilogue_name_variable_selects_the_ray_namespace(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TRILOGUE_NAME", "shop")
     pretend_ray(monkeypatch, {"addresses": ["ray:1"], "token": "t"})
     assert found().source == "the Supervisor"

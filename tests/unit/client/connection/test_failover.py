@@ -99,7 +99,7 @@ async def test_the_same_process_is_tried_again_when_only_the_connection_was_lost
 
 
 @in_loop
-async def test_an_unresponsive_owner_is_dropped_after_a_takeover_and_its_late_acks_are_ignored() -> None:
+async def test_late_acks_from_an_unresponsive_owner_are_ignored_after_a_takeover() -> None:
     async with owner_and_spare() as (client, owner, spare):
         old = owner.submitter
         assert old is not None
@@ -168,7 +168,7 @@ async def test_the_client_disconnects_from_an_actor_that_owns_another_partition(
 
 
 @in_loop
-async def test_the_client_leaves_an_owner_that_is_not_open_yet_after_a_takeover() -> None:
+async def test_the_client_stops_waiting_for_an_opening_writer_that_has_been_replaced() -> None:
     async with owner_and_spare() as (client, owner, spare):
         owner.wait("store-1, store-2 (unreachable)")
         await until(lambda: client.trouble, "the reason")

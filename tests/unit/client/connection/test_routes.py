@@ -151,7 +151,7 @@ async def test_request_connections_are_reused_and_closed_when_idle() -> None:
 
 
 @in_loop
-async def test_a_look_up_follows_the_addresses_from_an_actor_that_knows_no_writers() -> None:
+async def test_an_actor_that_knows_no_writers_refers_a_look_up_to_other_addresses() -> None:
     cluster = Cluster()
     cluster.writers[0] = (3, "10.0.0.3:1")
     async with actors(Cluster(), cluster) as [opening, good]:
@@ -183,7 +183,7 @@ async def test_discovery_runs_again_when_no_known_address_responds() -> None:
 
 
 @in_loop
-async def test_a_different_system_at_the_same_address_raises() -> None:
+async def test_finding_a_different_system_at_a_known_address_raises_an_error() -> None:
     async with actors(Cluster()) as [actor]:
         async with routes_to(actor.server.address) as routes:
             await routes.refresh()

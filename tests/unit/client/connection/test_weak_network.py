@@ -206,7 +206,7 @@ def test_an_unopened_client_is_offline_and_reports_why() -> None:
     assert "not open" in client.state.trouble
 
 
-def test_a_watching_thread_sees_the_sync_client_close(tmp_path: Path) -> None:
+def test_a_thread_watching_the_connection_state_sees_the_sync_client_close(tmp_path: Path) -> None:
     seen: list[ClientState] = []
     begun = threading.Event()
 

@@ -12,7 +12,7 @@ from trilogue.client import Client, Forbidden, InvalidRange, Limits, Rights, new
 
 @in_system
 @pytest.mark.guarantee("G3", "G7")
-async def test_every_read_call_shows_edits_and_seqs_have_no_gaps(system: System) -> None:
+async def test_every_read_call_returns_edited_messages_at_their_original_seqs(system: System) -> None:
     client = system.client
     await asyncio.gather(*(client.post("s", b"%d" % k) for k in range(1, 6)))
     for seq, body in ((2, b"x"), (4, b"y"), (2, b"z")):
@@ -61,7 +61,7 @@ async def test_all_edits_are_read_even_if_one_run_has_more_than_fit_in_a_page(sy
 
 
 @in_system
-async def test_on_change_is_called_on_subscribing_and_after_an_edit(system: System) -> None:
+async def test_the_on_change_callback_runs_at_subscription_and_after_an_edit(system: System) -> None:
     changes = asyncio.Queue[str]()
     await system.client.send("s", b"a")
     async with system.client.subscribe("s", on_change=changes.put_nowait):
@@ -71,7 +71,7 @@ async def test_on_change_is_called_on_subscribing_and_after_an_edit(system: Syst
 
 
 @in_system
-async def test_a_token_can_edit_only_its_own_messages_and_use_only_its_own_read_positions(system: System) -> None:
+async def test_a_token_can_access_only_its_own_read_positions_and_edit_only_its_own_messages(system: System) -> None:
     await system.client.send("s", b"of alice")
     await system.client.read("s", 0)
     token = new_token(TOKEN, Rights("eve", read=["*"], write=["*"]))
@@ -103,7 +103,7 @@ async def test_unread_count_is_the_last_seq_minus_a_read_position_that_never_dec
 
 
 @in_system
-async def test_compacting_read_positions_under_three_clients_neither_loses_nor_revives_any(system: System) -> None:
+async def test_read_positions_stay_correct_when_three_clients_compact_them_concurrently(system: System) -> None:
     async def change(name: str) -> None:
         async with system.new_client(Limits(positions_messages_max=8, positions_message_sessions_max=10)) as client:
             for k in range(40):

@@ -65,9 +65,7 @@ def charging(charges: list[str]) -> App:
 
 @pytest.mark.parametrize(("steps", "overlap_s"), [(b"9", 0), (b"2 2 2", 0), (b"14", 6)])
 @in_system
-async def test_steps_run_once_during_a_deploy_and_other_sessions_do_not_wait(
-    system: System, steps: bytes, overlap_s: float
-) -> None:
+async def test_a_deploy_neither_repeats_steps_nor_delays_other_sessions(system: System, steps: bytes, overlap_s: float) -> None:
     async def others() -> float:
         began = now()
         await asyncio.gather(*(handled(system, app, b"", session=f"s-other{k}") for k in range(8)))
@@ -118,7 +116,7 @@ def test_an_invalid_retry_policy_is_refused(wrong: dict[str, Any]) -> None:
 
 
 @in_system
-async def test_retries_outlast_an_outage_and_a_restart_and_show_in_the_status(system: System) -> None:
+async def test_handler_retries_continue_through_an_outage_and_a_worker_restart(system: System) -> None:
     def ask(event: Event, ctx: Context) -> None:
         attempts.append(now())
         if now() < began + 10:
@@ -144,7 +142,7 @@ async def test_retries_outlast_an_outage_and_a_restart_and_show_in_the_status(sy
 
 
 @in_system
-async def test_a_session_is_parked_after_its_last_attempt_and_a_retry_resets_the_attempts(system: System) -> None:
+async def test_a_session_parked_after_its_last_attempt_gets_new_attempts_on_operator_retry(system: System) -> None:
     attempts = []
     async with system.working(app := app_of(lambda *_: attempts.append(1) or 1 / 0, attempts=5, first_delay_s=0.01)):
         for total in (5, 10):
@@ -159,7 +157,7 @@ async def test_a_session_is_parked_after_its_last_attempt_and_a_retry_resets_the
     ("error", "attempts"), [(TerminalError("no"), 1), (ExceptionGroup("", [TerminalError()]), 1), (UsageError("no"), 3)]
 )
 @in_system
-async def test_terminal_and_usage_errors_limit_the_attempts(system: System, error: Exception, attempts: int) -> None:
+async def test_terminal_and_usage_errors_park_a_session_early(system: System, error: Exception, attempts: int) -> None:
     def pay() -> None:
         calls.append(1)
         raise error
@@ -190,7 +188,7 @@ async def test_failed_messages_and_timers_become_dead_letters_and_the_session_co
     assert {(one.app, one.session, one.attempts, one.error[-15:]) for one in letters} == {("g", "s", 2, "ValueError: bad")}
 
 
-def test_a_commit_without_the_newer_fields_loads() -> None:
+def test_a_handler_commit_from_an_older_release_loads_with_defaults() -> None:
     commit = commit_of(msgpack.packb([3, b"", {}, 0, {}, "", [], 0, {}, ["why", 1, 4, "", [], False]]))
     assert (commit.cursor, commit.needs_operator, commit.claim) == (3, True, None)
     assert HandlerCommit._fields.index("parked") == 9
@@ -224,7 +222,7 @@ async def test_an_operator_skips_exactly_the_message_that_hangs(system: System, 
 
 @pytest.mark.parametrize("body", [b"step", b"await", b"stubborn"])
 @in_system
-async def test_an_attempt_that_times_out_fails_and_shows_where_it_waited(system: System, body: bytes) -> None:
+async def test_a_timed_out_attempt_reports_where_the_handler_was_waiting(system: System, body: bytes) -> None:
     async with system.working(app := app_of(hang, attempts=2, timeout_s=1, dead_letter="dead")):
         assert await handled(system, app, b"", body, b"") == {"seen": [1, 3]}
     [letter] = map(DeadLetter.from_bytes, await system.bodies("dead"))
@@ -265,7 +263,7 @@ async def exit_in_task(*_: Any) -> None:
 
 @pytest.mark.parametrize("function", [exit_generator, exit_in_task, lambda *_: exit_generator().send(None)])
 @in_system
-async def test_generator_exit_parks_only_its_session(system: System, function: Any) -> None:
+async def test_a_handler_that_raises_generator_exit_parks_only_its_own_session(system: System, function: Any) -> None:
     app = app_of(function, "s", attempts=1)
     app.on("s*")(note)
     async with system.working(app):
@@ -312,7 +310,7 @@ async def await_tasks(event: Event, ctx: Context) -> None:
     ],
 )
 @in_system
-async def test_a_handler_mistake_is_reported_once(system: System, caplog: Any, function: Any, warning: str | None) -> None:
+async def test_a_handler_mistake_causes_one_warning(system: System, caplog: Any, function: Any, warning: str | None) -> None:
     async with system.working(app := app_of(function)):
         await handled(system, app, b"", b"")
         await asyncio.sleep(3)
@@ -335,7 +333,7 @@ async def test_a_handler_that_is_never_called_is_reported(
     assert len(app.group.warnings) == count
 
 
-def test_a_pattern_covers_another_only_if_it_matches_all_its_names() -> None:
+def test_a_pattern_covers_another_only_if_it_matches_every_name_the_other_matches() -> None:
     names = ["".join(letters) for size in range(5) for letters in product("ab", repeat=size)]
     patterns = ["".join(parts) for size in (1, 2, 3) for parts in product(("a", "*", "?", "[!a]"), repeat=size)]
     matched = {pattern: {name for name in names if fnmatchcase(name, pattern)} for pattern in patterns}
@@ -344,7 +342,7 @@ def test_a_pattern_covers_another_only_if_it_matches_all_its_names() -> None:
 
 
 @in_system
-async def test_workers_with_one_name_and_different_patterns_are_reported_while_both_run(system: System, caplog: Any) -> None:
+async def test_running_workers_with_the_same_name_but_different_patterns_are_reported(system: System, caplog: Any) -> None:
     async with system.working(app_of(note, "order-*"), 0, PARTITIONS):
         async with system.working(app_of(note, "mail-*"), 1, PARTITIONS):
             await asyncio.sleep(2)

@@ -56,7 +56,7 @@ def now() -> float:
 
 
 @in_system
-async def test_pending_messages_share_one_commit_and_old_commits_are_trimmed(system: System) -> None:
+async def test_pending_messages_are_handled_in_one_shared_commit(system: System) -> None:
     async with system.working(app := app_of(), limits=Limits(commits_kept_max=3)):
         assert await handled(system, app, *[b""] * 300) == {"seen": [*range(1, 301)]}
         for _ in range(3):
@@ -78,7 +78,7 @@ class Cart(pydantic.BaseModel):
 
 
 @in_system
-async def test_new_code_keeps_the_state_and_new_fields_get_their_defaults(system: System) -> None:
+async def test_state_survives_a_code_change_with_defaults_for_new_fields(system: System) -> None:
     def add(event: Event, ctx: Context) -> None:
         ctx.state.items.add(event.body)
         ctx.state.day = ctx.state.day or datetime.date(2026, 1, event.seq)
@@ -91,7 +91,7 @@ async def test_new_code_keeps_the_state_and_new_fields_get_their_defaults(system
 
 
 @in_system
-async def test_groups_have_separate_states_and_begin_applies_only_to_the_first_start(system: System) -> None:
+async def test_the_begin_option_applies_only_to_the_first_start_of_its_own_group(system: System) -> None:
     await system.client.send("s", b"")
     first, late = app_of(), app_of(name="late", begin="now")
     async with system.working(late):
@@ -211,7 +211,7 @@ async def test_steps_run_concurrently_and_only_the_failed_one_is_repeated(system
 
 
 @in_system
-async def test_ctx_newer_ignores_the_handlers_own_later_messages(system: System) -> None:
+async def test_the_ctx_newer_property_ignores_messages_sent_by_the_handler_itself(system: System) -> None:
     async def turn(event: Event, ctx: Context) -> None:
         if not (event.own or ctx.newer):
             talk = await ctx.history(last=2)
@@ -227,7 +227,7 @@ async def test_ctx_newer_ignores_the_handlers_own_later_messages(system: System)
 
 
 @in_system
-async def test_timers_fire_once_on_time_after_a_restart_and_can_be_moved_or_cancelled(system: System) -> None:
+async def test_timers_that_were_not_cancelled_fire_once_on_time_after_a_restart(system: System) -> None:
     rung = []
 
     def remind(event: Event, ctx: Context) -> None:
@@ -296,7 +296,7 @@ async def cancelled(event: Event, ctx: Context) -> None:
     ],
 )
 @in_system
-async def test_a_handler_bug_parks_its_session_and_fixed_code_continues_after_a_retry(
+async def test_a_session_parked_by_a_handler_bug_continues_after_a_fix_and_retry(
     system: System, function: Any, state: type, reason: str
 ) -> None:
     async with system.working(app := app_of(function, state=state), limits=Limits(call_tries_max=1)):
@@ -347,7 +347,7 @@ async def test_a_session_in_an_endless_send_loop_can_be_paused_and_resumed(syste
 
 
 @in_system
-async def test_a_slow_session_blocks_no_other_and_stop_waits_for_its_commit(system: System) -> None:
+async def test_a_slow_session_delays_worker_shutdown_but_not_other_sessions(system: System) -> None:
     async def slow(event: Event, ctx: Context) -> None:
         await asyncio.sleep(int(event.body))
         note(event, ctx)
@@ -417,7 +417,7 @@ async def test_an_operator_can_skip_the_first_message_of_a_session_without_a_com
         assert await handled(system, app, b"") == {"seen": [2]}
 
 
-def test_secrets_and_fields_with_aliases_are_kept() -> None:
+def test_pydantic_secrets_and_aliased_fields_survive_saving_the_state() -> None:
     class Account(pydantic.BaseModel):
         token: pydantic.SecretStr
         count: int = pydantic.Field(0, serialization_alias="n", validation_alias="number")

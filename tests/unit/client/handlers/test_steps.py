@@ -177,7 +177,7 @@ async def test_handler_takes_only_one_of_two_branches_despite_any_two_crashes():
 
 
 @in_loop
-async def test_a_retry_loop_runs_the_step_again_and_replays_the_same_way():
+async def test_a_retry_loop_around_a_step_gives_the_same_result_when_replayed():
     for crash in range(12):
         fetch = failing(OSError(errno.EIO, "down"), OSError(errno.EIO, "down"))
 
@@ -219,7 +219,7 @@ async def test_a_step_failure_is_recorded_only_if_it_is_caught_and_another_step_
 
 
 @in_loop
-async def test_a_timeout_that_led_to_another_step_is_replayed():
+async def test_a_caught_step_timeout_is_replayed_if_another_step_followed_it():
     delays_s, disk = [0, 60], Disk()
 
     async def handler(once):
@@ -250,7 +250,7 @@ async def test_a_step_whose_result_cannot_be_stored_never_runs_again(result, cra
 
 
 @in_loop
-async def test_results_keep_their_types_and_msgpack_values_stay_readable_by_the_first_release():
+async def test_step_results_keep_their_types_without_changing_the_encoding_of_msgpack_values():
     results, disk = {"rich": [Receipt(Decimal("19.90")), datetime.now(UTC)], "level": Level.HIGH, "text": "a"}, Disk(2, 4)
 
     async def handler(once):

@@ -164,7 +164,7 @@ DECLARED = [
 
 @pytest.mark.parametrize(("hint", "value"), DECLARED, ids=str)
 @pytest.mark.parametrize("is_model", [False, True])
-def test_declared_types_come_back_and_both_releases_read_each_other(hint, value, is_model):
+def test_typed_state_round_trips_between_this_release_and_the_first_release(hint, value, is_model):
     kind = pydantic.create_model("Model", value=(hint, value)) if is_model else holder(hint, value)
     check_state_class(kind)
     assert described(restarted(kind, kind())) == described(kind())
@@ -172,7 +172,7 @@ def test_declared_types_come_back_and_both_releases_read_each_other(hint, value,
     assert released_load(kind, StateCodec(kind).save(kind())[0]) == kind()
 
 
-def test_subclasses_zones_and_init_false_fields_survive_in_declared_fields():
+def test_subclasses_time_zones_and_non_init_fields_survive_in_typed_state():
     dog, tags = Dog("rex", {1}), Tags("ann")
     dog.visits = 3
     for hint, value in [
@@ -185,7 +185,7 @@ def test_subclasses_zones_and_init_false_fields_survive_in_declared_fields():
     assert restarted(Dog, dog).visits == 3
 
 
-def test_the_first_release_reads_only_the_dict_states_that_it_could_itself_store():
+def test_a_dict_state_is_plain_msgpack_unless_its_values_need_the_newer_encoding():
     state = {"level": Level.HIGH, "counts": Counter("aa"), "pair": (1, 2)}
     packed, following = StateCodec(dict).save(state)
     assert described(msgpack.unpackb(packed, strict_map_key=False)) == described(
@@ -254,7 +254,7 @@ def test_validators_do_not_run_again():
     assert (order.cents, order.line.cents, calls) == (200, 100, [])
 
 
-def test_attributes_that_are_not_stored_are_computed_again_without_changing_the_fields():
+def test_unstored_attributes_are_recomputed_without_changing_the_stored_fields():
     @dataclass
     class Indexed:
         cents: int = 1
@@ -323,7 +323,7 @@ class NewCart(pydantic.BaseModel):
     credit: Any = None
 
 
-def test_a_rollback_keeps_unknown_fields_with_the_instances_that_they_belong_to():
+def test_older_code_preserves_unknown_fields_on_the_objects_that_had_them():
     a, b, c = (NewLine(sku, 1, datetime(2026, 1, day, tzinfo=OSLO)) for day, sku in enumerate("abc", 1))
     packed, _ = StateCodec(NewCart).save(NewCart(lines=[a, b, c], by_sku={"a": a}, credit=Decimal(5)))
     codec = StateCodec(OldCart)
@@ -337,7 +337,7 @@ def test_a_rollback_keeps_unknown_fields_with_the_instances_that_they_belong_to(
     assert described(StateCodec(NewCart).load(packed)) == described(expected)
 
 
-def test_migrate_renames_and_drops_fields():
+def test_a_state_migration_can_rename_and_drop_fields():
     before = make_dataclass("Before", [("seen", datetime), ("total", Decimal), ("junk", int), ("other", int)])
 
     @dataclass
@@ -358,7 +358,7 @@ def test_migrate_renames_and_drops_fields():
     assert [*msgpack.unpackb(packed, strict_map_key=False)] == ["last_seen", "cents", "other"]
 
 
-def test_a_before_validator_still_converts_older_data():
+def test_a_pydantic_before_validator_still_converts_older_data():
     class Renamed(pydantic.BaseModel):
         title: str = ""
 

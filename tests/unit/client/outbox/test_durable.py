@@ -37,7 +37,7 @@ def test_a_conflict_for_a_message_of_a_previous_process_is_reported(caplog: pyte
 
 
 @pytest.mark.guarantee("G10")
-def test_a_renumbered_queue_is_saved_in_one_commit_that_also_ends_its_old_numbering() -> None:
+def test_renumbering_a_queue_is_saved_in_a_single_commit() -> None:
     limits = Limits(outbox_commit_bytes_max=30, in_flight_messages_max=1)
     commits: list[OutboxCommit] = []
     ids = itertools.count(1)
@@ -167,7 +167,7 @@ def test_messages_wait_on_a_full_disk_and_are_sent_when_there_is_space() -> None
 
 
 @pytest.mark.guarantee("G8")
-def test_a_persistently_full_disk_refuses_unsaved_messages_and_frees_their_numbers() -> None:
+def test_a_persistently_full_disk_makes_the_outbox_refuse_unsaved_messages() -> None:
     outbox, commits = file_outbox()
     bench, deadlines = OutboxHarness(outbox), Deadlines(outbox)
     saved = bench.post(b"saved")
@@ -195,7 +195,7 @@ def test_a_persistently_full_disk_refuses_unsaved_messages_and_frees_their_numbe
 
 
 @pytest.mark.guarantee("G10")
-def test_a_full_disk_never_refuses_messages_that_are_saved_under_old_numbers() -> None:
+def test_messages_saved_before_renumbering_are_never_refused_for_a_full_disk() -> None:
     limits = Limits(in_flight_messages_max=1)
     outbox, commits = file_outbox(limits)
     bench = OutboxHarness(outbox, limits)
@@ -214,7 +214,7 @@ def test_a_full_disk_never_refuses_messages_that_are_saved_under_old_numbers() -
 
 
 @pytest.mark.guarantee("G8")
-def test_cancel_does_not_wait_for_a_full_disk_and_is_committed_with_its_message() -> None:
+def test_cancelling_a_message_does_not_wait_for_space_on_a_full_disk() -> None:
     outbox, commits = file_outbox()
     bench, deadlines = OutboxHarness(outbox), Deadlines(outbox)
     [under_way] = bench.post(b"1")
@@ -248,7 +248,7 @@ def test_after_a_lost_wal_new_messages_get_a_new_outbox_id(caplog: pytest.LogCap
     assert "may be lost" in outbox.conflicts[0]
 
 
-def test_saved_waits_only_for_messages_posted_before_the_call() -> None:
+def test_the_saved_call_waits_only_for_messages_posted_before_it() -> None:
     commits: list[OutboxCommit] = []
     outbox = FileOutbox(LIMITS, lambda: "a" * 32, lambda: None, commits.append, lambda: None)
     outbox.restore("a.db", OutboxContents("a" * 32, [], []))

@@ -42,7 +42,7 @@ def test_unacked_messages_are_resubmitted_after_1_3_5_and_5_seconds() -> None:
     assert times == [1.0, 4.0, 9.0, 14.0, 19.0]
 
 
-def test_an_ack_resets_the_retry_backoff_and_new_messages_do_not() -> None:
+def test_the_retry_backoff_is_reset_by_an_ack_but_not_by_new_messages() -> None:
     bench = OutboxHarness()
     bench.post(b"1", b"2")
     bench.submitted(now=0.0)
@@ -77,7 +77,7 @@ def test_an_ack_for_a_later_submission_does_not_postpone_a_retry() -> None:
     assert bench.submitted(1.0) == [(early, 1, [b"1"])]
 
 
-def test_acks_of_earlier_submissions_postpone_a_retry_even_if_later_ones_overtake() -> None:
+def test_only_acks_of_earlier_submissions_postpone_a_retry_when_acks_arrive_out_of_order() -> None:
     """Ann and Bob wait for a look-up, and Cat does not. Retries from thousands of senders like Bob would add to the wait."""
     bench, moments = OutboxHarness(), {"ann": 0.0, "bob": 0.1, "cat": 0.2}
     ann, bob, cat = ((bench.post(b"1", sender=name), bench.submitted(now))[1][0][0] for name, now in moments.items())
@@ -101,7 +101,7 @@ def test_a_submission_has_a_bounded_number_of_runs() -> None:
 
 
 @pytest.mark.guarantee("G4")
-def test_after_open_the_client_resubmits_from_the_lowest_unacked_number() -> None:
+def test_the_client_resubmits_from_the_lowest_unacked_number_when_the_partition_opens() -> None:
     bench = OutboxHarness()
     bench.post(b"1", b"2", b"3")
     bench.submitted()
@@ -286,7 +286,7 @@ def test_after_a_conflict_unsubmitted_messages_are_renumbered_under_a_new_id() -
     assert new.outbox_id != FIRST_ID, "the old outbox id is suspect everywhere"
 
 
-def test_excess_idle_sender_queues_are_evicted_and_their_numbering_is_never_continued() -> None:
+def test_an_evicted_idle_sender_queue_restarts_under_a_new_sender_id() -> None:
     bench = OutboxHarness(limits=Limits(in_flight_messages_max=2, outbox_messages_max=2, lanes_max=3))
     waiting = bench.post(b"1", session="blue")
     bench.post(b"1")

@@ -125,7 +125,7 @@ def another_process(program: str, path: Path) -> Iterator[subprocess.Popen[str]]
             process.kill()
 
 
-def test_opening_a_locked_file_through_any_link_names_the_holder(tmp_path: Path) -> None:
+def test_the_error_for_a_locked_file_names_the_locking_process_even_through_a_link(tmp_path: Path) -> None:
     file = opened(tmp_path / "a.db")
     (tmp_path / "link.db").symlink_to(tmp_path / "a.db")
     (tmp_path / "hard.db").hardlink_to(tmp_path / "a.db")
@@ -187,7 +187,7 @@ def test_a_removed_file_is_recreated_with_all_its_contents(tmp_path: Path) -> No
 
 
 @pytest.mark.guarantee("G10")
-def test_a_replaced_file_refuses_commits_and_leaves_its_replacement_intact(tmp_path: Path) -> None:
+def test_commits_are_refused_after_the_outbox_file_is_replaced_by_another_file(tmp_path: Path) -> None:
     path = tmp_path / "a.db"
     file = opened(path)
     file.commit(commit(1, b"one"))

@@ -28,7 +28,7 @@ def numbers(messages: list[Any]) -> list[int]:
     return [message.seq for message in messages]
 
 
-def test_the_head_cache_keeps_the_highest_seq_of_a_bounded_number_of_sessions() -> None:
+def test_the_last_seq_cache_keeps_the_highest_seq_for_a_bounded_number_of_sessions() -> None:
     heads = Heads(sessions_max=8)
     for k in range(100):
         heads.note(f"room-{k}", 5)
@@ -87,7 +87,7 @@ async def test_invalid_ranges_are_refused() -> None:
 
 
 @in_loop
-async def test_heads_of_many_sessions_are_requested_in_chunks() -> None:
+async def test_last_seqs_of_many_sessions_are_requested_in_chunks() -> None:
     async with system(5, limits=Limits(heads_sessions_max=2)) as (client, actor):
         await client.send("hall", b"1")
         assert await client.heads(["room", "hall", "nowhere", "room"]) == {"room": 5, "hall": 1, "nowhere": 0}
@@ -154,7 +154,7 @@ async def test_a_subscription_delivers_history_and_then_new_messages() -> None:
 
 
 @in_loop
-async def test_after_none_delivers_only_new_messages_and_async_with_is_optional() -> None:
+async def test_a_subscription_without_a_start_seq_delivers_only_new_messages() -> None:
     async with system(3) as (client, _):
         async with client.subscribe("room", after=None) as messages:
             await client.send("room", b"4")
@@ -215,7 +215,7 @@ async def test_a_subscription_drops_duplicates_and_fetches_gaps() -> None:
 
 
 @in_loop
-async def test_an_ended_subscription_is_renewed_unless_the_error_is_permanent() -> None:
+async def test_a_subscription_ended_by_the_server_is_renewed_unless_the_error_is_permanent() -> None:
     async with system(1) as (client, actor), client.subscribe("room") as messages:
         assert (await anext(messages)).seq == 1
         for code in (Code.OVERLOADED, Code.NOT_HERE):
@@ -238,7 +238,7 @@ async def test_a_permanently_refused_subscription_raises_the_refusal() -> None:
 
 
 @in_loop
-async def test_aclose_stops_the_iteration_and_closing_the_client_raises() -> None:
+async def test_iteration_ends_normally_on_subscription_close_but_raises_on_client_close() -> None:
     async with system(1) as (client, actor):
         closed = client.subscribe("room")
         await anext(closed)

@@ -86,7 +86,7 @@ async def test_ten_thousand_sessions_are_followed_with_a_handful_of_requests() -
 
 @in_loop
 @pytest.mark.guarantee("G7")
-async def test_flow_control_window_is_shared_by_all_sessions_and_a_slow_reader_misses_nothing() -> None:
+async def test_a_slow_reader_misses_nothing_when_all_sessions_share_one_credit_limit() -> None:
     rooms = names(12)
     each = WINDOW_MESSAGES // 6
     async with systems(dict.fromkeys(rooms, each)) as (client, actors):
@@ -103,7 +103,7 @@ async def test_flow_control_window_is_shared_by_all_sessions_and_a_slow_reader_m
 
 @in_loop
 @pytest.mark.guarantee("G7")
-async def test_flow_control_window_also_limits_bytes_and_a_slow_reader_misses_nothing() -> None:
+async def test_a_slow_reader_misses_nothing_when_credit_is_limited_in_bytes() -> None:
     size = 100_000
     async with (
         systems({"room": 200}, partitions=1, body=bytes(size)) as (client, [actor]),
@@ -142,7 +142,7 @@ async def test_an_invalid_session_mapping_is_refused() -> None:
 
 @in_loop
 @pytest.mark.guarantee("G7")
-async def test_sync_yields_the_missed_messages_that_existed_when_it_was_called() -> None:
+async def test_the_sync_call_yields_the_missed_messages_that_existed_when_it_began() -> None:
     rooms = names(2_000)
     async with systems(dict.fromkeys(rooms, 4)) as (client, actors):
         cursors = dict.fromkeys(rooms, 4) | {"room-1": 0, "room-5": 3, "room-1999": 2, "nowhere": 0}
@@ -202,7 +202,7 @@ async def test_a_cursor_resumes_after_the_last_confirmed_message(tmp_path: Path)
 
 @in_loop
 @pytest.mark.guarantee("G7")
-async def test_a_new_cursor_with_after_none_starts_at_the_end_of_the_session(tmp_path: Path) -> None:
+async def test_a_new_cursor_without_a_start_seq_begins_at_the_end_of_the_session(tmp_path: Path) -> None:
     outbox = tmp_path / "bob.db"
     async with systems({"room": 3}, outbox=outbox) as (client, _):
         async with client.subscribe("room", after=None, cursor="ui"):
@@ -213,7 +213,7 @@ async def test_a_new_cursor_with_after_none_starts_at_the_end_of_the_session(tmp
 
 
 @in_loop
-async def test_many_confirmations_share_a_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_many_cursor_confirmations_share_one_disk_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     commits: list[int] = []
     commit = OutboxFile.commit
 
@@ -233,7 +233,7 @@ async def test_many_confirmations_share_a_write(tmp_path: Path, monkeypatch: pyt
 
 
 @in_loop
-async def test_a_cursor_needs_a_file_and_a_name_and_a_confirmation_needs_a_cursor(tmp_path: Path) -> None:
+async def test_misuse_of_a_cursor_raises_usage_error(tmp_path: Path) -> None:
     async with systems({"room": 1}) as (client, _):
         with pytest.raises(UsageError, match=r"Client\(outbox=FILE\)"):
             client.subscribe("room", cursor="ui")

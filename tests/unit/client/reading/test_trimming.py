@@ -118,7 +118,7 @@ async def test_an_invalid_trim_response_is_retried() -> None:
 
 @in_loop
 @pytest.mark.guarantee("G8")
-async def test_history_raises_below_the_first_available_seq_and_is_complete_from_it() -> None:
+async def test_history_is_readable_only_from_the_first_available_seq() -> None:
     async with system({ROOM: 9}, {ROOM: 5}) as (client, _, _):
         for after, which in ((0, "messages 1 to 4 are"), (3, "message 4 is")):
             with pytest.raises(HistoryTrimmed, match=f"{which} gone from session '{ROOM}': read on with after=4") as raised:
@@ -130,7 +130,7 @@ async def test_history_raises_below_the_first_available_seq_and_is_complete_from
 
 
 @in_loop
-async def test_history_with_last_returns_only_untrimmed_messages() -> None:
+async def test_history_with_the_last_argument_returns_only_untrimmed_messages() -> None:
     async with system({ROOM: 9, ELSEWHERE: 4}, {ROOM: 5, ELSEWHERE: 5}) as (client, actors, _):
         assert seqs(await client.history(ROOM, last=3)) == [7, 8, 9]
         assert seqs(await client.history(ROOM, last=5)) == [5, 6, 7, 8, 9]
@@ -142,7 +142,7 @@ async def test_history_with_last_returns_only_untrimmed_messages() -> None:
 
 @in_loop
 @pytest.mark.guarantee("G7")
-async def test_a_trim_between_history_pages_raises_and_returns_nothing() -> None:
+async def test_history_raises_if_the_session_is_trimmed_between_two_pages() -> None:
     async with system({ROOM: 20}) as (client, actors, cluster):
         actor = owner(actors, ROOM)
         actor.page_messages = 4
@@ -185,7 +185,7 @@ async def test_an_inconsistent_trimmed_response_is_retried() -> None:
 
 @in_loop
 @pytest.mark.guarantee("G7", "G8")
-async def test_a_subscription_raises_below_the_first_available_seq_and_is_complete_from_it() -> None:
+async def test_a_subscription_can_start_only_at_or_after_the_first_available_seq() -> None:
     async with system({ROOM: 9}, {ROOM: 5}) as (client, _, _):
         messages = client.subscribe(ROOM)
         found, trimmed = await until_trimmed(messages)
@@ -198,7 +198,7 @@ async def test_a_subscription_raises_below_the_first_available_seq_and_is_comple
 
 
 @in_loop
-async def test_history_trimmed_error_is_raised_by_iteration_and_not_by_async_with() -> None:
+async def test_history_trimmed_error_is_raised_on_iteration_and_not_on_entering_the_context() -> None:
     async with system({ROOM: 9}, {ROOM: 5}) as (client, actors, _), client.subscribe(ROOM) as messages:
         await until(lambda: not owner(actors, ROOM).subscriptions, "the end there")
         for _ in range(2):
@@ -335,7 +335,7 @@ async def test_a_cursor_at_trimmed_messages_raises_until_the_reader_confirms_the
 
 @in_loop
 @pytest.mark.guarantee("G7", "G8")
-async def test_sync_reports_all_trimmed_sessions_at_the_end_and_a_second_call_completes() -> None:
+async def test_the_sync_call_reports_all_trimmed_sessions_in_one_final_error() -> None:
     """Stopping at the first trimmed session would take one `sync` call per trimmed session."""
     rooms = {f"room-{k}": 6 for k in range(40)}
     gone = {f"room-{k}": 3 + k % 5 for k in range(0, 40, 2)}
@@ -360,7 +360,7 @@ async def test_sync_reports_all_trimmed_sessions_at_the_end_and_a_second_call_co
 
 @in_loop
 @pytest.mark.guarantee("G7")
-async def test_sync_falls_back_to_history_requests_after_a_trimmed_session() -> None:
+async def test_the_sync_call_falls_back_to_history_requests_after_a_trimmed_session() -> None:
     rooms = {ROOM: 9} | {f"room-{k}": 500 for k in range(40)}
     async with system(rooms, {ROOM: 4}) as (client, actors, cluster):
         at = dict.fromkeys(rooms, 0)

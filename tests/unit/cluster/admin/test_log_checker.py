@@ -236,7 +236,7 @@ def alias(n: int, seq: int, at_us: int = 1, body: bytes = b"x") -> list[Any]:
 
 
 @pytest.mark.guarantee("G5")
-def test_key_expired_by_a_wrong_clock_may_deduplicate_again_once_the_jump_is_logged() -> None:
+def test_key_expired_by_a_clock_jump_is_valid_again_once_the_jump_is_logged() -> None:
     year_us = 365 * DAY_US
     jumps = [JUMPS, [[2, year_us]], year_us]
     records = [keyed(1, 1, "k"), keyed(2, 2, "l", year_us), jumps, alias(3, 1, year_us + 1), keyed(4, 3, "m", year_us + 1)]
@@ -244,7 +244,7 @@ def test_key_expired_by_a_wrong_clock_may_deduplicate_again_once_the_jump_is_log
 
 
 @pytest.mark.guarantee("G5")
-def test_keys_reused_after_expiry_and_aliases_before_expiry_are_valid() -> None:
+def test_a_key_may_be_deduplicated_before_expiry_and_reused_after_expiry() -> None:
     records = [keyed(1, 1, "k"), keyed(2, 2, "l"), alias(3, 1, DAY_US), keyed(4, 3, "k", DAY_US + 1), alias(5, 3, 2 * DAY_US)]
     findings = judged(chain([records]))
     assert kinds(findings) == []
@@ -265,7 +265,7 @@ def test_keys_reused_after_expiry_and_aliases_before_expiry_are_valid() -> None:
     ],
 )
 @pytest.mark.guarantee("G5")
-def test_an_invalid_key_or_alias_is_reported(kind: str, records: list[Any]) -> None:
+def test_an_invalid_key_or_duplicate_key_record_is_reported(kind: str, records: list[Any]) -> None:
     assert kinds(judged(chain([records]))) == [kind]
 
 
@@ -273,7 +273,7 @@ def test_an_invalid_key_or_alias_is_reported(kind: str, records: list[Any]) -> N
     ("behind", "found"), [([TRIM, SESSION, 4, 9], []), ([TRIM, SESSION, 3, 9], ["gone"]), ([FLOOR, 1, 9], [])]
 )
 @pytest.mark.guarantee("G8")
-def test_trim_record_for_compacted_messages_is_also_found_after_the_checked_frames(behind: list[Any], found: list[str]) -> None:
+def test_a_trim_record_after_the_checked_frames_accounts_for_compacted_messages(behind: list[Any], found: list[str]) -> None:
     gone = [GONE, SESSION, ALICE, 1, 1, 1, 3, []]
     checked_frame, *more = chain([[gone], [run(4, 4)], [behind, run(9, 9)]])
     findings = Findings()

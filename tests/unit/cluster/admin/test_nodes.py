@@ -47,7 +47,7 @@ def test_a_drained_ipv6_machine_is_not_empty_while_it_has_actors():
 
 
 @pytest.mark.parametrize("typed", ["fd00::1", "[fd00::1]", "FD00:0:0:0:0:0:0:0001"])
-def test_an_ipv6_machine_is_drained_in_any_spelling(typed):
+def test_an_ipv6_machine_counts_as_drained_however_its_address_is_written(typed):
     record = ClusterRecord(**dict.fromkeys(ClusterRecord._fields))._replace(drained=(), min_copies=1)
     record = drained(record, typed, {"store-1": "[fd00::1]", "store-2": "[fd00::2]"})
     assert record.drained == ("fd00::1",)

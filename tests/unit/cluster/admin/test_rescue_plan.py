@@ -58,7 +58,7 @@ def test_the_partition_resumes_from_the_only_surviving_store() -> None:
 
 
 @pytest.mark.guarantee("G2")
-def test_the_longest_log_of_the_highest_epoch_wins_and_shorter_logs_are_left_out() -> None:
+def test_rescue_chooses_the_longest_log_of_the_highest_epoch() -> None:
     found = decide(holding(A, (1, 5), (1, 6)), holding(B, (1, 5), (1, 6), (2, 7)), holding(C, (1, 5), (1, 6), (2, 7)))
     assert found.ranges == (Range(1, (B, C)),)
     assert (found.last, found.doubts) == (7, ())
@@ -102,7 +102,7 @@ def test_a_store_that_may_have_lost_its_last_frames_is_chosen_only_as_a_last_res
 
 
 @pytest.mark.guarantee("G2")
-def test_older_frames_come_from_a_store_whose_chain_leads_to_the_newer_ones() -> None:
+def test_older_frames_come_from_a_store_whose_crc_chain_matches_the_newer_frames() -> None:
     late = holding(A, (2, 11), base=11, committed=4)
     whole = holding(B, (1, 10), committed=10, links=(10,))
     found = decide(late, whole)
@@ -117,7 +117,7 @@ def test_last_frame_range_starts_at_the_first_frame_that_all_its_replicas_hold()
 
 
 @pytest.mark.guarantee("G8")
-def test_frames_that_no_store_has_get_a_range_with_only_a_placeholder_replica() -> None:
+def test_frames_that_no_store_has_are_assigned_only_to_a_vacancy() -> None:
     late = holding(A, (2, 11), base=11)
     other = holding(B, (3, 9))  # It lacks frame 10, so its chain does not reach frame 11.
     found = decide(late, other)
@@ -133,7 +133,7 @@ def test_a_diverging_chain_is_not_used_for_the_older_frames() -> None:
 
 
 @pytest.mark.guarantee("G1")
-def test_a_frame_range_with_fewer_than_min_copies_gets_a_placeholder_replica() -> None:
+def test_a_frame_range_with_fewer_than_min_copies_gets_a_vacancy() -> None:
     found = decide(holding(A, (1, 5)), min_copies=2)
     assert found.ranges == (Range(1, (A, NONE)),)
     assert is_vacant(found.ranges[-1].members[1])
@@ -146,7 +146,7 @@ def test_an_empty_partition_resumes_empty() -> None:
 
 
 @pytest.mark.guarantee("G8")
-def test_the_smallest_ensemble_size_excludes_placeholder_replicas() -> None:
+def test_the_smallest_ensemble_size_excludes_vacancies() -> None:
     assert least_ensemble(3, []) == 3
     assert least_ensemble(3, [Range(1, (A, B))]) == 2
     assert least_ensemble(3, [Range(1, (A, NONE)), Range(1, (A, B, C))]) == 1
@@ -184,7 +184,7 @@ def test_a_compacted_frame_gives_a_rescue_the_same_header_as_the_original() -> N
         ),
     ],
 )
-def test_rescue_is_refused_unless_an_up_to_date_supervisor_also_cannot_reach_the_store(
+def test_rescue_requires_an_up_to_date_supervisor_to_confirm_the_store_is_unreachable(
     supervisor: dict[str, Any], printed: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The command may be partitioned from a store that others can reach, and this machine's list of stores may be stale."""

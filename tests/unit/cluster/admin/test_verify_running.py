@@ -67,5 +67,5 @@ def test_messages_trimmed_during_verify_are_not_reported_as_missing(tmp_path: Pa
     assert problems(tmp_path, trim)[0] == []
 
 
-def test_frames_beyond_the_end_are_not_read_if_nothing_was_deleted(tmp_path: Path) -> None:
+def test_verify_does_not_read_newly_appended_frames_if_nothing_was_deleted(tmp_path: Path) -> None:
     assert problems(tmp_path, lambda store: [store.append() for _ in range(20)]) == ([], [])

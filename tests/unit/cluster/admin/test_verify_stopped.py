@@ -115,7 +115,7 @@ def test_an_intact_stopped_system_is_verified_from_its_directories(data: Data) -
 
 
 @pytest.mark.guarantee("G2")
-def test_damage_is_reported_and_no_frame_is_lost_while_one_store_has_it(data: Data) -> None:
+def test_a_damaged_frame_is_not_reported_as_lost_while_one_store_has_it(data: Data) -> None:
     for index, store in enumerate(STORES, 2):
         data.hit(store, index)
     data.hit("store-1", 5, at=3)
@@ -213,7 +213,7 @@ def test_repair_of_intact_stores_exits_zero(data: Data, capsys: pytest.CaptureFi
     assert (code, report["ok"], report["repairs"], report["mendable"]) == (0, True, [], False)
 
 
-def test_repair_discards_no_frame_without_accept_loss(data: Data, capsys: pytest.CaptureFixture[str]) -> None:
+def test_repair_discards_no_frame_without_the_accept_loss_flag(data: Data, capsys: pytest.CaptureFixture[str]) -> None:
     data.hit("store-1", 3)
     assert data.verify()["mendable"]
     data.hit("store-2", 3)
@@ -229,7 +229,7 @@ def test_repair_flags_in_a_wrong_combination_are_a_usage_error(data: Data, flags
 
 
 @pytest.mark.parametrize("lost", [(3,), (1, 2), (2, 5)])
-def test_accepted_losses_leave_a_log_without_gaps_and_keep_all_other_messages(data: Data, lost: tuple[int, ...]) -> None:
+def test_repair_with_accepted_losses_keeps_all_other_messages_in_a_gapless_log(data: Data, lost: tuple[int, ...]) -> None:
     for store in STORES:
         for index in lost:
             data.hit(store, index)

@@ -44,7 +44,7 @@ def test_a_body_is_printed_on_one_line_with_control_characters_escaped(body: byt
     assert sessions.printable(body) == shown
 
 
-def test_a_line_holds_seq_time_sender_and_text(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_printed_message_shows_its_seq_time_sender_and_text(capsys: pytest.CaptureFixture[str]) -> None:
     sessions.print_line(message(b"hello"))
     words = capsys.readouterr().out.split()
     assert words[0] == "3"
@@ -68,9 +68,7 @@ def test_an_out_of_range_timeout_is_refused_with_the_options_name(timeout_s: flo
         (SEQ_MAX + 1, 5, "--after 4611"),
     ],
 )
-def test_an_out_of_range_limit_or_after_is_refused_with_the_options_name(
-    after: int | None, limit: int | None, named: str
-) -> None:
+def test_an_out_of_range_limit_or_after_option_is_named_in_the_error(after: int | None, limit: int | None, named: str) -> None:
     with pytest.raises(UsageError) as refused:
         asyncio.run(messages.tail(KNOWN, "room", after, limit, print, print, follow=False))
     assert named in str(refused.value)
@@ -153,7 +151,7 @@ COMMANDS = {
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_without_a_running_system_each_command_prints_one_error_line_and_only_down_exits_zero(
+def test_every_command_except_down_fails_in_one_line_without_a_running_system(
     command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -185,7 +183,7 @@ def test_the_version_is_shown(capsys: pytest.CaptureFixture[str]) -> None:
     assert capsys.readouterr().out.startswith("trilogue ")
 
 
-def test_without_a_command_the_help_is_shown_with_the_commands_of_other_packages(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_default_help_includes_commands_from_other_packages(capsys: pytest.CaptureFixture[str]) -> None:
     assert cli.run([]) == 2
     printed = capsys.readouterr().out
     for command in ("up", "down", "status", "send", "tail", "verify", "bench"):

@@ -38,7 +38,7 @@ def test_single_machine_gets_all_stores() -> None:
     assert plan(RECORD, [HERE], HERE, {}) == dict.fromkeys(store_names(RECORD), "10.0.0.1")
 
 
-def test_new_stores_are_placed_round_robin_so_three_consecutive_stores_are_on_three_machines() -> None:
+def test_three_consecutive_new_stores_are_placed_on_three_machines() -> None:
     """G2: partitions begin on consecutively numbered stores."""
     hosts = plan(RECORD._replace(stores=6), MACHINES, HERE, {})
     assert [*hosts.values()] == ["10.0.0.1", "10.0.0.2", "10.0.0.3"] * 2
@@ -78,7 +78,7 @@ def test_store_with_an_emptied_directory_restarts_on_the_same_machine() -> None:
 
 
 @pytest.mark.guarantee("G2")
-def test_added_store_goes_to_the_machine_with_the_fewest_and_other_stores_stay() -> None:
+def test_added_store_goes_to_the_machine_with_the_fewest_stores() -> None:
     before = plan(RECORD, MACHINES, HERE, {})
     grown = plan(on(RECORD, before)._replace(stores=5), [*MACHINES, RayNode("n4", "10.0.0.4")], HERE, before)
     assert grown == {**before, "store-4": "10.0.0.4", "store-5": "10.0.0.1"}
@@ -138,7 +138,7 @@ def test_listening_on_another_machines_address_is_refused() -> None:
 
 
 @pytest.mark.guarantee("G11")
-def test_session_actors_of_neighbouring_numbers_are_on_different_nodes() -> None:
+def test_consecutively_numbered_session_actors_are_on_different_nodes() -> None:
     nodes = [RayNode("b", "10.0.0.2"), RayNode("a", "10.0.0.1"), RayNode("c", "10.0.0.3")]
     assert [spread_over(number, nodes) for number in range(4)] == ["a", "b", "c", "a"]
     assert spread_over(0, []) is None

@@ -184,7 +184,7 @@ def test_out_of_range_min_copies_is_refused_and_nothing_is_created(tmp_path: Pat
     assert (record.stores, record.min_copies) == (2, 1)
 
 
-def test_start_can_add_but_not_remove_stores_and_keeps_the_partitions_initial_stores(tmp_path: Path) -> None:
+def test_adding_stores_at_startup_does_not_change_any_initial_ensemble(tmp_path: Path) -> None:
     """G2: a writer that initializes a partition late must use the same initial stores as earlier writers."""
     record = start(settings_of(data=tmp_path, stores=3))
     founded = [config_of(record).ensemble(partition) for partition in range(4)]
@@ -520,7 +520,7 @@ def test_credentials_come_from_the_environment_or_a_file_and_are_not_shown(
         redis_credentials()
 
 
-def test_redis_server_is_checked_for_a_new_store_and_awaited_for_an_existing_store(tmp_path: Path) -> None:
+def test_unreachable_redis_server_blocks_startup_only_for_a_new_store(tmp_path: Path) -> None:
     """One unreachable server does not block startup: its store reports the error, and the other stores continue."""
     data = tmp_path / "data"
     settings = settings_of(data=data, stores=["redis://127.0.0.1:1/0", *in_files(data, 2, 3)], allow_tmpfs=True)
@@ -545,7 +545,7 @@ def test_redis_server_is_checked_for_a_new_store_and_awaited_for_an_existing_sto
     ],
 )  # fmt: skip
 @pytest.mark.filterwarnings("ignore:.*has no unit")
-def test_duration_accepts_a_string_with_a_unit_a_timedelta_or_seconds_and_rounds_up(requested: Any, seconds: int) -> None:
+def test_durations_are_accepted_as_strings_timedeltas_or_seconds(requested: Any, seconds: int) -> None:
     assert seconds_of(requested) == seconds
 
 

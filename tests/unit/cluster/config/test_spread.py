@@ -27,24 +27,24 @@ def start(data: Path, nodes: list[RayNode], **options) -> ClusterRecord:
     return record
 
 
-def test_spread_false_keeps_all_stores_on_this_machine(tmp_path: Path) -> None:
+def test_all_stores_stay_on_this_machine_when_the_spread_option_is_off(tmp_path: Path) -> None:
     assert [*start(tmp_path, NODES, spread=False).places.hosts.values()] == [HERE.host] * 4
     record = start(tmp_path, NODES, spread=False, stores=5)
     assert [*record.places.hosts.values()] == [HERE.host] * 5
 
 
-def test_spread_false_adds_no_stores_on_other_machines_later(tmp_path: Path) -> None:
+def test_joining_machines_get_no_stores_when_the_spread_option_is_off(tmp_path: Path) -> None:
     record, growth = start(tmp_path, NODES, spread=False), Growth(DEFAULT_LIMITS)
     for now_ms in (0, 3_600_000):
         assert growth.update(record, [node.host for node in NODES], now_ms) == record
 
 
-def test_spread_true_uses_every_machine_and_turning_it_off_moves_no_stores_back(tmp_path: Path) -> None:
+def test_stores_stay_on_all_machines_after_the_spread_option_is_turned_off(tmp_path: Path) -> None:
     hosts = start(tmp_path, NODES, spread=True).places.hosts
     assert set(hosts.values()) == {node.host for node in NODES}
     assert start(tmp_path, NODES, spread=False).places.hosts == hosts
 
 
-def test_spread_refuses_fewer_nodes_than_copies(tmp_path: Path) -> None:
+def test_the_spread_option_requires_at_least_as_many_nodes_as_copies(tmp_path: Path) -> None:
     with pytest.raises(LaunchError, match="each of the 3 copies, and Ray has 1 node"):
         start(tmp_path, [HERE], spread=True)

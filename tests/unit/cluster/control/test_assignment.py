@@ -94,7 +94,7 @@ class AssignmentHarness:
 # ---------------------------------------------------------------------- starting
 
 
-def test_cold_start_assigns_each_partition_to_the_same_numbered_actor_once_all_have_responded() -> None:
+def test_cold_start_assigns_each_partition_to_the_actor_with_the_same_number() -> None:
     """G11."""
     harness = AssignmentHarness(3)
     assert harness.all_spare(harness.sessions[:-1]) == []
@@ -137,7 +137,7 @@ def test_restarted_supervisor_learns_the_owners_before_ordering_takeovers() -> N
     ]
 
 
-def test_owner_that_died_while_the_supervisor_was_down_is_replaced_using_the_stores_epoch() -> None:
+def test_restarted_supervisor_replaces_a_dead_owner_using_the_epoch_that_stores_report() -> None:
     """G11."""
     harness = AssignmentHarness(1)
     harness.store_reports("store-1", {0: 6})
@@ -179,7 +179,7 @@ def test_unresponsive_owner_is_replaced_within_the_timeout() -> None:
     assert harness.passes(STEP_MS) == [OrderTakeoverEffect("session-1", 0, 1)]
 
 
-def test_paused_owner_that_resumes_before_replacement_keeps_its_partition_and_start_time() -> None:
+def test_paused_owner_keeps_its_partition_if_it_resumes_before_being_replaced() -> None:
     harness = AssignmentHarness(1).started()
     since_ms = harness.machine.serving()[0].since_ms
     del harness.pinging["session-0"]
@@ -241,7 +241,7 @@ def test_without_a_spare_the_killed_actor_takes_its_partition_back_after_restart
     assert harness.reports("session-1") == [OrderTakeoverEffect("session-1", 1, 1)]
 
 
-def test_simultaneously_lost_owners_use_both_spares_and_a_third_partition_waits() -> None:
+def test_third_lost_partition_waits_when_both_spares_are_taken() -> None:
     harness = AssignmentHarness(3, spares=2).started()
     orders = harness.lost("session-0") + harness.lost("session-1") + harness.lost("session-2")
     assert orders == [OrderTakeoverEffect("session-3", 0, 1), OrderTakeoverEffect("session-4", 1, 1)]
@@ -262,14 +262,14 @@ def test_supervisor_pause_does_not_count_towards_heartbeat_timeouts() -> None:
 # ---------------------------------------------------------------------- failed orders
 
 
-def test_refused_takeover_goes_to_another_spare_at_once_and_the_stores_are_queried() -> None:
+def test_refused_takeover_goes_to_another_spare_at_once() -> None:
     """G11."""
     harness = AssignmentHarness(1, spares=2).started()
     (order,) = harness.lost("session-0")
     assert harness.refuses(order) == [QueryEpochsEffect(), OrderTakeoverEffect("session-2", 0, 1)]
 
 
-def test_only_spare_is_asked_again_after_a_delay_if_it_refuses_a_takeover() -> None:
+def test_sole_spare_that_refuses_a_takeover_is_asked_again_after_a_delay() -> None:
     """G11: the spare may have refused because the stores had only just heard from the old writer."""
     harness = AssignmentHarness(1).started()
     (order,) = harness.lost("session-0")
@@ -432,7 +432,7 @@ def ends(effects: list[Effect]) -> list[str]:
 
 
 @pytest.mark.guarantee("G11")
-def test_draining_stops_spares_at_once_and_owners_one_by_one_while_a_spare_exists() -> None:
+def test_draining_stops_one_owner_at_a_time_and_only_if_a_spare_exists() -> None:
     harness = AssignmentHarness(2, spares=2).started()
     machine, wanted = harness.machine, tuple(harness.sessions)
     assert ends(

@@ -50,7 +50,7 @@ def test_joined_machine_gets_stores_once_it_has_stayed_up() -> None:
     assert after(system({"a": 2, "b": 2, "c": 2}), "abcd", JOINED_MS) == {"a": 2, "b": 2, "c": 2, "d": 1}
 
 
-def test_further_machines_get_stores_only_on_request() -> None:
+def test_new_machines_get_no_stores_if_there_are_enough_or_the_count_is_explicit() -> None:
     four = system({"a": 1, "b": 1, "c": 1, "d": 1})
     assert after(four, "abcdefgh", 10 * JOINED_MS) == {"a": 1, "b": 1, "c": 1, "d": 1}
     assert after(system({"a": 2, "b": 2}, asked=True), "abc", 10 * JOINED_MS) == {"a": 2, "b": 2}
@@ -65,7 +65,7 @@ def test_stores_of_a_permanently_lost_machine_are_replaced_on_other_machines() -
 
 
 @pytest.mark.guarantee("G2")
-def test_after_replacing_machines_one_by_one_the_system_survives_the_loss_of_any() -> None:
+def test_system_still_survives_any_machine_loss_after_machines_are_replaced_one_by_one() -> None:
     """Ray lists a lost machine for another minute. Each step has a new leading Supervisor, which knows only the record."""
     record = system({"a": 2, "b": 2, "c": 2})
     for listed, there in (("abcd", "bcd"), ("bcde", "cde"), ("cdef", "def")):

@@ -79,7 +79,7 @@ def test_without_a_spare_the_voter_set_is_unchanged_and_the_lost_voter_is_report
 
 
 @pytest.mark.parametrize("emptied", [True, False])
-def test_without_a_majority_nothing_changes_and_the_quorum_is_reported_lost(emptied: bool) -> None:
+def test_losing_a_majority_of_voters_is_reported_without_changing_the_voter_set(emptied: bool) -> None:
     one = watch()
     responses = without("store-2", "store-3") | ({"store-2": "new 2", "store-3": "new 3"} if emptied else {})
     assert after(one, responses, GONE_MS) is None

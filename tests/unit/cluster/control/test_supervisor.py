@@ -180,7 +180,7 @@ def served_by(name: str | None) -> Callable[[dict[str, Any]], bool]:
     return lambda status: status["partitions"][0]["actor"] == name
 
 
-def test_partition_is_assigned_once_all_actors_are_up_and_goes_to_the_spare_when_its_owner_is_lost() -> None:
+def test_partition_goes_to_the_spare_when_its_owner_is_lost() -> None:
     """G11."""
 
     async def test(world: World, supervisor: Supervisor) -> None:
@@ -201,7 +201,7 @@ def test_partition_is_assigned_once_all_actors_are_up_and_goes_to_the_spare_when
     in_world(test)
 
 
-def test_unresponsive_owner_is_replaced_and_a_refused_takeover_is_ordered_again() -> None:
+def test_takeover_is_ordered_again_after_the_spare_refuses_it() -> None:
     """G11: the owner's connections stay open, like those of a paused process."""
 
     async def test(world: World, supervisor: Supervisor) -> None:
@@ -270,7 +270,7 @@ def test_route_lookup_is_forwarded_to_a_store_and_the_supervisor_keeps_no_messag
     in_world(test)
 
 
-def test_route_lookup_without_a_store_lists_other_addresses_and_no_writer() -> None:
+def test_route_lookup_returns_only_actor_addresses_when_no_store_is_available() -> None:
     async def test(world: World, supervisor: Supervisor) -> None:
         await until(served_by("session-0"), supervisor)
         world.fails = True
@@ -296,7 +296,7 @@ def test_stores_are_sent_all_actor_addresses_again_after_an_actor_moves() -> Non
     in_world(test)
 
 
-def test_run_file_tracks_moved_actors_and_another_systems_file_is_untouched(tmp_path: Path) -> None:
+def test_supervisor_records_moved_actors_only_in_its_own_systems_run_file(tmp_path: Path) -> None:
     own, foreign = tmp_path / "own.json", tmp_path / "foreign.json"
     ray = RayRun("127.0.0.1:6400")
     RunFile(CLUSTER, "/data", "/data/token", "up", ray, "", {"store-1": "127.0.0.1:1"}, {"store-1": 1}).write(own)
@@ -445,7 +445,7 @@ def test_store_on_a_drained_machine_is_restarted_while_a_partition_needs_it() ->
 
 
 @pytest.mark.guarantee("G11")
-def test_one_supervisor_leads_and_the_standby_takes_over_when_it_is_unresponsive() -> None:
+def test_standby_supervisor_takes_over_when_the_leader_is_unresponsive() -> None:
     machines = Places({"store-1": "127.0.0.2", "store-2": "127.0.0.3"}, {})
     wanted = replace(desired(), record=desired().record._replace(places=machines))
 

@@ -75,7 +75,7 @@ async def test_retried_task_yields_the_same_blocks_despite_other_page_sizes_and_
 
 
 @in_loop
-async def test_messages_trimmed_before_a_dataset_is_created_are_omitted_with_or_without_a_session_list() -> None:
+async def test_dataset_omits_messages_trimmed_before_it_was_created() -> None:
     async with system(a=20, b=20, c=20) as actor:
         actor.cluster.trimmed |= {"b": 8, "c": 21}
         part = await part_of(actor, ["a", "b", "c", "none"])
@@ -87,7 +87,7 @@ async def test_messages_trimmed_before_a_dataset_is_created_are_omitted_with_or_
 
 @in_loop
 @pytest.mark.guarantee("G8")
-async def test_first_attempt_skips_trimmed_messages_but_a_retry_fails() -> None:
+async def test_read_task_skips_newly_trimmed_messages_on_its_first_attempt_but_fails_on_retry() -> None:
     async with system(a=20, b=20) as actor:
         part = await part_of(actor)
         trim(actor, {"b": 8})
@@ -177,7 +177,7 @@ def test_partitions_are_spread_over_the_nodes_with_their_stores() -> None:
     assert assigned({0: ["a"], 1: ["a", "b"], 2: ["c", "b", "a"]}, nodes) == {"a": [0], "b": [1], "c": [2]}
 
 
-def test_partition_without_a_store_on_any_node_is_read_on_any_node() -> None:
+def test_partition_with_no_replica_on_a_ray_node_can_be_read_anywhere() -> None:
     assert assigned({0: ["x"], 1: [], 2: ["a"]}, {"a": "1"}) == {"": [0, 1], "a": [2]}
 
 

@@ -143,7 +143,7 @@ def expected(actor: FakeSessionActor) -> list[tuple[str, int, bytes]]:
 
 
 @in_loop
-async def test_export_has_each_message_once_sorted_with_statistics_and_a_second_run_adds_new_messages(tmp_path: Path) -> None:
+async def test_repeated_exports_contain_each_message_once_in_sorted_order(tmp_path: Path) -> None:
     async with system({"b": 70, "a": 30, "ü": 5}) as (known, actor):
         actor.page_messages = 25
         report = await export(known, str(tmp_path), EVERYTHING, silent)
@@ -192,7 +192,7 @@ async def test_export_interrupted_at_any_point_leaves_only_complete_files_and_re
 
 
 @in_loop
-async def test_leftovers_of_a_killed_export_are_removed_and_exported_again(tmp_path: Path) -> None:
+async def test_export_replaces_the_leftover_files_of_a_killed_export(tmp_path: Path) -> None:
     async with system({"s": 90}) as (known, actor):
         actor.page_messages = 10
         await export(known, str(tmp_path), EVERYTHING, silent, SMALL)
@@ -298,7 +298,7 @@ async def test_messages_duplicated_across_two_files_are_detected(tmp_path: Path)
 
 
 @in_loop
-async def test_destination_with_another_systems_export_or_foreign_content_is_refused_unchanged(tmp_path: Path) -> None:
+async def test_destination_with_unrelated_content_is_refused_and_left_unchanged(tmp_path: Path) -> None:
     async with system({"s": 2}) as (known, _):
         other, foreign, strange = tmp_path / "other", tmp_path / "foreign", tmp_path / "strange"
         ExportTarget.open(str(other)).write(MANIFEST, Manifest("another", 1, 1).as_json())
@@ -452,7 +452,7 @@ async def test_concurrent_trim_is_not_reported_as_damage_but_real_differences_ar
 
 
 @in_loop
-async def test_unlisted_file_that_duplicates_rows_for_directory_readers_is_a_problem(tmp_path: Path) -> None:
+async def test_comparison_reports_a_parquet_file_that_the_manifest_does_not_list(tmp_path: Path) -> None:
     async with system({"s": 20}) as (known, _):
         await export(known, str(tmp_path), EVERYTHING, silent)
         whole = next(tmp_path.glob("partition=00000/part-*.parquet"))
@@ -579,7 +579,7 @@ async def test_concurrent_exports_without_locks_do_not_remove_each_others_files(
 
 
 @in_loop
-async def test_file_removed_by_a_later_export_is_dropped_from_the_manifest(tmp_path, monkeypatch):
+async def test_file_removed_by_a_concurrent_export_is_dropped_from_the_manifest(tmp_path, monkeypatch):
     write = ExportTarget.write
 
     def write_late(target, path, data):
@@ -598,7 +598,7 @@ async def test_file_removed_by_a_later_export_is_dropped_from_the_manifest(tmp_p
 
 
 @in_loop
-async def test_files_of_two_runs_that_began_with_the_same_manifest_have_different_names(tmp_path: Path) -> None:
+async def test_two_exports_that_start_from_the_same_manifest_use_different_file_names(tmp_path: Path) -> None:
     async with system({"s": 2}) as (known, _):
         names = set()
         for place in ("a", "b"):
@@ -644,7 +644,7 @@ def test_invalid_destinations_and_manifests_are_refused_in_one_line(tmp_path: Pa
 
 
 @in_loop
-async def test_messages_skipped_by_the_after_option_are_noted_and_gaps_between_files_fail(tmp_path: Path) -> None:
+async def test_comparison_accepts_missing_messages_only_if_the_after_option_skipped_them(tmp_path: Path) -> None:
     async with system({"a": 30, "b": 5}) as (known, actor):
         await export(known, str(tmp_path), ExportSelection([], None, 20), silent)
         await export(known, str(tmp_path), EVERYTHING, silent)

@@ -97,7 +97,7 @@ def test_no_body_can_break_a_read_or_forge_another_sender(bodies: list[bytes]) -
 
 @in_system
 @pytest.mark.guarantee("G5")
-async def test_a_retry_through_another_gateway_is_stored_once_and_another_body_is_refused(system: System) -> None:
+async def test_a_retry_through_another_gateway_is_a_duplicate_only_with_the_same_body(system: System) -> None:
     async with serving(system) as http, serving(system) as other:
         both = await asyncio.gather(*(one("POST", "stream/s", 1, **producer(0)) for one in (http, other)))
         assert sorted((one.status, int(one.headers["stream-next-offset"])) for one in both) == [(200, 1), (204, 1)]
@@ -107,7 +107,7 @@ async def test_a_retry_through_another_gateway_is_stored_once_and_another_body_i
 
 @in_system
 @pytest.mark.guarantee("G5", "G8")
-async def test_one_of_many_posts_with_the_same_if_match_succeeds_and_its_retry_is_no_conflict(system: System) -> None:
+async def test_exactly_one_of_many_posts_with_the_same_if_match_header_succeeds(system: System) -> None:
     async with serving(system) as http:
         post = partial(http, "POST", "stream/s", if_match=f'"{0:016}"', **producer(0))
         statuses = [one.status for one in await asyncio.gather(*(post(k, trilogue_sender=k) for k in range(9)))]
@@ -118,7 +118,7 @@ async def test_one_of_many_posts_with_the_same_if_match_succeeds_and_its_retry_i
 
 @in_system
 @pytest.mark.guarantee("G8")
-async def test_session_written_by_python_is_visible_and_refuses_python_sends_while_closed(system: System) -> None:
+async def test_session_closed_over_http_refuses_sends_from_the_python_client(system: System) -> None:
     client = system.client
     await client.send("p", b"plain")
     async with serving(system) as http:
@@ -141,7 +141,7 @@ async def test_session_written_by_python_is_visible_and_refuses_python_sends_whi
 
 
 @in_system
-async def test_n_skipped_by_a_new_producer_epoch_is_refused_on_the_native_port_without_a_crash(system: System) -> None:
+async def test_native_write_under_the_sender_id_of_an_http_producer_is_refused(system: System) -> None:
     async with serving(system) as http:
         await http("POST", "stream/s", 1, **producer(0, epoch=3))
     [message] = await system.client.history("s")
@@ -211,7 +211,7 @@ async def test_no_refusal_triggers_an_immediate_retry_in_the_official_producer_c
 
 
 @in_system
-async def test_a_charset_is_kept_and_events_are_utf8(system: System) -> None:
+async def test_a_stream_keeps_its_charset_while_server_sent_events_use_utf8(system: System) -> None:
     latin = "text/plain; charset=iso-8859-1"
     async with serving(system) as http:
         put, post = partial(http, "PUT", "stream/t"), partial(http, "POST", "stream/t", "ü".encode("latin-1"))
@@ -254,7 +254,7 @@ async def test_body_dropped_by_the_host_server_does_not_close_the_session(system
 
 
 @in_system
-async def test_a_mounted_gateway_opens_at_its_first_request_and_a_signal_ends_its_streams(system: System) -> None:
+async def test_a_shutdown_signal_ends_the_live_responses_of_a_mounted_gateway(system: System) -> None:
     app, gateway, signals = FastAPI(), Gateway(client=system.new_client), []
     app.mount("/chat", gateway)
     handlers = {number: signal.signal(number, lambda number, _: signals.append(number)) for number in (SIGINT, SIGTERM)}
@@ -277,7 +277,7 @@ async def test_a_mounted_gateway_opens_at_its_first_request_and_a_signal_ends_it
 
 @in_system
 @pytest.mark.guarantee("G7")
-async def test_readers_share_one_subscription_and_a_slow_reader_misses_nothing_and_delays_no_other(system: System) -> None:
+async def test_a_slow_reader_of_a_shared_subscription_neither_misses_messages_nor_delays_others(system: System) -> None:
     async with serving(system) as http:
         slow, *others = readers = [http("GET", SSE) for _ in range(20)]
         await asyncio.sleep(1)
@@ -297,7 +297,7 @@ async def test_readers_share_one_subscription_and_a_slow_reader_misses_nothing_a
 
 
 @in_system
-async def test_live_reader_is_notified_of_an_erasure_and_a_lagging_reader_never_gets_the_body(system: System) -> None:
+async def test_erasure_reaches_live_readers_and_hides_the_body_from_lagging_readers(system: System) -> None:
     async with serving(system) as http:
         quick, slow = http("GET", SSE), http("GET", SSE)
         await asyncio.sleep(1)
@@ -317,7 +317,7 @@ async def test_live_reader_is_notified_of_an_erasure_and_a_lagging_reader_never_
 
 
 @in_system
-async def test_readers_end_when_their_session_is_deleted_and_get_nothing_from_its_recreation(system: System) -> None:
+async def test_readers_of_a_deleted_session_end_without_seeing_the_recreated_session(system: System) -> None:
     async with serving(system) as http, serving(system) as other:
         events, poll = http("GET", SSE), http("GET", "stream/s?offset=now&live=long-poll")
         await asyncio.sleep(1)
@@ -348,7 +348,7 @@ async def test_member_may_do_only_what_its_token_allows(system: System) -> None:
 
 
 @in_system
-async def test_only_the_creator_of_a_stream_closes_it_without_the_right_to_trim(system: System) -> None:
+async def test_closing_a_stream_requires_being_its_creator_or_having_the_trim_right(system: System) -> None:
     ann, bob, admin = bearer("ann"), bearer("bob"), bearer("admin", trim=["*"])
     await system.client.send("python", b"1")
     async with serving(system, has_key=True) as http, serving(system, has_key=True) as other:
@@ -395,7 +395,7 @@ async def test_the_default_rate_does_not_delay_token_streaming(system: System) -
 
 
 @in_system
-async def test_extra_readers_queue_within_a_bound_and_do_not_block_writes(system: System) -> None:
+async def test_readers_above_the_connection_limit_wait_in_a_bounded_queue_without_blocking_writes(system: System) -> None:
     async with serving(system, has_key=True, limits=Limits(http_queued_max=2)) as http:
         bob = bearer("bob", 100, connections_max=1)
         first, second, third, fourth = (http("GET", SSE, **bob) for _ in range(4))
@@ -418,7 +418,7 @@ async def test_without_a_jwt_key_remote_hosts_proxies_and_unlisted_origins_are_r
         assert (answer.json, answer.headers["access-control-allow-origin"]) == ([], "https://friend.example")
 
 
-def test_only_complete_tokens_signed_by_a_configured_key_are_accepted_until_they_expire(tmp_path: Path) -> None:
+def test_only_complete_unexpired_tokens_signed_by_a_configured_key_are_accepted(tmp_path: Path) -> None:
     private, now_s = Ed25519PrivateKey.generate(), time.time()
     public = private.public_key().public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
     (tmp_path / "public").write_bytes(public)

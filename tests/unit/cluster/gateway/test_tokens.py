@@ -85,7 +85,7 @@ def test_audience_and_issuer_must_match(tmp_path: Path) -> None:
         assert not accepts(members, token("ES256", **wrong))
 
 
-def test_without_a_configured_audience_a_token_with_aud_is_accepted_only_from_a_shared_secret(tmp_path: Path) -> None:
+def test_a_token_with_an_unconfigured_audience_is_accepted_only_with_a_shared_secret(tmp_path: Path) -> None:
     assert accepts(members_with(tmp_path / "secret", SECRET), token(aud="chat"))
     assert not accepts(members_with(tmp_path / "public", pem_of(PRIVATE["ES256"])), token("ES256", aud="chat"))
     with pytest.raises(InvalidSettings, match="needs a key"):
@@ -93,13 +93,13 @@ def test_without_a_configured_audience_a_token_with_aud_is_accepted_only_from_a_
 
 
 @pytest.mark.parametrize(("leeway_s", "wanted"), [(None, [1, 0, 0, 0]), (0, [0, 0, 0, 0]), (200, [1, 1, 1, 0])])
-def test_jwt_clock_leeway(tmp_path: Path, leeway_s: float | None, wanted: list[int]) -> None:
+def test_jwt_time_checks_allow_the_configured_leeway(tmp_path: Path, leeway_s: float | None, wanted: list[int]) -> None:
     members, now_s = members_with(tmp_path / "key", SECRET, leeway_s=leeway_s), time.time()
     tokens = token(nbf=now_s + 50, iat=now_s + 50), token(nbf=now_s + 150), token(exp=now_s - 20), token(exp=now_s - 250)
     assert [accepts(members, one) for one in tokens] == wanted
 
 
-def test_a_jwks_is_reloaded_and_its_keys_are_chosen_by_kid(tmp_path: Path) -> None:
+def test_keys_are_selected_by_key_id_from_a_reloaded_jwks(tmp_path: Path) -> None:
     path, old, new = tmp_path / "jwks.json", token("RS256", "old"), token("ES256", "new")
     members = members_with(path, json.dumps({"keys": [jwk_of("RS256", kid="old")]}))
     assert [accepts(members, one) for one in (old, new, token("RS256", "other"))] == [True, False, False]

@@ -126,7 +126,7 @@ def test_requested_port_that_is_in_use_is_an_error() -> None:
 
 
 def test_ports_above_65535_are_refused() -> None:
-    with pytest.raises(LaunchError, match="choose a lower one"):
+    with pytest.raises(LaunchError, match="choose a lower port"):
         choose_ports(["a", "b"], "127.0.0.1", 65_535, {})
 
 

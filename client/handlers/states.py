@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any
 import msgpack
 
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.client.handlers.values.value_format import BadValue, Memory, pack_exact
+from trilogue.client.values.value_format import BadValue, Memory, pack_exact
 
 if TYPE_CHECKING:
-    from trilogue.client.handlers.values.codec import ValueCodec
-    from trilogue.client.handlers.values.shortcuts import Shortcut
+    from trilogue.client.values.codec import ValueCodec
+    from trilogue.client.values.shortcuts import Shortcut
 
 _unpack = msgpack.unpackb
 
@@ -60,7 +60,7 @@ class StateCodec:
         memory = self._memory = self._memory or Memory()
         try:
             if self._owners:
-                from trilogue.client.handlers.values.unknown_fields import pass_on_unknown_fields
+                from trilogue.client.values.unknown_fields import pass_on_unknown_fields
 
                 pass_on_unknown_fields(self._owners, state, memory)
             packed = _codec_of(self._kind).dump(state, memory)
@@ -73,7 +73,7 @@ class StateCodec:
         memory.unknown, self._owners = {}, None
         state = _codec_of(self._kind).load(packed, memory)
         if memory.unknown:
-            from trilogue.client.handlers.values.unknown_fields import owners_in
+            from trilogue.client.values.unknown_fields import owners_in
 
             self._owners = owners_in(state, memory)
         return state
@@ -90,14 +90,14 @@ def check_state_class(kind: type) -> None:
 
 @cache
 def _codec_of(kind: type) -> ValueCodec:
-    from trilogue.client.handlers.values.codec import ValueCodec
+    from trilogue.client.values.codec import ValueCodec
 
     return ValueCodec(Any, "state", msgpack_compatible=True) if kind is dict else ValueCodec(kind, "state")
 
 
 @cache
 def _shortcut_of(kind: type) -> Shortcut:
-    from trilogue.client.handlers.values.shortcuts import shortcut_for
+    from trilogue.client.values.shortcuts import shortcut_for
 
     return shortcut_for(_codec_of(kind).hint)
 

@@ -26,10 +26,10 @@ import msgpack
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
 from trilogue.client.handlers.commits import pack, unpack
 from trilogue.client.handlers.steps.inputs import Input, Inputs, are_same
-from trilogue.client.handlers.values.value_format import SEALED, BadValue, Memory, join, pack_mark, split, unpack_mark
+from trilogue.client.values.value_format import SEALED, BadValue, Memory, join, pack_mark, split, unpack_mark
 
 if TYPE_CHECKING:
-    from trilogue.client.handlers.values.codec import ValueCodec
+    from trilogue.client.values.codec import ValueCodec
 
 in_step = ContextVar("in_step", default=False)
 _NOTES: Final = ""
@@ -251,7 +251,7 @@ class StepLog:
 @cache
 def _results() -> ValueCodec:
     """The codec is imported on first use because it needs pydantic, which would slow down the command line."""
-    from trilogue.client.handlers.values.codec import ValueCodec
+    from trilogue.client.values.codec import ValueCodec
 
     return ValueCodec(Any, "result", msgpack_compatible=True)
 

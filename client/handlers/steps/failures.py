@@ -7,9 +7,9 @@ from typing import Any, Final
 
 import pydantic
 
-from trilogue.client.handlers.values.classes import attributes_of, class_named, name_of, set_attributes
-from trilogue.client.handlers.values.codec import ValueCodec
-from trilogue.client.handlers.values.value_format import BadValue
+from trilogue.client.values.classes import attributes_of, class_named, name_of, set_attributes
+from trilogue.client.values.codec import ValueCodec
+from trilogue.client.values.value_format import BadValue
 
 _PART_BYTES_MAX: Final = 4096
 _PARTS_MAX: Final = 32

@@ -13,7 +13,7 @@ from functools import partial
 from types import BuiltinMethodType, CellType, CodeType, FunctionType, MethodType
 from typing import Any, Final, NamedTuple
 
-from trilogue.client.handlers.values.value_format import PRIMITIVES
+from trilogue.client.values.value_format import PRIMITIVES
 
 _DEPTH_MAX: Final = 32
 

@@ -13,11 +13,11 @@ from typing import Any, Final, Literal
 import msgpack
 import pydantic
 
-from trilogue.client.handlers.values.classes import attributes_of, name_of
-from trilogue.client.handlers.values.hints import ANY, COLLECTIONS, UNDECLARED, Hint, Option, is_record, members_of
-from trilogue.client.handlers.values.models import RecordSchema, record_of
-from trilogue.client.handlers.values.scalars import SCALARS
-from trilogue.client.handlers.values.value_format import PRIMITIVES, BadValue, Mark, Memory, Mismatch, Raw, pack_exact
+from trilogue.client.values.classes import attributes_of, name_of
+from trilogue.client.values.hints import ANY, COLLECTIONS, UNDECLARED, Hint, Option, is_record, members_of
+from trilogue.client.values.models import RecordSchema, record_of
+from trilogue.client.values.scalars import SCALARS
+from trilogue.client.values.value_format import PRIMITIVES, BadValue, Mark, Memory, Mismatch, Raw, pack_exact
 
 SECRETS: Final = (pydantic.SecretStr, pydantic.SecretBytes)
 URLS: Final = (pydantic.AnyUrl, pydantic.HttpUrl, pydantic.AnyHttpUrl)

@@ -11,10 +11,10 @@ from typing import Any
 
 import msgpack
 
-from trilogue.client.handlers.values.decoder import Decoder, validated
-from trilogue.client.handlers.values.encoder import Encoder
-from trilogue.client.handlers.values.hints import Hint
-from trilogue.client.handlers.values.value_format import BadValue, Mark, Memory, Mismatch, join, split
+from trilogue.client.values.decoder import Decoder, validated
+from trilogue.client.values.encoder import Encoder
+from trilogue.client.values.hints import Hint
+from trilogue.client.values.value_format import BadValue, Mark, Memory, Mismatch, join, split
 
 
 class ValueCodec:

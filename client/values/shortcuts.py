@@ -9,10 +9,10 @@ from collections.abc import Callable
 from enum import Enum
 from typing import Any, Final, NamedTuple
 
-from trilogue.client.handlers.values.hints import Hint, Option, is_record
-from trilogue.client.handlers.values.models import record_of
-from trilogue.client.handlers.values.scalars import SCALARS
-from trilogue.client.handlers.values.value_format import PRIMITIVES
+from trilogue.client.values.hints import Hint, Option, is_record
+from trilogue.client.values.models import record_of
+from trilogue.client.values.scalars import SCALARS
+from trilogue.client.values.value_format import PRIMITIVES
 
 Convert = Callable[[Any], Any]
 _DEPTH_MAX: Final = 6

@@ -17,8 +17,8 @@ import pydantic
 from pydantic.fields import FieldInfo
 from pydantic_core import to_jsonable_python
 
-from trilogue.client.handlers.values.scalars import SCALARS
-from trilogue.client.handlers.values.value_format import PRIMITIVES, unpack_plain
+from trilogue.client.values.scalars import SCALARS
+from trilogue.client.values.value_format import PRIMITIVES, unpack_plain
 
 COLLECTIONS: Final = (dict, list, tuple, set, frozenset, deque)
 CLASSES_CACHED_MAX: Final = 4096

@@ -6,9 +6,9 @@ from collections import deque
 from collections.abc import Iterator
 from typing import Any, Final
 
-from trilogue.client.handlers.values.encoder import record_for
-from trilogue.client.handlers.values.hints import UNDECLARED, is_record
-from trilogue.client.handlers.values.value_format import PRIMITIVES, Memory
+from trilogue.client.values.encoder import record_for
+from trilogue.client.values.hints import UNDECLARED, is_record
+from trilogue.client.values.value_format import PRIMITIVES, Memory
 
 Path = tuple[Any, ...]
 _ITEM: Final = object()

@@ -14,7 +14,7 @@ from zoneinfo import ZoneInfo
 
 from pydantic_core import SchemaValidator, core_schema, to_jsonable_python
 
-from trilogue.client.handlers.values.value_format import BadValue
+from trilogue.client.values.value_format import BadValue
 
 
 class Scalar(NamedTuple):

@@ -8,7 +8,7 @@ from types import MemberDescriptorType
 from typing import Any, cast
 from weakref import WeakValueDictionary
 
-from trilogue.client.handlers.values.value_format import BadValue
+from trilogue.client.values.value_format import BadValue
 
 _known: WeakValueDictionary[str, type] = WeakValueDictionary()
 

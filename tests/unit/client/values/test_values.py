@@ -27,7 +27,7 @@ from typing_extensions import TypedDict
 
 from trilogue.client import UsageError
 from trilogue.client.handlers.states import StateCodec, check_state_class
-from trilogue.client.handlers.values.codec import ValueCodec
+from trilogue.client.values.codec import ValueCodec
 
 T = TypeVar("T")
 OSLO = ZoneInfo("Europe/Oslo")

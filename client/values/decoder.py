@@ -13,8 +13,8 @@ from typing import Any, Final
 
 import pydantic
 
-from trilogue.client.handlers.values.classes import class_named, set_attributes
-from trilogue.client.handlers.values.encoder import (
+from trilogue.client.values.classes import class_named, set_attributes
+from trilogue.client.values.encoder import (
     BASES,
     FACTORIES,
     SECRETS,
@@ -27,10 +27,10 @@ from trilogue.client.handlers.values.encoder import (
     item_hints,
     record_for,
 )
-from trilogue.client.handlers.values.hints import ANY, COLLECTIONS, UNDECLARED, Hint, Option, is_record, members_of
-from trilogue.client.handlers.values.models import RecordSchema
-from trilogue.client.handlers.values.scalars import SCALARS
-from trilogue.client.handlers.values.value_format import PRIMITIVES, BadValue, Mark, Memory, Mismatch, Raw
+from trilogue.client.values.hints import ANY, COLLECTIONS, UNDECLARED, Hint, Option, is_record, members_of
+from trilogue.client.values.models import RecordSchema
+from trilogue.client.values.scalars import SCALARS
+from trilogue.client.values.value_format import PRIMITIVES, BadValue, Mark, Memory, Mismatch, Raw
 
 _BY_TAG: Final = {tag: cls for cls, tag in TAGS.items()}
 _NO_MARK: Final = (None, None, None)

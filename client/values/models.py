@@ -12,8 +12,8 @@ from zlib import crc32
 import pydantic
 from pydantic.fields import FieldInfo
 
-from trilogue.client.handlers.values.classes import attributes_of, set_attributes
-from trilogue.client.handlers.values.hints import ANY, CLASSES_CACHED_MAX, Hint, annotations_of, variables_of
+from trilogue.client.values.classes import attributes_of, set_attributes
+from trilogue.client.values.hints import ANY, CLASSES_CACHED_MAX, Hint, annotations_of, variables_of
 
 _set = object.__setattr__
 

@@ -12,6 +12,7 @@ a *batch*. A `SenderQueue` is the queue of one sender in one session. Rules:
 6. A commit that finds the disk full is retried until there is space, and its messages wait. From the fourth failure on, all
    messages that are not in the file are refused: no copy of them is stored, and their numbers can be reused (G8).
 7. A reader's cursor never moves backwards: the higher of two confirmations is written.
+8. A partly settled batch that outlives two calls of `prune` is rewritten without its settled messages.
 """
 
 from __future__ import annotations
@@ -45,6 +46,7 @@ class OutboxCommit(NamedTuple):
     cursors: tuple[CursorRow, ...] = ()
     given_up: tuple[NumberRow, ...] = ()
     settled: tuple[NumberRow, ...] = ()  # In each sender queue, `given_up` rows below this number can be deleted.
+    prune: tuple[int, ...] = ()  # The batches to rewrite without their settled messages.
 
 
 class OutboxContents(NamedTuple):
@@ -195,6 +197,8 @@ class FileOutbox(Outbox):
         self._released: list[FileBatch] = []  # Batches whose messages the next commit stores under new numbers.
         self._renamed: set[SenderQueue] = set()  # Renumbered sender queues for the next commit.
         self._renaming: set[SenderQueue] = set()  # Renumbered sender queues in the commit in flight.
+        self._partly_settled: dict[FileBatch, bool] = {}  # For each such batch, whether `prune` has seen it.
+        self._prunable: list[FileBatch] = []  # Batches that the next commit rewrites.
         self._deletable: list[FileBatch] = []
         self._deletable_queues: dict[SenderQueue, None] = {}
         self._deletable_messages = self._deletable_bytes = 0
@@ -223,6 +227,8 @@ class FileOutbox(Outbox):
                 self._restore_run(batch, run, numbers)
             if not batch.unsettled:
                 self._now_deletable(batch)
+            elif batch.messages < sum(len(run[5]) for run in runs):
+                self._partly_settled[batch] = False
         self._given_up.found(stored.given_up)
         for session, sender, outbox_id, n in stored.given_up:
             given = self.queues.get((session, sender))
@@ -281,9 +287,17 @@ class FileOutbox(Outbox):
         if self._in_flight is None and self.failed is None and (self._deletable or self._rows or self._released):
             self._begin(tidying=True)
 
+    def prune(self) -> bool:
+        """Apply rule 8. Call this regularly while it returns True, and some time after each commit."""
+        self._prunable += [batch for batch, is_seen in self._partly_settled.items() if is_seen]
+        self._partly_settled = {batch: True for batch, is_seen in self._partly_settled.items() if not is_seen}
+        if self._prunable:
+            self.save()
+        return self._live > 0
+
     @property
     def _has_changes(self) -> bool:
-        return bool(self.dirty or self._rows or self._cursors or self._given_up.due)
+        return bool(self.dirty or self._rows or self._cursors or self._given_up.due or self._prunable)
 
     @property
     def idle(self) -> bool:
@@ -299,6 +313,9 @@ class FileOutbox(Outbox):
         saving, marks = self._take_dirty(batch)
         rows, self._rows = self._rows, []
         delete = self._take_deletable(rows) if tidying or not saving or self._should_piggyback_deletes else []
+        prunable, self._prunable = self._prunable, []
+        if prunable:
+            rows += self._rows_of(dict.fromkeys(queue for one in prunable for queue in one.queues))
         forget = self._retired and self._live == 0 and not saving
         self._retired = (self._retired or any(row[4] for row in rows)) and not forget
         if saving:
@@ -324,6 +341,7 @@ class FileOutbox(Outbox):
             cursors=tuple((name, session, seq) for (name, session), seq in cursors.items()),
             given_up=self._given_up.take({one.queue: one.messages for one in saving}) if self._given_up.due else (),
             settled=self._given_up.settled(rows),
+            prune=tuple([one.id for one in prunable]),
         )
         self._in_flight = (commit, saving, marks)
         self._start(commit)
@@ -488,12 +506,17 @@ class FileOutbox(Outbox):
         batches, first_n = queue.batches, queue.first_n
         while batches and batches[0][0] < first_n:
             self._settle_part(batches.popleft()[1])
+        if batches and isinstance(batch := batches[0][1], FileBatch):  # Its first messages may be among the settled ones.
+            self._partly_settled.setdefault(batch, False)
 
     def _settle_part(self, batch: Any) -> None:
         assert isinstance(batch, FileBatch)
         batch.unsettled -= 1
         if batch.unsettled == 0:
+            self._partly_settled.pop(batch, None)
             self._now_deletable(batch)
+        else:
+            self._partly_settled.setdefault(batch, False)
 
     def _now_deletable(self, batch: FileBatch) -> None:
         if not self._deletable:
@@ -515,15 +538,19 @@ class FileOutbox(Outbox):
     def _take_deletable(self, rows: list[QueueRow]) -> list[int]:
         """Return the batch ids to delete, and append the first unsettled number of each affected queue to `rows`."""
         delete = [batch.id for batch in self._deletable]
-        rows += [
-            (queue.session, queue.sender, queue.outbox_id, queue.first_n, 0)
-            for queue in self._deletable_queues
-            if queue.stopped is None and self.queues.get((queue.session, queue.sender)) is queue
-        ]
+        rows += self._rows_of(self._deletable_queues)
         self._live -= len(delete)
         self._deletable, self._deletable_queues = [], {}
         self._deletable_messages = self._deletable_bytes = 0
         return delete
+
+    def _rows_of(self, queues: Iterable[SenderQueue]) -> list[QueueRow]:
+        """Return the rows that record the first unsettled number of each of these queues that is still in use."""
+        return [
+            (queue.session, queue.sender, queue.outbox_id, queue.first_n, 0)
+            for queue in queues
+            if queue.stopped is None and self.queues.get((queue.session, queue.sender)) is queue
+        ]
 
     # ------------------------------------------------------------------ message numbering
 

@@ -17,6 +17,8 @@ and executes the commits that ``durable`` prepares. Rules:
    WAL mode without ``FILE-wal`` has lost it. No number may then be reused; `log_is_lost` marks this while old numbers remain.
 8. After a failed fsync the disk contents are unknown, and the outbox accepts nothing more. On a full disk it waits for space.
 9. A file in an earlier format is migrated when it is opened (``actors.migrations.outbox``).
+10. Settled messages leave the disk. Deleted batches are overwritten with zeros, and a *scrub* empties the WAL within `SCRUB_S`.
+    A batch that still has pending messages loses its settled ones (``durable``, rule 8).
 
     outbox   one row: the outbox id for new sender queues
     lanes    (session, sender, outbox_id) -> next_n, retired
@@ -59,6 +61,8 @@ logger = logging.getLogger(__name__)
 PAGE_BYTES = 16_384
 CHECKPOINT_PAGES = 1024
 UPSERT_ROWS = (512, 64, 8, 1)
+SCRUB_S = 4.0
+"""The minimum interval between scrubs. Commits are slower while an emptied WAL grows again."""
 
 Result = TypeVar("Result")
 
@@ -69,7 +73,7 @@ _KIND = FileKind(
         "locking_mode = EXCLUSIVE",
         f"page_size = {PAGE_BYTES}",
         "synchronous = FULL",
-        "secure_delete = OFF",
+        "secure_delete = ON",
         f"wal_autocheckpoint = {CHECKPOINT_PAGES}",
         f"journal_size_limit = {2 * CHECKPOINT_PAGES * PAGE_BYTES}",
     ),
@@ -86,6 +90,7 @@ _KIND = FileKind(
     keeps_journal_mode=True,  # rule 7
 )
 _SETTLE = "DELETE FROM given_up WHERE session = ? AND sender = ? AND outbox_id = ? AND n < ?"
+_NEXT_N = "SELECT next_n FROM lanes WHERE session = ? AND sender = ? AND outbox_id = ?"
 _CONFIRM = "INSERT INTO cursors VALUES (?, ?, ?) ON CONFLICT (name, session) DO UPDATE SET seq = max(seq, excluded.seq)"
 
 _pack = msgpack.Packer(use_bin_type=True, autoreset=True).pack
@@ -127,14 +132,15 @@ class OutboxFile:
         execute = self._database.execute
         try:
             execute("BEGIN IMMEDIATE")
-            if commit.batch_id:
-                payload = _pack(commit.runs)
-                execute("INSERT INTO batches VALUES (?, ?, ?)", (commit.batch_id, payload, crc32(payload)))
             if commit.queues:
                 self._upsert(commit.queues)
             if commit.delete:
                 numbers = ",".join(map(str, commit.delete))
                 execute("DELETE FROM batches WHERE id IN (SELECT value FROM json_each(?))", (f"[{numbers}]",))
+            for number in commit.prune:
+                self._prune(number)
+            if commit.batch_id:  # After the deletes, so that it reuses their pages and few zeros have to be written.
+                self._put_batch(commit.batch_id, commit.runs, "INSERT")
             if commit.forget_retired:
                 execute("DELETE FROM lanes WHERE retired = 1")
                 execute("DROP TABLE IF EXISTS log_is_lost")
@@ -150,6 +156,30 @@ class OutboxFile:
         except (sqlite3.Error, MemoryError, OSError) as error:
             with contextlib.suppress(sqlite3.Error):
                 execute("ROLLBACK")
+            raise _unusable(self.path, error) from error
+
+    def _put_batch(self, number: int, runs: list[StoredRun], verb: str) -> None:
+        payload = _pack(runs)
+        self._database.execute(f"{verb} INTO batches VALUES (?, ?, ?)", (number, payload, crc32(payload)))
+
+    def _prune(self, number: int) -> None:
+        """Remove the settled messages from a batch, which `lanes` identifies (rule 2)."""
+        execute, left = self._database.execute, list[StoredRun]()
+        for payload, crc in execute("SELECT payload, crc FROM batches WHERE id = ?", (number,)).fetchall():
+            if crc32(payload) != crc:
+                return  # The next `load` reports the damage.
+            for session, sender, outbox_id, first_n, *columns in _runs(self.path, number, payload, crc):
+                (next_n,) = execute(_NEXT_N, (session, sender, outbox_id)).fetchone() or (1,)
+                if (settled := max(0, next_n - first_n)) < len(columns[0]):
+                    left.append([session, sender, outbox_id, first_n + settled, *(one[settled:] for one in columns)])
+            self._put_batch(number, left, "REPLACE")
+
+    def scrub(self) -> None:
+        """Merge the WAL into the file and empty it, which removes the old versions of all pages. Raises `OutboxUnusable`."""
+        self._check_path()
+        try:
+            self._database.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
+        except sqlite3.Error as error:
             raise _unusable(self.path, error) from error
 
     def _check_path(self) -> None:
@@ -349,6 +379,8 @@ class OutboxOnDisk:
         self._fresh_id, self._on_saved = fresh_id, on_saved
         self._tidying = Timer(lambda: self.outbox.tidy())
         self._retrying = Timer(lambda: self.outbox.retry())
+        self._scrubbing = Timer(self._scrub)
+        self._has_remains = True  # Whether the WAL may hold deleted messages, including those of a previous process.
         self._jobs: SimpleQueue[Callable[[], object] | None] = SimpleQueue()
         self._file: OutboxFile | None = None  # Used only in the I/O thread.
         self._closing_commit: asyncio.Future[None] | None = None  # During `close`, resolves when the next commit finishes.
@@ -365,6 +397,7 @@ class OutboxOnDisk:
             with contextlib.suppress(OutboxUnusable):
                 await self._end_thread()
             raise
+        self._scrubbing.after(SCRUB_S)
 
     async def saved(self) -> None:
         """Wait until all messages enqueued so far are in the file. Raises `OutboxUnusable`."""
@@ -396,6 +429,7 @@ class OutboxOnDisk:
                 await self._closing_commit
         finally:
             self._tidying.stop()
+            self._scrubbing.stop()
             await self._end_thread()
         if self._refused_at_end:
             text = f"{counted(self._refused_at_end, 'message')} could not be saved, and no copy is stored"
@@ -408,7 +442,27 @@ class OutboxOnDisk:
             self._jobs.put(None)
 
     def _commit(self, commit: OutboxCommit) -> None:
+        self._has_remains |= bool(commit.delete or commit.prune)
         self._submit(lambda: self._opened.commit(commit), lambda _, error: self._committed(error))
+        if not self._scrubbing.is_set:
+            self._scrubbing.after(SCRUB_S)
+
+    def _scrub(self) -> None:
+        """Apply rule 10. The I/O thread runs the scrub after all commits that were submitted before it."""
+        outbox = self.outbox
+        if outbox.failed is not None:
+            return
+        if outbox.prune():
+            self._scrubbing.after(SCRUB_S)
+        if self._has_remains:
+            self._has_remains = False
+            self._submit(lambda: self._opened.scrub(), lambda _, error: self._scrubbed(error))
+
+    def _scrubbed(self, error: BaseException | None) -> None:
+        """Retry a failed scrub. It has lost nothing, because the WAL is emptied only after a successful merge."""
+        if error is not None and self._closing_commit is None and self._file is not None:
+            self._has_remains = True
+            self._scrubbing.after(SCRUB_S)
 
     def _committed(self, error: BaseException | None) -> None:
         outbox = self.outbox

@@ -65,6 +65,7 @@ nav:
       - Handlers: handlers.md
       - Handler examples: examples.md
       - State and steps: state.md
+      - Testing: testing.md
       - Agents: agents.md
       - HTTP gateway: http.md
       - Guarantees: guarantees.md
@@ -81,6 +82,7 @@ nav:
       - launch and read_sessions: reference/cluster.md
       - Agent adapters: reference/agents.md
       - Gateway: reference/gateway.md
+      - Testing: reference/testing.md
       - Command line: reference/cli.md
       - Errors: reference/errors.md
       - Settings: reference/settings.md

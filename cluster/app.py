@@ -22,7 +22,6 @@ from trilogue.client.handlers.worker import WorkerThread
 from trilogue.client.sync import with_client
 from trilogue.cluster.local_workers import replace_older_code
 from trilogue.cluster.locate import LocatedSystem
-from trilogue.cluster.on_ray.launcher import join_system
 
 if TYPE_CHECKING:
     from trilogue.cluster.on_ray.workers import WorkerActor
@@ -137,6 +136,8 @@ def start_workers(group: Group, known: LocatedSystem | None, workers: int, ray_o
     if not group.handlers:
         raise UsageError(f'{group.name} has no handler: add one with @app.on("PATTERN")')
     if check_count("workers", workers, 0, WORKERS_MAX):
+        from trilogue.cluster.on_ray.launcher import join_system  # Slow to import, and only needed for Ray actors.
+
         join_system(known)
         from trilogue.cluster.on_ray.workers import start_actors  # This imports Ray, so it must come after joining the cluster.
 

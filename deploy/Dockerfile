@@ -5,6 +5,7 @@ COPY --chown=ray:users pyproject.toml README.md LICENSE /tmp/trilogue/
 COPY --chown=ray:users actors /tmp/trilogue/actors
 COPY --chown=ray:users client /tmp/trilogue/client
 COPY --chown=ray:users cluster /tmp/trilogue/cluster
+COPY --chown=ray:users testing /tmp/trilogue/testing
 COPY --chown=ray:users bench /tmp/trilogue/bench
 
 # All nodes of a cluster need the same Ray version, so pip must keep the image's Ray or fail.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+from trilogue.actors.net import in_memory
 from trilogue.actors.net.addresses import split_address
 from trilogue.actors.net.connection import Connection, OnClosed, OnMessage
 from trilogue.actors.net.tokens import Trust
@@ -40,12 +41,15 @@ async def _connect(
         if is_established:
             on_closed(connection, reason)
 
-    loop = asyncio.get_running_loop()
+    def new_connection() -> Connection:
+        return Connection(trust, on_message, closed, limits, token=token)
+
     try:
-        async with asyncio.timeout(limits.handshake_timeout_ms / 1000):
-            _, connection = await loop.create_connection(
-                lambda: Connection(trust, on_message, closed, limits, token=token), host, port
-            )
+        if host == in_memory.HOST:
+            connection = in_memory.connect_in_memory(new_connection, port)
+        else:
+            async with asyncio.timeout(limits.handshake_timeout_ms / 1000):
+                _, connection = await asyncio.get_running_loop().create_connection(new_connection, host, port)
     except TimeoutError:
         raise Unavailable(f"{address} does not answer: is the system up? Check with `trilogue status`") from None
     except OSError as error:

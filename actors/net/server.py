@@ -17,6 +17,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
+from trilogue.actors.net import in_memory
 from trilogue.actors.net.addresses import join_address, split_address
 from trilogue.actors.net.connection import Connection, OnClosed, OnMessage, Principal
 from trilogue.actors.net.tokens import Trust
@@ -56,7 +57,7 @@ class Server:
         self._principals: dict[str, Principal] = {}
         self._trust, self._info, self._limits = Trust.of(trust), info, limits
         self._on_message, self._on_opened, self._on_closed = on_message, on_opened, on_closed
-        self._server: asyncio.Server | None = None
+        self._server: asyncio.Server | in_memory.MemoryListener | None = None
         self._timer = Timer(self._check_tokens)
 
     async def listen(self, address: str) -> None:
@@ -66,9 +67,15 @@ class Server:
             return Connection(self._trust, self._on_message, self._closed, self._limits, self._info, self)
 
         host, port = split_address(address)
-        loop = asyncio.get_running_loop()
-        self._server = await loop.create_server(connection, host, port, backlog=self._limits.strangers_max)
-        self.address = join_address(host, self._server.sockets[0].getsockname()[1])
+        if host == in_memory.HOST:
+            self._server = in_memory.MemoryListener(connection)
+            port = self._server.port
+        else:
+            self._server = await asyncio.get_running_loop().create_server(
+                connection, host, port, backlog=self._limits.strangers_max
+            )
+            port = self._server.sockets[0].getsockname()[1]
+        self.address = join_address(host, port)
 
     async def close(self) -> None:
         """Stop listening and close every connection."""

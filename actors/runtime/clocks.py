@@ -1,15 +1,29 @@
-"""The wall clock and the boot clock, which are the inputs of ``protocol.timing.log_clock``."""
+"""The wall clock and the boot clock, which are the inputs of ``protocol.timing.log_clock`` and of the handlers' timers."""
 
 from __future__ import annotations
 
+import threading
 import time
+from collections.abc import Callable
+
+
+class _ThreadClock(threading.local):
+    now_us: Callable[[], int] | None = None
+
+
+_thread = _ThreadClock()
+
+
+def use_clock(now_us: Callable[[], int]) -> None:
+    """Make both clocks return `now_us()`, a Unix time in µs that never decreases, in the calling thread only."""
+    _thread.now_us = now_us
 
 
 def wall_us() -> int:
     """Return the wall-clock time in µs. It may jump or be wrong."""
-    return time.time_ns() // 1000
+    return time.time_ns() // 1000 if _thread.now_us is None else _thread.now_us()
 
 
 def boot_us() -> int:
     """Return the machine's uptime in µs, including time spent suspended. It never jumps."""
-    return time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1000
+    return time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1000 if _thread.now_us is None else _thread.now_us()

@@ -13,6 +13,7 @@ import logging
 import os
 import platform
 import sys
+import threading
 import time
 import traceback
 from collections.abc import Callable
@@ -35,8 +36,23 @@ _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # These parameters are defined in
 Arguments = TypeVarTuple("Arguments")
 
 
+class _Embedding(threading.local):
+    end: Callable[[str], NoReturn] | None = None
+
+
+_embedding = _Embedding()
+
+
+def embed(end: Callable[[str], NoReturn]) -> None:
+    """Declare that the calling thread's actors run inside another program. They leave its process's settings alone, and call
+    `end` with the reason instead of exiting."""
+    _embedding.end = end
+
+
 def end_process(reason: str) -> NoReturn:
     """Log the reason and exit immediately, without cleanup."""
+    if _embedding.end is not None:
+        _embedding.end(reason)
     logger.error("process %d exits: %s", os.getpid(), reason)
     os._exit(EXIT_CODE)
 
@@ -79,6 +95,8 @@ def aligned_delay_s(period_s: float) -> float:
 def settle_process() -> None:
     """Tune this process after its actor has started. Garbage collection skips imported objects and runs rarely (messages create
     no cycles). The thread switch interval is short, so that reads do not delay appends."""
+    if _embedding.end is not None:
+        return
     gc.collect()
     gc.freeze()
     gc.set_threshold(NEW_OBJECTS_MAX, 20, 100)

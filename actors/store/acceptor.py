@@ -87,18 +87,23 @@ class Acceptor:
         """The error that all further requests get. It is set once the acceptor is damaged or closed."""
 
     @classmethod
-    def open(cls, directory: Path, *, cluster: str, fresh_acceptor: str, limits: Limits) -> Acceptor:
+    def open(cls, directory: Path | None, *, cluster: str, fresh_acceptor: str, limits: Limits) -> Acceptor:
         """Open the acceptor in `directory`, or create one with the id `fresh_acceptor` (a hex UUID). Blocking.
 
-        Raises `Corrupt`, `NewerFormat`, `WrongCluster` or `DirectoryUnusable`.
+        Without a directory, the votes are kept in memory. Raises `Corrupt`, `NewerFormat`, `WrongCluster` or
+        `DirectoryUnusable`.
         """
+        first_row = "INSERT INTO acceptor VALUES (?, ?)", (fresh_acceptor, cluster)
+        if directory is None:
+            database = open_sqlite(None, _KIND, first_row)
+            return cls(Path(FILE), database, *_load(Path(FILE), database, cluster), limits)
         path = directory / FILE
         if problem := platform_problem():
             raise DirectoryUnusable(problem)
         try:
             if path.exists() and path.stat().st_size and path.read_bytes()[: len(_HEAD)] != _HEAD:
                 raise _corrupt(path, "it is not an SQLite file")
-            database = open_sqlite(path, _KIND, ("INSERT INTO acceptor VALUES (?, ?)", (fresh_acceptor, cluster)))
+            database = open_sqlite(path, _KIND, first_row)
             sync_directory(directory)
         except OlderFormat as older:
             raise DirectoryUnusable(f"{path} was left unchanged: {older}") from None

@@ -190,7 +190,7 @@ class StoreActor:
         self._journal = journal
         identity = journal.identity
         mark = f"{identity.store} {identity.log_id:x}"
-        self._indexes = IndexManager(journal.directory, mark, self._held.crc_at, self._limits)
+        self._indexes = IndexManager(self._index_directory(journal), mark, self._held.crc_at, self._limits)
         for partition, state in self._held.state.partitions.items():
             newest = self._indexes.catalogue.newest(partition)
             if newest is not None:  # Every indexed frame was committed, so the index reveals frames that all stores lost.
@@ -205,6 +205,10 @@ class StoreActor:
         logger.info("is open: incarnation %d, with frames of partitions %s", identity.incarnation, self._held.partitions())
         spawn(self._reader.keep_up(), "the indexes")
         spawn(self._scrubber.run(), "the scrubber")
+
+    def _index_directory(self, journal: Journal) -> Path | None:
+        """Return the directory of the on-disk index, or None to keep the index in memory."""
+        return journal.directory
 
     def _found_bad(self, partition: int, index: int, problem: str) -> None:
         """Report an unreadable frame to the event loop. Called in the reader thread."""
@@ -262,7 +266,7 @@ class StoreActor:
         except DataError as problem:
             self._acceptor_problem = problem
 
-    def _acceptor_in(self, directory: Path) -> Acceptor:
+    def _acceptor_in(self, directory: Path | None) -> Acceptor:
         return Acceptor.open(directory, cluster=self._config.cluster_id, fresh_acceptor=uuid.uuid4().hex, limits=self._limits)
 
     # ------------------------------------------------------------------ messages

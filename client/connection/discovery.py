@@ -42,6 +42,8 @@ class DiscoveredSystem(NamedTuple):
 
 _known: dict[str, DiscoveredSystem] = {}
 """The systems that this process has found or launched, by namespace. The latest one is the default, even after a fork."""
+test_systems: list[DiscoveredSystem] = []
+"""The open systems of `trilogue.testing`. The latest replaces all discovery, so that a test cannot reach a real system."""
 
 
 def namespace_of(name: str) -> str:
@@ -70,6 +72,9 @@ async def find(address: str | None, token: str | os.PathLike[str] | None, tls: s
 
     Raises `Unavailable` if no system is found, `NotAuthorized` if the token is missing, `UsageError` for a malformed address.
     """
+    for system in reversed(test_systems):
+        if address is None or address == ",".join(system.addresses):
+            return system._replace(token=token) if isinstance(token, str) else system
     source, named = "address=", address
     if named is None and (named := os.environ.get("TRILOGUE_ADDRESS") or None) is not None:
         source = "TRILOGUE_ADDRESS"

@@ -148,7 +148,7 @@ class Host(Protocol):
     async def is_newest(self, cell: HandledSession) -> bool:
         """Return whether the commit that this worker has cached is the session's newest."""
 
-    async def work(self, function: Callable[[], Any]) -> Any:
+    async def work(self, session: str, step: str, function: Callable[[], Any]) -> Any:
         """Call a step's function without blocking other sessions."""
 
     async def keep(self, cell: HandledSession, result: CallResult) -> bool:
@@ -340,9 +340,9 @@ class HandlerCall:
         elif not await self.host.is_newest(self.cell):
             await self.keep(event)  # This commit will conflict, so the dispatcher will reload the session.
 
-    async def work(self, function: Callable[[], Any]) -> Any:
+    async def work(self, name: str, function: Callable[[], Any]) -> Any:
         """See `StepHost`."""
-        return await self.host.work(function)
+        return await self.host.work(self.cell.session, name, function)
 
     def record_steps(self, records: Mapping[str, bytes]) -> None:
         """See `StepHost`."""

@@ -9,13 +9,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from fnmatch import fnmatchcase
-from time import time_ns
 from typing import Any, Final, Literal
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import HistoryTrimmed, SessionParked, Unavailable, UsageError
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import HIDDEN, check_session, partition_of
+from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.client import Client
 from trilogue.client.handlers.access import PartitionAccess, partitions_of
 from trilogue.client.handlers.calls import Group
@@ -45,10 +45,6 @@ HUNG_US: Final = 1_000_000
 OVERDUE_US: Final = 10_000_000
 
 
-def _now_us() -> int:
-    return time_ns() // 1000
-
-
 async def _all_partitions(client: Client, group: str) -> list[tuple[PartitionAccess, GroupSessionNames]]:
     count = await partitions_of(client)
     PartitionAccess(client, 0).links.routes.trust.need_all_rights("run or manage handlers")
@@ -75,7 +71,7 @@ async def begin_group(client: Client, group: Group) -> None:
         [(number, body)] = await access.newest([names.checkpoints])
         if not number or body == REMOVED:
             frame = await access.committed() if group.begins_now else 0
-            first = Checkpoint(frame, _now_us() // SPAN_US, {}, group.patterns, frame)
+            first = Checkpoint(frame, wall_us() // SPAN_US, {}, group.patterns, frame)
             await access.write_next(names.checkpoints, number + 1, pack(first))
 
     await asyncio.gather(*(begin(*one) for one in await _all_partitions(client, group.name)))
@@ -215,7 +211,7 @@ def _obstacle(commit: HandlerCommit) -> tuple[object, ...]:
 
 
 def _changed(commit: HandlerCommit, what: Order, head: int) -> HandlerCommit | None:
-    now_us = _now_us()
+    now_us = wall_us()
     if what == "pause":
         return None if commit.needs_operator else commit.paused(now_us)
     if what == "skip" and commit.parked is None and commit.claim is not None and now_us - commit.claim.since_us >= HUNG_US:
@@ -271,7 +267,7 @@ async def _behind(access: PartitionAccess, names: GroupSessionNames) -> dict[str
     cursors = {session: found[session][0] if session in found else begins_after.get(session) for session in sessions}
     waiting = {session: heads[session] - at for session, at in cursors.items() if at is not None and at < heads[session]}
     firsts = [SeqRange(session, heads[session] - count, heads[session] - count + 1) for session, count in waiting.items()]
-    now_us, oldest = _now_us(), (0.0, "")
+    now_us, oldest = wall_us(), (0.0, "")
     while firsts:
         read = await access.read(firsts)
         oldest = max([oldest, *(((now_us - runs[0].stored_at_us) / 1e6, runs[0].session) for runs in read if runs)])
@@ -292,7 +288,7 @@ async def _behind(access: PartitionAccess, names: GroupSessionNames) -> dict[str
 async def _unfinished(access: PartitionAccess, names: GroupSessionNames) -> tuple[dict[str, int | None], bool]:
     """Return the sessions that a new worker would check, as in `Checkpoint.busy`, and whether the list is complete."""
     [(_, body)] = await access.newest([names.checkpoints])
-    checkpoint, upto = checkpoint_of(body, _now_us()), await access.committed()
+    checkpoint, upto = checkpoint_of(body, wall_us()), await access.committed()
     found, frame = dict(checkpoint.busy), checkpoint.frame
     clock = asyncio.get_running_loop().time
     end_s = clock() + access.limits.status_ms / 1000
@@ -339,7 +335,7 @@ async def review_parked(access: PartitionAccess, names: GroupSessionNames) -> No
         return
     parked = {session: one for session, (_, one) in (await _cursors(access, names, [*noted])).items() if one is not None}
     before = min((noted[session] for session in parked), default=max(noted.values()) + 1)
-    overdue = [session for session, one in parked.items() if 0 < one.retry_us < _now_us() - OVERDUE_US]
+    overdue = [session for session, one in parked.items() if 0 < one.retry_us < wall_us() - OVERDUE_US]
     for session in [*overdue, *(session for session, seq in noted.items() if seq < before)]:
         await _wake(access, names, session)
     await access.history.trim(names.parked, before)

@@ -24,7 +24,6 @@ from contextvars import copy_context
 from functools import partial
 from itertools import chain
 from operator import itemgetter
-from time import time_ns
 from typing import Any, Final, Generic, TypeVar
 
 from trilogue.actors.protocol.delivery.feeds import FeedOwnership, WorkerSlot
@@ -36,6 +35,7 @@ from trilogue.actors.protocol.invariants import violated
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.sequencing.conditional_writes import Written
+from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.client import Client
 from trilogue.client.handlers.access import PartitionAccess, partitions_of, retry_forever
@@ -93,7 +93,7 @@ class HandlerWorker:
             logger.warning("this system removes old messages: %s loses the states and timers of their sessions", group.name)
         count = await partitions_of(self.client)
         names = [GroupSessionNames(group.name, number, count) for number in range(count)]
-        partitions = [_PartitionWorker(self, one) for one in names]
+        partitions = [self._new_partition(one) for one in names]
         TaskWatcher.install(asyncio.get_running_loop())
         self.tasks.spawn(self.notices.publish(PartitionAccess(self.client, 0), names[0]), "trilogue-notices")
         _live_tokens.add(self.token)
@@ -115,6 +115,10 @@ class HandlerWorker:
         """Make the `run` method return. If `error` is given, make `run` raise it instead."""
         self._error = self._error or error
         self.stopped.set()
+
+    def _new_partition(self, names: GroupSessionNames) -> _PartitionWorker:
+        """Start the work on one partition. The worker of `trilogue.testing` overrides this."""
+        return _PartitionWorker(self, names)
 
 
 class _Batcher(Generic[T]):
@@ -394,12 +398,12 @@ class _PartitionWorker:
         dispatcher.handled(cell, result)
 
     def now_us(self) -> int:
-        return time_ns() // 1000
+        return wall_us()
 
     async def is_newest(self, cell: HandledSession) -> bool:
         return (await retry_forever(partial(self._access.heads, [cell.name])))[cell.name] <= cell.number
 
-    async def work(self, function: Callable[[], Any]) -> Any:
+    async def work(self, session: str, step: str, function: Callable[[], Any]) -> Any:
         result = function() if inspect.iscoroutinefunction(function) else await self._in_thread(function)
         return await result if inspect.isawaitable(result) else result
 

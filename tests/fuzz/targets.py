@@ -23,7 +23,6 @@ from asgi import AsgiRequest
 from in_process_system import TOKEN, System
 from local_system.gateway import SECRET as KEY
 from local_system.gateway import token_of
-from memory_medium import MemoryDisk, MemoryMedium
 from trilogue.actors.journal.control_records import FenceRecord, FrameFound, decode_control
 from trilogue.actors.journal.identity import open_identity
 from trilogue.actors.journal.journal import Journal
@@ -47,6 +46,7 @@ from trilogue.cluster.admin.certs import issue
 from trilogue.cluster.config.settings import settings_of
 from trilogue.cluster.files import ClusterRecord, Places, actor_names, fields_of, read_record, read_run_file
 from trilogue.cluster.gateway import Gateway
+from trilogue.testing.memory_medium import MemoryDisk, MemoryMedium
 
 LOOP = asyncio.new_event_loop()
 ROOT = Path(tempfile.mkdtemp())  # This is inside the directory that `fuzz` removes.

@@ -6,16 +6,14 @@ import asyncio
 import contextlib
 import functools
 import inspect
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from local_system.bare_actor import FixedBook
-from trilogue.actors.config import SessionConfig, StoreConfig
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.runtime import process
 from trilogue.actors.session import actor as session_actor
@@ -23,7 +21,8 @@ from trilogue.actors.store import actor as store_actor
 from trilogue.client import Client
 from trilogue.client.handlers import operating, worker
 from trilogue.cluster import App
-from trilogue.cluster.locate import LocatedSystem, ask
+from trilogue.cluster.locate import LocatedSystem
+from trilogue.testing.in_process import InProcessActors
 from virtual_time import monotonic_ns
 
 TOKEN = "the token"
@@ -37,14 +36,9 @@ class System:
     client: Client
 
     async def start(self, root: Path) -> None:
-        store = store_actor.StoreActor(StoreConfig("store-1", str(root), "c", 7, PARTITIONS, TOKEN, "127.0.0.1:0", True))
-        self.store_address = await store.ready()
-        book = FixedBook({"store-1": self.store_address})
-        self.known = LocatedSystem([], TOKEN, None)
-        for number in range(PARTITIONS):
-            config = SessionConfig(f"session-{number}", PARTITIONS, "c", 7, ("store-1",), 1, 1, TOKEN, "127.0.0.1:0")
-            self.known.addresses.append(await session_actor.SessionActor(config, book).ready())
-            await ask(self.known.addresses[-1], TOKEN, MessageType.TAKE, number, 0)
+        actors = InProcessActors(PARTITIONS, TOKEN, cluster="c", host="127.0.0.1", directory=root)
+        await actors.start()
+        self.store_address, self.known = actors.store_address, LocatedSystem(actors.addresses, TOKEN, None)
 
     def new_client(self, limits: Limits = DEFAULT_LIMITS) -> Client:
         return Client("alice", address=",".join(self.known.addresses), token=TOKEN, limits=limits)
@@ -87,9 +81,9 @@ def in_system(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
         monkeypatch.setattr(process, "end_process", ends.append)
         for module in (session_actor, store_actor):
             monkeypatch.setattr(module, "settle_process", lambda: None)
-        ahead_ns = worker.time_ns() - monotonic_ns()
+        ahead_ns = time.time_ns() - monotonic_ns()
         for module in (worker, operating):
-            monkeypatch.setattr(module, "time_ns", lambda: monotonic_ns() + ahead_ns)
+            monkeypatch.setattr(module, "wall_us", lambda: (monotonic_ns() + ahead_ns) // 1000)
 
         async def bounded() -> None:
             system = System()

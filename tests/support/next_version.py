@@ -15,7 +15,7 @@ import trilogue.actors
 from trilogue.actors.net.handshake import OLDEST, VERSION
 
 NEXT = VERSION + 1
-PACKAGES = ("actors", "client", "cluster", "bench")
+PACKAGES = ("actors", "client", "cluster", "testing", "bench")
 FIELD = '    phase: str = "full"\n'
 SHOWN = '"version": VERSION, "phase": [self._config.phase, self._limits.phase_ms],'
 

@@ -28,7 +28,7 @@ from typing import Any
 ROOT = Path(__file__).resolve().parents[2]
 SNAPSHOT = ROOT / "tests" / "compat" / "surface.txt"
 UPDATE = "python tests/support/public_surface.py"
-PACKAGES = ("trilogue.client", "trilogue.cluster", "trilogue.cluster.gateway")
+PACKAGES = ("trilogue.client", "trilogue.cluster", "trilogue.cluster.gateway", "trilogue.testing")
 ADAPTERS = ("trilogue.client.agents.langgraph.TrilogueSaver", "trilogue.client.agents.openai.TrilogueSession")
 RETURNED_ONLY = {"Cluster", "Context", "Subscription", "SyncSubscription", "Workers"}
 """Programs receive instances of these classes. Their constructors are internal."""
@@ -170,7 +170,7 @@ def _metrics() -> Iterator[str]:
 
 
 def _environment() -> Iterator[str]:
-    for folder in ("actors", "client", "cluster", "bench"):
+    for folder in ("actors", "client", "cluster", "testing", "bench"):
         for path in (ROOT / folder).rglob("*.py"):
             yield from (f"environment {name}" for name in re.findall(r'"(TRILOGUE_[A-Z_]+)"', path.read_text()))
 

@@ -15,7 +15,7 @@ import grimp
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-FOLDERS = ("actors", "client", "cluster", "bench")
+FOLDERS = ("actors", "client", "cluster", "testing", "bench")
 MODULES = sorted(path for folder in FOLDERS for path in (ROOT / folder).rglob("*.py"))
 PROTOCOL = sorted((ROOT / "actors" / "protocol").rglob("*.py"))
 MODULES_PER_FOLDER_MAX = 14

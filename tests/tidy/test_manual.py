@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-MODULES = [path for folder in ("actors", "client", "cluster", "bench") for path in (ROOT / folder).rglob("*.py")]
+MODULES = [path for folder in ("actors", "client", "cluster", "testing", "bench") for path in (ROOT / folder).rglob("*.py")]
 ARCHITECTURE = re.sub(r"```.*?```", "", (ROOT / "ARCHITECTURE.md").read_text(), flags=re.DOTALL)
 REFERENCE = ROOT / "docs" / "reference"
 
@@ -68,7 +68,7 @@ def test_the_reference_lists_exactly_the_environment_variables_of_the_source():
     assert set(re.findall(r"^\| `(TRILOGUE_\w+)`", (REFERENCE / "environment.md").read_text(), re.MULTILINE)) == in_source
 
 
-@pytest.mark.parametrize("package", ["trilogue.client", "trilogue.cluster", "trilogue.cluster.gateway"])
+@pytest.mark.parametrize("package", ["trilogue.client", "trilogue.cluster", "trilogue.cluster.gateway", "trilogue.testing"])
 def test_the_reference_has_every_exported_name(package):
     module = importlib.import_module(package)
     pages = "".join(path.read_text() for path in REFERENCE.glob("*.md"))

@@ -16,7 +16,7 @@ import pytest
 from trilogue.actors.protocol import errors
 
 ROOT = Path(__file__).resolve().parents[2]
-FOLDERS = ("actors", "client", "cluster", "bench")
+FOLDERS = ("actors", "client", "cluster", "testing", "bench")
 DOCUMENTS = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("tests/**/README.md")]
 
 CLIENT_NAMES = {
@@ -111,11 +111,11 @@ def test_cluster_exports_exactly_the_public_names() -> None:
 def test_modules_and_paths_that_a_document_mentions_exist(document: Path) -> None:
     text = document.read_text()
     missing = []
-    for name in sorted(set(re.findall(r"\btrilogue(?:\.(?:actors|client|cluster|bench))(?:\.[a-z_]+)*", text))):
+    for name in sorted(set(re.findall(r"\btrilogue(?:\.(?:actors|client|cluster|testing|bench))(?:\.[a-z_]+)*", text))):
         parent, _, last = name.rpartition(".")
         if not _exists(name) and not (_exists(parent) and hasattr(importlib.import_module(parent), last)):
             missing.append(name)
-    paths = set(re.findall(r"`((?:actors|client|cluster|bench|tests)/[\w/]+(?:\.\w+)?)/?`", text))
+    paths = set(re.findall(r"`((?:actors|client|cluster|testing|bench|tests)/[\w/]+(?:\.\w+)?)/?`", text))
     missing += sorted(path for path in paths if not (ROOT / path).exists() and not (ROOT / f"{path}.py").exists())
     assert missing == []
 

@@ -45,7 +45,7 @@ class StepHost(Protocol):
     async def check_newest(self, event: Any) -> None:
         """Raise `Superseded` if another worker has continued the session."""
 
-    async def work(self, function: Callable[[], Any]) -> Any:
+    async def work(self, name: str, function: Callable[[], Any]) -> Any:
         """Call a step's function without blocking other sessions."""
 
     def check_current(self, event: Any) -> None:
@@ -149,7 +149,7 @@ class StepLog:
     async def _work(self, name: str, use: _Use, work: Callable[[], Any]) -> Any:
         outside = in_step.set(True)
         try:
-            return await self._host.work(work)
+            return await self._host.work(name, work)
         except Exception as error:
             from trilogue.client.handlers.steps.failures import describe
 

@@ -318,7 +318,7 @@ class Shell:
     async def is_newest(self, cell: rules.HandledSession) -> bool:
         return (await self._home.heads([cell.name]))[cell.name] <= cell.number
 
-    async def work(self, function: Callable[[], Any]) -> Any:
+    async def work(self, session: str, step: str, function: Callable[[], Any]) -> Any:
         for _ in range(self._world.dice.choice((0, 3, 10))):
             await Answer(None)
         return await Answer(await function())

@@ -26,11 +26,11 @@ from planting import Patch, check_targets, plant
 
 from history_checker import Fault, History, check_history, load
 from local_system.load import Program
-from memory_medium import torn
 from real_shells.system import PORT, SESSIONS, Disk, System
 from real_shells.world import BEGIN_S, World
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, KIB, Limits
 from trilogue.cluster.files import SUPERVISOR, ClusterRecord, Places, session_names, store_names
+from trilogue.testing.memory_medium import torn
 
 COPIES = 3
 CLIENTS = ("client-1", "client-2")

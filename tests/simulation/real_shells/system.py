@@ -21,7 +21,6 @@ from planting import plant
 from history_checker import Register, StoreContents, read_register
 from history_checker.journals import read_segments
 from local_system.load import Config, Program
-from memory_medium import MemoryDisk, MemoryMedium
 from real_shells.network import Network
 from real_shells.world import Process, World
 from trilogue.actors.config import SessionConfig, StoreConfig
@@ -34,6 +33,7 @@ from trilogue.actors.store.actor import StoreActor
 from trilogue.client import Client
 from trilogue.cluster.control.supervisor import Supervisor
 from trilogue.cluster.files import SUPERVISOR, ClusterRecord, Desired, session_names, store_names
+from trilogue.testing.memory_medium import MemoryDisk, MemoryMedium
 
 TOKEN = "the token"
 SEGMENT_BYTES = 64 * 1024

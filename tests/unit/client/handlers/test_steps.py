@@ -50,7 +50,7 @@ class Disk:
     def check_current(self, event):
         pass
 
-    async def work(self, function):
+    async def work(self, name, function):
         result = function()
         return await result if asyncio.iscoroutine(result) else result
 

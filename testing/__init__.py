@@ -1,0 +1,29 @@
+"""Test handlers and actors in one process, with a virtual clock and injected crashes. See docs/testing.md.
+
+These names are imported on first use, because pytest loads this package for its plugin in every run.
+"""
+
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from trilogue.testing.crashes import CrashPoint
+    from trilogue.testing.every_crash import at_every_crash_point
+    from trilogue.testing.failures import Failure, HandlerFailed, NotSettled
+    from trilogue.testing.system import TestSystem
+
+__all__ = ["TestSystem", "at_every_crash_point", "CrashPoint", "Failure", "HandlerFailed", "NotSettled"]
+_HOMES = {
+    "TestSystem": "system",
+    "at_every_crash_point": "every_crash",
+    "CrashPoint": "crashes",
+    "Failure": "failures",
+    "HandlerFailed": "failures",
+    "NotSettled": "failures",
+}
+
+
+def __getattr__(name: str) -> Any:
+    if name not in _HOMES:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(import_module(f"{__name__}.{_HOMES[name]}"), name)

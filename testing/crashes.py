@@ -1,0 +1,90 @@
+"""Records the points at which a worker can crash, and decides where it does."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from typing import Final, Literal, NamedTuple, get_args
+
+from trilogue.actors.protocol.errors import UsageError
+
+Moment = Literal["before_commit", "after_commit", "before_step", "after_step", "before_send", "after_send"]
+POINTS_RECORDED_MAX: Final = 100_000
+
+
+class CrashPoint(NamedTuple):
+    """A point that a worker has passed.
+
+    Attributes:
+        at: The moment, such as "after_step". See `TestSystem.crash`.
+        app: The app's name.
+        session: The session that was being handled.
+        name: The step's name, or the session to which a send goes. Empty for a commit.
+        nth: How often the worker has passed this point, including this time.
+    """
+
+    at: Moment
+    app: str
+    session: str
+    name: str
+    nth: int
+
+    def __str__(self) -> str:
+        name = f" {self.name!r}" if self.name else ""
+        return f"{self.at.replace('_', ' ')}{name} (number {self.nth}) of session {self.session!r} in {self.app}"
+
+
+class Crashed(BaseException):
+    """Ends a worker at an injected crash. Handlers must not catch this."""
+
+
+@dataclass
+class Order:
+    """A request to crash at the `nth` point from now that matches. `session` and `name` are shell-style patterns."""
+
+    at: Moment
+    session: str
+    name: str
+    nth: int
+
+    def __post_init__(self) -> None:
+        if self.at not in get_args(Moment):
+            raise UsageError(f"at={self.at!r}: pass one of {', '.join(get_args(Moment))}")
+        if not isinstance(self.session, str) or not isinstance(self.name, str):
+            raise UsageError('session= and name= are patterns: pass strings, such as "Account/*"')
+        if type(self.nth) is not int or self.nth < 1:
+            raise UsageError(f"nth={self.nth!r}: pass 1 for the next matching point, 2 for the one after it, and so on")
+
+    def matches(self, point: CrashPoint) -> bool:
+        """Return whether `point` counts for this request."""
+        pairs = (point.session, self.session), (point.name, self.name)
+        return point.at == self.at and all(text == pattern or fnmatchcase(text, pattern) for text, pattern in pairs)
+
+
+class CrashPlan:
+    """The requested crashes of one test system, and those that have happened."""
+
+    def __init__(self) -> None:
+        self.orders: list[Order] = []
+        self.crashes: list[CrashPoint] = []
+        self.is_exploring = False  # If true, each message gets its own commit, so that all runs of a test pass the same points.
+        self.target: CrashPoint | None = None
+        self.passed: list[CrashPoint] = []  # Only recorded while exploring.
+        self._counts: Counter[tuple[str, ...]] = Counter()
+
+    def crashes_at(self, at: Moment, app: str, session: str, name: str) -> bool:
+        """Record that a worker is passing a point, and return whether it must crash there."""
+        self._counts[at, app, session, name] += 1
+        point = CrashPoint(at, app, session, name, self._counts[at, app, session, name])
+        if self.is_exploring and len(self.passed) < POINTS_RECORDED_MAX:
+            self.passed.append(point)
+        matching = [order for order in self.orders if order.matches(point)]
+        for order in matching:
+            order.nth = max(0, order.nth - 1)
+        if (due := next((order for order in matching if not order.nth), None)) is not None:
+            self.orders.remove(due)
+        elif point != self.target:
+            return False
+        self.crashes.append(point)
+        return True

@@ -1,0 +1,108 @@
+"""A real store and real SessionActors in one event loop. By default they use neither files nor sockets."""
+
+from __future__ import annotations
+
+import os
+import uuid
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Final, NoReturn
+
+from trilogue.actors.config import SessionConfig, StoreConfig
+from trilogue.actors.journal.identity import open_identity
+from trilogue.actors.journal.journal import Journal
+from trilogue.actors.net import in_memory
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.runtime.clocks import use_clock
+from trilogue.actors.runtime.process import embed
+from trilogue.actors.session.actor import SessionActor
+from trilogue.actors.store.actor import StoreActor
+from trilogue.cluster.locate import ask
+from trilogue.testing.loops import ActorLoop, LoopThread
+from trilogue.testing.memory_medium import MemoryDisk, MemoryMedium
+
+STORE: Final = "store-1"
+LOG_ID: Final = 7
+TAKE_MS: Final = 60_000
+
+
+class _MemoryJournal(Journal):
+    def summarise(self, segment: int) -> Iterator[None]:
+        """Write no summary: it would be a file, and this journal is never opened again."""
+        return iter(())
+
+
+class _MemoryStore(StoreActor):
+    """A store whose journal, index and votes are in memory."""
+
+    async def _open(self) -> Journal:
+        config, medium = self._config, MemoryMedium(MemoryDisk(), Path(os.devnull))
+        self._acceptor = self._acceptor_in(None)
+        identity = open_identity(medium, cluster=config.cluster_id, log_id=config.log_id, fresh_store=uuid.uuid4().hex)
+        return _MemoryJournal.open(medium, identity, self._held.replay)
+
+    def _index_directory(self, journal: Journal) -> None:
+        return None
+
+
+class InProcessActors:
+    """One store, and one SessionActor for each partition. With `directory`, the store keeps real files there."""
+
+    def __init__(
+        self, partitions: int, token: str, *, cluster: str, host: str = in_memory.HOST, directory: Path | None = None
+    ) -> None:
+        self.store_address = ""
+        self.addresses: list[str] = []  # The SessionActors' addresses, by partition.
+        self._partitions, self._token, self._cluster = partitions, token, cluster
+        self._listen, self._directory = f"{host}:0", directory
+        self._actors: list[StoreActor | SessionActor] = []
+
+    async def start(self) -> None:
+        """Start the actors in the running loop, and assign the partitions."""
+        count, token, cluster, listen = self._partitions, self._token, self._cluster, self._listen
+        config = StoreConfig(STORE, str(self._directory or os.devnull), cluster, LOG_ID, count, token, listen, True)
+        self._actors.append(store := (_MemoryStore if self._directory is None else StoreActor)(config))
+        self.store_address = await store.ready()
+        for number in range(count):
+            actor = SessionActor(
+                SessionConfig(f"session-{number}", count, cluster, LOG_ID, (STORE,), 1, 1, token, listen), self
+            )
+            self._actors.append(actor)
+            self.addresses.append(await actor.ready())
+            await ask(self.addresses[-1], token, MessageType.TAKE, number, 0, timeout_ms=TAKE_MS)
+
+    async def address_of(self, name: str) -> str:
+        """Return the address of the only store. See `AddressBook`."""
+        return self.store_address
+
+    async def close(self) -> None:
+        """Stop listening, and close all connections."""
+        for actor in reversed(self._actors):
+            await actor._server.close()
+
+
+class MemoryBackend:
+    """`InProcessActors` in their own thread, on the clock `now_us`. `failed` gets the reason if an actor has to exit."""
+
+    def __init__(self, partitions: int, now_us: Callable[[], int], failed: Callable[[str], object]) -> None:
+        def end(reason: str) -> NoReturn:
+            failed(reason)
+            raise SystemExit(reason)
+
+        def prepare() -> None:
+            use_clock(now_us)
+            embed(end)
+
+        self.token = uuid.uuid4().hex
+        self._actors = InProcessActors(partitions, self.token, cluster=uuid.uuid4().hex)
+        self._thread = LoopThread("trilogue-test-actors", ActorLoop(), prepare)
+        try:
+            self._thread.submit(self._actors.start()).result()
+        except BaseException:
+            self.close()
+            raise
+        self.addresses = self._actors.addresses
+
+    def close(self) -> None:
+        """Stop the actors, and discard their data."""
+        self._thread.close(self._actors.close)

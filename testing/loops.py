@@ -1,0 +1,193 @@
+"""The event loops of a test system. Each runs in its own thread, so that a test may block, or run a loop of its own."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import selectors
+import sys
+import threading
+from collections.abc import Awaitable, Callable, Coroutine
+from concurrent.futures import Future
+from contextvars import Context, copy_context
+from typing import Any, Final, NamedTuple, TypeVar
+from weakref import WeakSet
+
+from trilogue.actors.net.connection import Connection
+
+T = TypeVar("T")
+END_S: Final = 2.0
+"""How long closing waits for code that ignores its cancellation, or blocks its loop."""
+TIMERS_UNPRUNED_MAX: Final = 1_024
+
+
+class LoopThread:
+    """Runs `loop` in a daemon thread, after calling `prepare` there."""
+
+    def __init__(self, name: str, loop: asyncio.AbstractEventLoop, prepare: Callable[[], object]) -> None:
+        self.loop = loop
+        self._is_over = False
+        self._thread = threading.Thread(target=self._run, args=(prepare,), name=name, daemon=True)
+        self._thread.start()
+
+    def submit(self, work: Coroutine[Any, Any, T]) -> Future[T]:
+        """Run `work` in the loop."""
+        return asyncio.run_coroutine_threadsafe(work, self.loop)
+
+    @property
+    def ident(self) -> int:
+        """The thread's identifier."""
+        return self._thread.ident or 0
+
+    def responds_within(self, timeout_s: float | None) -> bool:
+        """Return whether the loop runs a callback within this time."""
+        responded = threading.Event()
+        self.loop.call_soon_threadsafe(responded.set)
+        return responded.wait(timeout_s)
+
+    def close(self, last: Callable[[], Awaitable[None]] | None = None) -> None:
+        """Cancel all tasks, run `last` in the loop's final iteration, and end the thread."""
+        self.submit(self._end(last))
+        self._thread.join(2 * END_S)
+
+    async def _end(self, last: Callable[[], Awaitable[None]] | None) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(END_S):
+                while others := asyncio.all_tasks() - {asyncio.current_task()}:
+                    for task in others:
+                        task.cancel()
+                    await asyncio.wait(others)
+        if last is not None:
+            await last()
+        self._is_over = True
+        self.loop.stop()
+
+    def _run(self, prepare: Callable[[], object]) -> None:
+        prepare()
+        with contextlib.closing(self.loop):
+            while not self._is_over:
+                # These come from a task, whose waiter also receives them, so keep the loop running.
+                with contextlib.suppress(SystemExit, KeyboardInterrupt):
+                    self.loop.run_forever()
+
+
+class ActorLoop(asyncio.SelectorEventLoop):
+    """A loop that runs the work for other threads itself. In memory, none of that work blocks."""
+
+    def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
+        future: asyncio.Future[T] = self.create_future()
+
+        def run() -> None:
+            if not future.cancelled():
+                try:
+                    future.set_result(func(*args))
+                except Exception as error:
+                    future.set_exception(error)
+
+        self.call_soon(run)
+        return future
+
+
+class _Selector(selectors.DefaultSelector):
+    """Resolves `idle_waiters` when its loop is about to block."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.idle_waiters: list[asyncio.Future[None]] = []
+
+    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        if timeout == 0 or not self.idle_waiters:
+            return super().select(timeout)
+        if not (events := super().select(0)):
+            while self.idle_waiters:
+                if not (waiter := self.idle_waiters.pop()).done():
+                    waiter.set_result(None)
+        return events
+
+
+class _HandlerTimer(NamedTuple):
+    due_s: float  # The loop's time plus all skipped time.
+    is_sleep: bool
+    handle: asyncio.TimerHandle
+    fire: Callable[[], object]
+    context: Context
+
+
+class WorkerLoop(asyncio.SelectorEventLoop):
+    """A loop that can end handlers' sleeps early, in order with their timeouts. The worker's own timers are unaffected."""
+
+    def __init__(self) -> None:
+        self._idle_selector = _Selector()
+        super().__init__(self._idle_selector)
+        self.jobs = 0  # Work that handlers are waiting for, and that is not visible in the selector.
+        self._wake_up_files = set(self._idle_selector.get_map())
+        self._connections: WeakSet[asyncio.BaseTransport] = WeakSet()  # The TCP connections to a real system.
+        self._timers: dict[object, _HandlerTimer] = {}
+        self._prune_at = TIMERS_UNPRUNED_MAX
+        self._skipped_s = 0.0
+
+    async def idle(self) -> None:
+        """Wait until nothing else is ready to run."""
+        self._idle_selector.idle_waiters.append(waiter := self.create_future())
+        await waiter
+
+    def skip_sleep(self) -> bool:
+        """If a handler sleeps and no thread or socket is in use, fire the handlers' next timer now. Return whether it did."""
+        self._prune()
+        if self.jobs or not any(timer.is_sleep for timer in self._timers.values()) or self._has_foreign_files():
+            return False
+        timer = min(self._timers.values(), key=lambda timer: timer.due_s)
+        self._skipped_s = max(self._skipped_s, timer.due_s - self.time())
+        timer.handle.cancel()
+        timer.context.run(timer.fire)
+        return True
+
+    def _has_foreign_files(self) -> bool:
+        own = {transport.get_extra_info("socket").fileno() for transport in self._connections if not transport.is_closing()}
+        return bool(self._idle_selector.get_map().keys() - self._wake_up_files - own)
+
+    def _prune(self) -> None:
+        self._timers = {key: timer for key, timer in self._timers.items() if not timer.handle.cancelled()}
+        self._prune_at = 2 * len(self._timers) + TIMERS_UNPRUNED_MAX
+
+    def call_at(  # type: ignore[override]
+        self, when: float, callback: Callable[..., object], *args: Any, context: Context | None = None
+    ) -> asyncio.TimerHandle:
+        frame, is_sleep = sys._getframe(1), False
+        while frame.f_back is not None and frame.f_globals.get("__package__") == "asyncio":
+            frame, is_sleep = frame.f_back, is_sleep or frame.f_code is asyncio.sleep.__code__
+        if not _belongs_to_handler(frame.f_globals.get("__name__", ""), callback):
+            return super().call_at(when, callback, *args, context=context)
+
+        def fire() -> None:
+            del self._timers[fire]
+            callback(*args)
+
+        if len(self._timers) >= self._prune_at:
+            self._prune()
+        context = context or copy_context()
+        handle = super().call_at(when, fire, context=context)
+        self._timers[fire] = _HandlerTimer(when + self._skipped_s, is_sleep, handle, fire, context)
+        return handle
+
+    def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
+        future = super().run_in_executor(executor, func, *args)
+        self.jobs += 1
+        future.add_done_callback(self._job_ended)
+        return future
+
+    def _job_ended(self, _: object) -> None:
+        self.jobs -= 1
+
+    async def create_connection(self, *arguments: Any, **options: Any) -> Any:
+        transport, protocol = await super().create_connection(*arguments, **options)
+        if isinstance(protocol, Connection):
+            self._connections.add(transport)
+        return transport, protocol
+
+
+def _belongs_to_handler(module: str, callback: Callable[..., object]) -> bool:
+    """Whether a timer that `module` sets is a handler's own, a step's, or the timeout of an attempt."""
+    if module.startswith("trilogue.client.handlers.steps.") or getattr(callback, "__name__", "") == "_time_out":
+        return True
+    return module == __name__ or not module.startswith("trilogue.")  # This module is the caller of a task that only sleeps.

@@ -1,0 +1,44 @@
+"""A real system for one test: Ray actors, TCP, and three copies in files in a temporary directory."""
+
+from __future__ import annotations
+
+import atexit
+import shutil
+import tempfile
+import uuid
+from pathlib import Path
+
+import ray
+
+from trilogue.cluster.on_ray.head import start_private
+from trilogue.cluster.on_ray.launcher import launch
+
+START_S = 180
+
+
+class RayBackend:
+    """A new, empty system. It runs on this process's Ray, or on a private Ray that later tests reuse."""
+
+    def __init__(self, partitions: int) -> None:
+        if not ray.is_initialized():
+            atexit.register(_end_ray, start_private().temp_dir)
+        self._directory = Path(tempfile.mkdtemp(prefix="trilogue-test-"))
+        try:
+            self._cluster = launch(
+                partitions=partitions, data=self._directory, name=f"test{uuid.uuid4().hex[:12]}", stores=3, spare_sessions=0,
+                allow_tmpfs=True, timeout_s=START_S,
+            )  # fmt: skip
+        except BaseException:
+            shutil.rmtree(self._directory, ignore_errors=True)
+            raise
+        self.addresses, self.token = self._cluster.addresses, self._cluster.token
+
+    def close(self) -> None:
+        """Stop the system, and delete its data."""
+        self._cluster.shutdown()
+        shutil.rmtree(self._directory, ignore_errors=True)
+
+
+def _end_ray(temp_dir: str) -> None:
+    ray.shutdown()
+    shutil.rmtree(temp_dir, ignore_errors=True)

@@ -1,0 +1,38 @@
+"""The pytest plugin. Pytest loads it in every run, so it imports the rest of trilogue only when a test uses its fixture."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+import pytest
+
+if TYPE_CHECKING:
+    from trilogue.testing.system import TestSystem
+
+IN_MEMORY = "trilogue_in_memory"
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    """Add `--trilogue`."""
+    parser.getgroup("trilogue").addoption(
+        "--trilogue", choices=("memory", "real"), default="memory",
+        help="the system behind the trilogue_system fixture: in memory (default), or a real one on Ray",
+    )  # fmt: skip
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Register the marker."""
+    config.addinivalue_line("markers", f"{IN_MEMORY}: skip this test with --trilogue=real, where the stores keep the real time")
+
+
+@pytest.fixture
+def trilogue_system(request: pytest.FixtureRequest) -> Iterator[TestSystem]:
+    """A new, empty `trilogue.testing.TestSystem`. Start apps with its `start` method."""
+    from trilogue.testing.system import TestSystem
+
+    real = request.config.getoption("trilogue") == "real"
+    if real and request.node.get_closest_marker(IN_MEMORY):
+        pytest.skip("this test needs the in-memory system: the stores of a real system keep the real time")
+    with TestSystem(real=real) as system:
+        yield system

@@ -1,0 +1,313 @@
+"""`TestSystem`: a system for one test, with its workers, its clients and a virtual clock."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import contextlib
+import math
+import sys
+import threading
+import traceback
+from collections.abc import Coroutine
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from trilogue.actors.protocol.errors import InvalidRange, UsageError
+from trilogue.actors.runtime.clocks import use_clock
+from trilogue.client import Client, SyncClient
+from trilogue.client.connection import discovery
+from trilogue.client.connection.queries import check_count
+from trilogue.client.handlers.calls import LATER_S_MAX
+from trilogue.cluster.app import App
+from trilogue.testing.crashes import CrashPlan, CrashPoint, Moment, Order
+from trilogue.testing.failures import Failure, HandlerFailed, NotSettled
+from trilogue.testing.in_process import MemoryBackend
+from trilogue.testing.loops import LoopThread, WorkerLoop
+from trilogue.testing.workers import VirtualClock, Workers
+
+if TYPE_CHECKING:
+    from trilogue.testing.on_ray import RayBackend
+
+T = TypeVar("T")
+EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+MICROSECOND: Final = timedelta(microseconds=1)
+SENDER: Final = "test"
+PARTITIONS_MAX: Final = 16
+BLOCKED_S: Final = 1.0
+"""After waiting this long, a call checks that the workers' loop responds."""
+LAST_SETTLE_S: Final = 1.0
+
+
+class TestSystem:
+    """A new, empty system that runs the workers of `apps`: ``with TestSystem(app) as system: …``.
+
+    It runs the product's own store, SessionActors, workers and clients in this process, without Ray, files or ports. Its clock
+    stands still until `advance` moves it. While it is open, every client without an `address` connects to it.
+
+    Args:
+        *apps: The apps to `start`.
+        real: Start a real system on Ray, with its data in a temporary directory. The workers still run in this process, on the
+            virtual clock. The stores keep the real time, so `advance` expires no idempotency key there.
+        partitions: The number of partitions, at most 16.
+        timeout_s: The real time that the handlers get to settle, at each time at which the clock stops. None means no limit.
+    """
+
+    __test__ = False  # Stops pytest from collecting this class.
+
+    def __init__(self, *apps: App, real: bool = False, partitions: int = 2, timeout_s: float | None = 20) -> None:
+        check_count("partitions", partitions, 1, PARTITIONS_MAX)
+        if timeout_s is not None and not (isinstance(timeout_s, int | float) and timeout_s > 0):
+            raise InvalidRange(f"timeout_s={timeout_s!r}: pass a positive number of seconds, or None")
+        self._real, self._partitions, self._timeout_s = real, partitions, timeout_s
+        self._clock = VirtualClock()
+        self._apps: dict[str, App] = {}
+        self._client: SyncClient | None = None
+        self._async_clients: list[Client] = []
+        self._allows_failures = self._is_closed = self._has_raised = False
+        self._cleanup = contextlib.ExitStack()
+        try:
+            self._open()
+            self.start(*apps)
+        except BaseException:
+            self._cleanup.close()
+            raise
+
+    def _open(self) -> None:
+        loop, cleanup = WorkerLoop(), self._cleanup
+        cleanup.callback(lambda: None if loop.is_running() else loop.close())  # In case its thread is never started.
+        self._workers = Workers(loop, self._clock, self._new_client, self._timeout_s or math.inf)
+        self._backend: MemoryBackend | RayBackend
+        if self._real:
+            from trilogue.testing import on_ray  # This imports Ray.
+
+            self._backend = on_ray.RayBackend(self._partitions)
+        else:
+            self._backend = MemoryBackend(self._partitions, self._clock, self._workers.errors.append)
+        cleanup.callback(self._backend.close)
+        found = discovery.DiscoveredSystem(self._backend.addresses, self.token, "trilogue.testing")
+        discovery.test_systems.append(found)
+        cleanup.callback(discovery.test_systems.remove, found)
+        self._thread = LoopThread("trilogue-test-workers", loop, partial(use_clock, self._clock))
+        cleanup.callback(self._thread.close)
+
+    # ------------------------------------------------------------------ apps and clients
+
+    def start(self, *apps: App) -> None:
+        """Start a worker for each app, in place of any for an app with the same name. Return once they are running."""
+        for app in apps:
+            if not _checked(app).group.handlers:
+                raise UsageError(f"{app.group.name} has no handler: add one with @app.actor or @app.on")
+            self._wait(self._workers.start(app.group))
+            self._apps[app.group.name] = app
+
+    def stop(self, app: App) -> None:
+        """Stop the app's worker after its running calls. Its messages and timers wait until `start`."""
+        self._wait(self._workers.stop(_checked(app).group.name))
+        self._apps.pop(app.group.name, None)
+
+    @property
+    def client(self) -> SyncClient:
+        """An open `SyncClient` with the sender "test"."""
+        self._check_open()
+        if self._client is None:
+            self._client = self._cleanup.enter_context(SyncClient(SENDER, address=self.address, token=self.token))
+        return self._client
+
+    def async_client(self, sender: str = SENDER) -> Client:
+        """Return a new `Client` for ``async with``. `settle_async` and `advance_async` wait for its posted messages."""
+        self._check_open()
+        self._async_clients = [*(one for one in self._async_clients if not one._owner.is_shut), self._new_client(sender)]
+        return self._async_clients[-1]
+
+    def _new_client(self, sender: str | None = None, **options: Any) -> Client:
+        return Client(sender, address=self.address, token=self.token, **options)
+
+    @property
+    def address(self) -> str:
+        """The `address` for a client of this system. Unless the system is real, it works only in this process."""
+        return ",".join(self._backend.addresses)
+
+    @property
+    def token(self) -> str:
+        """The system's token."""
+        return self._backend.token
+
+    @property
+    def is_real(self) -> bool:
+        """Whether the system runs on Ray."""
+        return self._real
+
+    # ------------------------------------------------------------------ time
+
+    @property
+    def now(self) -> datetime:
+        """The virtual time, in UTC. It starts at the real time."""
+        return EPOCH + self._clock.us * MICROSECOND
+
+    def settle(self) -> None:
+        """Wait until all stored messages, due timers and the messages that they cause are handled. The clock does not move.
+
+        Raises:
+            HandlerFailed: A session is parked or waits for a retry, unless `allow_failures` was called; or a worker has failed.
+            NotSettled: Handlers are still working after `timeout_s`.
+        """
+        __tracebackhide__ = True
+        self.advance()
+
+    def advance(
+        self, seconds: float = 0, *, minutes: float = 0, hours: float = 0, days: float = 0, to: datetime | None = None
+    ) -> None:
+        """Move the clock forward by a duration, or `to` a time with a time zone, and `settle`.
+
+        Timers, schedules and retries fire in order, each at its own time, including those that are due exactly at the end.
+        Raises the errors of `settle`, but not for an event that a retry has handled by the end.
+        """
+        __tracebackhide__ = True
+        step = self._step(seconds, minutes, hours, days, to)
+        if self._client is not None:
+            self._client.flush()
+        self._wait(self._advance(*step))
+
+    async def settle_async(self) -> None:
+        """Like `settle`, without blocking the test's event loop."""
+        await self.advance_async()
+
+    async def advance_async(
+        self, seconds: float = 0, *, minutes: float = 0, hours: float = 0, days: float = 0, to: datetime | None = None
+    ) -> None:
+        """Like `advance`, without blocking the test's event loop."""
+        self._step(seconds, minutes, hours, days, to)
+        for client in self._async_clients:
+            if client._owner.is_open and client._owner.thread == threading.get_ident():
+                await client.flush()
+        await asyncio.to_thread(self.advance, seconds, minutes=minutes, hours=hours, days=days, to=to)
+
+    def _step(self, seconds: float, minutes: float, hours: float, days: float, to: datetime | None) -> tuple[int, int]:
+        """Validate the arguments of `advance`, and return (duration, time) in µs."""
+        self._check_open()
+        if not all(isinstance(part, int | float) for part in (seconds, minutes, hours, days)):
+            raise InvalidRange("pass the duration as numbers, such as advance(days=30), or a time as advance(to=…)")
+        total_s = seconds + 60 * (minutes + 60 * (hours + 24 * days))
+        if to is not None:
+            if total_s or not isinstance(to, datetime) or to.utcoffset() is None:
+                raise InvalidRange(f"to={to!r}: pass a datetime with a time zone, and no duration")
+            total_s = (to - self.now).total_seconds()
+        if not 0 <= total_s <= LATER_S_MAX:
+            raise InvalidRange(f"the clock cannot move by {total_s} s: it moves forward, by at most 100 years")
+        return (math.ceil(1e6 * total_s), 0) if to is None else (0, (to - EPOCH) // MICROSECOND)
+
+    async def _advance(self, by_us: int, to_us: int, timeout_s: float | None = None) -> None:
+        await self._workers.advance(by_us, to_us, timeout_s)
+        if not self._allows_failures and (failures := await self._workers.failures()):
+            advice = "If the test expects this, call allow_failures() first."
+            raise HandlerFailed("\n\n".join([*map(str, failures[:10]), advice]))
+
+    # ------------------------------------------------------------------ failures and crashes
+
+    def allow_failures(self) -> None:
+        """Let sessions be parked or wait for a retry, without `HandlerFailed` from `settle`, `advance` and `close`."""
+        self._allows_failures = True
+
+    @property
+    def failures(self) -> list[Failure]:
+        """The sessions that are parked or wait for a retry, ordered by app and session. Call `settle` first."""
+        return self._wait(self._workers.failures())
+
+    def crash(self, at: Moment | None = None, *, session: str = "*", name: str = "*", nth: int = 1) -> None:
+        """Crash a worker once, when it next reaches a point. Without `at`, crash all workers now. New workers take over.
+
+        Args:
+            at: "before_commit", "after_commit", "before_step", "after_step", "before_send" or "after_send". After a step, its
+                work is done but its result is not stored.
+            session: A shell-style pattern for the session that is being handled.
+            name: A shell-style pattern for the step's name, or for the session to which a send goes.
+            nth: Crash at this matching point, counted from now.
+        """
+        if at is not None:
+            self._wait(self._order(Order(at, session, name, nth)))
+        elif (session, name, nth) != ("*", "*", 1):
+            raise UsageError('session=, name= and nth= select a point: also pass its moment, such as crash("before_commit")')
+        else:
+            self._wait(self._workers.crash())
+
+    async def _order(self, order: Order) -> None:
+        self._plan.orders.append(order)
+
+    @property
+    def crashes(self) -> list[CrashPoint]:
+        """The points at which workers have crashed, in order."""
+        return [*self._plan.crashes]
+
+    @property
+    def _plan(self) -> CrashPlan:
+        return self._workers.seen.plan
+
+    def _twin(self, apps: list[App]) -> TestSystem:
+        """Return a new, empty system with the same settings."""
+        twin = TestSystem(*apps, real=self._real, partitions=self._partitions, timeout_s=self._timeout_s)
+        twin._allows_failures = self._allows_failures
+        return twin
+
+    # ------------------------------------------------------------------ closing
+
+    def close(self) -> None:
+        """Stop the system and discard its data. Idempotent.
+
+        Unless a call has raised already, this first gives the handlers a second to settle. It raises `HandlerFailed` as
+        `settle` does, and `AssertionError` if a requested crash has not happened.
+        """
+        try:
+            if not self._is_closed and not self._has_raised:
+                with contextlib.suppress(NotSettled):
+                    self._wait(self._advance(0, 0, LAST_SETTLE_S))
+                if orders := self._plan.orders:
+                    raise AssertionError(f"no worker has reached the requested crash point: {orders[0]}")
+        finally:
+            self._is_closed = True
+            self._cleanup.close()
+
+    def __enter__(self) -> TestSystem:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        self._has_raised |= error is not None
+        self.close()
+
+    def _check_open(self) -> None:
+        if self._is_closed:
+            raise UsageError("this TestSystem was closed: make a new one")
+
+    def _wait(self, work: Coroutine[Any, Any, T]) -> T:
+        """Run `work` in the workers' loop. Raises `NotSettled` if a handler blocks that loop."""
+        __tracebackhide__ = True  # Pytest then shows the test's line and the handler's traceback, instead of this code.
+        try:
+            self._check_open()
+            if threading.get_ident() == self._thread.ident:
+                raise UsageError("this call would deadlock: call the TestSystem from the test, not from a handler")
+        except UsageError:
+            work.close()
+            raise
+        future = self._thread.submit(work)
+        try:
+            while not concurrent.futures.wait([future], BLOCKED_S).done:
+                self._check_responds()
+            return future.result()
+        except (HandlerFailed, NotSettled) as error:
+            self._has_raised = True
+            raise error.with_traceback(None) from None
+        finally:
+            future.cancel()
+
+    def _check_responds(self) -> None:
+        if not self._thread.responds_within(self._timeout_s):
+            stack = "".join(traceback.format_stack(sys._current_frames()[self._thread.ident], limit=8))
+            raise NotSettled(f"a handler has blocked its worker for {self._timeout_s:g} s, at\n{stack}")
+
+
+def _checked(app: object) -> App:
+    if not isinstance(app, App):
+        raise UsageError(f"{app!r} is not an App: pass the object whose @app.actor or @app.on registers the handlers")
+    return app

@@ -1,0 +1,215 @@
+"""The real handler worker, with probes: it reports its timers, failures and progress, and can crash at each crash point."""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, TypeVar
+
+from trilogue.actors.protocol.delivery.feeds import WorkerSlot
+from trilogue.actors.protocol.errors import ClientClosed, TrilogueError
+from trilogue.actors.protocol.ids import RESERVED
+from trilogue.actors.protocol.messages import Message
+from trilogue.actors.protocol.sequencing.conditional_writes import Written
+from trilogue.client.client import Client
+from trilogue.client.handlers.access import retry_forever
+from trilogue.client.handlers.calls import Group
+from trilogue.client.handlers.commits import SPAN_US, GroupSessionNames, HandlerCommit, Parked, unpack
+from trilogue.client.handlers.dispatcher import _up_to
+from trilogue.client.handlers.effects import CallHandlerEffect, Effect, HandledSession, LoadAlarmsEffect, WriteRunEffect
+from trilogue.client.handlers.running import _stack_of
+from trilogue.client.handlers.worker import HandlerWorker, _PartitionWorker
+from trilogue.testing.crashes import Crashed, CrashPlan, Moment
+from trilogue.testing.loops import WorkerLoop
+
+T = TypeVar("T")
+
+
+@dataclass
+class Observations:
+    """What the workers of one test system have done. It outlives their crashes."""
+
+    on_retry: Callable[[int], None]  # Receives the time at which a retry is due.
+    plan: CrashPlan = field(default_factory=CrashPlan)
+    alarms_us: list[int] = field(default_factory=list)  # A heap of the times at which timers and retries may be due.
+    spans: set[int] = field(default_factory=set)  # The ten-minute intervals that have an alarm.
+    parked: dict[tuple[str, str], Parked] = field(default_factory=dict)  # By app and session.
+    effects: int = 0
+    progress: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+class ProbedWorker(HandlerWorker):
+    """A worker whose `run` raises `Crashed` at an injected crash."""
+
+    def __init__(self, group: Group, client: Client, seen: Observations) -> None:
+        # Each successor has the same name, so it recognizes at once that a claim's worker is dead.
+        super().__init__(group, client, WorkerSlot(group.name, "test", 0, 1))
+        self.seen = seen
+        self.partitions: list[ProbedPartition] = []
+
+    def crash(self) -> None:
+        """Stop at once: nothing more is committed or sent."""
+        for partition in self.partitions:
+            partition.end()
+        self.stop(Crashed())
+
+    def _new_partition(self, names: GroupSessionNames) -> _PartitionWorker:
+        self.partitions.append(ProbedPartition(self, names))
+        return self.partitions[-1]
+
+
+class ProbedPartition(_PartitionWorker):
+    """The work of a `ProbedWorker` on one partition."""
+
+    _loop: WorkerLoop
+    _worker: ProbedWorker
+
+    def __init__(self, worker: ProbedWorker, names: GroupSessionNames) -> None:
+        super().__init__(worker, names)
+        self._seen = worker.seen
+        self._checked = 0  # The frames up to this one have no work that the dispatcher has not seen.
+
+    # ------------------------------------------------------------------ progress
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether all work that the dispatcher knows of is done."""
+        return self.waits_for_handlers and not self._dispatcher.busy
+
+    @property
+    def waits_for_handlers(self) -> bool:
+        """Whether all remaining work that the dispatcher knows of waits for running handlers."""
+        dispatcher = self._dispatcher
+        if self._has_ended or self._is_scheduled or not dispatcher.has_seen(0) or dispatcher.due_us <= self.now_us():
+            return False
+        return not any(cell.awaited for cell in dispatcher.busy.values())
+
+    async def has_seen_log(self) -> bool:
+        """Return whether the dispatcher has seen every committed message. The feed omits frames that have no work for it."""
+        try:
+            upto = await self._access.committed()
+            while (above := max(self._checked, self._dispatcher.feed_after or 0)) < upto:
+                last, runs = await self._access.frames(above, upto)
+                if runs and not self._dispatcher.has_seen(last):
+                    return False
+                self._checked = last
+        except ClientClosed:  # The worker has crashed or stopped meanwhile.
+            return False
+        return True
+
+    def clock_moved(self) -> None:
+        """Make the dispatcher read the clock."""
+        self._schedule()
+
+    def describe_work(self) -> list[str]:
+        """Return a line for each busy session, with the stack at which its handler waits."""
+        stacks = {cell: "".join(_stack_of(one.task.get_coro()).format()) for cell, one in [*self._calls._running.items()]}
+        return [
+            f"{self._names.group}: session {cell.session!r} " + (f"waits at\n{stacks[cell]}" if cell in stacks else "is busy")
+            for cell in [*self._dispatcher.busy.values()]
+        ]
+
+    def _run_effects(self) -> None:
+        try:
+            super()._run_effects()
+        except Crashed:
+            return
+        self._seen.progress.set()
+
+    # ------------------------------------------------------------------ effects
+
+    def _do(self, effect: Effect) -> None:
+        seen = self._seen
+        seen.effects += 1
+        if isinstance(effect, LoadAlarmsEffect):
+            # Skip the intervals without alarms, or each day that the clock advances would cost 144 lookups.
+            span = min((span for span in seen.spans if effect.first <= span <= effect.last), default=None)
+            self._tasks.spawn(self._load_alarms(effect, span), "trilogue-answer")
+            return
+        if isinstance(effect, CallHandlerEffect) and seen.plan.is_exploring:
+            effect = effect._replace(runs=_up_to(effect.runs, effect.commit.cursor + 1))
+        elif isinstance(effect, WriteRunEffect):
+            self._pass_write(effect, "before_commit", "before_send")
+            if effect.session.startswith(self._names.all_alarms):
+                for due_us, _ in map(unpack, effect.bodies):
+                    heapq.heappush(seen.alarms_us, due_us)
+                    seen.spans.add(due_us // SPAN_US)
+        super()._do(effect)
+
+    async def _load_alarms(self, effect: LoadAlarmsEffect, span: int | None) -> None:
+        if span is None:
+            self._now().alarms_loaded(effect, effect.last, [])
+        else:
+            found = await retry_forever(partial(self._access.alarms, self._names, span, span))
+            self._now().alarms_loaded(effect, *found)
+
+    def _written(self, write: WriteRunEffect, outcome: Written | TrilogueError) -> None:
+        if self._has_ended:
+            return
+        if isinstance(outcome, Written) and not outcome.code:
+            if write.cell is not None and isinstance(write.what, HandlerCommit):
+                self._note(write.cell, write.what)
+            try:
+                self._pass_write(write, "after_commit", "after_send")
+            except Crashed:
+                return
+        super()._written(write, outcome)
+
+    async def _load(self, loads: list[Any]) -> int:
+        count = await super()._load(loads)
+        for load in loads:  # The commit may come from an operator, or from a worker that crashed before the response.
+            if load.cell.commit is not None:
+                self._note(load.cell, load.cell.commit)
+        return count
+
+    def _note(self, cell: HandledSession, commit: HandlerCommit) -> None:
+        if commit.parked is None or commit.parked.is_paused:
+            self._seen.parked.pop((self._names.group, cell.session), None)
+        else:
+            self._seen.parked[self._names.group, cell.session] = commit.parked
+            if commit.parked.retry_us:
+                self._seen.on_retry(commit.parked.retry_us)
+
+    # ------------------------------------------------------------------ crash points
+
+    def _pass_write(self, write: WriteRunEffect, commit: Moment, send: Moment) -> None:
+        if write.cell is None:
+            return
+        if not isinstance(write.what, HandlerCommit):
+            if not write.session.startswith(RESERVED):
+                self._pass(send, write.cell.session, write.session)
+        elif write.what.claim is None:  # A commit with a claim belongs to a call that is still running.
+            self._pass(commit, write.cell.session)
+
+    def _pass(self, at: Moment, session: str, name: str = "") -> None:
+        if not self._has_ended and self._seen.plan.crashes_at(at, self._names.group, session, name):
+            self._worker.crash()
+        if self._has_ended:
+            raise Crashed
+
+    async def work(self, session: str, step: str, function: Callable[[], Any]) -> Any:
+        self._pass("before_step", session, step)
+        result = await super().work(session, step, function)
+        self._pass("after_step", session, step)
+        return result
+
+    # ------------------------------------------------------------------ waits that are not sleeps
+
+    async def _in_thread(self, function: Callable[[], Any]) -> Any:
+        return await self._job(super()._in_thread(function))
+
+    async def is_newest(self, cell: HandledSession) -> bool:
+        return await self._job(super().is_newest(cell))
+
+    async def history(self, session: str, after: int, upto: int) -> list[Message]:
+        return await self._job(super().history(session, after, upto))
+
+    async def _job(self, work: Awaitable[T]) -> T:
+        self._loop.jobs += 1
+        try:
+            return await work
+        finally:
+            self._loop.jobs -= 1

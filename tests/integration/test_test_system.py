@@ -1,0 +1,38 @@
+"""The tests in docs/testing.md pass under the pytest plugin, both in memory and against a real system."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+TESTS = "\n\n".join(re.findall(r"```python\n(.*?)```", (Path(__file__).parents[2] / "docs/testing.md").read_text(), re.DOTALL))
+COUNT = TESTS.count("\ndef test_")
+
+
+def summary_of(directory: Path, *options: str) -> str:
+    (directory / "test_shop.py").write_text(TESTS)
+    command = [sys.executable, "-m", "pytest", "-q", "-p", "trilogue.testing.pytest_plugin", "--strict-markers", *options]
+    environment = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "XDG_STATE_HOME": str(directory / "state")}
+    done = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, timeout=900, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert not (directory / "state").exists(), "a test system must not replace the user's run file"
+    return re.findall(r"^(\d+ passed.*) in ", done.stdout, re.MULTILINE)[-1]
+
+
+def test_the_documented_tests_pass_in_memory(tmp_path):
+    assert summary_of(tmp_path) == f"{COUNT} passed"
+
+
+def test_a_documented_test_with_timers_passes_against_a_real_system(tmp_path):
+    summary = summary_of(tmp_path, "--trilogue=real", "-k", "reminder or expires")
+    assert summary == f"1 passed, 1 skipped, {COUNT - 2} deselected"
+
+
+@pytest.mark.long
+def test_the_documented_tests_pass_against_a_real_system(tmp_path):
+    assert summary_of(tmp_path, "--trilogue=real") == f"{COUNT - 1} passed, 1 skipped"

@@ -1,0 +1,18 @@
+"""A `TestSystem` brings its own clock, and its threads wait for each other in real time."""
+
+from __future__ import annotations
+
+import pytest
+
+from trilogue.testing import TestSystem
+
+
+@pytest.fixture
+def clock() -> None:
+    """Replace the virtual clock of the other unit tests."""
+
+
+@pytest.fixture
+def system():
+    with TestSystem() as system:
+        yield system

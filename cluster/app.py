@@ -21,9 +21,9 @@ from trilogue.client.handlers.retries import DEFAULT_RETRY, RetryPolicy
 from trilogue.client.handlers.worker import WorkerThread
 from trilogue.client.sync import with_client
 from trilogue.cluster.local_workers import replace_older_code
-from trilogue.cluster.locate import LocatedSystem
 
 if TYPE_CHECKING:
+    from trilogue.cluster.locate import LocatedSystem
     from trilogue.cluster.on_ray.workers import WorkerActor
 
 Handler = TypeVar("Handler", bound=Function)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import uuid
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Final, NoReturn
 
@@ -12,18 +13,17 @@ from trilogue.actors.config import SessionConfig, StoreConfig
 from trilogue.actors.journal.identity import open_identity
 from trilogue.actors.journal.journal import Journal
 from trilogue.actors.net import in_memory
+from trilogue.actors.net.dialling import connect
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.runtime.clocks import use_clock
 from trilogue.actors.runtime.process import embed
 from trilogue.actors.session.actor import SessionActor
 from trilogue.actors.store.actor import StoreActor
-from trilogue.cluster.locate import ask
 from trilogue.testing.loops import ActorLoop, LoopThread
 from trilogue.testing.memory_medium import MemoryDisk, MemoryMedium
 
 STORE: Final = "store-1"
 LOG_ID: Final = 7
-TAKE_MS: Final = 60_000
 
 
 class _MemoryJournal(Journal):
@@ -69,7 +69,8 @@ class InProcessActors:
             )
             self._actors.append(actor)
             self.addresses.append(await actor.ready())
-            await ask(self.addresses[-1], token, MessageType.TAKE, number, 0, timeout_ms=TAKE_MS)
+            with closing(await connect(self.addresses[-1], token, on_message=_ignore, on_closed=_ignore)) as connection:
+                await connection.request(MessageType.TAKE, number, 0)
 
     async def address_of(self, name: str) -> str:
         """Return the address of the only store. See `AddressBook`."""
@@ -106,3 +107,7 @@ class MemoryBackend:
     def close(self) -> None:
         """Stop the actors, and discard their data."""
         self._thread.close(self._actors.close)
+
+
+def _ignore(*_: object) -> None:
+    """Ignore unsolicited messages and the closing of the connection."""

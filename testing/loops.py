@@ -19,6 +19,7 @@ T = TypeVar("T")
 END_S: Final = 2.0
 """How long closing waits for code that ignores its cancellation, or blocks its loop."""
 TIMERS_UNPRUNED_MAX: Final = 1_024
+_HANDLER_MODULES: Final = "trilogue.client.handlers.steps.", "trilogue.client.handlers.classes.runner"
 
 
 class LoopThread:
@@ -188,6 +189,6 @@ class WorkerLoop(asyncio.SelectorEventLoop):
 
 def _belongs_to_handler(module: str, callback: Callable[..., object]) -> bool:
     """Whether a timer that `module` sets is a handler's own, a step's, or the timeout of an attempt."""
-    if module.startswith("trilogue.client.handlers.steps.") or getattr(callback, "__name__", "") == "_time_out":
+    if module.startswith(_HANDLER_MODULES) or getattr(callback, "__name__", "") == "_time_out":
         return True
     return module == __name__ or not module.startswith("trilogue.")  # This module is the caller of a task that only sleeps.

@@ -57,7 +57,7 @@ class TestSystem:
 
     __test__ = False  # Stops pytest from collecting this class.
 
-    def __init__(self, *apps: App, real: bool = False, partitions: int = 2, timeout_s: float | None = 20) -> None:
+    def __init__(self, *apps: App, real: bool = False, partitions: int = 1, timeout_s: float | None = 20) -> None:
         check_count("partitions", partitions, 1, PARTITIONS_MAX)
         if timeout_s is not None and not (isinstance(timeout_s, int | float) and timeout_s > 0):
             raise InvalidRange(f"timeout_s={timeout_s!r}: pass a positive number of seconds, or None")
@@ -83,7 +83,7 @@ class TestSystem:
         if self._real:
             from trilogue.testing import on_ray  # This imports Ray.
 
-            self._backend = on_ray.RayBackend(self._partitions)
+            self._backend, self._workers.seen.virtual_us = on_ray.RayBackend(self._partitions), {}
         else:
             self._backend = MemoryBackend(self._partitions, self._clock, self._workers.errors.append)
         cleanup.callback(self._backend.close)

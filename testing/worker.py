@@ -19,7 +19,14 @@ from trilogue.client.handlers.access import retry_forever
 from trilogue.client.handlers.calls import Group
 from trilogue.client.handlers.commits import SPAN_US, GroupSessionNames, HandlerCommit, Parked, unpack
 from trilogue.client.handlers.dispatcher import _up_to
-from trilogue.client.handlers.effects import CallHandlerEffect, Effect, HandledSession, LoadAlarmsEffect, WriteRunEffect
+from trilogue.client.handlers.effects import (
+    CallHandlerEffect,
+    Effect,
+    HandledSession,
+    LoadAlarmsEffect,
+    PendingRun,
+    WriteRunEffect,
+)
 from trilogue.client.handlers.running import _stack_of
 from trilogue.client.handlers.worker import HandlerWorker, _PartitionWorker
 from trilogue.testing.crashes import Crashed, CrashPlan, Moment
@@ -37,6 +44,7 @@ class Observations:
     alarms_us: list[int] = field(default_factory=list)  # A heap of the times at which timers and retries may be due.
     spans: set[int] = field(default_factory=set)  # The ten-minute intervals that have an alarm.
     parked: dict[tuple[str, str], Parked] = field(default_factory=dict)  # By app and session.
+    virtual_us: dict[int, int] | None = None  # Maps a real system's timestamps to virtual ones. None in memory.
     effects: int = 0
     progress: asyncio.Event = field(default_factory=asyncio.Event)
 
@@ -129,8 +137,9 @@ class ProbedPartition(_PartitionWorker):
             span = min((span for span in seen.spans if effect.first <= span <= effect.last), default=None)
             self._tasks.spawn(self._load_alarms(effect, span), "trilogue-answer")
             return
-        if isinstance(effect, CallHandlerEffect) and seen.plan.is_exploring:
-            effect = effect._replace(runs=_up_to(effect.runs, effect.commit.cursor + 1))
+        if isinstance(effect, CallHandlerEffect):
+            runs = _up_to(effect.runs, effect.commit.cursor + 1) if seen.plan.is_exploring else effect.runs
+            effect = effect._replace(runs=[self._on_virtual_clock(run) for run in runs])
         elif isinstance(effect, WriteRunEffect):
             self._pass_write(effect, "before_commit", "before_send")
             if effect.session.startswith(self._names.all_alarms):
@@ -138,6 +147,12 @@ class ProbedPartition(_PartitionWorker):
                     heapq.heappush(seen.alarms_us, due_us)
                     seen.spans.add(due_us // SPAN_US)
         super()._do(effect)
+
+    def _on_virtual_clock(self, run: PendingRun) -> PendingRun:
+        """Replace a real system's timestamp with the virtual time of the run's first call, because schedules count from it."""
+        if (times := self._seen.virtual_us) is None:
+            return run
+        return run._replace(stored_at_us=times.setdefault(run.stored_at_us, self.now_us()))
 
     async def _load_alarms(self, effect: LoadAlarmsEffect, span: int | None) -> None:
         if span is None:

@@ -30,9 +30,10 @@ from trilogue.testing.worker import Observations, ProbedPartition, ProbedWorker
 
 logger = logging.getLogger(__name__)
 
-LIMITS: Final = replace(DEFAULT_LIMITS, call_tries_max=1)
-"""Every failed attempt is committed, so that all retries follow the clock."""
+LIMITS: Final = replace(DEFAULT_LIMITS, call_tries_max=1, checkpoint_ms=7 * 86_400_000)
+"""Each failed attempt is committed, so that all retries follow the clock. Checkpoints are rare, which makes stops cheaper."""
 POLL_S: Final = 0.002
+QUIET_POLL_S: Final = 0.05
 SESSIONS_DESCRIBED_MAX: Final = 10
 
 
@@ -150,15 +151,18 @@ class Workers:
             self._raise_errors()
             await self._loop.idle()
             seen.progress.clear()
+            poll_s = QUIET_POLL_S
             if self._all(lambda one: one.is_idle):
                 effects = seen.effects
                 has_seen = await asyncio.gather(*(one.has_seen_log() for one in self._partitions()))
                 if all(has_seen) and effects == seen.effects and self._all(lambda one: one.is_idle):
                     return
-            elif self._all(lambda one: one.waits_for_handlers) and self._loop.skip_sleep():
-                continue
+            elif self._all(lambda one: one.waits_for_handlers):
+                if self._loop.skip_sleep():
+                    continue
+                poll_s = POLL_S  # A handler reports no progress when it begins to sleep.
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(POLL_S):
+                async with asyncio.timeout(poll_s):
                     await seen.progress.wait()
 
     @contextlib.asynccontextmanager

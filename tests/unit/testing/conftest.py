@@ -14,5 +14,5 @@ def clock() -> None:
 
 @pytest.fixture
 def system():
-    with TestSystem() as system:
+    with TestSystem(partitions=2) as system:
         yield system

@@ -11,6 +11,8 @@ re-exported here; ``trilogue.actors.protocol.errors`` shows their hierarchy.
 
 from trilogue.actors.net.tokens import new_token
 from trilogue.actors.protocol.errors import (
+    CallFailed,
+    CallTimeout,
     ClientClosed,
     ConflictingKey,
     ConflictingRetry,
@@ -21,6 +23,7 @@ from trilogue.actors.protocol.errors import (
     Forbidden,
     GivenUp,
     HistoryTrimmed,
+    InvalidArguments,
     InvalidKey,
     InvalidRange,
     InvalidSender,
@@ -29,6 +32,7 @@ from trilogue.actors.protocol.errors import (
     LaunchError,
     MessageTooLarge,
     NewerFormat,
+    NoResult,
     NotAuthorized,
     NumberTooHigh,
     OutboxDiskFull,
@@ -52,6 +56,8 @@ from trilogue.actors.protocol.errors import (
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Ack, Edit, Message
 from trilogue.actors.protocol.rights import Rights
+from trilogue.client.calls.methods import ActorMethod, CallHandle, SyncActorMethod, SyncCallHandle
+from trilogue.client.calls.references import ActorRef, SyncActorRef
 from trilogue.client.client import Client
 from trilogue.client.connection.state import ClientState
 from trilogue.client.reading.subscriptions import Subscription
@@ -60,6 +66,8 @@ from trilogue.client.sync import SyncClient, SyncSubscription
 __all__ = [
     "Client", "SyncClient", "Ack", "Message", "Subscription", "SyncSubscription", "ClientState", "Limits", "DEFAULT_LIMITS",
     "Edit", "Rights", "new_token",
+    "ActorRef", "SyncActorRef", "ActorMethod", "SyncActorMethod", "CallHandle", "SyncCallHandle",
+    "CallFailed", "CallTimeout", "NoResult", "InvalidArguments",
     "TrilogueError",
     "UsageError", "InvalidSession", "InvalidSender", "InvalidRange", "InvalidKey", "MessageTooLarge", "InvalidSettings",
     "ConflictingRetry", "ConflictingKey", "OutboxInUse", "OutboxUnusable", "OutboxDiskFull", "ClientClosed", "Unsent",

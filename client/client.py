@@ -18,7 +18,7 @@ from functools import partial
 from threading import get_ident
 from time import time_ns
 from types import TracebackType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import ClientClosed, GivenUp, TrilogueError, Unavailable, Unsent, UsageError
@@ -27,6 +27,8 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Ack, Edit, Message
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client import ownership
+from trilogue.client.calls.caller import Caller
+from trilogue.client.calls.references import ActorRef
 from trilogue.client.connection.discovery import find
 from trilogue.client.connection.links import Links
 from trilogue.client.connection.queries import SEQ_MAX, History, check_count
@@ -50,6 +52,7 @@ if TYPE_CHECKING:
     from trilogue.client.reading.tables import Tables
 
 logger = logging.getLogger(__name__)
+A = TypeVar("A")
 
 
 class Client:
@@ -247,6 +250,16 @@ class Client:
         """A one-line explanation of why messages cannot be sent now, or an empty string if there is no known error."""
         self._owner.check_process()
         return self._links.trouble if self._links is not None else NOT_OPEN
+
+    # ------------------------------------------------------------------ durable actors
+
+    def actor(self, cls: type[A], id: str) -> ActorRef[A]:
+        """Return a reference to the durable actor of this class and id: ``await client.actor(Account, "ann").deposit(amount)``.
+
+        An actor exists from its first call, and a reference costs nothing. Raises `UsageError` if `cls` is not decorated with
+        `App.actor`, and `InvalidSession` for an invalid id.
+        """
+        return ActorRef(partial(caller_of, self), cls, id)
 
     # ------------------------------------------------------------------ reading
 
@@ -455,6 +468,7 @@ class Client:
         self._history = History(self._links)
         self._writes = Writes(self._history, self._tasks)
         self._mutations, self._bulk = MutationSender(self._history), BulkReader(self._history)
+        self._caller = Caller(self._links, self._outbox, self._sender)
         self._positions = Positions(self._history, self._mutations)
         self._subscriptions = SubscriptionManager(self._history, self._tasks, self._owner, self._file)
         await self._reach(routes)
@@ -488,6 +502,7 @@ class Client:
             await self._tasks.end(ClientClosed(CLOSED))
             self._links.close(ClientClosed(CLOSED))
             self._writes.close()
+            self._caller.close()
         self._tracker.end(CLOSED)
         try:
             if self._file is not None:
@@ -562,6 +577,12 @@ def tables_of(client: Client) -> Tables:
 
         client._tables = Tables(client._history)
     return client._tables
+
+
+def caller_of(client: Client) -> Caller:
+    """Return the `Caller` of an open client, which calls durable actors with encoded arguments."""
+    client._owner.check_open()
+    return client._caller
 
 
 def parts_of(client: Client) -> tuple[History, MutationSender, Positions, BulkReader]:

@@ -30,6 +30,7 @@ from trilogue.actors.protocol.ids import check_key
 from trilogue.actors.protocol.limits import ABANDONED_OPENING_S, DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Ack, Edit, Message
 from trilogue.client import ownership
+from trilogue.client.calls.references import SyncActorRef
 from trilogue.client.client import Client
 from trilogue.client.connection.state import ClientState
 from trilogue.client.outbox.deadlines import check_deadline
@@ -42,6 +43,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 Result = TypeVar("Result")
+A = TypeVar("A")
 
 OWN_THREAD = "this call would deadlock: inside an event loop's callback use Client, not SyncClient"
 
@@ -184,6 +186,12 @@ class SyncClient:
     def trouble(self) -> str:
         """The reason why messages cannot be sent now, or an empty string. See `Client.trouble`."""
         return self._client.trouble
+
+    # ------------------------------------------------------------------ durable actors
+
+    def actor(self, cls: type[A], id: str) -> SyncActorRef[A]:
+        """Return a reference to a durable actor, like `Client.actor`. Its calls block until they return."""
+        return SyncActorRef(self._call, self._client.actor(cls, id))
 
     # ------------------------------------------------------------------ reading
 

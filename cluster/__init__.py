@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from trilogue.actors.protocol.errors import TerminalError
     from trilogue.client.handlers.calls import Context, Event
+    from trilogue.client.handlers.classes.definition import read_only, retried
     from trilogue.client.handlers.retries import DeadLetter, RetryPolicy
     from trilogue.cluster.app import App, Workers
     from trilogue.cluster.export.datasets import read_sessions
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "Cluster", "launch", "read_sessions", "App", "Workers", "Event", "Context", "RetryPolicy", "DeadLetter", "TerminalError",
+    "read_only", "retried",
 ]  # fmt: skip
 _HOMES = {
     "Cluster": "cluster.on_ray.launcher",
@@ -31,6 +33,8 @@ _HOMES = {
     "Context": "client.handlers.calls",
     "RetryPolicy": "client.handlers.retries",
     "DeadLetter": "client.handlers.retries",
+    "read_only": "client.handlers.classes.definition",
+    "retried": "client.handlers.classes.definition",
     "TerminalError": "actors.protocol.errors",
 }
 

@@ -17,6 +17,7 @@ from trilogue.client import Client, SyncClient
 from trilogue.client.connection.queries import SEQ_MAX, check_count
 from trilogue.client.handlers import operating
 from trilogue.client.handlers.calls import Function, Group
+from trilogue.client.handlers.classes.definition import add_actor_class
 from trilogue.client.handlers.retries import DEFAULT_RETRY, RetryPolicy
 from trilogue.client.handlers.worker import WorkerThread
 from trilogue.client.sync import with_client
@@ -27,10 +28,11 @@ if TYPE_CHECKING:
     from trilogue.cluster.on_ray.workers import WorkerActor
 
 Handler = TypeVar("Handler", bound=Function)
+A = TypeVar("A")
 
 
 class App:
-    """A group of handlers. Each message affects its session's state exactly once, in seq order.
+    """A group of actor classes and handlers. Each call or message affects its session's state exactly once, in seq order.
 
     Args:
         name: The group's name. Several groups may handle the same sessions, each with its own states.
@@ -41,6 +43,30 @@ class App:
         if begin not in ("first", "now"):
             raise UsageError(f'begin={begin!r}: give "first" or "now"')
         self.group = Group(name, begins_now=begin == "now")
+
+    @overload
+    def actor(self, cls: type[A], /) -> type[A]: ...
+
+    @overload
+    def actor(self, /, *, name: str | None = None, retry: RetryPolicy = DEFAULT_RETRY) -> Callable[[type[A]], type[A]]: ...
+
+    def actor(self, cls: type[A] | None = None, /, *, name: str | None = None, retry: RetryPolicy = DEFAULT_RETRY) -> Any:
+        """Make a dataclass or a pydantic model an actor class: `@app.actor`. Call its instances with `Client.actor`.
+
+        The fields are an actor's durable state, and need defaults. The public methods can be called, one call at a time for
+        each actor. A method may take a `Context` as its first parameter after `self`. A plain method must not block.
+
+        Args:
+            cls: The class.
+            name: The class's name in sessions and routes, by default its own. Set it to keep the states after a renaming.
+            retry: The policy that applies when a one-way or scheduled call raises.
+        """
+
+        def add(cls: type[A]) -> type[A]:
+            add_actor_class(self.group, cls, name, retry)
+            return cls
+
+        return add if cls is None else add(cls)
 
     def on(self, pattern: str, *, state: type = dict, retry: RetryPolicy = DEFAULT_RETRY) -> Callable[[Handler], Handler]:
         """Register a function `(event, ctx)` as a handler: `@app.on("order-*", state=Order)`.
@@ -134,7 +160,10 @@ class Workers:
 def start_workers(group: Group, known: LocatedSystem | None, workers: int, ray_options: dict[str, Any]) -> Workers:
     """Implement `App.start`. `known` is the system's location if the caller has already looked it up, otherwise None."""
     if not group.handlers:
-        raise UsageError(f'{group.name} has no handler: add one with @app.on("PATTERN")')
+        raise UsageError(f'{group.name} has no handler: add one with @app.actor or @app.on("PATTERN")')
+    for handler in group.handlers:
+        if handler.runner is not None:
+            handler.runner.prepare()
     if check_count("workers", workers, 0, WORKERS_MAX):
         from trilogue.cluster.on_ray.launcher import join_system  # Slow to import, and only needed for Ray actors.
 

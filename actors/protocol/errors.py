@@ -10,6 +10,7 @@ because Ray carries errors between processes.
     │   ├── InvalidSession        not a non-empty UTF-8 string of at most 255 bytes
     │   ├── InvalidSender         empty, too long, or contains control characters
     │   ├── InvalidKey            the idempotency key is not a non-empty UTF-8 string of at most 255 bytes
+    │   ├── InvalidArguments      the arguments of a call do not match the method's signature
     │   ├── InvalidRange          `after`, `limit`, `last` or `credit` is out of range
     │   ├── NumberTooHigh         `write` would leave a gap; `expected` is the next number
     │   ├── MessageTooLarge       the body exceeds `body_bytes_max`
@@ -28,10 +29,13 @@ because Ray carries errors between processes.
     ├── ProtocolError             the peer does not speak this protocol, or sent a malformed wire frame
     ├── Overloaded                a limit was reached: wait (`drain`), then retry
     ├── Unavailable               a temporary failure; after `send`, the message may have been stored
+    │   └── CallTimeout           a call to a durable actor has not returned in time, and may still run
     ├── ProofOfLoss               the system lost acked data: stop, and run `trilogue verify`
     ├── HistoryTrimmed            the requested messages no longer exist; `first_available` is the next readable seq
     ├── SessionClosed             the session was closed and accepts no more messages
     ├── SessionParked             a handler has failed on this session, or the session was paused
+    ├── CallFailed                an actor's method has raised; the error is also an instance of the original class
+    ├── NoResult                  a call has no result: it was one-way, skipped or forgotten, or its result has expired
     ├── TerminalError             raised by a handler or a step: the event must not be retried
     ├── DataError                 the data directory cannot be used
     │   ├── DirectoryInUse        another process holds it
@@ -63,6 +67,10 @@ class TrilogueError(Exception):
 
 class UsageError(TrilogueError):
     """The call is invalid. Nothing was stored, and repeating the call fails again."""
+
+
+class InvalidArguments(UsageError, TypeError):
+    """The arguments of a call to a durable actor do not match the method's signature or its type hints."""
 
 
 class InvalidSession(UsageError, ValueError):
@@ -185,6 +193,18 @@ class Unavailable(TrilogueError):
     """The system is temporarily unable to serve the request. A message that was already submitted *may* have been stored."""
 
 
+class CallTimeout(Unavailable, TimeoutError):
+    """A call to a durable actor has not returned in time. It may still run, and it counts at most once.
+
+    `seq` identifies the call, so that its result can be fetched later. It is None if the call was not acked yet, or is
+    read-only.
+    """
+
+    def __init__(self, text: str, seq: int | None = None) -> None:
+        super().__init__(text)
+        self.seq = seq
+
+
 class ProofOfLoss(TrilogueError):
     """The system has lost data that it had acked. Stop sending and run `trilogue verify`."""
 
@@ -237,8 +257,27 @@ class SessionParked(TrilogueError):
     """A handler has failed repeatedly on this session, or the session was paused. See `trilogue handlers status`."""
 
 
+class CallFailed(TrilogueError):
+    """A method of a durable actor has raised an exception. The actor's state is unchanged, and nothing was sent.
+
+    If the exception's class is loaded in the caller's program, this error is also an instance of that class. `type_name`,
+    `message` and `traceback` describe the original.
+    """
+
+    type_name: str = ""
+    message: str = ""
+    traceback: str = ""
+
+
+class NoResult(TrilogueError):
+    """A call has no result: it was one-way, an operator skipped it, its actor was forgotten, or the result has expired."""
+
+
 class TerminalError(TrilogueError):
-    """Raise this in a handler or a `ctx.once` step if a retry cannot help. The event is parked or dead-lettered at once."""
+    """Raise this in a handler, an actor's method or a `ctx.once` step if a retry cannot help.
+
+    A caller that waits for the method gets the error. Any other event is parked or dead-lettered at once.
+    """
 
 
 class DataError(TrilogueError):

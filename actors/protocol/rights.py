@@ -7,7 +7,8 @@ The system's own token may do everything. Any other token names a *principal* an
    that starts with their prefix. A user's read positions are accessible to any token that may send under that user's name,
    regardless of patterns. Closing or deleting a session, or editing another sender's message, requires the right to trim.
 3. A request that names several sessions needs the right for all of them. Submitted runs are checked individually.
-4. A principal that exceeds its rates is delayed, not refused.
+4. A result of a call to a durable actor, and a read-only call, need the right to read the actor's session.
+5. A principal that exceeds its rates is delayed, not refused.
 """
 
 from __future__ import annotations
@@ -55,13 +56,19 @@ class Rights:
             case [
                 MessageType.SUBMIT | MessageType.GIVE_UP | MessageType.CREDIT | MessageType.UNSUBSCRIBE | MessageType.PING,
                 *_,
-            ] | [MessageType.WHERE, _]:
+            ] | [MessageType.WHERE | MessageType.LISTEN, _]:
                 return ""
+            case [MessageType.QUERY, _, session, _, _]:
+                return self._refusal("read", [session])
             case [MessageType.HISTORY | MessageType.NEWEST, _, session, *_] | [MessageType.EDITS, _, _, _, session, _, None]:
                 return self._refusal("read", [session])
             case [MessageType.HEADS, _, [*sessions]]:
                 return self._refusal("read", sessions)
-            case [MessageType.SUBSCRIBE, _, _, [*items], _, _] | [MessageType.RECORDS, _, _, _, [*items]]:
+            case (
+                [MessageType.SUBSCRIBE, _, _, [*items], _, _]
+                | [MessageType.RECORDS, _, _, _, [*items]]
+                | [MessageType.AWAIT, [*items]]
+            ):
                 return self._refusal("read", (_first_two(item)[0] for item in items))
             case [MessageType.TRIM, _, session, _]:
                 return self._refusal("trim", [session])

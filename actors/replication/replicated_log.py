@@ -242,6 +242,19 @@ class ReplicatedLog:
             why = error if connected else self.why_waiting()
             raise Unavailable(f"no store of partition {self.partition} answers: {why}") from None
 
+    async def confirm_epoch(self) -> None:
+        """Return once the stores confirm that no newer writer had committed when this call began. Raises `Unavailable`."""
+        links, epoch = self._links.by_key, self.epoch
+        keys = self._log.confirmers if self._log is not None else []
+        if not keys or not all(key in links for key in keys):
+            raise Unavailable(f"partition {self.partition} waits for {self.why_waiting() or 'a store'}")
+        requests = (
+            links[key].request(MessageType.INSPECT, self.partition, timeout_ms=self._limits.member_lag_ms) for key in keys
+        )
+        views = await asyncio.gather(*requests, return_exceptions=True)
+        if not all(isinstance(view, list) and view[0] <= epoch for view in views):
+            raise Unavailable(f"the stores do not confirm the writer of partition {self.partition}")
+
     async def where(self, known: dict[str, Any]) -> dict[str, Any]:
         """Build the WHERE response: the fields in `known`, plus each partition's writer as reported by the stores."""
         return await where(self._links.by_key.values(), self._limits, known)

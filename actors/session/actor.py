@@ -1,7 +1,8 @@
 """The SessionActor, which is either the writer of one partition or a spare.
 
 It connects its components: ``protocol.sequencing.sequencer`` assigns seqs, ``replication.replicated_log`` replicates frames,
-``reads`` serves read requests, ``readers`` serves subscriptions, and ``protocol.delivery.feeds`` serves handler workers. Rules:
+``reads`` serves read requests, ``readers`` serves subscriptions, and ``protocol.delivery.feeds`` serves handler workers.
+``call_results`` and ``read_only_calls`` serve the callers of durable actors. Rules:
 
 1. If no frame is in flight, records are sent in a frame immediately. Otherwise they accumulate until the next commit or until
    they fill a frame. Frame size therefore adapts to the load without a timer.
@@ -67,9 +68,11 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.runtime.process import aligned_delay_s, guarded, settle_process, spawn
 from trilogue.actors.runtime.tasks import Timer
+from trilogue.actors.session.call_results import CallResults
 from trilogue.actors.session.log_time import LogTime
 from trilogue.actors.session.lookups import Lookups
 from trilogue.actors.session.mutation_requests import MutationRequests
+from trilogue.actors.session.read_only_calls import ReadOnlyCalls
 from trilogue.actors.session.readers import Readers
 from trilogue.actors.session.reads import Reads
 from trilogue.actors.session.retention import Retention
@@ -112,6 +115,14 @@ class SessionActor:
         self._mutations = MutationRequests(
             self._log, self._reads, self._counts, self._page, lambda session: self._sequencer.owns(session),
             self._submit_mutation, self._originals, lambda: self._lease_ends_s - self._loop.time(),
+        )  # fmt: skip
+        self._results = CallResults(
+            config.partitions, self._reads, self._page, lambda session: self._sequencer.owns(session),
+            lambda: self._log.confirm_epoch(),
+        )  # fmt: skip
+        self._queries = ReadOnlyCalls(
+            config.limits, config.partitions, self._reads, lambda session: self._sequencer.owns(session),
+            lambda: self._log.confirm_epoch(), lambda group: self._feeds.owner(group),
         )  # fmt: skip
         self._loop = asyncio.get_running_loop()
         self._changes, self._supervisor = 0, ""  # the last `PLAN` message's version, and the Supervisor's address
@@ -299,7 +310,9 @@ class SessionActor:
 
     def _on_closed(self, connection: Connection, _reason: str) -> None:
         self._reads.forget(connection)
+        self._results.waiters.lost(connection)
         self._feed(self._feeds.lost(connection, self._now_ms()))
+        self._queries.review()
 
     def _on_message(self, connection: Connection, message: list[Any]) -> None:
         message_type = message[0]
@@ -337,7 +350,19 @@ class SessionActor:
             _, request, above, *seat = message
             self._feed(self._feeds.ask(connection, request, WorkerSlot(*seat), above, self._log.committed, self._now_ms()))
             return
+        self._on_rare_message(connection, message)
+
+    def _on_rare_message(self, connection: Connection, message: list[Any]) -> None:
         match message:
+            case [MessageType.QUERY, int(request), str(session), str(group), bytes(body)] if self._open:
+                self._queries.query(connection, request, group, session, body)
+            case [MessageType.ANSWER, int(ticket), bytes(outcome)]:
+                self._queries.answer(connection, ticket, outcome)
+            case [MessageType.LISTEN, {**groups}]:
+                self._results.waiters.listen(connection, groups)
+            case [MessageType.AWAIT, list(calls)]:
+                if self._open:  # The client repeats this message after OPEN.
+                    self._results.await_calls(connection, calls)
             case [MessageType.CREDIT, int(number), int(messages), int(size)] if (
                 min(messages, size) >= 0 < max(messages, size) < 1 << 32
             ):
@@ -352,7 +377,7 @@ class SessionActor:
                 self._reads.forget(connection, number)
             case [MessageType.GIVE_UP, list(numbers)]:
                 self._give_up(connection, numbers)
-            case [int(), int(request), *arguments]:
+            case [int(message_type), int(request), *arguments]:
                 self._on_request(connection, message_type, request, arguments)
             case _:
                 raise ProtocolError("a message of unknown shape to a SessionActor")
@@ -515,7 +540,11 @@ class SessionActor:
         for effect in effects:
             if isinstance(effect, AckedEffect) and isinstance(effect.source, Connection):
                 effect.source.send([ACKED, self._log.epoch, self._log.copies, effect.acks, self._log.machines])
+                if effect.source in self._results.waiters.listeners:
+                    self._results.acked(effect.source, effect.acks)
             elif isinstance(effect, ReadableEffect):
+                if self._results.waiters.actors:
+                    self._results.committed(effect.runs)
                 self._readers.deliver(effect.runs)
                 self._count(effect.runs)
             elif isinstance(effect, (AckedEffect, RefusedEffect)):

@@ -28,7 +28,7 @@ from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.delivery.fan_out import cost_bytes
 from trilogue.actors.protocol.errors import ProtocolError, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.records import EDITS, Run, messages_of
-from trilogue.actors.protocol.format.wire_messages import ACKED, SUBMIT, MessageType, error_of, has_moved, is_final
+from trilogue.actors.protocol.format.wire_messages import ACKED, RETURNED, SUBMIT, MessageType, error_of, has_moved, is_final
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Message
@@ -99,6 +99,16 @@ class DeliveryListener(Protocol):
         """Handle the loss of the connection."""
 
 
+class ResultListener(Protocol):
+    """The callbacks through which the links notify the callers of durable actors."""
+
+    def opened(self, link: PartitionLink) -> None:
+        """Handle a link that has just opened. Nothing has been submitted on it since."""
+
+    def returned(self, results: list[Any]) -> None:
+        """Handle the items of a RETURNED message."""
+
+
 class PartitionLink:
     """The connection to one partition's SessionActor. It calls `on_trouble` when its current error may have changed."""
 
@@ -106,6 +116,8 @@ class PartitionLink:
         self, flow: PartitionFlow, routes: Routes, limits: Limits, tasks: Tasks, on_trouble: Callable[[], None]
     ) -> None:
         self.flow = flow
+        self.callers: ResultListener | None = None
+        self.on_asked: Callable[[Connection, int, str, int, bytes], None] | None = None  # A worker's handler of ASKED.
         self.partition = flow.partition
         self.connection: Connection | None = None
         self.readers: dict[int, DeliveryListener] = {}
@@ -371,6 +383,8 @@ class PartitionLink:
                 self._proven = True
                 if self.flow.waiting:
                     self.pump()
+            elif message[0] == RETURNED and self.callers is not None:
+                self.callers.returned(message[1])
             else:
                 self._dispatch(connection, message)
         except (ValueError, TypeError, IndexError, KeyError, AttributeError) as error:
@@ -400,6 +414,8 @@ class PartitionLink:
                 _, number, session = message
                 if number in self.readers:
                     self.readers[number].changed(session)
+            case MessageType.ASKED if self.on_asked is not None:
+                self.on_asked(connection, *message[1:])
             case MessageType.OPEN:
                 _, partition, epoch, _, _ = message
                 self._on_open(connection, partition, epoch)
@@ -421,6 +437,8 @@ class PartitionLink:
             self._routes.dialer.answered()
             self._set_trouble("")
             self._readable.set()
+            if self.callers is not None:
+                self.callers.opened(self)
             self.pump()
 
     def _on_waiting(self, connection: Connection, partition: int, text: str, readable: bool) -> None:
@@ -526,6 +544,7 @@ class Links:
         self.limits = outbox.limits
         self._outbox, self._tasks, self._tracker = outbox, tasks, tracker
         self._links: dict[int, PartitionLink] = {}
+        self._callers: ResultListener | None = None
         self._loop = asyncio.get_running_loop()
         self._known = asyncio.Event()  # Set once the number of partitions is known.
         self._trouble = "not connected yet"
@@ -551,7 +570,15 @@ class Links:
         if link is None:
             flow = self._outbox.flow(partition)
             link = self._links[partition] = PartitionLink(flow, self.routes, self.limits, self._tasks, self.note)
+            link.callers = self._callers
         return link
+
+    def notify(self, callers: ResultListener) -> list[PartitionLink]:
+        """Pass the results of calls on all current and future links to `callers`, and return the current links."""
+        self._callers = callers
+        for link in self._links.values():
+            link.callers = callers
+        return [*self._links.values()]
 
     async def partitions(self, deadline: float | None = None) -> int:
         """Return the number of partitions. Raises `Unavailable` at `deadline` if the system was never reached."""

@@ -3,5 +3,5 @@
 ``calls`` is the handler API, ``commits`` the stored records, and ``dispatcher`` the scheduling rules, with its inputs and
 outputs in ``effects``. ``states`` and ``steps`` serialize. ``worker`` executes the effects, helped by ``running``
 (async calls), ``recovery`` (repeated crashes) and ``notices`` (warnings). ``operating`` has the operator commands. All I/O goes
-through ``access``. Programs use `trilogue.cluster.App`.
+through ``access``. ``classes`` builds durable actors on handlers. Programs use `trilogue.cluster.App`.
 """

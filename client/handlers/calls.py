@@ -18,16 +18,20 @@ import math
 import traceback
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from fnmatch import fnmatchcase
-from typing import Any, Final, NamedTuple, Protocol
+from itertools import islice
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from trilogue.actors.protocol.errors import InvalidRange, MessageTooLarge, UsageError
 from trilogue.actors.protocol.ids import check_writable, sender_of
 from trilogue.actors.protocol.invariants import InvariantBroken, require
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Message
+from trilogue.client.calls.call_messages import SEND
+from trilogue.client.calls.interface import ActorInterface
+from trilogue.client.calls.references import OneWayRef
 from trilogue.client.connection.queries import LIMIT_MAX, check_count
 from trilogue.client.handlers.commits import Parked, Timers, check_group, pack
-from trilogue.client.handlers.effects import CallHandlerEffect, CallResult, Claiming, HandledSession
+from trilogue.client.handlers.effects import CallHandlerEffect, CallResult, Claiming, FailureAnswer, HandledSession
 from trilogue.client.handlers.patterns import covers
 from trilogue.client.handlers.retries import DEFAULT_RETRY, RetryPolicy, attempts_allowed_by
 from trilogue.client.handlers.states import StateCodec, check_state_class
@@ -35,8 +39,10 @@ from trilogue.client.handlers.steps.attempt import StepLog, in_step
 from trilogue.client.outbox.outbox import as_bytes
 
 logger = logging.getLogger(__name__)
+A = TypeVar("A")
 
 SEND_OVERHEAD_BYTES: Final = 32
+BODIES_CHECKED_MAX: Final = 16  # A call with more messages runs in a task, which then costs less than checking them.
 LATER_S_MAX: Final = 100 * 365 * 86_400
 _new = tuple.__new__
 
@@ -60,18 +66,34 @@ class Event(NamedTuple):
 Function = Callable[[Event, "Context"], Awaitable[None] | None]
 
 
+class MethodRunner(Protocol):
+    """What the handler of an actor class provides beyond its function. ``classes.runner`` implements and documents it."""
+
+    interface: ActorInterface
+
+    def prepare(self) -> None: ...
+    def may_wait(self, body: bytes) -> bool: ...
+    def schedule_own(self, context: Context, body: bytes) -> None: ...
+    def retry_of(self, sender: str, body: bytes) -> RetryPolicy: ...
+    def answer_failure(
+        self, seq: int, sender: str, body: bytes, error: BaseException | None, reason: str
+    ) -> FailureAnswer | None: ...
+    async def read(self, session: str, state: bytes, body: bytes) -> bytes: ...
+
+
 class Handler(NamedTuple):
-    """A handler function with its session pattern, state class and retry policy."""
+    """A handler function with its session pattern, state class and retry policy. Only an actor class has a `runner`."""
 
     pattern: str
     state: type
     function: Function
     is_async: bool
     retry: RetryPolicy = DEFAULT_RETRY
+    runner: MethodRunner | None = None
 
     def __reduce__(self) -> tuple[type[Handler], tuple[object, ...]]:
-        """Omit the default policy, so that a worker of a release without retry policies can load the handler."""
-        return Handler, self[:4] if self.retry == DEFAULT_RETRY else self[:]
+        """Omit the defaults, so that a worker of a release without these fields can load the handler."""
+        return Handler, self[:] if self.runner else self[:4] if self.retry == DEFAULT_RETRY else self[:5]
 
 
 class Group:
@@ -88,24 +110,29 @@ class Group:
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise UsageError(f"the handler of {pattern!r} has a `yield`, and so would never run: use ctx.send")
         check_state_class(state)
-        is_async = any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function), type(function).__call__)))
+        is_async = is_async_function(function)
         if not isinstance(retry, RetryPolicy):
             raise UsageError(f"retry={retry!r}: pass a RetryPolicy, such as RetryPolicy(attempts=5)")
         if retry.timeout_s is not None and not is_async:
             raise UsageError(f"the handler of {pattern!r} cannot be interrupted at timeout_s: write it as `async def`")
-        if (mistake := self._unreachable(pattern, function)) is not None:
+        self.put(Handler(pattern, state, function, is_async, retry))
+
+    def put(self, handler: Handler) -> None:
+        """Add a validated handler, replacing any with the same pattern."""
+        if (mistake := self._unreachable(handler)) is not None:
             self.warnings = (*self.warnings, mistake)
             logger.warning("%s: %s", self.name, mistake)
-        by_pattern = {one.pattern: one for one in (*self.handlers, Handler(pattern, state, function, is_async, retry))}
+        by_pattern = {one.pattern: one for one in (*self.handlers, handler)}
         self.handlers = [*by_pattern.values()]
 
-    def _unreachable(self, pattern: str, function: Function) -> str | None:
+    def _unreachable(self, new: Handler) -> str | None:
         """Return a warning if adding this handler would make any handler unreachable, and otherwise None."""
+        pattern = new.pattern
         for one in self.handlers:
             if one.pattern == pattern:
-                if _is_redefinition(one.function, function):
+                if _label(one) == _label(new) if new.runner else _is_redefinition(one.function, new.function):
                     return None
-                return f"two handlers have the pattern {pattern!r}: {_label(function)} replaces {_label(one.function)}"
+                return f"two handlers have the pattern {pattern!r}: {_label(new)} replaces {_label(one)}"
             if covers(one.pattern, pattern):
                 return f"the handler of {pattern!r} is never called, because {one.pattern!r} matches first: swap the two"
         return None
@@ -120,8 +147,15 @@ class Group:
         return next((one for one in self.handlers if fnmatchcase(session, one.pattern)), None)
 
 
-def _label(function: Function) -> str:
-    return getattr(function, "__name__", type(function).__name__)
+def is_async_function(function: Callable[..., Any]) -> bool:
+    """Return whether calling the function or callable object returns a coroutine, even through a decorator."""
+    return any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function), type(function).__call__)))
+
+
+def _label(handler: Handler) -> str:
+    if handler.runner is not None:
+        return f"{handler.state.__module__}.{handler.state.__qualname__}"
+    return getattr(handler.function, "__name__", type(handler.function).__name__)
 
 
 def _is_redefinition(old: Function, new: Function) -> bool:
@@ -168,6 +202,22 @@ class Context:
         self.state: Any = None
 
     @property
+    def session(self) -> str:
+        """The handled session. For a durable actor, that is "CLASS/ID"."""
+        return self._call.cell.session
+
+    @property
+    def id(self) -> str:
+        """The id of the durable actor. In a plain handler, the session."""
+        return self.session if self._own_actor() is None else self.session.partition("/")[2]
+
+    @property
+    def sender(self) -> str:
+        """The sender of the event: a client's name, a gateway's user, or "@GROUP/SESSION" for a handler, an actor or a
+        timer."""
+        return self._call.event.sender
+
+    @property
     def key(self) -> str:
         """A unique id of this event that is the same on every attempt. Use it as an idempotency key for other systems."""
         event = self._call.event
@@ -187,6 +237,14 @@ class Context:
         call.sends.append((check_writable(session), body))
         call.sends_bytes += len(session.encode()) + len(body) + SEND_OVERHEAD_BYTES
 
+    def actor(self, cls: type[A], id: str) -> OneWayRef[A]:
+        """Return a reference for one-way calls to a durable actor: ``ctx.actor(Account, "bob").deposit(amount)``.
+
+        Like `send`, each call is stored exactly once after this event commits, in call order per actor.
+        """
+        self._check_committable("actor")
+        return OneWayRef(self, cls, id)
+
     def later(
         self, seconds: float = 0, *, minutes: float = 0, hours: float = 0, days: float = 0, name: str, body: bytes = b""
     ) -> None:
@@ -196,6 +254,7 @@ class Context:
         immediately. An existing timer with the same name is rescheduled.
         """
         self._check_committable("later")
+        self._check_plain("later", "schedule(after=…)(…)")
         total_s = seconds + 60 * (minutes + 60 * (hours + 24 * days))
         if not total_s <= LATER_S_MAX:
             raise InvalidRange(f"a timer delay of {total_s} s is invalid: pass a number of at most 100 years")
@@ -205,9 +264,8 @@ class Context:
     def cancel(self, name: str) -> bool:
         """Cancel the timer with this name, and return whether it existed."""
         self._check_committable("cancel")
-        timers = self._call.timers
-        self._call.timers = {other: timer for other, timer in timers.items() if other != name}
-        return name in timers
+        self._check_plain("cancel", "unschedule()")
+        return self._call.drop_timer(name)
 
     def once(self, name: str, work: Callable[..., Any], /, *arguments: Any, **options: Any) -> Awaitable[Any]:
         """Run a durable step: ``await ctx.once("charge", pay, ctx.key)`` stores the result of ``pay(ctx.key)`` and returns it.
@@ -225,6 +283,23 @@ class Context:
         call = self._call
         upto = call.event.seq or call.cursor
         return call.host.history(call.cell.session, max(0, upto - check_count("last", last, 1, LIMIT_MAX)), upto)
+
+    def _send_call(self, session: str, kind: int, body: bytes) -> None:
+        """See `OneWaySender`."""
+        self._check_committable("actor")
+        if kind != SEND and session == self.session and (runner := self._call.cell.handler.runner) is not None:
+            runner.schedule_own(self, body)
+        else:
+            self.send(session, body)
+
+    def _own_actor(self) -> tuple[ActorInterface, str] | None:
+        """See `OneWaySender`."""
+        runner = self._call.cell.handler.runner
+        return None if runner is None else (runner.interface, self.session)
+
+    def _check_plain(self, what: str, instead: str) -> None:
+        if (own := self._own_actor()) is not None:
+            raise UsageError(f"an actor has no ctx.{what}: use ctx.actor({own[0].cls.__name__}, ctx.id).METHOD.{instead}")
 
     def _check_committable(self, what: str) -> None:
         if in_step.get():
@@ -248,7 +323,7 @@ class HandlerCall:
 
     __slots__ = (
         "_claimed_at", "_done_sends", "_done_state", "_done_timers", "_effect", "_log", "_steps", "cell", "cursor", "event",
-        "host", "is_over", "outcome", "sends", "sends_bytes", "timers",
+        "host", "is_answered", "is_over", "outcome", "results", "sends", "sends_bytes", "timers",
     )  # fmt: skip
 
     def __init__(self, effect: CallHandlerEffect, host: Host) -> None:
@@ -257,6 +332,8 @@ class HandlerCall:
         self.cursor, self._done_state, self._done_timers = commit.cursor, commit.state, commit.timers
         self.timers: Timers = commit.timers
         self.sends: list[tuple[str, bytes]] = []
+        self.results: dict[int, bytes] = {}  # The outcomes of an actor's awaited calls. They count towards `sends_bytes`.
+        self.is_answered = False  # True if a failure of the current event is reported to its caller.
         self.sends_bytes = self._done_sends = 0
         self._steps: Mapping[str, bytes] = commit.steps
         self._log: StepLog | None = None
@@ -272,7 +349,7 @@ class HandlerCall:
         try:
             context.state = codec.load(self._done_state)
             if self._effect.timer:
-                context.cancel(self._effect.timer)
+                self.drop_timer(self._effect.timer)
             for event in self._events():
                 self.event = event
                 returned = function(event, context)
@@ -295,7 +372,9 @@ class HandlerCall:
         except InvariantBroken:
             raise
         except BaseException as error:  # Also catches `sys.exit`, `GeneratorExit`, and awaiting a cancelled task.
-            self.outcome = self.end(_traceback(error), attempts_allowed_by(error))
+            self.outcome = self.end(traceback_of(error), attempts_allowed_by(error))
+            if self.is_answered:
+                self.outcome = self.outcome._replace(error=error)
         else:
             self.is_over = True
             self.outcome = self._result()
@@ -309,6 +388,16 @@ class HandlerCall:
         timer, text = self._effect.timer, reason[-self.host.limits.parked_text_max :]
         failure = Parked(text, self.host.now_us(), self.cursor + (not timer), timer)
         return self._result(failure)._replace(attempts_max=attempts_max)
+
+    @property
+    def committed_state(self) -> bytes:
+        """The serialized state before the current event."""
+        return self._done_state
+
+    def drop_timer(self, name: str) -> bool:
+        """Remove a timer, and return whether it existed."""
+        timers, self.timers = self.timers, {other: timer for other, timer in self.timers.items() if other != name}
+        return name in timers
 
     @property
     def can_claim(self) -> bool:
@@ -363,7 +452,10 @@ class HandlerCall:
 
     def _result(self, failure: Parked | None = None) -> CallResult:
         sends, self.sends, self._done_sends = self.sends[: self._done_sends], self.sends[self._done_sends :], 0
-        return CallResult(self.cursor, self._done_state, self._done_timers, self._steps, self._effect.timer, sends, failure)
+        results, self.results = self.results, {}
+        results.pop(self.cursor + 1, None)  # The event may have failed after its method returned.
+        done = self.cursor, self._done_state, self._done_timers, self._steps, self._effect.timer, sends
+        return _new(CallResult, (*done, failure, None, False, None, results, None))
 
     def _events(self) -> Iterator[Event]:
         cell, commit, timer, runs, _, _ = self._effect
@@ -381,17 +473,32 @@ class HandlerCall:
     def _check_room(self, size_bytes: int) -> None:
         limits = self.host.limits
         if size_bytes > limits.commit_bytes_max:
-            text = f"state, timers, steps and sends take {size_bytes:,} bytes, but a commit holds {limits.commit_bytes_max:,}"
-            raise MessageTooLarge(f"{text}: keep large things in a session, or elsewhere")
+            text = f"state, timers, steps, sends and results take {size_bytes:,} bytes"
+            raise MessageTooLarge(
+                f"{text}, but a commit holds {limits.commit_bytes_max:,}: keep large things in a session, or elsewhere"
+            )
         if len(self.sends) > limits.commit_sends_max:
             text = f"{len(self.sends):,} sends exceed the limit of {limits.commit_sends_max:,} per commit"
             raise MessageTooLarge(f"{text}: send the others from a timer")
 
 
-def _traceback(error: BaseException) -> str:
+def may_wait(effect: CallHandlerEffect) -> bool:
+    """Return whether the call of an async handler can suspend. A call of an actor cannot if it has only plain methods to
+    run."""
+    if (runner := effect.cell.handler.runner) is None:
+        return True
+    if effect.timer:
+        return bool(runner.may_wait(effect.commit.timers[effect.timer][1]))
+    bodies = [*islice((body for run in effect.runs for body in run.bodies), BODIES_CHECKED_MAX + 1)]
+    return len(bodies) > BODIES_CHECKED_MAX or any(map(runner.may_wait, bodies))
+
+
+def traceback_of(error: BaseException) -> str:
     """Format the error with its traceback, starting at the handler's stack frame."""
     frames = error.__traceback__.tb_next if error.__traceback__ is not None else None
+    while frames is not None and frames.tb_frame.f_globals.get("__package__") == f"{__package__}.classes":
+        frames = frames.tb_next
     text = "".join(traceback.format_exception(type(error), error, frames))
     if frames is None or frames.tb_frame.f_globals.get("__name__", "").startswith(("msgpack", __package__)):
-        text = f"the state cannot be kept or loaded: {text}" if not isinstance(error, UsageError) else text
+        text = f"the state cannot be kept or loaded: {text}" if not isinstance(error, UsageError | TimeoutError) else text
     return text.strip().encode(errors="replace").decode()

@@ -1,6 +1,7 @@
 """The records that a handler group stores in the log. All are ordinary messages in internal sessions:
 
     $trilogue/commits/GROUP/SESSION~K    the session's commits; the newest one holds its complete state
+    $trilogue/results/GROUP/SESSION~K    {seq: outcome}: the results of an actor's calls that its newest commit no longer has
     $trilogue/checkpoints/GROUP~K        where the partition's next worker resumes
     $trilogue/alarms/GROUP/SPAN~K        [due_us, session]: check this session at that time. One session per ten minutes
     $trilogue/parked/GROUP~K             sessions that were parked, for `trilogue handlers status`
@@ -18,17 +19,16 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from hashlib import blake2b
 from typing import Any, Final, NamedTuple
 
 import msgpack
 
 from trilogue.actors.protocol.delivery.feeds import ALARMS
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.actors.protocol.ids import RESERVED, partition_of, sender_id_of
+from trilogue.actors.protocol.format.handler_sessions import COMMITS, RESULTS, Results, name_in_partition, plain_name
+from trilogue.actors.protocol.ids import RESERVED, sender_id_of
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
 
-COMMITS: Final = f"{RESERVED}commits/"
 CHECKPOINTS: Final = f"{RESERVED}checkpoints/"
 PARKED: Final = f"{RESERVED}parked/"
 TAKEOVERS: Final = f"{RESERVED}takeovers/"
@@ -39,7 +39,9 @@ AT_ONCE: Final = 0
 """The due time that means "immediately". Operator commands use it to make a worker reload a session."""
 REMOVED: Final = b""
 """The body of the checkpoint that marks a group as removed."""
-PLAIN_NAME_BYTES_MAX: Final = 160
+RESULTS_MAX: Final = 32
+RESULTS_BYTES_MAX: Final = 2_048
+"""A commit with at least this many results, or bytes of results, archives them."""
 
 Timers = Mapping[str, Sequence[Any]]
 """{name: [due_us, body]}"""
@@ -95,6 +97,9 @@ class HandlerCommit(NamedTuple):
     next_n: Mapping[str, int] = {}  # Next message number by target session. If empty, the next send gets a new sender id.
     parked: Parked | None = None
     claim: Claim | None = None
+    results: Results = {}  # noqa: RUF012  # The outcomes of an actor's latest awaited calls.
+    # (identity, n, is_due) of the last message to the results session. If it is due, it has `results` and is sent like `sends`.
+    archive: Sequence[Any] = ()
 
     @property
     def needs_operator(self) -> bool:
@@ -113,6 +118,15 @@ class HandlerCommit(NamedTuple):
         runs = [(target, identity, self.next_n.get(target, 1), run) for target, run in bodies.items()]
         next_n = {**self.next_n, **{target: n + len(run) for target, _, n, run in runs}}
         return self._replace(sends=runs, identity=identity, next_n=next_n if len(next_n) <= targets_max else {})
+
+    def with_results(self, last: HandlerCommit, results: Results, number: int) -> HandlerCommit:
+        """Return a copy with the new `results`, and those that `last` has not archived. It will be stored as commit
+        `number`."""
+        identity, n, is_archived = last.archive or (number, 0, False)
+        if not is_archived:
+            results = {**last.results, **results}
+        is_due = len(results) >= RESULTS_MAX or sum(map(len, results.values())) >= RESULTS_BYTES_MAX
+        return tuple.__new__(HandlerCommit, (*self[:-2], results, (identity, n + is_due, is_due)))
 
     def retried(self) -> HandlerCommit:
         """Return the commit that resumes a parked session at the failed event."""
@@ -185,10 +199,15 @@ class GroupSessionNames:
         self.parked = self._here(f"{PARKED}{group}")
         self.takeovers, self.workers = self._here(f"{TAKEOVERS}{group}"), self._here(f"{WORKERS}{group}")
         self.all_commits, self.all_alarms = f"{COMMITS}{group}/", f"{ALARMS}{group}/"  # Name prefixes.
+        self.all_results = f"{RESULTS}{group}/"
 
     def commits(self, session: str) -> str:
         """Return the name of the session that holds the commits of `session`."""
-        return self._here(self.all_commits + _plain(session))
+        return self._here(self.all_commits + plain_name(session))
+
+    def results(self, session: str) -> str:
+        """Return the name of the session that holds the archived results of `session`."""
+        return self._here(self.all_results + plain_name(session))
 
     def alarms(self, span: int) -> str:
         """Return the name of the session that holds the timer wake-ups of the ten-minute interval `span`."""
@@ -196,18 +215,7 @@ class GroupSessionNames:
 
     def sender(self, session: str) -> str:
         """Return the sender name under which the handler of `session` sends."""
-        return f"@{self.group}/{_plain(session)}"
+        return f"@{self.group}/{plain_name(session)}"
 
     def _here(self, name: str) -> str:
-        k = 0
-        while partition_of(f"{name}~{k}", self.partitions) != self.partition:
-            k += 1
-        return f"{name}~{k}"
-
-
-def _plain(session: str) -> str:
-    """Return the session name if it is short and printable enough to embed in other names, and otherwise its digest."""
-    encoded = session.encode()
-    if len(encoded) <= PLAIN_NAME_BYTES_MAX and session.isprintable():
-        return session
-    return f"{RESERVED}{blake2b(encoded, digest_size=16).hexdigest()}"  # No handled session has this prefix.
+        return name_in_partition(name, self.partition, self.partitions)

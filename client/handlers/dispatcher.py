@@ -12,10 +12,11 @@ and any may stop at any point. Work is then duplicated, but takes effect once. R
 4. The next message is the one after the cursor. The *feed* of new runs may repeat or skip some; gaps are read from a store.
 5. An event that has steps runs before all others. A due timer runs after the messages that were stored before its due time.
 6. A failed event is retried according to its handler's policy. The first short delays are kept in memory; later ones are
-   committed with an alarm. After the last attempt the session is parked, or the event is dead-lettered in the commit that skips
-   it. A session is also parked if its next message was trimmed.
+   committed with an alarm. After the last attempt the session is parked, or the event is dead-lettered or its caller answered,
+   in the commit that skips it. A session is also parked if its next message was trimmed.
 7. A session without a commit starts at its first untrimmed message, or at the first message after the group's starting frame.
-8. Only commits below the newest one are trimmed.
+8. Only commits below the newest one are trimmed. A commit keeps the results of its predecessor, unless that has archived them,
+   which is one of its sends.
 
 *Timers* are stored in the commit. An *alarm*, or wake-up, makes the partition's worker check the session at a given time.
 
@@ -67,6 +68,7 @@ from trilogue.client.handlers.commits import (
     GroupSessionNames,
     HandlerCommit,
     Parked,
+    Send,
     checkpoint_of,
     commit_of,
     pack,
@@ -154,6 +156,11 @@ class Dispatcher:
         is_overdue = abs(self.now_us - self._checkpoint_us) >= 1000 * limits.checkpoint_overdue_ms
         busy_max = limits.checkpoint_sessions_max if is_overdue else limits.busy_sessions_max
         return self._frame if len(self.busy) <= busy_max else None
+
+    def cached_state(self, session: str, number: int) -> bytes | None:
+        """Return the session's state in commit `number` or a later one, or None if no such commit is in memory."""
+        cell = self.busy.get(session) or self._idle.get(session)
+        return cell.commit.state if cell is not None and cell.commit is not None and cell.number >= number else None
 
     def has_seen(self, frame: int) -> bool:
         """Return whether every session that has a due timer wake-up, or messages up to `frame`, has been marked busy."""
@@ -401,7 +408,7 @@ class Dispatcher:
         if body is not None:
             commit = commit_of(body)
             has_fired = 0 < commit.alarm_us <= max(cell.fired_us, self.now_us)
-            cell.commit, cell.unsent = commit._replace(alarm_us=0) if has_fired else commit, commit.sends
+            cell.commit, cell.unsent = commit._replace(alarm_us=0) if has_fired else commit, self._sends_of(cell, commit)
             cell.head = max(cell.head, head, commit.cursor + bool(commit.steps and not commit.steps_timer))
             if commit.parked is not None and commit.parked.retry_us:
                 cell.head = max(cell.head, commit.parked.seq)
@@ -496,7 +503,7 @@ class Dispatcher:
         """Retry, park or dead-letter the failed event (rule 6). `commit` has the results of the call's earlier events."""
         failure, before = result.failure, last.parked if commit.cursor == last.cursor else None
         assert failure is not None
-        policy: RetryPolicy = cell.handler.retry
+        policy = _policy_of(cell, commit, failure)
         if before is not None:
             cell.tries, cell.failed_us = before.attempts, before.since_us
         elif not cell.tries:
@@ -504,7 +511,7 @@ class Dispatcher:
         cell.tries += 1
         failure = failure._replace(since_us=cell.failed_us, attempts=cell.tries)
         if any(most is not None and cell.tries >= most for most in (policy.attempts, result.attempts_max)):
-            self._give_up(cell, commit, failure, result.sends)
+            self._give_up(cell, commit, failure, result.sends, result.error)
             return
         delay_s = policy.delay_s(cell.tries, crc32(f"{cell.name}{self.now_us}".encode()) / 2**32)
         if before is not None or cell.tries >= self._limits.call_tries_max or delay_s > MEMORY_DELAY_S_MAX:
@@ -522,25 +529,34 @@ class Dispatcher:
         self._give_up(cell, commit._replace(claim=None), failure, ())
 
     def _give_up(
-        self, cell: HandledSession, commit: HandlerCommit, failure: Parked, sends: Sequence[tuple[str, bytes]]
+        self,
+        cell: HandledSession,
+        commit: HandlerCommit,
+        failure: Parked,
+        sends: Sequence[tuple[str, bytes]],
+        error: BaseException | None = None,
     ) -> None:
-        """Park the session, or dead-letter the event. If the session is its own dead-letter target, park it."""
-        target, commit, cell.tries = cell.handler.retry.dead_letter, commit._replace(parked=failure), 0
-        if target is None or target == cell.session:
+        """Answer the event's caller, and dead-letter the event. If neither is possible, park the session."""
+        target, commit, cell.tries = _policy_of(cell, commit, failure).dead_letter, commit._replace(parked=failure), 0
+        runner, has_target = cell.handler.runner, target not in (None, cell.session)
+        answer = runner and runner.answer_failure(*_failed_event(cell, commit, failure), error, failure.reason)
+        if answer is None and not has_target:
             self._commit(cell, commit, sends)
             return
-        if failure.timer:
-            seq, sender, body = 0, cell.sender, commit.timers[failure.timer][1]
-        else:
-            seq, run = failure.seq, _after(cell, commit.cursor)[0]
-            sender, body = sender_of(run.sender_id), run.bodies[seq - run.first_seq]
+        seq, sender, body = _failed_event(cell, commit, failure)
         commit = commit.skipped()._replace(alarm_us=commit.alarm_us, sends=())
-        group, session = self._names.group, cell.session
-        letter = partial(DeadLetter, group, session, seq, failure.timer, sender, failure.attempts, failure.reason)
-        encoded = letter(body).to_bytes()
-        if len(pack((commit, sends))) + len(encoded) > self._limits.commit_bytes_max:
-            encoded = letter(None).to_bytes()
-        self._commit(cell, commit, [*sends, (target, encoded)])
+        if answer is not None:
+            assert cell.commit is not None
+            results = {done: outcome for done, outcome in commit.results.items() if done > cell.commit.cursor}
+            commit, sends = commit.with_results(cell.commit, results | answer.results, cell.number + 1), [*sends, *answer.sends]
+        if target is not None and has_target:
+            group, session = self._names.group, cell.session
+            letter = partial(DeadLetter, group, session, seq, failure.timer, sender, failure.attempts, failure.reason)
+            encoded = letter(body).to_bytes()
+            if len(pack((commit, sends))) + len(encoded) > self._limits.commit_bytes_max:
+                encoded = letter(None).to_bytes()
+            sends = [*sends, (target, encoded)]
+        self._commit(cell, commit, sends)
 
     # ------------------------------------------------------------------ commits and sends
 
@@ -554,7 +570,7 @@ class Dispatcher:
 
     def _take_result(self, cell: HandledSession, result: CallResult) -> None:
         last = cell.commit
-        cursor, state, timers, steps, steps_timer, sends, failure, waiter, is_claim, _ = result
+        cursor, state, timers, steps, steps_timer, sends, failure, waiter, is_claim, _, results, _ = result
         if last is None or (last.parked is not None and last.needs_operator):
             if waiter is not None:
                 self.effects.append(ResumeCallEffect(waiter, False))
@@ -563,6 +579,8 @@ class Dispatcher:
         if cursor > last.cursor or (failure is None and waiter is None):
             cell.tries = 0
         commit = HandlerCommit(cursor, state, timers, last.alarm_us, steps, steps_timer, (), last.identity, last.next_n)
+        if results or last.archive:
+            commit = commit.with_results(last, results, cell.number + 1)
         if failure is not None:
             self._fail(cell, last, commit, result)
         elif waiter is None:
@@ -624,6 +642,12 @@ class Dispatcher:
         cell.awaited += 1
         self.effects.append(WriteRunEffect(cell.name, WRITER, cell.number + 1, [pack(commit)], cell, commit, waiter))
 
+    def _sends_of(self, cell: HandledSession, commit: HandlerCommit) -> Sequence[Send]:
+        """Return what must be written before the next commit: the commit's sends, and its results if it archives them."""
+        if not commit.archive or not commit.archive[2]:
+            return commit.sends
+        return [*commit.sends, (self._names.results(cell.session), *commit.archive[:2], [pack(commit.results)])]
+
     def _send(self, cell: HandledSession) -> None:
         sends, cell.unsent, cell.refused = cell.unsent, (), False
         for send in sends:
@@ -644,7 +668,7 @@ class Dispatcher:
             self._checkpoint_written(write, is_stored)
             return
         if is_stored:
-            cell.number, cell.commit, cell.unsent = write.first_n, write.what, write.what.sends
+            cell.number, cell.commit, cell.unsent = write.first_n, write.what, self._sends_of(cell, write.what)
             cell.commit_bytes, cell.is_new = len(write.bodies[0]), False
         else:
             cell.commit = None
@@ -668,6 +692,20 @@ class Dispatcher:
                 parked = Parked(reason, self.now_us, commit.cursor, refused=refused)
                 self._commit(cell, commit._replace(parked=parked, next_n={}, claim=None))
         self._responded(cell)
+
+
+def _failed_event(cell: HandledSession, commit: HandlerCommit, failure: Parked) -> tuple[int, str, bytes]:
+    """Return the seq, the sender and the body of the failed event, which is the next one after `commit`."""
+    if failure.timer:
+        return 0, cell.sender, commit.timers[failure.timer][1]
+    run = _after(cell, commit.cursor)[0]
+    return failure.seq, sender_of(run.sender_id), run.bodies[failure.seq - run.first_seq]
+
+
+def _policy_of(cell: HandledSession, commit: HandlerCommit, failure: Parked) -> RetryPolicy:
+    runner = cell.handler.runner
+    policy: RetryPolicy = cell.handler.retry if runner is None else runner.retry_of(*_failed_event(cell, commit, failure)[1:])
+    return policy
 
 
 def _deaths(cell: HandledSession, commit: HandlerCommit) -> int:

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from enum import Enum, auto
 from typing import Any, NamedTuple
 
+from trilogue.actors.protocol.format.handler_sessions import Results
 from trilogue.client.handlers.commits import Claim, HandlerCommit, Parked, Send, Timers
 
 
@@ -32,6 +33,15 @@ class CallResult(NamedTuple):
     waiter: Any = None
     is_claim: bool = False  # True if the call only needs to claim the session.
     attempts_max: int | None = None  # Set if this kind of failure allows fewer attempts than the retry policy.
+    results: Results = {}  # noqa: RUF012  # The outcomes of an actor's awaited calls among the finished events.
+    error: BaseException | None = None  # The cause of `failure`, if a caller waits for it.
+
+
+class FailureAnswer(NamedTuple):
+    """The results and sends that report an event's final failure to its caller."""
+
+    results: Results
+    sends: Sequence[tuple[str, bytes]]
 
 
 class Claiming(Enum):

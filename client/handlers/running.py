@@ -211,7 +211,8 @@ class Children:
 
     def add(self, task: asyncio.Task[Any], module: str) -> None:
         """Track a task that code in this module has created."""
-        package, function = module.partition(".")[0], self._cell.handler.function
+        package, handler = module.partition(".")[0], self._cell.handler
+        function = handler.function if handler.runner is None else handler.state
         handler_package = str(getattr(getattr(function, "func", function), "__module__", "")).partition(".")[0]
         path = getattr(sys.modules.get(package), "__file__", None) or ""
         is_library = package == "trilogue" or package in sys.stdlib_module_names or "-packages" in path

@@ -39,7 +39,8 @@ from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.client import Client
 from trilogue.client.handlers.access import PartitionAccess, partitions_of, retry_forever
-from trilogue.client.handlers.calls import Group, HandlerCall
+from trilogue.client.handlers.calls import Group, HandlerCall, may_wait
+from trilogue.client.handlers.classes.read_only import ReadOnlyServer
 from trilogue.client.handlers.commits import WRITER, Claim, GroupSessionNames
 from trilogue.client.handlers.dispatcher import NEVER, Dispatcher
 from trilogue.client.handlers.effects import (
@@ -169,6 +170,8 @@ class _PartitionWorker:
         self._loads = _Batcher(self._tasks, self._load, limits.records_sessions_max)
         self._reads = _Batcher(self._tasks, self._read, limits.records_sessions_max)
         self._trims = _Batcher(self._tasks, self._trim, limits.trims_at_once_max)
+        read_only = ReadOnlyServer(group, names, self._access, self._tasks, self._dispatcher.cached_state)
+        self._access.links.link(names.partition).on_asked = read_only.asked
         self._tasks.spawn(self._follow(), f"trilogue-feed-{names.partition}")
 
     async def finish(self) -> None:
@@ -283,7 +286,7 @@ class _PartitionWorker:
             partition = names.partition if effect.sender_id == WRITER else partition_of(session, names.partitions)
             self._access.writes.post(partition, *effect[:4], partial(self._written, effect))
         elif isinstance(effect, CallHandlerEffect):
-            if effect.cell.handler.is_async or effect.claiming is Claiming.FIRST:
+            if (effect.cell.handler.is_async and may_wait(effect)) or effect.claiming is Claiming.FIRST:
                 self._calls.start(effect)
             else:
                 self._call_at_once(effect)
@@ -392,7 +395,7 @@ class _PartitionWorker:
             children.check_soon()
 
     def _handled(self, dispatcher: Dispatcher, cell: HandledSession, result: CallResult | None) -> None:
-        if result is not None and (failure := result.failure) is not None and cell.commit is not None:
+        if result is not None and (failure := result.failure) is not None and cell.commit is not None and result.error is None:
             what = f"timer {failure.timer!r}" if failure.timer else f"message {failure.seq}"
             logger.warning("%s has failed at %s (see `trilogue handlers status`): %s", cell.sender, what, failure.reason)
         dispatcher.handled(cell, result)

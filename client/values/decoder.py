@@ -36,6 +36,15 @@ _BY_TAG: Final = {tag: cls for cls, tag in TAGS.items()}
 _NO_MARK: Final = (None, None, None)
 
 
+def _is_expected(cls: type, hint: Hint, package: str) -> bool:
+    """Whether untrusted data may name this class. Building an instance can run the class's code."""
+    if cls.__module__.partition(".")[0] in (package, "__main__") or cls in SCALARS or is_numpy_scalar(cls):
+        return True
+    return any(
+        issubclass(cls, one) for one in hint.by_class if one.__module__.partition(".")[0] not in ("builtins", "collections")
+    )
+
+
 class Decoder:
     """Decodes values. Stored fields that a class no longer has are saved in `memory`."""
 
@@ -71,7 +80,12 @@ class Decoder:
             return _BY_TAG[tag]
         qualname = tag.partition(":")[2]
         declared = [cls for cls in hint.by_class if cls.__qualname__ == qualname]
-        return self._memory.classes.get(tag) or (declared[0] if len(declared) == 1 else class_named(tag))
+        if known := self._memory.classes.get(tag) or (declared[0] if len(declared) == 1 else None):
+            return known
+        cls, package = class_named(tag), self._memory.package
+        if package is not None and not _is_expected(cls, hint, package):
+            raise BadValue(f"the class {cls.__module__}.{qualname} is not accepted here: declare it in the type hint")
+        return cls
 
     def _build(self, cls: Any, data: Any, detail: Any, marks: Any, option: Option) -> Any:
         if cls in SCALARS:

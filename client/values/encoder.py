@@ -177,7 +177,10 @@ class Encoder:
             data, pairs, marks = self._mapping(dict((OrderedDict if base is OrderedDict else dict).items(value)), option)
             detail |= pairs or {}
         elif base in COLLECTIONS:
-            data, marks = self._items([*base.__iter__(value)], option, cls)
+            items = [*base.__iter__(value)]
+            if self._memory.sorts_sets and base in (set, frozenset):
+                items.sort(key=lambda item: repr(self.encode(item, option.part(0))))
+            data, marks = self._items(items, option, cls)
         else:
             data, marks = base.__getnewargs__(value)[0], None
         if base is deque and value.maxlen is not None:

@@ -58,9 +58,14 @@ class Raw(NamedTuple):
 class Memory:
     """State shared by the decoding and re-encoding of one value: classes by name, and stored fields that the classes lack."""
 
-    __slots__ = ("classes", "unknown")
+    __slots__ = ("classes", "package", "sorts_sets", "unknown")
 
-    def __init__(self) -> None:
+    def __init__(self, *, sorts_sets: bool = False, package: str | None = None) -> None:
+        self.sorts_sets = sorts_sets
+        """Whether the items of sets are sorted, so that equal values have equal bytes in all processes."""
+        self.package = package
+        """If set, the data is untrusted: it may name only classes of this top-level package, and subclasses of declared
+        ones."""
         self.classes: dict[str, type] = {}
         self.unknown: dict[int, tuple[Any, dict[str, Raw]]] = {}
         """Unknown fields, by the `id` of the instance that they belong to."""

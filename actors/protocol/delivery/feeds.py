@@ -128,6 +128,10 @@ class Feeds:
         """Return the responses that are due at `now_ms`."""
         return [fed for followers in self.groups.values() for fed in self._answers(followers, now_ms)]
 
+    def owner(self, group: str) -> Hashable | None:
+        """Return the source of the group's worker that owns the partition, or None if there is none."""
+        return next((one.source for one in self.groups.get(group, {}).values() if one.is_on and not one.has_lost), None)
+
     @property
     def workers(self) -> dict[str, dict[str, bool]]:
         """Return {group: {worker: whether it owns the partition}}, for status output."""

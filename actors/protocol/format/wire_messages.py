@@ -107,6 +107,21 @@ class MessageType(IntEnum):
     # [id, `Mutation`] -> `MutationResult`, both as arrays (``mutations``). Since version 5
     RELAY = 94
 
+    # ---------------------------------------------------------------- calls to durable actors. Since version 7
+
+    # [{actor class: group}]: a client wants the results of its calls to these classes (``result_waiters``)
+    LISTEN = 101
+    # [[[session, group, seq] …]]: a client wants the results of these calls, which were stored earlier
+    AWAIT = 102
+    # [[[session, seq, outcome or None] …]]: results for a client. None means that the call has no result, and never will
+    RETURNED = 103
+    # [id, session, group, body] -> outcome: a client calls a read-only method
+    QUERY = 104
+    # [ticket, session, number, body]: the worker must run this read-only call on the session's commit `number` or a later one
+    ASKED = 105
+    # [ticket, outcome]: the worker's response to ASKED
+    ANSWER = 106
+
     # ---------------------------------------------------------------- a SessionActor to a store: writing
 
     # [id, partition] -> a StoreView as an array
@@ -235,8 +250,9 @@ WRITE: Final = int(MessageType.WRITE)
 RELAY: Final = int(MessageType.RELAY)
 FEED: Final = int(MessageType.FEED)
 DELIVER: Final = int(MessageType.DELIVER)
+RETURNED: Final = int(MessageType.RETURNED)
 
-SINCE: Final = {MessageType.RELAY: 5, MessageType.EDITS: 5, MessageType.GATEWAY: 6}
+SINCE: Final = {MessageType.RELAY: 5, MessageType.EDITS: 5, MessageType.GATEWAY: 6, MessageType.QUERY: 7}
 """Requests that older peers do not support, with the wire version that introduced each."""
 
 LARGE_BODIES_SINCE: Final = 6

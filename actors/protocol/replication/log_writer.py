@@ -143,6 +143,11 @@ class LogWriter:
         return [member.name for member in self.members if member.key not in self.connected]
 
     @property
+    def confirmers(self) -> list[str]:
+        """The keys of the stores that a commit waits for. A newer writer must fence one of them before it commits."""
+        return [*self._votes]
+
+    @property
     def is_at_rest(self) -> bool:
         """True if all frames are committed, all replicas are connected, and no ensemble change or backfill is running."""
         is_settled = self._change is None and self._merge is None and not self._filling

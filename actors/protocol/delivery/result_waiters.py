@@ -1,0 +1,167 @@
+"""Tracks which connections wait for the results of calls to durable actors, and matches them with the actors' commits.
+
+Pure. Rules:
+
+1. A result is delivered only from a committed commit, so a caller never sees an effect that can be lost.
+2. A source that has declared an actor class (`listen`) waits for each of its messages to that class from the moment of the ack.
+   No worker has seen the message by then, so every commit that handles it passes through `committed`.
+3. A call that was stored earlier may already be handled. Its waiter is *late*: the shell also looks for the result in the log.
+4. A commit that passes a call without a result ends the wait with None. A late waiter gets another lookup instead, because an
+   earlier commit may have had the result. So does a source that cannot receive now, so that no result is buffered for it.
+5. Beyond `WAITERS_MAX`, new waiters are ignored. Clients repeat their requests periodically.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.actors.protocol.format.handler_sessions import COMMITS, plain_name, results_in_commit
+from trilogue.actors.protocol.ids import SESSION_BYTES_MAX
+
+WAITERS_MAX: Final = 65_536
+"""The maximum number of calls that one source waits for in a partition."""
+CLASSES_MAX: Final = 4_096
+"""The maximum number of actor classes that one source declares."""
+
+Returned = dict[Any, list[tuple[str, int, bytes | None]]]
+"""{source: [(session, seq, outcome or None) …]}"""
+
+
+class ResultLookup(NamedTuple):
+    """Instructs the shell to look for these calls' results in the log, and to report them with `found`."""
+
+    source: Any
+    group: str
+    session: str
+    seqs: list[int]
+
+
+class _AwaitedActor:
+    __slots__ = ("group", "is_sorted", "late", "session", "waiters")
+
+    def __init__(self, group: str, session: str) -> None:
+        self.group, self.session = group, session
+        self.waiters: dict[int, list[Hashable]] = {}  # The sources that wait, by seq.
+        self.late: set[int] | None = None  # The seqs that have a late waiter.
+        self.is_sorted = True
+
+
+class ResultWaiters:
+    """The waiting callers of one partition."""
+
+    def __init__(self, can_receive: Callable[[Any], bool]) -> None:
+        self._can_receive = can_receive
+        self.listeners: dict[Hashable, dict[str, str]] = {}  # {source: {actor class: group}}
+        self.actors: dict[str, _AwaitedActor] = {}  # By the name of the commits session, without "~K".
+        self._counts: Counter[Hashable] = Counter()
+
+    def listen(self, source: Hashable, groups: Mapping[Any, Any]) -> None:
+        """Declare {actor class: group} for a source (rule 2). Raises `ProtocolError` if the declaration is malformed."""
+        known = self.listeners.setdefault(source, {})
+        known.update(groups)
+        names = (*groups, *groups.values())
+        if len(known) > CLASSES_MAX or not all(type(name) is str and len(name) <= SESSION_BYTES_MAX for name in names):
+            raise ProtocolError("a LISTEN message has an unknown shape, or too many classes")
+
+    def acked(self, source: Hashable, acks: Iterable[Sequence[Any]]) -> list[ResultLookup]:
+        """Let a listening source wait for the calls among its acked messages. Duplicates need a lookup (rule 3)."""
+        groups, lookups = self.listeners[source], list[ResultLookup]()
+        for session, _, _, count, first_seq, duplicate in acks:
+            group = groups.get(session.partition("/")[0])
+            if group is None or not first_seq:
+                continue
+            if duplicate:
+                lookups += self.wait_late(source, group, session, range(first_seq, first_seq + count))
+            elif self._counts[source] + count <= WAITERS_MAX:
+                self._counts[source] += count
+                waiters = self._actor(group, session).waiters
+                for seq in range(first_seq, first_seq + count):
+                    waiters.setdefault(seq, []).append(source)
+        return lookups
+
+    def wait_late(self, source: Hashable, group: str, session: str, seqs: Iterable[int]) -> list[ResultLookup]:
+        """Let a source wait for calls that were stored earlier. Calls that it already waits for are ignored."""
+        new = []
+        for seq in seqs:
+            if self._counts[source] < WAITERS_MAX:
+                actor = self._actor(group, session)
+                if source not in (sources := actor.waiters.setdefault(seq, [])):
+                    sources.append(source)
+                    self._counts[source] += 1
+                    actor.late, actor.is_sorted = actor.late or set(), False
+                    actor.late.add(seq)
+                    new.append(seq)
+        return [ResultLookup(source, group, session, new)] if new else []
+
+    def committed(self, runs: Iterable[Sequence[Any]]) -> tuple[Returned, list[ResultLookup]]:
+        """Return the results that these newly committed runs have for the waiters, and the lookups of rule 4."""
+        returned: Returned = {}
+        lookups: list[ResultLookup] = []
+        for run in runs:
+            name = run[1].rpartition("~")[0]
+            if (actor := self.actors.get(name)) is not None:
+                for body in run[7]:
+                    self._resolve(actor, body, returned, lookups)
+                if not actor.waiters:
+                    del self.actors[name]
+        for source, results in returned.items():
+            self._counts[source] -= len(results)
+        return returned, lookups
+
+    def found(self, lookup: ResultLookup, seqs: Iterable[int]) -> None:
+        """End the wait for these calls, because the lookup has their outcome or has failed."""
+        name = _commits_of(lookup.group, lookup.session)
+        if (actor := self.actors.get(name)) is not None:
+            self._counts[lookup.source] -= self._remove(name, actor, lookup.source, seqs)
+
+    def lost(self, source: Hashable) -> None:
+        """Forget a closed connection."""
+        self.listeners.pop(source, None)
+        if self._counts.pop(source, 0):
+            for name, actor in [*self.actors.items()]:
+                self._remove(name, actor, source, [*actor.waiters])
+
+    def _actor(self, group: str, session: str) -> _AwaitedActor:
+        name = _commits_of(group, session)
+        return self.actors.get(name) or self.actors.setdefault(name, _AwaitedActor(group, session))
+
+    def _resolve(self, actor: _AwaitedActor, commit: bytes, returned: Returned, lookups: list[ResultLookup]) -> None:
+        cursor, results = results_in_commit(commit)
+        if not actor.is_sorted:
+            actor.waiters, actor.is_sorted = dict(sorted(actor.waiters.items())), True
+        handled = []
+        for seq in actor.waiters:
+            if seq > cursor:
+                break
+            handled.append(seq)
+        for seq in handled:
+            outcome, is_late = results.get(seq), actor.late is not None and seq in actor.late
+            for source in actor.waiters.pop(seq):
+                if (outcome is None and is_late) or not self._can_receive(source):
+                    self._counts[source] -= 1
+                    lookups.append(ResultLookup(source, actor.group, actor.session, [seq]))
+                else:
+                    returned.setdefault(source, []).append((actor.session, seq, outcome))
+        if actor.late:
+            actor.late.difference_update(handled)
+
+    def _remove(self, name: str, actor: _AwaitedActor, source: Hashable, seqs: Iterable[int]) -> int:
+        removed = 0
+        for seq in seqs:
+            if source in (sources := actor.waiters.get(seq, [])):
+                sources.remove(source)
+                removed += 1
+                if not sources:
+                    del actor.waiters[seq]
+                    if actor.late:
+                        actor.late.discard(seq)
+        if not actor.waiters:
+            del self.actors[name]
+        return removed
+
+
+def _commits_of(group: str, session: str) -> str:
+    return f"{COMMITS}{group}/{plain_name(session)}"

@@ -1,0 +1,59 @@
+"""The parts of the handlers' stored data that a SessionActor reads: the names of a session's commits and results, and the
+results inside them. ``trilogue.client.handlers.commits`` defines the rest.
+
+The *outcome* of a call is its encoded return value or exception. The SessionActor treats it as opaque bytes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from hashlib import blake2b
+from typing import Final
+
+import msgpack
+
+from trilogue.actors.protocol.ids import RESERVED, partition_of
+
+COMMITS: Final = f"{RESERVED}commits/"
+RESULTS: Final = f"{RESERVED}results/"
+PLAIN_NAME_BYTES_MAX: Final = 160
+RESULTS_FIELD: Final = 11
+"""The position of the results in a commit. The cursor is at position 0."""
+
+Results = Mapping[int, bytes]
+"""{seq of a call: its outcome}, in ascending order."""
+
+
+def plain_name(session: str) -> str:
+    """Return the session name if it is short and printable enough to embed in other names, and otherwise its digest."""
+    encoded = session.encode()
+    if len(encoded) <= PLAIN_NAME_BYTES_MAX and session.isprintable():
+        return session
+    return f"{RESERVED}{blake2b(encoded, digest_size=16).hexdigest()}"  # No handled session has this prefix.
+
+
+def name_in_partition(name: str, partition: int, partitions: int) -> str:
+    """Return `name~K`, with the lowest K that maps it to the partition."""
+    k = 0
+    while partition_of(f"{name}~{k}", partitions) != partition:
+        k += 1
+    return f"{name}~{k}"
+
+
+def results_in_commit(body: bytes) -> tuple[int, Results]:
+    """Return the cursor and the results of a commit. A body that is not a commit has handled nothing."""
+    try:
+        fields = msgpack.unpackb(body, strict_map_key=False)
+        cursor, results = fields[0], fields[RESULTS_FIELD] if len(fields) > RESULTS_FIELD else {}
+    except (ValueError, TypeError, LookupError, msgpack.UnpackException):
+        return 0, {}
+    return (cursor, results) if type(cursor) is int and type(results) is dict else (0, {})
+
+
+def archived_results(body: bytes) -> Results:
+    """Return the results in a message of a results session. An erased or malformed message has none."""
+    try:
+        results = msgpack.unpackb(body, strict_map_key=False)
+    except (ValueError, TypeError, msgpack.UnpackException):
+        return {}
+    return results if type(results) is dict and {*map(type, results)} == {int} else {}

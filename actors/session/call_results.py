@@ -1,0 +1,176 @@
+"""Sends the results of calls to their callers, as ``protocol.delivery.result_waiters`` directs.
+
+A result is in its actor's newest commit, or else in the actor's results session: a worker archives a commit's results before it
+writes a commit without them. A lookup therefore reads the commit first and the archive second.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable, Sequence
+from operator import attrgetter
+from typing import Any, Final
+
+from trilogue.actors.net.connection import Connection, Refused
+from trilogue.actors.protocol.delivery.result_waiters import ResultLookup, ResultWaiters
+from trilogue.actors.protocol.errors import InvalidSession, ProtocolError, Unavailable
+from trilogue.actors.protocol.format.handler_sessions import (
+    COMMITS,
+    RESULTS,
+    Results,
+    archived_results,
+    name_in_partition,
+    plain_name,
+    results_in_commit,
+)
+from trilogue.actors.protocol.format.records import Run
+from trilogue.actors.protocol.format.wire_messages import RETURNED
+from trilogue.actors.protocol.ids import check_session, partition_of
+from trilogue.actors.runtime.process import spawn
+from trilogue.actors.session.readers import Page
+from trilogue.actors.session.reads import Reads
+
+LOOKUPS_AT_ONCE_MAX: Final = 32
+RETURNED_BYTES_MAX: Final = 1 << 20
+"""The target size of a RETURNED message. One more outcome still fits the wire's limit."""
+
+
+class CallResults:
+    """Serves LISTEN and AWAIT for one partition. Pass it all acks to listening connections, and all committed runs."""
+
+    def __init__(
+        self,
+        partitions: int,
+        reads: Reads,
+        page: Page,
+        owns: Callable[[str], bool],
+        confirm_epoch: Callable[[], Awaitable[None]],
+    ) -> None:
+        self.waiters, self._confirm_epoch = ResultWaiters(attrgetter("writable")), confirm_epoch
+        self._partitions, self._reads, self._page, self._owns = partitions, reads, page, owns
+
+    def acked(self, connection: Connection, acks: Sequence[Sequence[Any]]) -> None:
+        """Let a listening connection wait for the results of the calls among these acks."""
+        if (rights := connection.rights) is not None:
+            may_read = rights.may("read")
+            acks = [ack for ack in acks if may_read(ack[0])]
+        if lookups := self.waiters.acked(connection, acks):
+            self._look_up(connection, lookups)
+
+    def committed(self, runs: list[Run]) -> None:
+        """Send the results in these newly committed runs."""
+        returned, lookups = self.waiters.committed(runs)
+        for connection, results in returned.items():
+            _send(connection, results)
+        for connection in {lookup.source for lookup in lookups}:
+            self._look_up(connection, [lookup for lookup in lookups if lookup.source is connection])
+
+    def await_calls(self, connection: Connection, calls: list[Any]) -> None:
+        """Serve an AWAIT message. Raises `ProtocolError` if it is malformed."""
+        lookups = []
+        for call in calls:
+            match call:
+                case [str(session), str(group), int(seq)] if seq > 0 and self._is_here(group, session):
+                    lookups += self.waiters.wait_late(connection, group, session, [seq])
+                case _:
+                    raise ProtocolError("an item of an AWAIT message has an unknown shape, or is not in this partition")
+        if lookups:
+            self._look_up(connection, lookups)
+
+    def _is_here(self, group: str, session: str) -> bool:
+        try:
+            return bool(check_session(group)) and self._owns(check_session(session))
+        except InvalidSession:
+            return False
+
+    def _look_up(self, connection: Connection, lookups: list[ResultLookup]) -> None:
+        async def run() -> None:
+            merged = _merged(lookups)
+            for at in range(0, len(merged), LOOKUPS_AT_ONCE_MAX):
+                await connection.drained()
+                with contextlib.suppress(Unavailable):  # The connection has closed.
+                    async with connection.turn():
+                        await asyncio.gather(*map(self._find, merged[at : at + LOOKUPS_AT_ONCE_MAX]))
+            connection.owes(-1)
+
+        connection.owes(1)
+        spawn(run(), "results of calls")
+
+    async def _find(self, lookup: ResultLookup) -> None:
+        connection, group, session, seqs = lookup
+        if connection.closed:
+            return
+        partition, name = partition_of(session, self._partitions), f"{group}/{plain_name(session)}"
+        commits, archive = (name_in_partition(kind + name, partition, self._partitions) for kind in (COMMITS, RESULTS))
+        try:
+            if max(seqs) > await self._head(session):  # Only the current writer can know that a call does not exist.
+                await self._confirm_epoch()
+            head, (cursor, newest) = await self._head(session), await self._newest_commit(commits)
+            older: Results = {}
+            for seq in sorted(seq for seq in seqs if seq <= cursor or seq > head):
+                if seq < min(newest, default=cursor + 1) and seq > max(older, default=0):
+                    older = await self._archived(archive, seq)
+                self.waiters.found(lookup, [seq])
+                connection.send([RETURNED, [(session, seq, newest.get(seq) or older.get(seq))]])
+                await connection.drained()
+        except (Unavailable, Refused):
+            self.waiters.found(lookup, seqs)  # The client repeats its request.
+
+    async def _head(self, session: str) -> int:
+        return await self._reads.load([session], lambda heads: heads[0])
+
+    async def _body(self, session: str, seq: int) -> bytes | int:
+        """Return the body of a message, or the session's first available seq if the message was trimmed."""
+        page = await self._page(session, seq - 1, 1, 1)
+        if isinstance(page, int):
+            return page
+        if not page:
+            raise Unavailable(f"a store did not return message {seq} of session {session!r}")
+        body: bytes = page[0][7][seq - page[0][4]]
+        return body
+
+    async def _newest_commit(self, commits: str) -> tuple[int, Results]:
+        tried = 0
+        while (head := await self._head(commits)) > tried:  # A worker may write a newer commit and trim this one meanwhile.
+            if isinstance(body := await self._body(commits, head), bytes):
+                return results_in_commit(body)
+            tried = head
+        return 0, {}
+
+    async def _archived(self, archive: str, seq: int) -> Results:
+        """Return the first archived results that end at or after `seq`. Most lookups want the newest, so those come first."""
+        low, high = 1, await self._head(archive)
+        found: Results = {}
+        at = high
+        while low <= high:
+            body = await self._body(archive, at)
+            if isinstance(body, int):
+                low = max(body, at + 1)
+            elif max(results := archived_results(body), default=0) < seq:
+                low = at + 1
+            elif min(results) <= seq:
+                return results
+            else:
+                found, high = results, at - 1
+            at = (low + high) // 2
+        return found
+
+
+def _merged(lookups: list[ResultLookup]) -> list[ResultLookup]:
+    """Combine the lookups for each actor, so that its commit is read once."""
+    merged: dict[tuple[str, str], ResultLookup] = {}
+    for one in lookups:
+        if (first := merged.setdefault((one.group, one.session), one)) is not one:
+            first.seqs.extend(one.seqs)
+    return [*merged.values()]
+
+
+def _send(connection: Connection, results: list[tuple[str, int, bytes | None]]) -> None:
+    """Send results in messages of bounded size."""
+    first = size = 0
+    for end, (session, _, outcome) in enumerate(results, 1):
+        size += 4 * len(session) + len(outcome or b"")
+        if size >= RETURNED_BYTES_MAX or end == len(results):
+            connection.send([RETURNED, results[first:end]])
+            first, size = end, 0

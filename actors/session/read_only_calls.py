@@ -1,0 +1,125 @@
+"""Relays calls of read-only methods to the worker that owns the partition. Nothing is written to the log. Rules:
+
+1. After a call arrives, the stores confirm that this SessionActor is still the writer, and the number of the actor's newest
+   commit is read. The worker uses that commit or a later one, so the call sees every call that had returned before it began.
+2. Calls that arrive during a confirmation share the next one.
+3. If the worker is lost or gives up the partition, its calls are refused temporarily, and their clients retry.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from itertools import count
+from typing import Any, Final, NamedTuple
+
+from trilogue.actors.net.connection import Connection
+from trilogue.actors.protocol.errors import InvalidSession, ProtocolError, Unavailable
+from trilogue.actors.protocol.format.handler_sessions import COMMITS, name_in_partition, plain_name
+from trilogue.actors.protocol.format.wire_messages import SINCE, Code, MessageType
+from trilogue.actors.protocol.ids import check_session, partition_of
+from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.runtime.process import guarded, spawn
+from trilogue.actors.runtime.tasks import Timer
+from trilogue.actors.session.reads import Reads
+
+RELAYED_CALLS_MAX: Final = 65_536
+
+
+class _Query(NamedTuple):
+    caller: Connection
+    request: int
+    group: str
+    session: str
+    body: bytes
+
+
+class ReadOnlyCalls:
+    """Serves QUERY and ANSWER for one partition. `worker_of` returns the connection of the group's worker that owns it."""
+
+    def __init__(
+        self,
+        limits: Limits,
+        partitions: int,
+        reads: Reads,
+        owns: Callable[[str], bool],
+        confirm_epoch: Callable[[], Awaitable[None]],
+        worker_of: Callable[[str], Any],
+    ) -> None:
+        self._limits, self._partitions, self._reads, self._owns = limits, partitions, reads, owns
+        self._confirm_epoch, self._worker_of = confirm_epoch, worker_of
+        self._waiting: list[_Query] = []  # Bounded by the responses that each connection may be owed.
+        self._relayed: dict[int, tuple[Connection, _Query]] = {}  # {ticket: (worker, query)}
+        self._tickets = count(1)
+        self._timer = Timer(guarded(self.review))
+
+    def query(self, caller: Connection, request: int, group: str, session: str, body: bytes) -> None:
+        """Serve a QUERY request."""
+        try:
+            check_session(group)
+            is_here = self._owns(check_session(session))
+        except InvalidSession as error:
+            caller.refuse(request, Code.INVALID_SESSION, str(error))
+            return
+        if not is_here:
+            caller.refuse(request, Code.NOT_HERE, f"session {session!r} is not in this partition: look it up again")
+        elif len(body) > self._limits.body_bytes_max:
+            caller.refuse(request, Code.MESSAGE_TOO_LARGE, f"a call's arguments exceed {self._limits.body_bytes_max:,} bytes")
+        else:
+            if not self._waiting:
+                spawn(self._relay_waiting(), "read-only calls")
+            caller.owes(1)
+            self._waiting.append(_Query(caller, request, group, session, body))
+
+    def answer(self, worker: Connection, ticket: int, outcome: bytes) -> None:
+        """Pass a worker's ANSWER on to the caller. Raises `ProtocolError` if the call was relayed to another worker."""
+        if (relayed := self._relayed.get(ticket)) is None:
+            return
+        if relayed[0] is not worker:
+            raise ProtocolError("an ANSWER names a call that was relayed to another worker")
+        query = self._relayed.pop(ticket)[1]
+        if query.caller.writable:
+            query.caller.reply(query.request, outcome)
+        else:
+            query.caller.refuse(query.request, Code.OVERLOADED, "the caller does not read its responses")
+
+    def review(self) -> None:
+        """Refuse the calls whose worker no longer owns the partition (rule 3), and drop those whose caller is gone."""
+        for ticket, (worker, query) in [*self._relayed.items()]:
+            if query.caller.closed or worker is not self._worker_of(query.group):
+                del self._relayed[ticket]
+                query.caller.refuse(query.request, Code.UNAVAILABLE, f"the worker of {query.group} has changed")
+        if self._relayed:
+            self._timer.after(self._limits.feed_tick_ms / 1000)
+
+    async def _relay_waiting(self) -> None:
+        while queries := self._waiting[: self._limits.subscribe_sessions_max]:
+            try:
+                await self._confirm_epoch()
+                numbers = await self._reads.load([*map(self._commits_of, queries)], lambda heads: heads)
+                refusals = [*map(self._relay, queries, numbers)]
+            except Unavailable as error:
+                refusals = [str(error)] * len(queries)
+            for query, refusal in zip(queries, refusals, strict=True):
+                if refusal:
+                    query.caller.refuse(query.request, Code.UNAVAILABLE, refusal)
+                query.caller.owes(-1)
+            del self._waiting[: len(queries)]
+            self._timer.after(self._limits.feed_tick_ms / 1000)
+
+    def _commits_of(self, query: _Query) -> str:
+        partition = partition_of(query.session, self._partitions)
+        return name_in_partition(f"{COMMITS}{query.group}/{plain_name(query.session)}", partition, self._partitions)
+
+    def _relay(self, query: _Query, number: int) -> str:
+        """Send the call to its worker and return "", or return why that is impossible now."""
+        worker: Connection | None = self._worker_of(query.group)
+        if worker is None:
+            return f"{query.group} has no worker"
+        if worker.version < SINCE[MessageType.QUERY]:
+            return f"the worker of {query.group} is too old for read-only calls: upgrade trilogue there"
+        if not worker.writable or len(self._relayed) >= RELAYED_CALLS_MAX:
+            return f"the worker of {query.group} is overloaded"
+        ticket = next(self._tickets)
+        self._relayed[ticket] = worker, query._replace(body=b"")
+        worker.send([MessageType.ASKED, ticket, query.session, number, query.body])
+        return ""

@@ -1,0 +1,75 @@
+"""The stored form of a call: the body of an ordinary message in the actor's session, `CLASS/ID`.
+
+A body is the msgpack array ``[kind, method, {parameter: value}, is_json, detail]``. A value is the bytes of the value codec, or
+JSON text if `is_json` is true. Such a call also gets its result as JSON. Later versions may append items. `detail` depends on
+the kind:
+
+    CALL        None. The outcome is stored as a result
+    SEND        None, or [reply_to, on_error], each None or a `ReplyTarget`
+    SCHEDULE    a `Schedule` (``schedules``)
+    UNSCHEDULE  the schedule's name, or None for all schedules of the method
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
+
+import msgpack
+
+from trilogue.actors.protocol.errors import InvalidSession
+from trilogue.actors.protocol.ids import check_session
+
+CALL: Final = 1
+SEND: Final = 2
+SCHEDULE: Final = 3
+UNSCHEDULE: Final = 4
+
+Arguments = Mapping[str, bytes | str]
+_TYPES: Final = [int, str, dict, bool]
+_pack = msgpack.Packer().pack  # It runs no Python code for these types, so threads can share it.
+_new = tuple.__new__
+
+
+class ReplyTarget(NamedTuple):
+    """The method that receives a one-way call's result or error, as the argument `parameter`. That is "" if it takes none."""
+
+    session: str
+    method: str
+    parameter: str
+
+
+class CallMessage(NamedTuple):
+    """A decoded call."""
+
+    kind: int
+    method: str
+    arguments: Arguments
+    is_json: bool = False
+    detail: Any = None
+
+
+def pack_call(kind: int, method: str, arguments: Arguments, is_json: bool = False, detail: Any = None) -> bytes:
+    """Encode a call as a message body."""
+    body: bytes = _pack((kind, method, arguments, is_json, detail))
+    return body
+
+
+def unpack_call(body: bytes) -> CallMessage | None:
+    """Decode a message body, or return None if it is not a call."""
+    try:
+        items = msgpack.unpackb(body)
+    except (ValueError, TypeError, msgpack.UnpackException):
+        return None
+    if type(items) is list and len(items) >= 5 and [*map(type, items[:4])] == _TYPES and CALL <= items[0] <= UNSCHEDULE:
+        return _new(CallMessage, items[:5])
+    return None
+
+
+def session_of(class_name: str, actor_id: object) -> str:
+    """Return the session of an actor. Raises `InvalidSession` if the id is not a non-empty string, or is too long."""
+    if not isinstance(actor_id, str):
+        raise InvalidSession(f"an actor's id must be a str, not {type(actor_id).__name__}: pass str(id)")
+    if not actor_id:
+        raise InvalidSession(f"the id of an actor of {class_name} is empty: give it at least one character")
+    return check_session("/".join((class_name, actor_id)))

@@ -1,0 +1,244 @@
+"""Stores calls to durable actors through the outbox, and waits for their outcomes. Rules:
+
+1. A call is an ordinary message, so the outbox makes it count exactly once.
+2. Each connection declares the called classes (LISTEN) before it submits a call. The SessionActor then sends each result
+   unasked.
+3. On a new connection, and every `REMIND_S`, the client names the acked calls that it still waits for (AWAIT).
+4. A timeout or a cancellation only ends the wait. The call is still stored and run.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from time import time_ns
+from typing import Any, Final
+
+from trilogue.actors.net.request_strategies import retry_until
+from trilogue.actors.protocol.errors import CallTimeout, ClientClosed, Forbidden, NoResult, Unavailable
+from trilogue.actors.protocol.format.wire_messages import SINCE, MessageType
+from trilogue.actors.protocol.ids import partition_of
+from trilogue.actors.protocol.messages import Ack
+from trilogue.actors.runtime.tasks import Timer
+from trilogue.client.connection.links import Links, PartitionLink
+from trilogue.client.outbox.outbox import Outbox, check_size
+from trilogue.client.ownership import CLOSED
+
+DEFAULT_SENDER: Final = "caller"
+REMIND_S: Final = 5.0
+SWEEP_GAP_S: Final = 0.02
+"""The minimum interval between two checks of all deadlines."""
+AWAIT_CALLS_MAX: Final = 2_000
+"""The maximum number of calls in one AWAIT message."""
+QUERY_MS_MAX: Final = 86_400_000
+ADVICE: Final = "is a worker running, or is the actor blocked? See `trilogue handlers status`"
+_CALLS_SINCE: Final = SINCE[MessageType.QUERY]
+
+
+class _Wait:
+    """One caller that waits for a call's outcome, or only for its ack. To the outbox, it is the `Waiter` of the message."""
+
+    __slots__ = ("_caller", "began_s", "future", "group", "seq", "session", "timeout_s", "wants_outcome")
+
+    def __init__(self, caller: Caller, group: str, session: str, timeout_s: float | None, wants_outcome: bool) -> None:
+        self._caller, self.group, self.session, self.wants_outcome = caller, group, session, wants_outcome
+        self.timeout_s = math.inf if timeout_s is None else timeout_s
+        self.future: asyncio.Future[Any] = caller.loop.create_future()
+        self.began_s, self.seq = caller.loop.time(), 0
+
+    def done(self) -> bool:
+        return self.future.done()
+
+    def set_result(self, ack: Ack, /) -> None:
+        if self.wants_outcome:
+            self._caller.expect(self, ack.seq)
+        else:
+            self.future.set_result(ack)
+
+    def set_exception(self, error: BaseException, /) -> None:
+        self.future.set_exception(error)
+
+
+class Caller:
+    """The calls of one open client. Bodies are encoded calls (``call_messages``), and a timeout of None means no limit.
+
+    Each method raises `CallTimeout`, `Forbidden`, and `Unavailable` if the partition's machine has an older release.
+    """
+
+    def __init__(self, links: Links, outbox: Outbox, sender: str | None) -> None:
+        self.loop = asyncio.get_running_loop()
+        self._links, self._outbox, self._sender = links, outbox, sender
+        self._groups: dict[str, str] = {}  # {actor class: group}, as declared to the SessionActors.
+        self._waits: set[_Wait] = set()
+        self._expected: dict[tuple[str, int], list[_Wait]] = {}  # The acked calls, by (session, seq).
+        self._outdated: set[PartitionLink] = set()  # Links whose SessionActor was too old for calls when it opened.
+        self._timer = Timer(self._sweep)
+        self._sweep_at_s, self._reminded_s = math.inf, 0.0
+
+    async def call(
+        self, group: str, session: str, body: bytes, key: str | None, timeout_s: float | None, sender: str | None = None
+    ) -> bytes:
+        """Store a call, and return its outcome. Also raises the errors of `Client.send`, and `NoResult`."""
+        outcome: bytes = await self._wait(self._enqueue(group, session, body, key, timeout_s, sender, True))
+        return outcome
+
+    async def store(
+        self, group: str, session: str, body: bytes, key: str | None, timeout_s: float | None, sender: str | None = None
+    ) -> Ack:
+        """Store a call without waiting for it to run. Also raises the errors of `Client.send`."""
+        ack: Ack = await self._wait(self._enqueue(group, session, body, key, timeout_s, sender, False))
+        return ack
+
+    async def outcome(self, group: str, session: str, seq: int, timeout_s: float | None) -> bytes:
+        """Return the outcome of the call that is stored as message `seq`, when it has one. Also raises `NoResult`."""
+        self._check_readable(session)
+        link = self._links.link(partition_of(session, await self._links.partitions()))
+        self._links.notify(self)
+        self._check_version(session)
+        self.expect(wait := _Wait(self, group, session, timeout_s, True), seq)
+        self._send(link, [MessageType.AWAIT, [(session, group, seq)]])
+        outcome: bytes = await self._wait(wait)
+        return outcome
+
+    async def query(self, group: str, session: str, body: bytes, timeout_s: float | None) -> bytes:
+        """Run a read-only call without storing it, and return its outcome. Also raises `MessageTooLarge`."""
+        self._check_readable(session)
+        check_size(len(body), self._links.limits)
+        problem: object = "it has not returned"
+
+        def failed(error: Unavailable) -> None:
+            nonlocal problem
+            problem = error
+
+        async def once() -> bytes:
+            link = self._links.link(partition_of(session, await self._links.partitions()))
+            outcome: bytes = await link.poll(QUERY_MS_MAX, MessageType.QUERY, session, group, body)
+            return outcome
+
+        self._check_version(session)
+        try:
+            async with asyncio.timeout(timeout_s):
+                return await retry_until(math.inf, once, failed)
+        except TimeoutError:
+            raise CallTimeout(f"a read-only call to {session!r} took over {timeout_s:g} s ({problem}): {ADVICE}") from None
+
+    def expect(self, wait: _Wait, seq: int) -> None:
+        """Note the seq of the call whose outcome `wait` needs."""
+        wait.seq = seq
+        self._expected.setdefault((wait.session, seq), []).append(wait)
+
+    def close(self) -> None:
+        """Fail the waits for acked calls. The outbox fails the others."""
+        self._timer.stop()
+        for wait in self._waits:
+            if wait.seq and not wait.done():
+                wait.set_exception(
+                    ClientClosed(f"call {wait.seq} to {wait.session!r} is stored and may still run, but {CLOSED}")
+                )
+
+    # ------------------------------------------------------------------ called by the links (`ResultListener`)
+
+    def opened(self, link: PartitionLink) -> None:
+        """Apply rules 2 and 3 to a new connection."""
+        self._send(link, [MessageType.LISTEN, self._groups])
+        self._remind([link], math.inf)
+
+    def returned(self, results: list[Any]) -> None:
+        """Pass the outcomes to their callers."""
+        for session, seq, outcome in results:
+            for wait in self._expected.pop((session, seq), ()):
+                if wait.future.done():
+                    continue
+                if outcome is not None:
+                    wait.future.set_result(outcome)
+                else:
+                    why = "it was one-way, was skipped or does not exist, or its result has expired or was forgotten"
+                    wait.future.set_exception(NoResult(f"call {seq} to {session!r} has no result: {why}"))
+
+    # ------------------------------------------------------------------ internals
+
+    def _enqueue(
+        self, group: str, session: str, body: bytes, key: str | None, timeout_s: float | None, sender: str | None, waits: bool
+    ) -> _Wait:
+        rights = self._outbox.rights()
+        if waits:
+            if rights is not None:
+                self._check_readable(session)
+            if self._groups.get(name := session.partition("/")[0]) != group:
+                self._groups[name] = group
+                for link in self._links.notify(self):
+                    self._send(link, [MessageType.LISTEN, {name: group}])
+            if self._outdated:
+                self._check_version(session)
+        if sender is None and self._sender is None:
+            sender = DEFAULT_SENDER if rights is None else rights.name
+        wait = _Wait(self, group, session, timeout_s, waits)
+        self._outbox.enqueue(session, body, sender, wait, time_ns() // 1000, key, True)
+        return wait
+
+    async def _wait(self, wait: _Wait) -> Any:
+        self._waits.add(wait)
+        if (due_s := wait.began_s + min(wait.timeout_s, REMIND_S)) < self._sweep_at_s:
+            self._sweep_at_s = due_s
+            self._timer.at(due_s)
+        try:
+            return await wait.future
+        except BaseException:
+            if wait in (others := self._expected.get((wait.session, wait.seq), [])):
+                others.remove(wait)
+                if not others:
+                    del self._expected[wait.session, wait.seq]
+            raise
+        finally:
+            self._waits.remove(wait)
+
+    def _sweep(self) -> None:
+        """Fail the waits that have timed out, and apply rule 3. One timer serves all calls, which is cheaper than one each."""
+        now_s = self.loop.time() + 0.001  # uvloop's timers have a resolution of 1 ms
+        if now_s - self._reminded_s >= REMIND_S:
+            self._reminded_s = now_s
+            self._remind(self._links.notify(self), now_s - REMIND_S)
+        next_s = self._reminded_s + REMIND_S if self._waits else math.inf
+        for wait in self._waits:
+            if (due_s := wait.began_s + wait.timeout_s) > now_s:
+                next_s = min(next_s, due_s)
+            elif not wait.done():
+                wait.set_exception(self._timeout(wait))
+        self._sweep_at_s = max(next_s, now_s + SWEEP_GAP_S)
+        if self._waits:
+            self._timer.at(self._sweep_at_s)
+
+    def _timeout(self, wait: _Wait) -> CallTimeout:
+        if wait.seq:
+            text = f"call {wait.seq} to {wait.session!r} has not returned within {wait.timeout_s:g} s, and may still run"
+            return CallTimeout(f"{text}: {ADVICE}", wait.seq)
+        text = f"a call to {wait.session!r} was not acked within {wait.timeout_s:g} s, and may still run"
+        return CallTimeout(f"{text}: {self._links.trouble or 'repeat a call only with the same key'}")
+
+    def _remind(self, links: list[PartitionLink], began_before_s: float) -> None:
+        partitions, calls = self._links.routes.partitions or 1, {link.partition: list[Any]() for link in links}
+        for (session, seq), waits in self._expected.items():
+            if waits[0].began_s <= began_before_s:
+                calls.get(partition_of(session, partitions), []).extend(
+                    (session, group, seq) for group in {w.group for w in waits}
+                )
+        for link in links:
+            for at in range(0, len(calls[link.partition]), AWAIT_CALLS_MAX):
+                self._send(link, [MessageType.AWAIT, calls[link.partition][at : at + AWAIT_CALLS_MAX]])
+
+    def _send(self, link: PartitionLink, message: list[Any]) -> None:
+        if link.connection is not None and link.connection.version >= _CALLS_SINCE:
+            self._outdated.discard(link)
+            link.connection.send(message)
+        elif link.connection is not None:
+            self._outdated.add(link)
+
+    def _check_version(self, session: str) -> None:
+        if (partitions := self._links.routes.partitions) is not None:
+            connection = self._links.link(partition_of(session, partitions)).connection
+            if connection is not None and connection.version < _CALLS_SINCE:
+                raise Unavailable(f"nothing was stored: {connection.peer} is too old for calls, so upgrade trilogue there")
+
+    def _check_readable(self, session: str) -> None:
+        if (rights := self._outbox.rights()) is not None and (refusal := rights.refusal([MessageType.HEADS, 0, [session]])):
+            raise Forbidden(f"a call's result needs the right to read: {refusal}")

@@ -1,0 +1,158 @@
+"""What callers and workers both know about an actor class: its methods, and how their arguments and results are encoded."""
+
+from __future__ import annotations
+
+import inspect
+import typing
+from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, Final
+
+from trilogue.actors.protocol.errors import InvalidArguments, UsageError
+from trilogue.client.calls.call_messages import Arguments
+from trilogue.client.calls.outcomes import JSON, VALUE, error_of_failure, failure_in
+
+if TYPE_CHECKING:
+    from trilogue.client.values.typed_value import TypedValue
+
+INTERFACE: Final = "__trilogue_actor__"
+"""The class attribute that holds an actor class's `ActorInterface`."""
+_CODECS: Final = ("values", "result", "_untyped")
+_Kind = inspect.Parameter
+
+
+class MethodInterface:
+    """One public method of an actor class. `signature` has the parameters that callers pass, without `self` and `ctx`."""
+
+    def __init__(self, cls: type, name: str, function: Callable[..., Any], takes_context: bool, is_read_only: bool) -> None:
+        """Raises `UsageError` if the method has a parameter that cannot be passed by name."""
+        self.cls, self.name, self.function, self.label = cls, name, function, f"{cls.__name__}.{name}"
+        self.takes_context, self.is_read_only = takes_context, is_read_only
+        parameters = [*inspect.signature(function).parameters.values()][1 + takes_context :]
+        for one in parameters:
+            if one.kind not in (_Kind.POSITIONAL_OR_KEYWORD, _Kind.KEYWORD_ONLY):
+                advice = "name each parameter, or start the method's name with an underscore to keep it private"
+                raise UsageError(f"the parameter `{one}` of {self.label} cannot be passed by name: {advice}")
+        self.signature = inspect.Signature(parameters)
+        self.required = [one.name for one in parameters if one.default is _Kind.empty]
+        self._positional = [one.name for one in parameters if one.kind is _Kind.POSITIONAL_OR_KEYWORD]
+        # The numbers of positional arguments that need no further check.
+        self._complete = range(len(self.required), len(self._positional) + 1) if {*self.required} <= {*self._positional} else ()
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Resolve the hints before pickling, because a function that is pickled by value loses the names that only they use."""
+        return {**{name: value for name, value in vars(self).items() if name not in _CODECS}, "hints": self.hints}
+
+    @cached_property
+    def hints(self) -> dict[str, Any]:
+        """The type hints of the parameters and of "return". They are resolved on first use, so they may name later classes."""
+        function = inspect.unwrap(self.function)
+        written = {
+            name: hint for name, hint in function.__annotations__.items() if name in (*self.signature.parameters, "return")
+        }
+        holder = type("Hints", (), {"__annotations__": written})
+        scope = {**vars(self.cls), **inspect.getclosurevars(function).nonlocals, self.cls.__name__: self.cls}
+        scope = {name: value for name, value in scope.items() if isinstance(value, type)}
+        try:
+            return typing.get_type_hints(holder, function.__globals__, scope, include_extras=True)
+        except (NameError, TypeError, AttributeError) as error:
+            advice = "define or import its types at the top level of the module, and not under TYPE_CHECKING"
+            raise UsageError(f"a type hint of {self.label} cannot be resolved ({error}): {advice}") from None
+
+    @cached_property
+    def values(self) -> dict[str, TypedValue]:
+        """The codec of each parameter."""
+        return {name: self._typed(name, name) for name in self.signature.parameters}
+
+    @cached_property
+    def result(self) -> TypedValue:
+        """The codec of the return value."""
+        return self._typed("return", f"the result of {self.label}")
+
+    @cached_property
+    def _untyped(self) -> TypedValue:
+        return type(self.result)(Any, f"the result of {self.label}")
+
+    def encode(self, positional: Sequence[Any], named: Mapping[str, Any]) -> dict[str, bytes]:
+        """Encode a call's arguments, in the order of the parameters. Raises `InvalidArguments`."""
+        values = self.values
+        if named or len(positional) not in self._complete:
+            try:
+                bound = self.signature.bind(*positional, **named).arguments.items()
+            except TypeError as error:
+                options = sorted(named.keys() & {"key", "timeout_s", "reply_to", "on_error"} - values.keys())
+                advice = f"; write {self.name}.options({options[0]}=…)(…)" if options else ""
+                raise InvalidArguments(f"{self.label}({', '.join(values)}): {error}{advice}") from None
+        else:
+            bound = zip(self._positional, positional, strict=False)  # type: ignore[assignment]
+        try:
+            return {name: values[name].dump(value) for name, value in bound}
+        except UsageError as error:
+            raise InvalidArguments(f"{self.label}: {error}") from None
+
+    def decode(self, arguments: Arguments, is_json: bool) -> dict[str, Any]:
+        """Decode a stored call's arguments. Raises `InvalidArguments` if they do not fit this version of the method."""
+        values, decoded = self.values, {}
+        for name, encoded in arguments.items():
+            if name not in values or type(encoded) is not (str if is_json else bytes):
+                raise InvalidArguments(f"{self.label}({', '.join(values)}) got an unexpected argument {name!r:.100}")
+            try:
+                decoded[name] = values[name].load_json(encoded) if isinstance(encoded, str) else values[name].load(encoded)
+            except UsageError as error:
+                raise InvalidArguments(f"{self.label}: {error}") from None
+        if len(decoded) < len(values) and (missing := [name for name in self.required if name not in decoded]):
+            raise InvalidArguments(f"{self.label}({', '.join(values)}) is missing the argument {missing[0]!r}")
+        return decoded
+
+    def outcome_of(self, value: Any, is_json: bool) -> bytes:
+        """Encode a return value. Raises `UsageError` if it does not match the method's type hint."""
+        packed = self.result.dump(value)
+        return JSON + self.result.dump_json(self.result.load(packed)) if is_json else VALUE + packed
+
+    def reply_of(self, value: Any) -> bytes:
+        """Encode a return value with its types, as the argument of a method whose hint is unknown here. Raises `UsageError`."""
+        return self._untyped.dump(self.result.load(self.result.dump(value)))
+
+    def value_of(self, outcome: bytes) -> Any:
+        """Return the value of an outcome, or raise its `CallFailed`."""
+        if outcome[:1] == VALUE:
+            return self.result.load(outcome[1:])
+        if (failure := failure_in(outcome)) is not None:
+            raise error_of_failure(failure)
+        return self.result.load_json(outcome[1:].decode())
+
+    def _typed(self, key: str, name: str) -> TypedValue:
+        from trilogue.client.values.typed_value import TypedValue  # It needs pydantic, which is slow to import.
+
+        hint = self.hints.get(key, Any)
+        if key != "return" and self.signature.parameters[key].default is None and hint is not Any:
+            hint = typing.Optional[hint]  # noqa: UP045
+        return TypedValue(hint, name, None if key == "return" else self.cls.__module__.partition(".")[0])
+
+
+class ActorInterface:
+    """An actor class: its `name` in sessions and routes, the `group` of its app, and its public methods."""
+
+    def __init__(self, cls: type, name: str, group: str, methods: Mapping[str, MethodInterface]) -> None:
+        self.cls, self.name, self.group, self.methods = cls, name, group, methods
+
+    def method(self, wanted: object) -> MethodInterface:
+        """Return the method with this name, or the one that is this function. Raises `UsageError` if there is none."""
+        name = wanted if isinstance(wanted, str) else getattr(wanted, "__name__", "")
+        found = self.methods.get(name)
+        if found is None or not (isinstance(wanted, str) or self._defines(name, getattr(wanted, "__func__", wanted))):
+            what = repr(wanted) if isinstance(wanted, str) else getattr(wanted, "__qualname__", repr(wanted))
+            raise UsageError(f"{self.name} has no public method {what:.100}: its methods are {', '.join(self.methods)}")
+        return found
+
+    def _defines(self, name: str, function: object) -> bool:
+        return any(vars(base).get(name) is function for base in self.cls.__mro__)
+
+
+def interface_of(cls: object) -> ActorInterface:
+    """Return the interface of an actor class. Raises `UsageError` if the class itself was not decorated."""
+    found: ActorInterface | None = getattr(cls, INTERFACE, None)
+    if found is None or found.cls is not cls:
+        what = cls.__name__ if isinstance(cls, type) else repr(cls)
+        raise UsageError(f"{what:.100} is not an actor class: pass a class that has @app.actor as its topmost decorator")
+    return found

@@ -1,0 +1,215 @@
+"""The methods of an actor reference, for `Client` and `SyncClient`: the ways to call one, and the handle of a started call."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Coroutine
+from datetime import datetime
+from typing import Any, Final, Generic, ParamSpec, Protocol, Self, TypeVar
+
+from trilogue.actors.protocol.errors import InvalidRange
+from trilogue.actors.protocol.ids import check_key
+from trilogue.actors.protocol.messages import Ack
+from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE, pack_call
+from trilogue.client.calls.caller import Caller
+from trilogue.client.calls.interface import MethodInterface
+from trilogue.client.calls.schedules import Duration, check_schedule_name, new_schedule
+from trilogue.client.connection.queries import SEQ_MAX, check_count
+
+P = ParamSpec("P")
+R = TypeVar("R")
+T = TypeVar("T")
+DEFAULT_TIMEOUT_S: Final = 60.0
+_UNCHANGED: Final[Any] = ...
+
+
+class RunInClient(Protocol):
+    """Runs a coroutine function in the thread of a `SyncClient`, and returns its result."""
+
+    def __call__(self, work: Callable[[], Coroutine[Any, Any, T]], /) -> T:
+        """Run `work()`."""
+
+
+class ActorMethod(Generic[P, R]):
+    """A method of one durable actor. Call it to get its result: ``await account.deposit(amount)``.
+
+    One client's calls to one actor run in the order in which they were made, each exactly once. Wrong arguments raise
+    `InvalidArguments` before anything is stored. Cancelling a call only ends the wait.
+    """
+
+    _key: str | None = None
+    _timeout_s: float | None = DEFAULT_TIMEOUT_S
+
+    def __init__(self, caller: Callable[[], Caller], group: str, session: str, method: MethodInterface) -> None:
+        self._caller, self._group, self._session, self._method = caller, group, session, method
+
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
+        """Call the method, and return its result once that is committed. A read-only method stores nothing.
+
+        Raises `CallFailed` if the method raised, `CallTimeout` if the call may still run, and the errors of `Client.send`.
+        """
+        return self._call(self._body(CALL, args, kwargs))
+
+    def options(self, *, key: str | None = _UNCHANGED, timeout_s: float | None = _UNCHANGED) -> Self:
+        """Return this method with other options: ``await account.deposit.options(key="payment-7")(amount)``.
+
+        Args:
+            key: An idempotency key. For 24 hours, a repeated call to this actor with this key, from any process, gets the
+                original's result and does not run. If its method or arguments differ, it raises `ConflictingKey`.
+            timeout_s: How long to wait, or None for no limit. The default is 60 s.
+        """
+        changed = copy.copy(self)
+        if key is not _UNCHANGED:
+            changed._key = None if key is None else check_key(key)
+        if timeout_s is not _UNCHANGED:
+            if timeout_s is not None and (not isinstance(timeout_s, int | float) or not timeout_s > 0):
+                raise InvalidRange(f"timeout_s={timeout_s!r}: pass a positive number of seconds, or None for no limit")
+            changed._timeout_s = timeout_s
+        return changed
+
+    def start(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, CallHandle[R]]:
+        """Store the call, and return a handle for its result without waiting for it to run."""
+        return self._start(self._body(CALL, args, kwargs))
+
+    async def result(self, seq: int) -> R:
+        """Wait for the result of the call with this seq, which any process may have made. It is kept for at least 24 hours.
+
+        Raises `CallFailed`, `CallTimeout`, or `NoResult`.
+        """
+        outcome = await self._caller().outcome(self._group, self._session, check_count("seq", seq, 1, SEQ_MAX), self._timeout_s)
+        value: R = self._method.value_of(outcome)
+        return value
+
+    def send(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, Ack]:
+        """Store a one-way call, which has no result. If it raises, the retry policy of the method or its class applies."""
+        return self._store(self._body(SEND, args, kwargs))
+
+    def schedule(
+        self,
+        *,
+        after: Duration | None = None,
+        at: datetime | None = None,
+        every: Duration | None = None,
+        cron: str | None = None,
+        timezone: str = "UTC",
+        name: str | None = None,
+    ) -> Callable[P, Coroutine[Any, Any, Ack]]:
+        """Return a function that schedules a one-way call: ``await order.remind.schedule(after=timedelta(days=1))(text)``.
+
+        Args:
+            after: Call once after this delay, in seconds or as a `timedelta`.
+            at: Call once at this time, which needs a time zone.
+            every: Call at this interval. `after` or `at` may set the first time. After an outage, missed times yield one call.
+            cron: Call at the times of this cron expression, such as "0 9 * * MON-FRI".
+            timezone: The IANA time zone of `cron`.
+            name: Replaces the method's schedule of the same name. A method has one unnamed schedule that repeats, and any
+                number of unnamed ones that do not.
+        """
+        schedule = new_schedule(after, at, every, cron, timezone, name)
+        return lambda *args, **kwargs: self._store(self._body(SCHEDULE, args, kwargs, schedule))
+
+    def unschedule(self, name: str | None = None) -> Coroutine[Any, Any, Ack]:
+        """Cancel this method's schedule of that name, or by default all its schedules. A call that is already due may run."""
+        name = None if name is None else check_schedule_name(name)
+        return self._store(pack_call(UNSCHEDULE, self._method.name, {}, False, name))
+
+    def __repr__(self) -> str:
+        return f"<method {self._method.name} of actor {self._session!r}>"
+
+    def _body(self, kind: int, args: Any, kwargs: Any, detail: Any = None) -> bytes:
+        return pack_call(kind, self._method.name, self._method.encode(args, kwargs), False, detail)
+
+    async def _call(self, body: bytes) -> R:
+        if self._method.is_read_only:
+            outcome = await self._caller().query(self._group, self._session, body, self._timeout_s)
+        else:
+            outcome = await self._caller().call(self._group, self._session, body, self._key, self._timeout_s)
+        value: R = self._method.value_of(outcome)
+        return value
+
+    async def _start(self, body: bytes) -> CallHandle[R]:
+        return CallHandle(self, (await self._store(body)).seq)
+
+    async def _store(self, body: bytes) -> Ack:
+        return await self._caller().store(self._group, self._session, body, self._key, self._timeout_s)
+
+
+class CallHandle(Generic[R]):
+    """A call that is stored. Another process can fetch its result with ``actor.method.result(seq)``."""
+
+    def __init__(self, method: ActorMethod[..., R], seq: int) -> None:
+        self._method = method
+        self.seq = seq
+        """The seq of the call's message in the actor's session."""
+
+    async def result(self, timeout_s: float | None = _UNCHANGED) -> R:
+        """Wait for the result, like `ActorMethod.result`. By default, the timeout is that of the call."""
+        return await self._method.options(timeout_s=timeout_s).result(self.seq)
+
+    def __repr__(self) -> str:
+        return f"<call {self.seq} to actor {self._method._session!r}>"
+
+
+class SyncActorMethod(Generic[P, R]):
+    """An `ActorMethod` whose calls block until they return."""
+
+    def __init__(self, run: RunInClient, method: ActorMethod[P, R]) -> None:
+        self._run, self._async = run, method
+
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Call the method and return its result, like `ActorMethod.__call__`."""
+        body = self._async._body(CALL, args, kwargs)
+        return self._run(lambda: self._async._call(body))
+
+    def options(self, *, key: str | None = _UNCHANGED, timeout_s: float | None = _UNCHANGED) -> SyncActorMethod[P, R]:
+        """Return this method with other options, like `ActorMethod.options`."""
+        return SyncActorMethod(self._run, self._async.options(key=key, timeout_s=timeout_s))
+
+    def start(self, /, *args: P.args, **kwargs: P.kwargs) -> SyncCallHandle[R]:
+        """Store the call and return a handle, like `ActorMethod.start`."""
+        return SyncCallHandle(self._run, self._run(lambda: self._async.start(*args, **kwargs)))
+
+    def result(self, seq: int) -> R:
+        """Wait for the result of the call with this seq, like `ActorMethod.result`."""
+        return self._run(lambda: self._async.result(seq))
+
+    def send(self, /, *args: P.args, **kwargs: P.kwargs) -> Ack:
+        """Store a one-way call, like `ActorMethod.send`."""
+        return self._run(lambda: self._async.send(*args, **kwargs))
+
+    def schedule(
+        self,
+        *,
+        after: Duration | None = None,
+        at: datetime | None = None,
+        every: Duration | None = None,
+        cron: str | None = None,
+        timezone: str = "UTC",
+        name: str | None = None,
+    ) -> Callable[P, Ack]:
+        """Return a function that schedules a one-way call, like `ActorMethod.schedule`."""
+        scheduled = self._async.schedule(after=after, at=at, every=every, cron=cron, timezone=timezone, name=name)
+        return lambda *args, **kwargs: self._run(lambda: scheduled(*args, **kwargs))
+
+    def unschedule(self, name: str | None = None) -> Ack:
+        """Cancel schedules of this method, like `ActorMethod.unschedule`."""
+        return self._run(lambda: self._async.unschedule(name))
+
+    def __repr__(self) -> str:
+        return repr(self._async)
+
+
+class SyncCallHandle(Generic[R]):
+    """A `CallHandle` whose `result` blocks."""
+
+    def __init__(self, run: RunInClient, handle: CallHandle[R]) -> None:
+        self._run, self._async = run, handle
+        self.seq = handle.seq
+        """The seq of the call's message in the actor's session."""
+
+    def result(self, timeout_s: float | None = _UNCHANGED) -> R:
+        """Wait for the result, like `CallHandle.result`."""
+        return self._run(lambda: self._async.result(timeout_s))
+
+    def __repr__(self) -> str:
+        return repr(self._async)

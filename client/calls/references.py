@@ -1,0 +1,133 @@
+"""References to durable actors. Their only attributes are the actor's methods, so no method name is reserved.
+
+``actor.deposit`` and ``actor[Account.deposit]`` are the same method. Type checkers and editors see the signature of the second.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, overload
+
+from trilogue.actors.protocol.errors import UsageError
+from trilogue.client.calls.call_messages import session_of
+from trilogue.client.calls.caller import Caller
+from trilogue.client.calls.interface import ActorInterface, MethodInterface, interface_of
+from trilogue.client.calls.methods import ActorMethod, RunInClient, SyncActorMethod
+from trilogue.client.calls.one_way import OneWayMethod, OneWaySender
+
+if TYPE_CHECKING:
+    from trilogue.client.handlers.calls import Context
+
+A = TypeVar("A")
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+class _UnknownMethod(UsageError, AttributeError):
+    """The actor's class has no such public method."""
+
+
+class _Reference:
+    __slots__ = ("_interface", "_session")
+    _interface: ActorInterface
+    _session: str
+
+    def _named(self, name: str) -> MethodInterface:
+        if name.startswith("_"):
+            raise _UnknownMethod(f"{name!r} is private: only an actor's public methods can be called")
+        try:
+            return self._interface.method(name)
+        except UsageError as error:
+            raise _UnknownMethod(str(error)) from None
+
+    def __dir__(self) -> list[str]:
+        return [*self._interface.methods]
+
+    def __repr__(self) -> str:
+        return f"<actor {self._session!r}>"
+
+    def __reduce__(self) -> str:
+        raise UsageError(f"{self!r} belongs to its client: pass the actor's id, and call client.actor(…) in the other process")
+
+
+class ActorRef(_Reference, Generic[A]):
+    """A durable actor, as `Client.actor` returns it. Each public method of the actor's class is an `ActorMethod`."""
+
+    __slots__ = ("_caller",)
+
+    def __init__(self, caller: Callable[[], Caller], cls: type[A], actor_id: str) -> None:
+        self._caller, self._interface = caller, interface_of(cls)
+        self._session = session_of(self._interface.name, actor_id)
+
+    def __getattr__(self, name: str) -> ActorMethod[..., Any]:
+        method = self._named(name)
+        return ActorMethod(self._caller, self._interface.group, self._session, method)
+
+    @overload
+    def __getitem__(self, method: Callable[Concatenate[A, Context, P], Coroutine[Any, Any, R]]) -> ActorMethod[P, R]: ...
+
+    @overload
+    def __getitem__(self, method: Callable[Concatenate[A, Context, P], R]) -> ActorMethod[P, R]: ...
+
+    @overload
+    def __getitem__(self, method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]]) -> ActorMethod[P, R]: ...
+
+    @overload
+    def __getitem__(self, method: Callable[Concatenate[A, P], R]) -> ActorMethod[P, R]: ...
+
+    def __getitem__(self, method: Any) -> ActorMethod[..., Any]:
+        """Return a method with its signature: ``await account[Account.deposit](amount)``."""
+        return self.__getattr__(self._interface.method(method).name)
+
+
+class SyncActorRef(_Reference, Generic[A]):
+    """A durable actor, as `SyncClient.actor` returns it. Each public method of the actor's class is a `SyncActorMethod`."""
+
+    __slots__ = ("_async", "_run")
+
+    def __init__(self, run: RunInClient, actor: ActorRef[A]) -> None:
+        self._run, self._async, self._interface, self._session = run, actor, actor._interface, actor._session
+
+    def __getattr__(self, name: str) -> SyncActorMethod[..., Any]:
+        name = self._named(name).name
+        return SyncActorMethod(self._run, self._async.__getattr__(name))
+
+    @overload
+    def __getitem__(self, method: Callable[Concatenate[A, Context, P], Coroutine[Any, Any, R]]) -> SyncActorMethod[P, R]: ...
+
+    @overload
+    def __getitem__(self, method: Callable[Concatenate[A, Context, P], R]) -> SyncActorMethod[P, R]: ...
+
+    @overload
+    def __getitem__(self, method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]]) -> SyncActorMethod[P, R]: ...
+
+    @overload
+    def __getitem__(self, method: Callable[Concatenate[A, P], R]) -> SyncActorMethod[P, R]: ...
+
+    def __getitem__(self, method: Any) -> SyncActorMethod[..., Any]:
+        """Return a method with its signature: ``account[Account.deposit](amount)``."""
+        return self.__getattr__(self._interface.method(method).name)
+
+
+class OneWayRef(_Reference, Generic[A]):
+    """A durable actor, as `Context.actor` returns it. Each public method of the actor's class is a `OneWayMethod`."""
+
+    __slots__ = ("_sender",)
+
+    def __init__(self, sender: OneWaySender, cls: type[A], actor_id: str) -> None:
+        self._sender, self._interface = sender, interface_of(cls)
+        self._session = session_of(self._interface.name, actor_id)
+
+    def __getattr__(self, name: str) -> OneWayMethod[...]:
+        method = self._named(name)
+        return OneWayMethod(self._sender, self._session, method)
+
+    @overload
+    def __getitem__(self, method: Callable[Concatenate[A, Context, P], Any]) -> OneWayMethod[P]: ...
+
+    @overload
+    def __getitem__(self, method: Callable[Concatenate[A, P], Any]) -> OneWayMethod[P]: ...
+
+    def __getitem__(self, method: Any) -> OneWayMethod[...]:
+        """Return a method with its signature: ``ctx.actor(Account, to)[Account.deposit](amount)``."""
+        return self.__getattr__(self._interface.method(method).name)

@@ -1,0 +1,129 @@
+"""When a scheduled call is due: once, at an interval, or by a cron expression. Pure."""
+
+from __future__ import annotations
+
+import math
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final, NamedTuple
+from zoneinfo import ZoneInfo
+
+from trilogue.actors.protocol.errors import InvalidRange, UsageError
+
+DELAY_S_MAX: Final = 100 * 365 * 86_400
+INTERVAL_S_MIN: Final = 0.01
+NAME_CHARACTERS_MAX: Final = 128
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_MICROSECOND: Final = timedelta(microseconds=1)
+_TYPES: Final = [str, int, int, int, str, str]
+UNSET: Final = -1
+
+Duration = float | timedelta
+"""A number of seconds, or a `timedelta`."""
+
+
+class Schedule(NamedTuple):
+    """The times of a scheduled call. `after_us` counts from the time at which the schedule was stored."""
+
+    name: str
+    after_us: int
+    at_us: int
+    every_us: int
+    cron: str
+    timezone: str
+
+    @property
+    def repeats(self) -> bool:
+        """Whether the call is due more than once."""
+        return self.every_us > 0 or bool(self.cron)
+
+    def first_us(self, stored_at_us: int) -> int | None:
+        """Return the first due time, or None if there is none."""
+        if self.at_us != UNSET:
+            return self.at_us
+        return stored_at_us + self.after_us if self.after_us != UNSET else self.next_us(stored_at_us, stored_at_us)
+
+    def next_us(self, due_us: int, now_us: int) -> int | None:
+        """Return the first due time after both `due_us` and `now_us`, or None. Times that were missed are left out."""
+        now_us = max(now_us, due_us)
+        if not self.cron:
+            return due_us + self.every_us * ((now_us - due_us) // self.every_us + 1)
+        from cronsim import CronSim
+
+        for time in CronSim(self.cron, (_EPOCH + now_us * _MICROSECOND).astimezone(_zone(self.timezone))):
+            if (time_us := (time - _EPOCH) // _MICROSECOND) > now_us:  # A repeated hour may yield an earlier time first.
+                return time_us
+        return None
+
+
+def new_schedule(
+    after: Duration | None, at: datetime | None, every: Duration | None, cron: str | None, timezone: str, name: str | None
+) -> Schedule:
+    """Validate the arguments of a `schedule` method. Raises `UsageError` or `InvalidRange`."""
+    given = {key for key, value in (("after", after), ("at", at), ("every", every), ("cron", cron)) if value is not None}
+    if len(given) != 1 and given not in ({"after", "every"}, {"at", "every"}):
+        raise UsageError(
+            "a schedule needs one of after=, at=, every= and cron=; with every=, after= or at= sets the first time"
+        )
+    if at is not None and (not isinstance(at, datetime) or at.utcoffset() is None):
+        raise InvalidRange(f"at={at!r}: pass a datetime with a time zone, such as datetime(2030, 1, 1, tzinfo=UTC)")
+    if cron is None and timezone != "UTC":
+        raise UsageError(f"timezone={timezone!r} applies only to cron=")
+    if cron is not None:
+        _check_cron(cron, timezone)
+    return Schedule(
+        "" if name is None else check_schedule_name(name),
+        UNSET if after is None else _microseconds("after", after, -math.inf),
+        UNSET if at is None else max(0, (at - _EPOCH) // _MICROSECOND),
+        0 if every is None else _microseconds("every", every, INTERVAL_S_MIN),
+        cron or "",
+        timezone,
+    )
+
+
+def schedule_of(detail: Any) -> Schedule:
+    """Decode a stored schedule, which any writer of the session may have made. Raises `UsageError` if it is invalid."""
+    if type(detail) is not list or [*map(type, detail[:6])] != _TYPES:
+        raise UsageError("the schedule has an unknown shape")
+    schedule = Schedule(*detail[:6])
+    times_us = schedule.after_us, schedule.at_us, schedule.every_us
+    has_time = schedule.repeats or schedule.after_us != UNSET or schedule.at_us != UNSET
+    is_too_frequent = 0 < schedule.every_us < 1e6 * INTERVAL_S_MIN
+    if not has_time or is_too_frequent or min(times_us) < UNSET or max(times_us) >= 1 << 60:
+        raise UsageError("the schedule has invalid times")
+    if schedule.name:
+        check_schedule_name(schedule.name)
+    if schedule.cron:
+        _check_cron(schedule.cron, schedule.timezone)
+    return schedule
+
+
+def check_schedule_name(name: object) -> str:
+    """Return `name` if it can name a schedule, and raise `UsageError` otherwise."""
+    if not isinstance(name, str) or not 0 < len(name) <= NAME_CHARACTERS_MAX or not name.isprintable():
+        raise UsageError(f"name={name!r}: a schedule's name has 1 to {NAME_CHARACTERS_MAX} printable characters")
+    return name
+
+
+def _microseconds(name: str, duration: object, least_s: float) -> int:
+    seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
+    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not least_s <= seconds <= DELAY_S_MAX:
+        least = f"at least {least_s:g} s and " if least_s > 0 else ""
+        raise InvalidRange(f"{name}={duration!r}: pass seconds or a timedelta, of {least}at most 100 years")
+    return math.ceil(1e6 * max(0, seconds))
+
+
+def _zone(name: str) -> Any:
+    try:
+        return UTC if name == "UTC" else ZoneInfo(name)
+    except (KeyError, ValueError, TypeError, OSError):
+        raise UsageError(f"timezone={name!r} is unknown: pass an IANA name, such as 'Europe/Paris'") from None
+
+
+def _check_cron(cron: object, timezone: str) -> None:
+    from cronsim import CronSim, CronSimError
+
+    try:
+        next(CronSim(cron if isinstance(cron, str) else "", _EPOCH.astimezone(_zone(timezone))))
+    except (CronSimError, StopIteration) as error:
+        why = str(error) or "it matches no time"
+        raise UsageError(f"cron={cron!r} is invalid ({why}): pass an expression such as '0 9 * * MON-FRI'") from None

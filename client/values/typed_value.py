@@ -1,0 +1,60 @@
+"""Encodes one argument or result of an actor's method, in the value codec or as JSON."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pydantic
+from msgpack import UnpackException, unpackb
+
+from trilogue.client.values.codec import ValueCodec
+from trilogue.client.values.value_format import BadValue, Memory, pack_exact
+
+_CONTAINER_BYTES = frozenset((*range(0x80, 0xA0), 0xC1, *range(0xDC, 0xE0)))  # The first byte of a map, an array or a mark.
+
+
+class TypedValue:
+    """The values of one type hint. Equal values have equal bytes in every process, apart from the order of a dict's items.
+
+    `name` is used in errors, which are all `BadValue`. With `package`, encoded values are untrusted (see `Memory`).
+    """
+
+    def __init__(self, hint: Any, name: str, package: str | None = None) -> None:
+        self._codec, self._name, self._package = ValueCodec(hint, name), name, package
+        self.hint = self._codec.hint
+        self._exact = self.hint.exact
+
+    def dump(self, value: Any) -> bytes:
+        """Encode a value in the value codec."""
+        if type(value) in self._exact:
+            try:
+                packed: bytes = pack_exact(value)
+                return packed
+            except (OverflowError, ValueError, TypeError):
+                pass  # The full codec handles huge integers and invalid text.
+        return self._codec.dump(value, Memory(sorts_sets=True))
+
+    def load(self, packed: bytes) -> Any:
+        """Decode what `dump` has encoded."""
+        if packed and packed[0] not in _CONTAINER_BYTES:
+            try:
+                if type(value := unpackb(packed)) in self._exact:
+                    return value
+            except (ValueError, UnpackException):
+                pass  # The full codec reports the error.
+        return self._codec.load(packed, Memory(package=self._package))
+
+    def dump_json(self, value: Any) -> bytes:
+        """Encode a value as JSON, with pydantic's rules."""
+        try:
+            return self.hint.adapter.dump_json(value)
+        except (ValueError, TypeError) as error:
+            raise BadValue(f"the value cannot be represented in JSON: {error}").within(self._name) from None
+
+    def load_json(self, text: str) -> Any:
+        """Decode and validate JSON, with pydantic's rules."""
+        try:
+            return self.hint.adapter.validate_json(text)
+        except pydantic.ValidationError as error:
+            first = error.errors()[0]
+            raise BadValue(first["msg"]).within(".".join(map(str, (self._name, *first["loc"])))) from None

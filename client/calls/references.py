@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, overload
+from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, overload
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.client.calls.call_messages import session_of
@@ -15,10 +15,8 @@ from trilogue.client.calls.interface import ActorInterface, MethodInterface, int
 from trilogue.client.calls.methods import ActorMethod, RunInClient, SyncActorMethod
 from trilogue.client.calls.one_way import OneWayMethod, OneWaySender
 
-if TYPE_CHECKING:
-    from trilogue.client.handlers.calls import Context
-
 A = TypeVar("A")
+C = TypeVar("C", bound=OneWaySender)  # Matches a `Context` parameter, which callers do not pass.
 P = ParamSpec("P")
 R = TypeVar("R")
 
@@ -64,10 +62,10 @@ class ActorRef(_Reference, Generic[A]):
         return ActorMethod(self._caller, self._interface.group, self._session, method)
 
     @overload
-    def __getitem__(self, method: Callable[Concatenate[A, Context, P], Coroutine[Any, Any, R]]) -> ActorMethod[P, R]: ...
+    def __getitem__(self, method: Callable[Concatenate[A, C, P], Coroutine[Any, Any, R]]) -> ActorMethod[P, R]: ...
 
     @overload
-    def __getitem__(self, method: Callable[Concatenate[A, Context, P], R]) -> ActorMethod[P, R]: ...
+    def __getitem__(self, method: Callable[Concatenate[A, C, P], R]) -> ActorMethod[P, R]: ...
 
     @overload
     def __getitem__(self, method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]]) -> ActorMethod[P, R]: ...
@@ -93,10 +91,10 @@ class SyncActorRef(_Reference, Generic[A]):
         return SyncActorMethod(self._run, self._async.__getattr__(name))
 
     @overload
-    def __getitem__(self, method: Callable[Concatenate[A, Context, P], Coroutine[Any, Any, R]]) -> SyncActorMethod[P, R]: ...
+    def __getitem__(self, method: Callable[Concatenate[A, C, P], Coroutine[Any, Any, R]]) -> SyncActorMethod[P, R]: ...
 
     @overload
-    def __getitem__(self, method: Callable[Concatenate[A, Context, P], R]) -> SyncActorMethod[P, R]: ...
+    def __getitem__(self, method: Callable[Concatenate[A, C, P], R]) -> SyncActorMethod[P, R]: ...
 
     @overload
     def __getitem__(self, method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]]) -> SyncActorMethod[P, R]: ...
@@ -123,7 +121,7 @@ class OneWayRef(_Reference, Generic[A]):
         return OneWayMethod(self._sender, self._session, method)
 
     @overload
-    def __getitem__(self, method: Callable[Concatenate[A, Context, P], Any]) -> OneWayMethod[P]: ...
+    def __getitem__(self, method: Callable[Concatenate[A, C, P], Any]) -> OneWayMethod[P]: ...
 
     @overload
     def __getitem__(self, method: Callable[Concatenate[A, P], Any]) -> OneWayMethod[P]: ...

@@ -40,7 +40,7 @@ BUGS = {
     "the next commit does not wait for sends": Bug(
         0, Dispatcher, "_advance", "elif cell.unsent:", "elif cell.unsent and commit and cell.head <= commit.cursor:"
     ),
-    "a loaded commit is not sent again": Bug(0, Dispatcher, "loaded", ", commit.sends", ", ()"),
+    "a loaded commit is not sent again": Bug(0, Dispatcher, "loaded", ", self._sends_of(cell, commit)", ", ()"),
     "a send without a response is dropped": Bug(18, Dispatcher, "_sent", "self.effects.append(write)", "self._responded(cell)"),
     "a send is numbered when it leaves": Bug(1, Dispatcher, "_send", "= send\n", "= send[0], self.now_us, 1, send[3]\n"),
     "forgotten numbers begin at 1 again": Bug(7, HandlerCommit, "sending", "else number", "else 1"),

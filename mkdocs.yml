@@ -79,6 +79,7 @@ nav:
       - Client: reference/client.md
       - SyncClient: reference/sync-client.md
       - App and Context: reference/app.md
+      - Calls to actors: reference/calls.md
       - launch and read_sessions: reference/cluster.md
       - Agent adapters: reference/agents.md
       - Gateway: reference/gateway.md

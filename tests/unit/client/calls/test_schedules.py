@@ -1,0 +1,65 @@
+"""The due times of scheduled calls."""
+
+from datetime import UTC, datetime, timedelta
+from zoneinfo import ZoneInfo
+
+import pytest
+
+from trilogue.client import UsageError
+from trilogue.client.calls.schedules import new_schedule, schedule_of
+
+PARIS = ZoneInfo("Europe/Paris")
+
+
+def schedule(after=None, at=None, every=None, cron=None, timezone="UTC", name=None):
+    return schedule_of([*new_schedule(after, at, every, cron, timezone, name)])
+
+
+def us(*fields, zone=UTC):
+    return round(datetime(*fields, tzinfo=zone).timestamp() * 1e6)
+
+
+def times(one, start_us, count):
+    found = [one.first_us(start_us)]
+    while len(found) < count:
+        found.append(one.next_us(found[-1], found[-1] + 1_000))
+    return found
+
+
+def test_an_interval_keeps_its_phase_and_leaves_out_missed_times():
+    hourly = schedule(every=timedelta(hours=1), after=60)
+    assert times(hourly, us(2030, 1, 1), 2) == [us(2030, 1, 1, 0, 1), us(2030, 1, 1, 1, 1)]
+    assert hourly.next_us(us(2030, 1, 1, 0, 1), us(2030, 1, 3, 7, 30)) == us(2030, 1, 3, 8, 1)
+
+
+def test_cron_follows_its_time_zone():
+    weekdays = schedule(cron="0 9 * * MON-FRI", timezone="Europe/Paris")
+    assert times(weekdays, us(2030, 3, 28, 12), 2) == [us(2030, 3, 29, 8), us(2030, 4, 1, 7)]
+
+
+@pytest.mark.parametrize("day", [(2030, 3, 30), (2030, 10, 26)])
+def test_a_daily_time_comes_once_on_the_days_when_clocks_change(day):
+    due = times(schedule(cron="30 2 * * *", timezone="Europe/Paris"), us(*day, zone=PARIS), 3)
+    dates = [datetime.fromtimestamp(one / 1e6, PARIS).date() for one in due]
+    assert dates == [datetime(*day).date() + timedelta(days=k) for k in range(3)]
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        ({}, "needs one of"),
+        ({"after": 1, "cron": "* * * * *"}, "needs one of"),
+        ({"at": datetime(2030, 1, 1)}, "time zone"),
+        ({"every": 0}, "at least 0.01 s"),
+        ({"after": float("nan")}, "seconds or a timedelta"),
+        ({"after": "5"}, "seconds or a timedelta"),
+        ({"cron": "daily"}, "is invalid"),
+        ({"cron": "0 0 30 2 *"}, "is invalid"),
+        ({"cron": "* * * * *", "timezone": "../Mars"}, "is unknown"),
+        ({"after": 1, "timezone": "Europe/Paris"}, "only to cron"),
+        ({"after": 1, "name": ""}, "printable characters"),
+    ],
+)
+def test_an_invalid_schedule_is_refused(options, text):
+    with pytest.raises(UsageError, match=text):
+        schedule(**options)

@@ -62,8 +62,9 @@ nav:
   - Comparison: comparison.md
   - Programming:
       - Python client: guide.md
+      - Durable actors: actors.md
+      - Examples: examples.md
       - Handlers: handlers.md
-      - Handler examples: examples.md
       - State and steps: state.md
       - Testing: testing.md
       - Agents: agents.md

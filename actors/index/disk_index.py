@@ -1,7 +1,7 @@
 """The on-disk index of all but the newest frames: the SQLite file `index.db` in the store's directory. Not thread-safe.
 
 1. The index can be rebuilt from the journal. A file that is unreadable, or belongs to another store, incarnation, log or
-   format, is deleted.
+   format, is deleted. Format 7 is converted in place, because a store serves no reads during a rebuild.
 2. An index *segment* (unrelated to a journal segment) covers a partition's frames from the end of the previous segment to its
    `upto`. Its rows are written first, in several transactions, and become live when a final transaction adds it to the table
    `segments`. For a merge, that transaction also removes the old segments from the table.
@@ -18,8 +18,8 @@
 8. Other queries read only the rows that they return; `CROSS JOIN` fixes the join order.
 
     identity  mark: a string that identifies the store, incarnation, log and format (rule 1)
-    segments  id -> partition, level, upto, frame_crc (of the frame at `upto`), last_stored_at_us, floor (low watermark:
-              messages in frames up to it are trimmed), leaps (jumps of the log clock, as msgpack)
+    segments  id -> partition, level, upto, frame_crc (of the frame at `upto`), last_stored_at_us, leaps (jumps of the log
+              clock, as msgpack), floor and expiries (the fields of `Watermarks`; the latter as msgpack)
     parts     (segment, session, first_seq, at) -> last_seq, entries: up to `PART_ENTRIES` packed entries (``entries``)
     senders   (segment, session, sender_id, first_n) -> last_n, and the `parts` row that holds these sender numbers
     keys      (segment, session, key, seq) -> stored_at_us, digest: the idempotency keys of the session's messages
@@ -50,13 +50,14 @@ from trilogue.actors.index.recent import Recent, RecentSession
 from trilogue.actors.protocol.errors import NewerFormat
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey
 from trilogue.actors.protocol.format.records import NO_PROPERTIES, Properties
+from trilogue.actors.protocol.format.watermarks import Watermarks
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.timing.log_clock import Times, expiry_cutoff_us
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.sqlite import FileKind, OtherFile, open_sqlite
 
 FILE: Final = "index.db"
-NO_JUMPS: Final = msgpack.packb([])
+EMPTY_LIST: Final = msgpack.packb([])
 PAGE_BYTES: Final = 8192
 CACHE_KIB: Final = 8192
 PART_ENTRIES: Final = 40
@@ -66,7 +67,7 @@ _SCHEMA: Final = (
     "CREATE TABLE identity (mark TEXT NOT NULL) STRICT",
     "CREATE TABLE segments (id INTEGER PRIMARY KEY, partition INTEGER NOT NULL, level INTEGER NOT NULL, upto INTEGER NOT NULL,"
     " frame_crc INTEGER NOT NULL, last_stored_at_us INTEGER NOT NULL, floor INTEGER NOT NULL, leaps BLOB NOT NULL,"
-    " crc INTEGER NOT NULL) STRICT",
+    " crc INTEGER NOT NULL, expiries BLOB NOT NULL) STRICT",
     "CREATE TABLE parts (segment INTEGER NOT NULL, session TEXT NOT NULL, first_seq INTEGER NOT NULL, at INTEGER NOT NULL,"
     " last_seq INTEGER NOT NULL, entries BLOB NOT NULL, crc INTEGER NOT NULL,"
     " PRIMARY KEY (segment, session, first_seq, at)) STRICT, WITHOUT ROWID",
@@ -88,7 +89,7 @@ _SCHEMA: Final = (
 )
 _KIND: Final = FileKind(
     0x54524C49,  # "TRLI"
-    7,
+    8,
     (
         f"page_size = {PAGE_BYTES}",
         f"cache_size = -{CACHE_KIB}",
@@ -98,6 +99,7 @@ _KIND: Final = FileKind(
         "cell_size_check = ON",
     ),
     _SCHEMA,
+    from_previous=("ALTER TABLE segments ADD COLUMN expiries BLOB NOT NULL DEFAULT x'90'",),
 )
 _SEGMENTS_WITH: Final = (
     "SELECT id FROM segments WHERE partition = ?1 AND upto <= ?3 AND EXISTS"
@@ -197,7 +199,13 @@ class Segment(NamedTuple):
     frame_crc: int
     last_stored_at_us: int
     floor: int
-    packed_jumps: bytes = NO_JUMPS
+    packed_jumps: bytes = EMPTY_LIST
+    packed_expiries: bytes = EMPTY_LIST
+
+    @property
+    def watermarks(self) -> Watermarks:
+        """What retention has removed, according to the frames up to this segment's last frame."""
+        return Watermarks.of(self.floor, msgpack.unpackb(self.packed_expiries))
 
     @property
     def jumps(self) -> Times:
@@ -207,8 +215,9 @@ class Segment(NamedTuple):
 
     @property
     def row(self) -> tuple[int | bytes, ...]:
-        """The segment as a table row, including its CRC."""
-        return (*self, crc_of(*self))
+        """The segment as a table row, including its CRC. The CRC omits empty `expiries`, so that migrated rows stay valid."""
+        covered = self[:-1] if self.packed_expiries == EMPTY_LIST else self
+        return (*self[:-1], crc_of(*covered), self.packed_expiries)
 
 
 class DiskIndex:
@@ -248,7 +257,7 @@ class DiskIndex:
         if self.database.execute("SELECT mark FROM identity").fetchall() != [(mark,)]:
             raise DiskIndexDamaged("it belongs to another store")
         for row in self.database.execute("SELECT * FROM segments ORDER BY upto"):
-            segment = Segment(*row[:-1])
+            segment = Segment._make((*row[:-2], row[-1]))
             if segment.row != row:
                 raise DiskIndexDamaged("a segment fails its CRC")
             self.segments.append(segment)
@@ -506,8 +515,9 @@ class DiskIndexWriter:
 
     def flush(self, partition: int, recent: Recent) -> Job:
         """Write `recent` as the partition's newest segment. `recent` must not change until the job has finished."""
-        newest = recent.upto, recent.frame_crc, recent.last_stored_at_us, recent.floor, msgpack.packb(recent.jumps)
-        segment = Segment(self._new_id(), partition, 0, *newest)
+        floor, expiries = recent.watermarks
+        newest = recent.upto, recent.frame_crc, recent.last_stored_at_us, floor
+        segment = Segment(self._new_id(), partition, 0, *newest, msgpack.packb(recent.jumps), msgpack.packb(expiries))
         names = yield from _sorted(recent.sessions)
         sessions = recent.sessions
         yield from self._insert("parts", (row for name in names for row in _part_rows(segment.id, name, sessions[name])))
@@ -626,7 +636,7 @@ class DiskIndexWriter:
         with _transaction(self._database):
             if replaced:
                 self._database.execute(f"DELETE FROM segments WHERE id IN ({_list(one.id for one in replaced)})")
-            self._database.execute("INSERT INTO segments VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", segment.row)
+            self._database.execute("INSERT INTO segments VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", segment.row)
         self._take_out(replaced)
         self._garbage.discard(segment.id)
         self._disk_index.use([*self._disk_index.segments, segment])

@@ -27,6 +27,7 @@ import msgpack
 
 from trilogue.actors.index.disk_index import FILE, DiskIndex, DiskIndexDamaged, DiskIndexWriter, Job, remove
 from trilogue.actors.index.partition import PartitionIndex, ReadFrame
+from trilogue.actors.protocol.format.watermarks import Watermarks
 from trilogue.actors.protocol.limits import Limits
 
 logger = logging.getLogger(__name__)
@@ -200,15 +201,15 @@ class IndexManager:
 
     # ------------------------------------------------------------------ the compactor's counts
 
-    def note_counted(self, counted: Mapping[int, tuple[int, int]], gone_bytes: Mapping[int, int]) -> None:
-        """Save the compactor's counts, unless the disk is full. `counted` maps each partition to the (frame index, low
-        watermark) up to which trims were counted. `gone_bytes` maps each journal segment to its reclaimable bytes."""
-        rows = [(partition, upto, self._crc_at(partition, upto) or 0, floor) for partition, (upto, floor) in counted.items()]
+    def note_counted(self, counted: Mapping[int, tuple[int, Watermarks]], gone_bytes: Mapping[int, int]) -> None:
+        """Save the compactor's counts, unless the disk is full. `counted` maps each partition to the (frame index,
+        watermarks) up to which trims were counted. `gone_bytes` maps each journal segment to its reclaimable bytes."""
+        rows = [(partition, upto, self._crc_at(partition, upto) or 0, *marks) for partition, (upto, marks) in counted.items()]
         values: bytes = msgpack.packb([rows, list(gone_bytes.items())])
         with contextlib.suppress(sqlite3.OperationalError):
             self._segments.note_counted(values)
 
-    def counted(self) -> tuple[dict[int, tuple[int, int]], dict[int, int]]:
+    def counted(self) -> tuple[dict[int, tuple[int, Watermarks]], dict[int, int]]:
         """Return the compactor's counts saved by `note_counted`, omitting those that no longer match the journal (rule 5)."""
         try:
             values = self.catalogue.counted()
@@ -217,10 +218,10 @@ class IndexManager:
             values = None
         rows, gone_bytes = msgpack.unpackb(values) if values is not None else ([], [])
         counted = {}
-        for partition, upto, crc, floor in rows:
+        for partition, upto, crc, floor, *expiries in rows:
             newest = self.catalogue.newest(partition)
             if crc == self._crc_at(partition, upto) and (newest is None or newest.upto <= upto):
-                counted[partition] = upto, floor
+                counted[partition] = upto, Watermarks.of(floor, expiries[0] if expiries else ())  # Format 7 had none.
         return counted, dict(gone_bytes)
 
     # ------------------------------------------------------------------ status

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator
+from functools import cache
 from heapq import nsmallest
 from itertools import chain, islice
 from math import inf
@@ -43,7 +44,9 @@ from trilogue.actors.protocol.format.records import (
     part_of,
     unpack_record,
 )
+from trilogue.actors.protocol.format.watermarks import Watermarks
 from trilogue.actors.protocol.format.wire_messages import HistoryRange
+from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import Edit
 from trilogue.actors.protocol.sequencing.sequencer import RECORD_OVERHEAD_BYTES
@@ -78,15 +81,18 @@ class PartitionIndex:
         self.partition = partition
         self._disk_index = disk_index
         newest = disk_index.newest(partition)
-        self.recent = (
-            Recent(newest.upto, newest.last_stored_at_us, newest.floor, newest.jumps) if newest is not None else Recent(0, 0)
-        )
+        self.recent = Recent(newest.upto, newest.last_stored_at_us, newest.watermarks, newest.jumps) if newest else Recent(0, 0)
         self.leaving: Recent | None = None  # The entries that are being flushed to disk.
 
     @property
     def upto(self) -> int:
         """The index of the last indexed frame."""
         return self.recent.upto
+
+    @property
+    def watermarks(self) -> Watermarks:
+        """What retention has removed, according to the indexed frames."""
+        return self.recent.watermarks
 
     @property
     def size_bytes(self) -> int:
@@ -97,13 +103,13 @@ class PartitionIndex:
         """Index the frames up to `upto`, which must be committed."""
         recent = self.recent
         while recent.upto < upto:
-            recent.take(read_frame(recent.upto + 1), self._last_seq, self._trimmed)
+            recent.take(read_frame(recent.upto + 1), self._last_seq, self.trimmed)
 
     def leave(self) -> Recent:
         """Start a flush: move `recent` to `leaving`, start a new `recent`, and return `leaving`."""
         assert self.leaving is None
         self.leaving = self.recent
-        self.recent = Recent(self.leaving.upto, self.leaving.last_stored_at_us, self.leaving.floor, self.leaving.jumps)
+        self.recent = Recent(self.leaving.upto, self.leaving.last_stored_at_us, self.leaving.watermarks, self.leaving.jumps)
         self.recent.changes, self.leaving.changes = self.leaving.changes, []  # Keep unread changes for the compactor.
         return self.leaving
 
@@ -184,18 +190,25 @@ class PartitionIndex:
 
     def sessions(self, above: str, count: int, may_continue: MayContinue) -> list[Any]:
         """Build the SESSIONS response: up to `count` sessions with names after `above`, and the name at which to continue."""
-        names = set(self._disk_index.names(self.partition, above, count + 1))
-        for memory in (self.leaving, self.recent):
-            if memory is not None:
-                names.update(nsmallest(count + 1, (name for name in memory.sessions if name > above)))
         found: list[list[Any]] = []
-        for examined, name in enumerate(sorted(names)):
+        for examined, name in enumerate(self._names(above, count + 1)):
             if examined == count or (examined and not may_continue(examined)):
                 return [found, above]
             above = name
             if last_seq := self._last_seq(name):
                 found.append([name, self.first_available(name), last_seq])
         return [found, ""]
+
+    def has_internal_sessions(self) -> bool:
+        """Return whether the partition has a session with handler data or read positions."""
+        return any(name.startswith(prefix) for prefix in HIDDEN for name in self._names(prefix, 1))
+
+    def _names(self, above: str, count: int) -> list[str]:
+        """Return the first `count` session names that sort after `above`, in order."""
+        names = set(self._disk_index.names(self.partition, above, count))
+        for memory in filter(None, (self.leaving, self.recent)):
+            names.update(nsmallest(count, (name for name in memory.sessions if name > above)))
+        return sorted(names)[:count]
 
     # ------------------------------------------------------------------ runs
 
@@ -206,13 +219,14 @@ class PartitionIndex:
         """
         found: list[Run] = []
         size, next_seq = 0, after + 1
-        if next_seq < self._trimmed(session):
+        trimmed, floor = self._removed(session)
+        if next_seq < trimmed:
             return self.first_available(session)
         last_edited = self._last_edited(session)
         for location in self._locations_from(session, next_seq):
             if limit <= 0 or size >= bytes_max:
                 break
-            if location.frame_index <= self.recent.floor:
+            if location.frame_index <= floor:
                 return self.first_available(session)
             run = unpack_record(msgpack.unpackb(read(session, location), raw=False))
             if isinstance(run, TrimmedRun):  # The run was lost, or trimmed after the requested frame.
@@ -239,7 +253,7 @@ class PartitionIndex:
         for number, (session, after, last, inside) in enumerate(asked):
             if number >= PIECES_AT_LEAST and not may_continue(size):
                 break
-            trimmed, floor = self._trimmed(session), self.recent.floor
+            trimmed, floor = self._removed(session)
             heads, gone = (_heads_of(session, RUN, 8), _heads_of(session, KEYED, 9)), _heads_of(session, GONE, 8)
             last_edited = self._last_edited(session)
             for location in self._locations_from(session, after + 1):
@@ -399,16 +413,28 @@ class PartitionIndex:
 
     # ------------------------------------------------------------------ trimmed messages
 
-    def _trimmed(self, session: str) -> int:
-        """Return the seq below which the session's messages are trimmed."""
+    def trimmed(self, session: str) -> int:
+        """Return the seq below which TRIM records have removed the session's messages."""
         memory = (recent.trims.get(session, 0) for recent in (self.leaving, self.recent) if recent is not None)
         return max(self._disk_index.trimmed(self.partition, session), *memory)
 
+    def _removed(self, session: str) -> tuple[int, int]:
+        """Return (seq, frame): the session's messages below that seq are removed, and so are those up to that frame."""
+        before, floor = self.trimmed(session), self.watermarks.floor
+        for _, upto, kept in self.watermarks.rules_of(session) if self.watermarks.expiries else ():
+            if kept:
+                before = max(before, self._first_after(session, upto) - kept)
+            else:
+                floor = max(floor, upto)
+        return before, floor
+
     def first_available(self, session: str) -> int:
         """Return the session's lowest untrimmed seq, or its next seq if all messages are trimmed."""
-        trimmed, floor = max(1, self._trimmed(session)), self.recent.floor
-        if not floor:
-            return trimmed
+        before, floor = self._removed(session)
+        return max(before, self._first_after(session, floor) if floor else 1)
+
+    def _first_after(self, session: str, floor: int) -> int:
+        """Return the session's first seq in the frames after `floor`, or its next seq if they have none."""
         at = (floor + 1 << POSITION_BITS) - 1  # The last log location covered by the low watermark.
         segments = [one.id for one in self._disk_index.segments if one.partition == self.partition and one.upto > floor]
         for part in chain(
@@ -417,22 +443,17 @@ class PartitionIndex:
             first = bisect_right(range(len(part)), at, key=lambda k: part.place(k).at)
             for location in map(part.place, range(first, len(part))):
                 if location.messages:
-                    return max(trimmed, location.first_seq)
-        return max(trimmed, self._last_seq(session) + 1)
+                    return location.first_seq
+        return self._last_seq(session) + 1
 
     def gone(self) -> Callable[[int, list[Any]], bool]:
         """Return a function of (frame index, record array) that is True if all of the record's messages are trimmed. The
         function may miss trims that are indexed after this call."""
-        floor = self.recent.floor
-        trims: dict[str, int] = {}
+        floor_of, removed = cache(self.watermarks.floor_of), cache(self._removed)
 
         def is_gone(frame_index: int, item: list[Any]) -> bool:
             session, first_seq, bodies = item[1], item[4], item[7]
-            if frame_index <= floor:
-                return True
-            if session not in trims:
-                trims[session] = self._trimmed(session)
-            return bool(first_seq + len(bodies) <= trims[session])
+            return frame_index <= floor_of(session) or bool(first_seq + len(bodies) <= removed(session)[0])
 
         return is_gone
 
@@ -449,12 +470,12 @@ class PartitionIndex:
         """Find up to `count` of the session's records, starting at seq `first`. Only those that end below seq `before` qualify.
         Return (frame index, uncompacted size) for each, and the `first` for the next call (0 if no records remain)."""
         found: list[tuple[int, int]] = []
-        locations = list(islice(self._locations_from(session, first), count))
+        locations, floor = list(islice(self._locations_from(session, first), count)), self.watermarks.floor_of(session)
         for location in locations:
             first = location.first_seq + location.messages
             if first > before:
                 return found, 0
-            if location.frame_index > self.recent.floor:
+            if location.frame_index > floor:
                 found.append((location.frame_index, location.size))
         return found, first if len(locations) == count and first < before else 0
 

@@ -23,6 +23,7 @@ from trilogue.actors.protocol.format.records import (
     KEYED,
     RUN,
     ClockJumps,
+    Expiry,
     LowWatermark,
     Properties,
     Record,
@@ -33,6 +34,7 @@ from trilogue.actors.protocol.format.records import (
     keys_of,
     unpack_record,
 )
+from trilogue.actors.protocol.format.watermarks import NO_WATERMARKS, Watermarks
 from trilogue.actors.protocol.invariants import violated
 from trilogue.actors.protocol.messages import Edit
 from trilogue.actors.protocol.timing.log_clock import Times
@@ -108,7 +110,6 @@ class Recent:
         "_sender_crcs",
         "changes",
         "edits",
-        "floor",
         "frame_crc",
         "jumps",
         "last_stored_at_us",
@@ -117,9 +118,10 @@ class Recent:
         "size_bytes",
         "trims",
         "upto",
+        "watermarks",
     )
 
-    def __init__(self, after: int, last_stored_at_us: int, floor: int = 0, jumps: Times = ()) -> None:
+    def __init__(self, after: int, last_stored_at_us: int, watermarks: Watermarks = NO_WATERMARKS, jumps: Times = ()) -> None:
         self.upto = after
         self._is_first = after == 0  # True if there are no earlier frames.
         self.frame_crc = 0  # The CRC of the frame at `upto`.
@@ -129,7 +131,7 @@ class Recent:
         self.trims: dict[str, int] = {}  # session -> the seq below which its messages are trimmed
         self.properties: dict[str, Properties] = {}
         self.edits: dict[str, list[EditEntry]] = {}  # Each list is sorted.
-        self.floor = floor  # Low watermark: messages in frames up to this index are trimmed.
+        self.watermarks = watermarks
         self.changes: list[TrimOrEdit] = []  # Trims and edits that the compactor has not consumed yet.
         self.size_bytes = 0
         self._sender_crcs: dict[str, tuple[str, int]] = {}  # sender_id -> (shared copy of the string, CRC)
@@ -220,7 +222,10 @@ class Recent:
             self.jumps = record.jumps
             return 0
         if isinstance(record, LowWatermark):
-            self.floor = max(self.floor, record.upto)
+            self.watermarks = self.watermarks._replace(floor=max(self.watermarks.floor, record.upto))
+            return 0
+        if isinstance(record, Expiry):
+            self.watermarks = self.watermarks.raised(record.rules)
             return 0
         session, before = record.session, record.before
         first = max(1, trimmed_before(session))

@@ -27,8 +27,10 @@ from typing import Any, Protocol
 from trilogue.actors.config import AddressBook, SessionConfig
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.net.framing import pack
+from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.net.request_strategies import first_response
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
+from trilogue.actors.protocol.format.records import KINDS_SINCE
 from trilogue.actors.protocol.format.wire_messages import APPEND, HEARTBEAT, STORED, Code, MessageType
 from trilogue.actors.protocol.register.voter_set import VoterSet, founders_of
 from trilogue.actors.protocol.replication.ensemble import ReplicationOptions
@@ -213,6 +215,17 @@ class ReplicatedLog:
     def stores_version(self) -> int:
         """The newest protocol version that all connected stores support."""
         return min((connection.version for connection in self._links.by_key.values()), default=0)
+
+    def stores_too_old_for(self, kind: int) -> list[str]:
+        """Return the stores that cannot read this kind of record. A store that is down counts with its last known version."""
+        return self._links.older_than(KINDS_SINCE[kind])
+
+    def allow_record(self, kind: int) -> bool:
+        """Return whether this kind of record may be logged now. If so, stores that cannot read it are refused from now on."""
+        if self.stores_too_old_for(kind) or self.why_waiting():
+            return False
+        self._links.require(KINDS_SINCE[kind])
+        return True
 
     def propose(self, payload: bytes, count: int) -> None:
         """Make `payload` the next frame and send it to every replica."""
@@ -435,7 +448,7 @@ class ReplicatedLog:
         links = self._links.by_key
         for store in stores:
             connection = links.get(store)
-            if connection is not None:
+            if connection is not None and (connection.version == VERSION or self._links.may_send(connection, [frame])):
                 connection.send_packed(packed)
 
     def _message(self, connection: Connection, message: list[Any]) -> None:

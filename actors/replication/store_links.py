@@ -4,6 +4,8 @@
 2. A lost connection is retried at the old address immediately, then every `store_find_ms`: a restarted store usually keeps its
    address and is up before Ray knows. The address book is queried every `store_ask_ray_ms`, in the background, because it can
    take seconds to resolve a restarted store, which may be the partition's only spare.
+3. A store never receives a record that it cannot read. Once the log is known to have such a record, that store is disconnected
+   and stays so until it is upgraded.
 """
 
 from __future__ import annotations
@@ -15,10 +17,14 @@ from typing import Any
 from trilogue.actors.config import AddressBook, SessionConfig, trust_of
 from trilogue.actors.net.connection import Connection, OnMessage, Refused
 from trilogue.actors.net.dialling import connect
+from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, Unavailable
+from trilogue.actors.protocol.format.compacted_frame import version_needed
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.replication.partition_record import Replica
 from trilogue.actors.runtime.process import spawn
+
+TOO_OLD = "its release cannot read the records in this log: upgrade its machine"
 
 
 class StoreLinks:
@@ -44,6 +50,8 @@ class StoreLinks:
         self._addresses: dict[str, str] = {}  # by store name; may be stale
         self._wanted: set[str] = set()
         self._sought: set[str] = set()  # stores with a running `_keep_connected` task
+        self._versions: dict[str, int] = {}  # store name -> the wire version of its latest connection
+        self._version_min = 0
 
     def connect_to(self, stores: Sequence[str]) -> None:
         """Set the stores to stay connected to. Connections to other stores stay open, but are not reestablished if lost."""
@@ -71,6 +79,24 @@ class StoreLinks:
         if (connection := self.by_key.get(key)) is not None:
             connection.close(reason)
 
+    def older_than(self, version: int) -> list[str]:
+        """Return the stores in use that had an older wire version when they were last connected."""
+        seen = ((name, own) for name, own in self._versions.items() if name in self._wanted or name in self._by_name)
+        return sorted(name for name, own in seen if self._version_min <= own < version)
+
+    def require(self, version: int) -> None:
+        """Disconnect the stores with an older wire version, and refuse them from now on (rule 3)."""
+        self._version_min = max(version, self._version_min)
+        for connection in [one for one in self.by_key.values() if one.version < version]:
+            connection.close(TOO_OLD)
+
+    def may_send(self, connection: Connection, frames: Sequence[bytes]) -> bool:
+        """Return whether the store can read these frames. If it cannot, it is disconnected (rule 3)."""
+        if connection.version < VERSION and connection.version < (needed := max(map(version_needed, frames))):
+            self.require(needed)
+            return False
+        return True
+
     async def _keep_connected(self, store: str) -> None:
         limits, loop = self._config.limits, asyncio.get_running_loop()
         asking: asyncio.Task[None] | None = None
@@ -94,7 +120,7 @@ class StoreLinks:
             key = member.key
             self.by_key[key] = self._by_name[store] = connection
             self.keys[connection] = key
-            self._members[key] = member
+            self._members[key], self._versions[store] = member, connection.version
             self._problems.pop(store, None)
             self._on_up(member)
             self._problems[store] = await lost
@@ -123,6 +149,8 @@ class StoreLinks:
         problem = ""
         if info.get("name") != store or info.get("cluster") != config.cluster_id:
             problem = f"{address} is {info.get('name')!r} of cluster {info.get('cluster')!r}, not {store} of this one"
+        elif connection.version < self._version_min:
+            problem = TOO_OLD
         elif not isinstance(uuid, str) or not isinstance(incarnation, int):
             status = await connection.request(MessageType.STATUS)
             problem = str(status.get("state", "not open yet"))

@@ -218,6 +218,8 @@ class StoreRequests:
                 break
             self.stuck = ""
             lacked, frames = (index, crc), self._with_predecessors(frame, fetched)
+            if not self._links.may_send(target, frames):
+                break
             writer = self._attempt.epoch, self._order.writer
             base, index, crc = await target.request(MessageType.FILL, partition, *writer, frames)
             if (index, crc) == lacked:

@@ -16,7 +16,8 @@ from trilogue.actors.protocol.errors import NewerFormat
 class FileKind(NamedTuple):
     """A kind of SQLite file. `settings` are connection pragmas, and `schema` holds the statements that create the tables.
 
-    The journal mode is set to WAL unless `keeps_journal_mode` is true.
+    The journal mode is set to WAL unless `keeps_journal_mode` is true. `from_previous` holds the statements, if there are any,
+    that convert a file of the previous format when it is opened.
     """
 
     application_id: int
@@ -24,6 +25,7 @@ class FileKind(NamedTuple):
     settings: tuple[str, ...]
     schema: tuple[str, ...]
     keeps_journal_mode: bool = False
+    from_previous: tuple[str, ...] = ()
 
 
 class OtherFile(Exception):
@@ -49,12 +51,14 @@ def open_sqlite(
         # On macOS, a plain fsync leaves the data in the drive's cache. Other systems ignore this pragma.
         for setting in ("fullfsync = ON", *kind.settings):
             database.execute(f"PRAGMA {setting}").fetchall()
-        is_new = _is_new(database, kind, path)
+        found = _format_of(database, kind, path)
         if not kind.keeps_journal_mode:
             database.execute("PRAGMA journal_mode = WAL").fetchall()
-        if is_new:
+        if found != kind.format:
             database.execute("BEGIN EXCLUSIVE")
-            for statement, values in (*((statement, ()) for statement in kind.schema), *rows):
+            for statement in kind.from_previous if found else kind.schema:
+                database.execute(statement)
+            for statement, values in () if found else rows:
                 database.execute(statement, values)
             database.execute(f"PRAGMA application_id = {kind.application_id}")
             database.execute(f"PRAGMA user_version = {kind.format}")
@@ -65,16 +69,16 @@ def open_sqlite(
     return database
 
 
-def _is_new(database: sqlite3.Connection, kind: FileKind, path: Path | str | None) -> bool:
-    """Return whether the database is empty. Raises `OtherFile` or `NewerFormat`."""
+def _format_of(database: sqlite3.Connection, kind: FileKind, path: Path | str | None) -> int:
+    """Return the database's format, or 0 if it is empty. Raises `OtherFile` or `NewerFormat`."""
     found = [database.execute(f"PRAGMA {name}").fetchone()[0] for name in ("application_id", "user_version")]
     (tables,) = database.execute("SELECT count(*) FROM sqlite_master").fetchone()
     if not tables and found == [0, 0]:
-        return True
+        return 0
     if found[0] != kind.application_id:
         raise OtherFile("it is a database of another program")
     if found[1] > kind.format:
         raise NewerFormat(f"{path} has format {found[1]}; this program knows formats up to {kind.format}: upgrade it")
-    if found[1] < kind.format:
+    if found[1] < kind.format - bool(kind.from_previous):
         raise OlderFormat(f"it has format {found[1]}, and this program reads {kind.format}: use the version that wrote it")
-    return False
+    return int(found[1])

@@ -111,7 +111,7 @@ class SessionActor:
         self._log = ReplicatedLog(config, book, self, lambda: self._server.address)
         self._time = LogTime(self._log, config.limits, self._log_jumps)
         self._lookups = Lookups(self._log, config.limits, self._looked_up, self._time.now_us)
-        self._retention = Retention(config, self._old, self._note, self._time)
+        self._retention = Retention(config, self._log, self._note, self._time)
         self._mutations = MutationRequests(
             self._log, self._reads, self._counts, self._page, lambda session: self._sequencer.owns(session),
             self._submit_mutation, self._originals, lambda: self._lease_ends_s - self._loop.time(),
@@ -180,6 +180,7 @@ class SessionActor:
             "workers": self._feeds.workers,
             "waiting_bytes": self._sequencer.waiting_bytes,
             "floor": self._retention.floor,
+            "retention_waits_for": self._retention.waits_for,
             "clock_ahead_s": self._time.ahead_s if self._open else 0.0,
             "min_copies": self._config.min_copies,
             "keep_s": self._config.keep_s,
@@ -508,11 +509,6 @@ class SessionActor:
         """Wait until the previous writer can no longer serve messages from its cache (rule 5 of ``message_cache``)."""
         if (wait_s := self._lease_ends_s - self._loop.time()) > 0:
             await asyncio.sleep(wait_s)
-
-    async def _old(self, before_us: int, size: int) -> int:
-        """Return the last frame that is older than `before_us`, or that has more than `size` bytes of frames after it."""
-        upto: int = await self._log.ask(MessageType.OLD, self._partition, self._log.committed, before_us, size)
-        return upto
 
     async def _page(self, session: str, after: int, limit: int, size: int) -> list[Any] | int:
         page: list[Any] | int = await self._log.ask(

@@ -2,8 +2,9 @@
 
 The compactor counts the reclaimable bytes of each segment. It runs in small steps in the reader thread. Rules:
 
-1. A segment is compacted when about a quarter of it is reclaimable. If the new file saves too little, the old one is kept. A
-   damaged segment is compacted as soon as all of its frames have been backfilled into later segments.
+1. A segment is compacted when about a quarter of its current size is reclaimable, so a segment whose messages are trimmed
+   gradually keeps shrinking. If the new file saves too little, the old one is kept. A damaged segment is compacted as soon as
+   all of its frames have been backfilled into later segments.
 2. The indexes determine which messages are trimmed. A frame is compacted only if it is indexed and this store itself knows that
    it is committed. An index may be further ahead, but the next writer could still need such a frame intact, to replicate it.
 3. Each trim is counted once. The counts are stored in the index file and survive restarts. They are estimates; if they are
@@ -17,6 +18,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Container, Generator, Iterator
+from functools import cache
 from time import monotonic
 from typing import Any, Final
 
@@ -27,7 +29,9 @@ from trilogue.actors.journal.compaction import LeftOf, Moves
 from trilogue.actors.journal.control_records import Position
 from trilogue.actors.journal.journal import Journal
 from trilogue.actors.protocol.errors import Corrupt, Unavailable
-from trilogue.actors.protocol.format.compacted_frame import compact_frame, is_compacted
+from trilogue.actors.protocol.format.compacted_frame import compact_frame, is_compacted, items_of
+from trilogue.actors.protocol.format.records import EDIT, GONE, KEYED, RUN
+from trilogue.actors.protocol.format.watermarks import NO_WATERMARKS, Watermarks
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.timing.log_clock import expiry_cutoff_us
 from trilogue.actors.runtime.clocks import wall_us
@@ -38,11 +42,15 @@ logger = logging.getLogger(__name__)
 
 GAIN_SHARE: Final = 4
 """A segment is compacted when 1 / GAIN_SHARE of its bytes are reclaimable."""
+GAIN_BYTES_MIN: Final = 128 * 1024
+"""However small a segment has become, it is not compacted again for less than this."""
 HAS_ERASED: Final = 1 << 60
 """A flag in a segment's reclaimable-byte count: the segment still contains an erased body."""
 ALL_SEGMENTS: Final = range(1 << 32)
 STEP_FRAMES: Final = 256
 STEP_SESSIONS: Final = 64
+STEP_BYTES: Final = 256 * 1024
+FRAME_COST_BYTES: Final = 4 * 1024
 
 
 class Compactor:
@@ -61,11 +69,11 @@ class Compactor:
         self.segments_compacted = 0
         self._journal, self._held, self._places, self._indexes = journal, held, held.places, indexes
         self._key_honoured_us = limits.key_honoured_ms * 1000
-        self._gain_bytes = journal.segment_bytes // GAIN_SHARE
+        self._sizes: dict[int, int] = {}  # Caches the sizes of closed segments.
         self._compacted, self._found_bad = compacted, found_bad
         self.damaged = {damage.segment for damage in journal.damage}
         """The segments that contain unreadable data. Any thread may add to this set."""
-        # partition -> (frame index, low watermark) up to which trims were counted; segment -> estimated reclaimable bytes
+        # partition -> (frame index, watermarks) up to which trims were counted; segment -> estimated reclaimable bytes
         self._counted, self._gone_bytes = indexes.counted()
         self._postponed: dict[int, int] = {}  # Reclaimable bytes of segments whose compaction failed; retried after a restart.
         self._counting: dict[int, Iterator[None]] = {}  # The count in progress for each partition.
@@ -118,36 +126,80 @@ class Compactor:
             if partition not in self._counting and partition in self._held.filled and self._held.is_whole(partition):
                 self._counting[partition] = self._count_erasures(index, self._held.filled.pop(partition))
             if partition not in self._counting:
-                upto, counted = self._counted.get(partition, (0, -1))
-                floor, changes = index.recent.floor, [one for one in index.take_changes() if one.frame_index > upto]
-                self._counted[partition] = max(upto, index.upto), max(counted, floor)
-                if floor <= counted and not changes:
+                upto, counted = self._counted.get(partition, (0, None))
+                changes = [one for one in index.take_changes() if one.frame_index > upto]
+                watermarks = index.watermarks if counted is None or index.upto >= upto else counted
+                self._counted[partition] = max(upto, index.upto), watermarks
+                if watermarks == counted and not changes:
                     continue
-                self._counting[partition] = self._count(index, counted, floor, changes)
+                self._counting[partition] = self._count(index, counted, watermarks, changes)
             if next(self._counting[partition], self) is self:
                 del self._counting[partition]
             return True
         return False
 
-    def _count(self, index: PartitionIndex, counted: int, floor: int, changes: list[TrimOrEdit]) -> Iterator[None]:
-        """Count the bytes that can be reclaimed from frames `counted + 1` to `floor`, and through the trims and edits in
-        `changes`. If `counted` is -1, count all trims in the index."""
-        for frame_index in range(max(counted, 0) + 1, floor + 1):
+    def _count(
+        self, index: PartitionIndex, counted: Watermarks | None, watermarks: Watermarks, changes: list[TrimOrEdit]
+    ) -> Iterator[None]:
+        """Count the bytes that can be reclaimed because the watermarks have risen from `counted`, and through the trims and
+        edits in `changes`. If `counted` is None, count all trims in the index."""
+        earlier = counted or NO_WATERMARKS
+        for frames in watermarks.frames_since(earlier):
+            for at in range(0, len(frames), STEP_FRAMES):
+                yield from self._count_expired(index, frames[at : at + STEP_FRAMES], earlier, watermarks)
+        for frame_index in range(earlier.floor + 1, watermarks.floor + 1):
             position = self._places[index.partition].at(frame_index)
             if position is not None:
                 self._note(position, position.size)
             if frame_index % STEP_FRAMES == 0:
                 yield
         after = ""
-        while counted < 0 and (some := index.trimmed_sessions(after, STEP_SESSIONS)):
+        while counted is None and (some := index.trimmed_sessions(after, STEP_SESSIONS)):
             after = some[-1][0]
             for session, before in some:
                 yield from self._count_session(index, session, 1, before)
             yield
-        if counted < 0:
+        if counted is None:
             yield from self._count_erasures(index, ALL_SEGMENTS)
         for _, session, first, before in changes:
             yield from self._count_session(index, session, first, before) if before else self._count_edit(index, session, first)
+
+    def _count_expired(self, index: PartitionIndex, frames: range, earlier: Watermarks, now: Watermarks) -> Iterator[None]:
+        """Count what the EXPIRY rules have removed by passing these frames. That depends on the sessions in each frame.
+
+        Under a rule that keeps a session's last messages, each message that is passed removes an earlier one.
+        """
+        rules_of, floor_of = cache(now.rules_of), cache(earlier.floor_of)
+        displaced: dict[str, tuple[int, int]] = {}  # session -> the seqs that are removed, as (first, before)
+        read_bytes = 0
+        for frame_index in frames:
+            if (position := self._places[index.partition].at(frame_index)) is None:
+                continue
+            for item, size in self._message_records(position):
+                session = item[1]
+                for _, upto, kept in rules_of(session):
+                    if not floor_of(session) < frame_index <= upto:
+                        continue
+                    if kept and item[0] != EDIT:
+                        end = item[4] + (item[6] if item[0] == GONE else len(item[7]))
+                        displaced[session] = displaced.get(session, (item[4] - kept,))[0], end - kept
+                    elif not kept and item[0] != GONE:
+                        self._note(position, size)
+            if (read_bytes := read_bytes + position.size + FRAME_COST_BYTES) >= STEP_BYTES:
+                read_bytes = 0
+                yield
+        for session, (first, before) in displaced.items():
+            if (first := max(1, first, index.trimmed(session))) < before:
+                yield from self._count_session(index, session, first, before)
+            yield
+
+    def _message_records(self, position: Position) -> list[tuple[list[Any], int]]:
+        """Return (record, size) for the runs and edits of a frame. An unreadable frame has none; the scrubber reports it."""
+        try:
+            frame = self._journal.read(position)
+        except (Corrupt, Unavailable):
+            return []
+        return [(item, size) for item, _, size in items_of(frame) if item[0] in (RUN, KEYED, GONE, EDIT)]
 
     def _count_erasures(self, index: PartitionIndex, segments: Container[int]) -> Iterator[None]:
         after = "", 0
@@ -215,8 +267,19 @@ class Compactor:
             self._erasing, self._erase_at_s = waiting, monotonic() + self._erase_every_s
         if ready := self._erasing.intersection(closed):
             return min(ready)
-        due = (one for one, gone in self._gone_bytes.items() if gone % HAS_ERASED >= self._gain_bytes and one in closed)
-        return next((segment for segment in due if journal.size_of(segment) > self._gain_bytes), None)
+        counts = ((one, gone % HAS_ERASED) for one, gone in self._gone_bytes.items() if one in closed)
+        due = (one for one, gone in counts if gone >= self._gain_bytes(0))
+        return next((one for one in due if self._is_worthwhile(one)), None)
+
+    def _is_worthwhile(self, segment: int) -> bool:
+        if segment not in self._sizes:
+            self._sizes[segment] = self._journal.size_of(segment)
+        size = self._sizes[segment]
+        return min(size, self._gone_bytes[segment] % HAS_ERASED) >= self._gain_bytes(size)
+
+    def _gain_bytes(self, size_bytes: int) -> int:
+        """Return how many bytes must be reclaimable to make the compaction of a segment of this size worthwhile."""
+        return min(max(GAIN_BYTES_MIN, size_bytes // GAIN_SHARE), self._journal.segment_bytes // GAIN_SHARE)
 
     # ------------------------------------------------------------------ one segment
 
@@ -235,8 +298,13 @@ class Compactor:
                 compaction.give_up()
                 self._postponed[segment] = gone_bytes
                 return
-            if compaction.freed_bytes < self._gain_bytes // 2 and not compaction.gaps and not erases:
+            if (
+                compaction.freed_bytes < self._gain_bytes(self._sizes.get(segment, 0)) // 2
+                and not compaction.gaps
+                and not erases
+            ):
                 compaction.give_up()
+                self._gone_bytes[segment] = self._gone_bytes.get(segment, 0) + max(0, compaction.freed_bytes)
                 self.damaged.discard(segment)  # The segment turned out to be fully readable.
                 return
             ready: list[tuple[FramePositions, MovedFrames]] = []
@@ -258,6 +326,7 @@ class Compactor:
         for places, some in ready:
             places.move(some)
         self.damaged.discard(segment)
+        self._sizes.pop(segment, None)
         journal.freed_bytes += compaction.freed_bytes
         self.segments_compacted += 1
         self._compacted(segment)

@@ -102,7 +102,8 @@ class StoreReader:
         self._turn = count(1)
         self._turns: dict[int, int] = {}  # partition -> a counter value from when it was last indexed, for round robin
         self._ahead: dict[int, ReadAhead] = {}
-        self._expired: dict[int, RetentionSearch] = {}
+        self._expired: dict[tuple[int, str], RetentionSearch] = {}  # by partition and pattern
+        self._protected: set[int] = set()  # Partitions in which this store has held back an older writer's retention.
         self._summary: Iterator[None] | None = None  # The job that is summarising segment `_summarised`.
         self._summarised = 0  # All segments before this one have a summary.
         self.compactor = Compactor(journal, held, indexes, limits, self._invalidate_summary, found_bad)
@@ -142,8 +143,10 @@ class StoreReader:
                 return lambda: self._ask(
                     partition, upto, lambda index, read: index.runs(session, after, limit, page_bytes, read)
                 )
-            case MessageType.OLD, [int(partition), int(upto), int(before_us), int(size)]:
-                return lambda: self._ask(partition, upto, lambda index, _: self._old(index, upto, before_us, size))
+            case MessageType.OLD, [int(), int(), int(), int()]:
+                return self.reading(message_type, [*arguments, ""])
+            case MessageType.OLD, [int(partition), int(upto), int(before_us), int(size), str(pattern)]:
+                return lambda: self._ask(partition, upto, lambda index, _: self._old(index, upto, before_us, size, pattern))
             case MessageType.RECORDS, [int(partition), int(upto), list(asked)]:
                 pieces, page_bytes = [*map(HistoryRange.of, asked)], self._limits.history_bytes_max
                 return lambda: self._ask(
@@ -301,13 +304,20 @@ class StoreReader:
             raise DiskIndexDamaged(f"frame {place.frame_index} does not match the index entry of session {session!r}")
         return record
 
-    def _old(self, index: PartitionIndex, upto: int, before_us: int, bytes_max: int) -> int:
-        partition = index.partition
-        expired = self._expired.get(partition)
+    def _old(self, index: PartitionIndex, upto: int, before_us: int, bytes_max: int, pattern: str) -> int:
+        """Build the OLD response. Without a pattern, the writer will log a FLOOR, which would also remove handlers' states."""
+        partition, floor = index.partition, index.watermarks.upto_of(pattern)
+        if not pattern and (partition in self._protected or index.has_internal_sessions()):
+            if partition not in self._protected:
+                logger.warning("retention in partition %d waits until its SessionActor is upgraded, to keep states", partition)
+            self._protected.add(partition)
+            return floor
+        expired = self._expired.get((partition, pattern))
         if expired is None:
             places, frame_bytes_max = self._places[partition], self._limits.frame_bytes_max
-            expired = self._expired[partition] = RetentionSearch(places, partial(self._frame, partition), frame_bytes_max)
-        return expired.upto(index.recent.floor, upto, before_us, bytes_max, monotonic() + OLD_SLICE_S)
+            expired = RetentionSearch(places, partial(self._frame, partition), frame_bytes_max)
+            self._expired[partition, pattern] = expired
+        return expired.upto(floor, upto, before_us, bytes_max, monotonic() + OLD_SLICE_S)
 
     def _read(self, partition: int, index: int, read: Callable[[], bytes]) -> bytes:
         try:

@@ -4,6 +4,7 @@
    higher seq wins, and null removes the session from the member's list. Any other content is ignored.
 2. Counts are never stored. Each call reads the new positions first and the heads second, so a count is never too low.
 3. When the session gets long, a client appends a contiguous snapshot of all positions and trims the older messages.
+   Retention does not apply to the session.
 """
 
 from __future__ import annotations

@@ -8,8 +8,8 @@
     $trilogue/takeovers/GROUP~K          how many workers in a row took the partition and did not finish its backlog
     $trilogue/workers/GROUP~K            each worker's patterns and warnings; only in partition 0
 
-K is the lowest number that maps the name to the partition of the sessions that it describes. So retention, which deletes a
-partition's oldest frames, never deletes a commit while keeping the messages that were handled before it.
+K is the lowest number that maps the name to the partition of the sessions that it describes. Retention removes superseded
+commits and checkpoints, and leaves the other sessions to their writers' trims (``actors.session.retention``).
 
 All workers write commits and checkpoints under one sender id, `WRITER`. A worker that has read number k writes k + 1, so only
 one of them succeeds. Later versions may append fields to these records.
@@ -177,7 +177,7 @@ class Checkpoint(NamedTuple):
 
 
 def checkpoint_of(body: bytes | None, now_us: int) -> Checkpoint:
-    """Deserialize a checkpoint. If retention deleted it, start at frame 0: retention has deleted the handled messages too."""
+    """Deserialize a checkpoint. If an earlier release's retention deleted it, along with the handled messages, start at 0."""
     if not body:
         return Checkpoint(0, now_us // SPAN_US, {}, (), 0)
     return Checkpoint._make(unpack(body)[: len(Checkpoint._fields)])

@@ -27,7 +27,7 @@ and any may stop at any point. Work is then duplicated, but takes effect once. R
 *Checkpoints*
 12. A checkpoint lists all busy sessions. A worker that resumes from it treats them as if their alarms had fired.
 13. Checkpoints are numbered like commits. After a conflict the dispatcher resumes from the newest checkpoint.
-14. A span's alarms are trimmed once a checkpoint has passed them.
+14. A span's alarms are trimmed once a checkpoint has passed them, including those that arrive after the span has ended.
 15. If the group has a new pattern, the log is scanned again from the group's starting frame.
 16. While more sessions are busy than a checkpoint can list, no checkpoint is written and no alarm fires. The feed is consumed
     until the checkpoint is overdue, because a larger backlog needs fewer commits per message.
@@ -104,6 +104,7 @@ CLAIM_POLL_MS: Final = 100
 MEMORY_DELAY_S_MAX: Final = 3  # A longer retry delay is committed instead of kept in memory.
 ECHOES_MAX: Final = 100  # Warn after this many consecutive commits in which a handler only handles events that it caused.
 DUE_AT_ONCE_US: Final = 50_000
+SUPERSEDED_BYTES_MAX: Final = 512 * 1024  # Commits of about this total size are trimmed, even before `commits_kept_max`.
 
 
 class Dispatcher:
@@ -283,6 +284,9 @@ class Dispatcher:
                 heappush(self._alarms, (due_us, session))
         if run[1] == self._span_name:
             self._span_head = max(self._span_head, run[4] + len(run[7]) - 1)
+        elif unpack(run[7][0])[0] // SPAN_US < self._span:
+            others = (trim for trim in self._passed if trim.session != run[1])
+            self._passed = [*others, TrimSessionEffect(run[1], run[4] + len(run[7]))]
 
     def _fire_alarm(self, due_us: int, session: str, begins_after: int | None = None) -> None:
         if due_us == AT_ONCE and session in self.busy:  # Delay the session, or the worker's commits always beat an operator's.
@@ -416,7 +420,7 @@ class Dispatcher:
             cell.commit, cell.head = HandlerCommit(0), 0
         else:
             cell.commit, cell.head = HandlerCommit(cell.begins_after if self._begin else 0), max(cell.head, head)
-            if number:  # Retention deleted the commit and the handled messages, so read from a store, not the buffer.
+            if number:  # The commit was trimmed, perhaps with the handled messages, so read from a store, not the buffer.
                 cell.waiting, cell.waiting_bytes = [], 0
         if before is None or before.cursor != cell.commit.cursor:
             cell.tries = 0
@@ -662,7 +666,8 @@ class Dispatcher:
             self._sent(cell, write, outcome)
             return
         is_stored = outcome is not None and not outcome.code and not outcome.duplicate
-        if is_stored and write.first_n % self._limits.commits_kept_max == 0:
+        is_large = (write.first_n & -write.first_n) * len(write.bodies[0]) >= SUPERSEDED_BYTES_MAX  # Every 2**k commits.
+        if is_stored and (is_large or write.first_n % self._limits.commits_kept_max == 0):
             self.effects.append(TrimSessionEffect(write.session, write.first_n))
         if cell is None:
             self._checkpoint_written(write, is_stored)

@@ -13,6 +13,7 @@ from typing import Any, Final, Literal
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import HistoryTrimmed, SessionParked, Unavailable, UsageError
+from trilogue.actors.protocol.format.records import EXPIRY, KINDS_SINCE
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import HIDDEN, check_session, partition_of
 from trilogue.actors.runtime.clocks import wall_us
@@ -77,10 +78,10 @@ async def begin_group(client: Client, group: Group) -> None:
     await asyncio.gather(*(begin(*one) for one in await _all_partitions(client, group.name)))
 
 
-async def has_retention(client: Client) -> bool:
-    """Return whether the system deletes old messages automatically."""
-    links = PartitionAccess(client, 0).links
-    return await links.ask(0, lambda status: bool(status["keep_s"] or status["keep_bytes"]), MessageType.STATUS)
+async def retention_removes_states(client: Client) -> bool:
+    """Return whether the system has retention, and runs an earlier release, which applies it to internal sessions too."""
+    status = await PartitionAccess(client, 0).links.ask(0, dict, MessageType.STATUS)
+    return bool(status["keep_s"] or status["keep_bytes"]) and status.get("version", 0) < KINDS_SINCE[EXPIRY]
 
 
 async def groups(client: Client) -> list[str]:

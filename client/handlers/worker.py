@@ -62,7 +62,7 @@ from trilogue.client.handlers.effects import (
     WriteRunEffect,
 )
 from trilogue.client.handlers.notices import Notices
-from trilogue.client.handlers.operating import begin_group, has_retention, review_parked
+from trilogue.client.handlers.operating import begin_group, retention_removes_states, review_parked
 from trilogue.client.handlers.recovery import recover
 from trilogue.client.handlers.running import Children, Isolation, RunningCalls, TaskWatcher, spawned
 from trilogue.client.reading.bulk import SeqRange
@@ -90,8 +90,8 @@ class HandlerWorker:
         """Run until `stop` is called or an operator stops the group. Messages stored after the `on_ready` call are handled."""
         group = self.group
         await begin_group(self.client, group)
-        if await has_retention(self.client):
-            logger.warning("this system removes old messages: %s loses the states and timers of their sessions", group.name)
+        if await retention_removes_states(self.client):
+            logger.warning("upgrade this system, or its retention removes the states and timers of %s", group.name)
         count = await partitions_of(self.client)
         names = [GroupSessionNames(group.name, number, count) for number in range(count)]
         partitions = [self._new_partition(one) for one in names]

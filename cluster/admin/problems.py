@@ -17,7 +17,7 @@ CLOCK_SHOWN_S: Final = 5
 def warnings_in_words(found: dict[str, Any]) -> list[str]:
     """Return the warnings that `trilogue status` prints below its tables."""
     warnings = [*clocks_in_words(found), niceness_in_words(found["actors"]), head_in_words(found), missing_in_words(found)]
-    return [*filter(None, warnings)]
+    return [*filter(None, [*warnings, retention_in_words(found["actors"])])]
 
 
 def problems_in_words(found: dict[str, Any]) -> list[str]:
@@ -36,7 +36,13 @@ def problems_in_words(found: dict[str, Any]) -> list[str]:
             problems.append(f"partition {one['partition']} is throttling its clients: the stores cannot keep up")
         if one.get("frames_bad"):
             problems.append(f"{name} has damaged frames, which are being restored from other stores")
-    return [*problems, *clocks_in_words(found)]
+    return [*problems, *filter(None, [retention_in_words(found["actors"])]), *clocks_in_words(found)]
+
+
+def retention_in_words(actors: Mapping[str, Mapping[str, Any]]) -> str:
+    """Return advice if retention waits for stores of an earlier release, and an empty string otherwise."""
+    stores = ", ".join(sorted({name for one in actors.values() for name in one.get("retention_waits_for", ())}))
+    return stores and f"retention is paused, because it would delete states and read positions: upgrade {stores}"
 
 
 def head_in_words(found: Mapping[str, Any]) -> str:

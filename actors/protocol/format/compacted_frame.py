@@ -30,7 +30,7 @@ from trilogue.actors.protocol.format.frames import (
     encode_frame,
 )
 from trilogue.actors.protocol.format.idempotency_keys import digest_of
-from trilogue.actors.protocol.format.records import EDIT, GONE, KEYED, RUN, keys_of, pack_records, unpack_record
+from trilogue.actors.protocol.format.records import EDIT, GONE, KEYED, KINDS_SINCE, RUN, keys_of, pack_records, unpack_record
 
 FLAG_COMPACTED: Final = 32
 NO_SENDER: Final = -1
@@ -97,6 +97,11 @@ def last_stored(frame: bytes | memoryview) -> int | None:
 def holds_messages(frame: bytes | memoryview) -> bool:
     """Return whether an intact frame contains message bodies that compaction could remove."""
     return any(item[0] in (RUN, KEYED, EDIT) for item, _, _ in items_of(frame))
+
+
+def version_needed(frame: bytes | memoryview) -> int:
+    """Return the lowest wire version of a store that can read an intact frame's records, or 0 if every store can."""
+    return max((KINDS_SINCE.get(item[0], 0) for item, _, _ in items_of(frame)), default=0)
 
 
 def compact_frame(

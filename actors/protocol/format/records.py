@@ -16,6 +16,7 @@ numbers n = first_n + k and seq = first_seq + k. The kinds are:
                                                         (``compacted_frame``)
     REVISED [9, session, Properties, stored_at_us]      the session's new properties (``mutations``)
     EDIT  [10, session, seq, revision, stored_at_us, body or None]   the message's new body; None erases it permanently
+    EXPIRY [13, [[pattern, upto, kept] …], stored_at_us]   low watermarks by session name (`ExpiryRule`, ``watermarks``)
 
 Readers receive a KEYED as a RUN without the keys, and an edited message as a separate run of kind REPLACED or ERASED. In a
 compacted frame, a string replaces each removed body: its hex digest if its key is unexpired, and otherwise "".
@@ -45,6 +46,9 @@ REVISED = 9
 EDIT = 10
 REPLACED = 11
 ERASED = 12
+EXPIRY = 13
+KINDS_SINCE = {EXPIRY: 7}
+"""The record kinds that older stores cannot read, with the wire version that introduced each."""
 EDITS = {RUN: "", REPLACED: "replaced", ERASED: "erased"}
 """Maps each kind of run that readers receive to its value of `Message.edit`."""
 
@@ -101,6 +105,22 @@ class LowWatermark(NamedTuple):
     stored_at_us: int
 
 
+class ExpiryRule(NamedTuple):
+    """Removes a matching session's messages in the frames up to `upto`, except the last `kept` of those messages."""
+
+    pattern: str  # a case-sensitive shell glob
+    upto: int
+    kept: int = 0
+
+
+class Expiry(NamedTuple):
+    """A log record that applies to each session the first rule that matches its name, if any does."""
+
+    kind: int
+    rules: tuple[ExpiryRule, ...]
+    stored_at_us: int
+
+
 class ClockJumps(NamedTuple):
     """A log record that replaces the list of clock jumps. The earliest jump comes first (``log_clock``)."""
 
@@ -147,7 +167,7 @@ class Revised(NamedTuple):
 Numbered = Run | Skip | Alias | TrimmedRun
 """The record types that use up a sender's message number (n)."""
 
-Unnumbered = TrimRecord | LowWatermark | ClockJumps | Revised | Edit
+Unnumbered = TrimRecord | LowWatermark | Expiry | ClockJumps | Revised | Edit
 """The record types that do not use up a sender's message number (n)."""
 
 Record = Numbered | Unnumbered
@@ -158,7 +178,7 @@ _ALIAS_TYPES = [int, str, str, int, int, int, bytes]
 _KEYED_TYPES = [*_RUN_TYPES, list]
 _TRIM_TYPES = [int, str, int, int]
 _FLOOR_TYPES = [int, int, int]
-_JUMPS_TYPES = [int, list, int]
+_JUMPS_TYPES = _EXPIRY_TYPES = [int, list, int]
 _GONE_TYPES = [int, str, str, int, int, int, int, list]
 _KEYED_GONE_TYPES = [int, str, bytes]
 _REVISED_TYPES = [int, str, list, int]
@@ -211,6 +231,8 @@ def unpack_record(item: Any) -> Record:
             return _new(LowWatermark, item)
         elif types == _JUMPS_TYPES and item[0] == JUMPS and all(map(_is_clock_jump, item[1])):
             return _new(ClockJumps, item)
+        elif types == _EXPIRY_TYPES and item[0] == EXPIRY and all(map(_is_expiry_rule, item[1])):
+            return Expiry(EXPIRY, (*map(ExpiryRule._make, item[1]),), item[2])
         elif types == _REVISED_TYPES and item[0] == REVISED and [*map(type, item[2])] == _PROPERTIES_TYPES:
             return Revised(REVISED, item[1], Properties(*item[2]), item[3])
         elif types in _EDIT_TYPES and item[0] == EDIT and min(item[2:4]) > 0:
@@ -220,6 +242,10 @@ def unpack_record(item: Any) -> Record:
 
 def _is_clock_jump(item: Any) -> bool:
     return type(item) is list and [*map(type, item)] == [int, int] and item[0] < item[1]
+
+
+def _is_expiry_rule(item: Any) -> bool:
+    return type(item) is list and [*map(type, item)] == [str, int, int] and min(item[1:]) >= 0
 
 
 def keys_of(item: list[Any]) -> list[str | None]:

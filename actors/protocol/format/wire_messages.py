@@ -164,7 +164,8 @@ class MessageType(IntEnum):
     # [id, partition, first, last] -> [frame …]: as many frames as fit in one response
     FRAMES = 51
     # [id, partition, upto, before_us, bytes] -> the last frame that exceeds a retention limit: it is older than `before_us`, or
-    # the frames after it total more than `bytes`
+    # the frames after it total more than `bytes`. Since version 7, the pattern of an `ExpiryRule` may follow, whose watermark
+    # is the lowest response. Without it, the response is for a FLOOR, and does not advance in a log with internal sessions
     OLD = 52
     # [id, partition, upto, session, after, limit] or [… bytes] -> [Run …] in seq order, or first_available
     RUNS = 53

@@ -35,6 +35,7 @@ from typing import Any
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey, digest_of, new_upto
 from trilogue.actors.protocol.format.records import (
     ALIAS,
+    EXPIRY,
     FLOOR,
     JUMPS,
     KEYED,
@@ -522,7 +523,7 @@ class Sequencer:
                     readable.append(run)
                 elif record[0] == ALIAS:
                     ack = (record[1], record[2], record[3], 1, record[4], REPEATED_KEY)
-                elif record[0] in (TRIM, FLOOR, JUMPS):
+                elif record[0] in (TRIM, FLOOR, EXPIRY, JUMPS):
                     self._noted(record)
                     effects.append(RecordCommittedEffect(source))
                     continue
@@ -550,7 +551,7 @@ class Sequencer:
         """Drop the cached messages that a committed trim or low watermark removes."""
         if record[0] == TRIM:
             self._tails.drop(record[1])
-        elif record[0] == FLOOR:
+        elif record[0] in (FLOOR, EXPIRY):
             self._tails.clear()
 
     # ------------------------------------------------------------------ retries

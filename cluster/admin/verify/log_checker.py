@@ -32,6 +32,7 @@ from trilogue.actors.protocol.format.records import (
     NO_PROPERTIES,
     Alias,
     ClockJumps,
+    Expiry,
     LowWatermark,
     Properties,
     Record,
@@ -43,6 +44,7 @@ from trilogue.actors.protocol.format.records import (
     unpack_items,
     unpack_record,
 )
+from trilogue.actors.protocol.format.watermarks import NO_WATERMARKS
 from trilogue.actors.protocol.ids import follows, partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import Edit
@@ -147,15 +149,17 @@ class PartitionChecker:
         return bool(self._trims.uncovered())
 
     def take_trims(self, store: str, frames: Sequence[bytes]) -> None:
-        """Look for trim records in frames that follow the checked frames. All other records are ignored."""
+        """Look for trim records in frames that follow the checked frames. Nothing in these frames is checked."""
         for frame in frames:
             with contextlib.suppress(ProtocolError):
                 index = header_of(frame, self._frame_bytes_max).index
                 for record in map(unpack_record, unpack_items(payload_of_records(frame))):
-                    if isinstance(record, LowWatermark):
+                    if isinstance(record, LowWatermark | Expiry):
                         self._trims.retention_trim(self._where(store, index), index, record)
                     elif isinstance(record, TrimRecord):
                         self._trims.trim(record)
+                    elif isinstance(record, Run | TrimmedRun):
+                        self._trims.later_run(index, record)
 
     def finish(self, end: int) -> None:
         """Report stores whose logs stop before frame `end`, and deleted messages that no trim covers."""
@@ -239,7 +243,7 @@ class PartitionChecker:
         return True
 
     def _check_record(self, where: str, index: int, record: Record) -> None:
-        if isinstance(record, LowWatermark):
+        if isinstance(record, LowWatermark | Expiry):
             self._trims.retention_trim(where, index, record)
             return
         if isinstance(record, ClockJumps):
@@ -270,6 +274,7 @@ class PartitionChecker:
             if isinstance(record, TrimmedRun):
                 self._trims.gone(where, index, record)
             else:
+                self._trims.later_run(index, record)
                 self.findings.messages += count
         else:
             count, first_n = 1, record.n
@@ -306,15 +311,20 @@ class TrimChecker:
 
     def __init__(self, findings: Findings) -> None:
         self.findings = findings
-        self._low_watermark = 0
+        self._watermarks = NO_WATERMARKS
         self._before: dict[str, int] = {}  # session -> seq below which its messages were trimmed
         self._gone: dict[str, tuple[str, int, int]] = {}  # session -> its last deleted run: (location, frame, last seq)
+        # session -> the messages after its last deleted run: (the frame of the first one, the seq of the last one)
+        self._later: dict[str, tuple[int, int]] = {}
 
-    def retention_trim(self, where: str, index: int, record: LowWatermark) -> None:
-        """Record a retention trim of all messages in the frames up to `record.upto`."""
-        if record.upto >= index:
-            self.findings.add("trim", where, f"it trims up to frame {record.upto}, which is not an earlier frame")
-        self._low_watermark = max(self._low_watermark, record.upto)
+    def retention_trim(self, where: str, index: int, record: LowWatermark | Expiry) -> None:
+        """Record a retention trim of the messages in earlier frames."""
+        if isinstance(record, Expiry):
+            upto, self._watermarks = max((rule.upto for rule in record.rules), default=0), self._watermarks.raised(record.rules)
+        else:
+            upto, self._watermarks = record.upto, self._watermarks._replace(floor=max(self._watermarks.floor, record.upto))
+        if upto >= index:
+            self.findings.add("trim", where, f"it trims up to frame {upto}, which is not an earlier frame")
 
     def trim(self, record: TrimRecord) -> None:
         """Record a trim of one session's messages below `record.before`."""
@@ -323,6 +333,13 @@ class TrimChecker:
     def gone(self, where: str, index: int, record: TrimmedRun) -> None:
         """Record a run whose messages were deleted."""
         self._gone[record.session] = where, index, record.first_seq + record.messages - 1
+        self._later.pop(record.session, None)
+
+    def later_run(self, index: int, record: Run | TrimmedRun) -> None:
+        """Record a run that may follow its session's last deleted run. A rule that keeps the last messages needs such runs."""
+        if (session := record.session) in self._gone:
+            count = len(record.bodies) if isinstance(record, Run) else record.messages
+            self._later[session] = self._later.get(session, (index,))[0], record.first_seq + count - 1
 
     def is_gone(self, session: str, seq: int) -> bool:
         """Return true if this message, or a later one in its session, was deleted."""
@@ -333,8 +350,14 @@ class TrimChecker:
         return [
             (session, where, last_seq)
             for session, (where, index, last_seq) in self._gone.items()
-            if index > self._low_watermark and last_seq >= self._before.get(session, 0)
+            if last_seq >= self._before.get(session, 0) and not self._has_expired(session, index, last_seq)
         ]
+
+    def _has_expired(self, session: str, index: int, seq: int) -> bool:
+        next_index, last_seq = self._later.get(session, (0, seq))
+        rules = self._watermarks.rules_of(session)
+        is_superseded = any(rule.kept and seq + rule.kept <= last_seq and next_index <= rule.upto for rule in rules)
+        return is_superseded or index <= self._watermarks.floor_of(session)
 
     def finish(self) -> None:
         """Report the deleted messages that no trim covers."""

@@ -13,9 +13,10 @@ import msgpack
 from handled.world import BEGIN_US, Answer, Worker, World
 from recording_handler import DOINGS, HOPELESS, RecordingHandler, anomalies_of
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
-from trilogue.actors.protocol.format.records import FLOOR, RUN, LowWatermark, Run, messages_of
+from trilogue.actors.protocol.format.records import EXPIRY, FLOOR, RUN, Expiry, LowWatermark, Run, messages_of
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.session.retention import expiry_rules
 from trilogue.client.handlers.calls import Group
 from trilogue.client.handlers.commits import AT_ONCE, SPAN_US, WRITER, Checkpoint, GroupSessionNames, commit_of, pack
 from trilogue.client.handlers.retries import RetryPolicy
@@ -248,7 +249,10 @@ class HandlerRun:
         self._come_to_rest()
         one = self.dice.choice(self.world.partitions)
         if one.records:
-            self.world.spawn(one.note(LowWatermark(FLOOR, self.dice.randint(len(one.records) // 2 + 1, len(one.records)), 0)))
+            upto = self.dice.randint(len(one.records) // 2 + 1, len(one.records))
+            is_earlier_release = upto % 3 == 0
+            record = LowWatermark(FLOOR, upto, 0) if is_earlier_release else Expiry(EXPIRY, expiry_rules(upto, 0), 0)
+            self.world.spawn(one.note(record))
 
     # ------------------------------------------------------------------ checking
 
@@ -289,7 +293,7 @@ class HandlerRun:
         return found
 
     def _judge(self) -> list[str]:
-        """Return the anomalies. A state may be reset only after retention has removed its last commit."""
+        """Return the anomalies. A state may be reset only after a FLOOR record has removed its last commit."""
         messages, expired = self._messages(), set[tuple[str, int]]()
         for one in self.world.partitions:
             floor = max((record[1] for frame in one.records for record in frame if record[0] == FLOOR), default=0)

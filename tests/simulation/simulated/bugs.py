@@ -354,13 +354,13 @@ def _index_what_is_there(self: Any, upto: int, read_frame: Any) -> None:
     recent = self.recent
     while recent.upto < upto:
         try:
-            recent.take(read_frame(recent.upto + 1), self._last_seq, self._trimmed)
+            recent.take(read_frame(recent.upto + 1), self._last_seq, self.trimmed)
         except KeyError:
             recent.upto += 1
 
 
 def _counts_before_it_is_written(self: Any, partition: int, recent: Any, flush: Any = DiskIndexWriter.flush) -> Any:
-    segment = Segment(self._next_id, partition, 0, recent.upto, recent.frame_crc, recent.last_stored_at_us, recent.floor)
+    segment = Segment(self._next_id, partition, 0, recent.upto, recent.frame_crc, recent.last_stored_at_us, 0)
     self._register(segment, [])
     self._register = lambda *_: None
     yield from flush(self, partition, recent)
@@ -680,7 +680,7 @@ def _flush_without_trims(self: Any, partition: int, recent: Any, flush: Any = Di
 
 def _floor_left(self: Any, leave: Any = PartitionIndex.leave) -> Any:
     leaving = leave(self)
-    self.recent.floor = 0
+    self.recent.watermarks = type(self.watermarks)()
     return leaving
 
 

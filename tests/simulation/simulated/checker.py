@@ -11,6 +11,7 @@ from __future__ import annotations
 import struct
 import zlib
 from collections.abc import Iterator
+from fnmatch import fnmatchcase
 from typing import Any, NamedTuple
 
 import msgpack
@@ -58,19 +59,18 @@ def read_log(frames: list[bytes]) -> Log:
     runs: dict[str, list[tuple[int, int, int, bool]]] = {}  # session -> (frame, first seq, last seq, compacted)
     before_seq: dict[str, int] = {}
     gone_upto: dict[str, int] = {}  # Expired keys of compacted messages are not kept.
-    floor = 0
+    expiries: list[list[Any]] = []  # The rules of each low watermark.
     keys: dict[tuple[str, str], tuple[int, int]] = {}  # (session, key) -> (seq, time) of its newest message
     times: dict[tuple[str, int], int] = {}  # The log time of each keyed message.
     over: set[tuple[str, int]] = set()
     jumps: list[list[int]] = []
     for index, thin, payload in _payloads(frames, wrong):
         for record in msgpack.unpackb(payload):
-            if record[0] in (2, 4, 5):  # Skips, low watermarks and trims also carry the log time (seed 4506).
+            if record[0] in (2, 4, 5, 13):  # Skips, low watermarks and trims also carry the log time (seed 4506).
                 now_us = record[-1]
-            if record[0] == 4:
-                floor = max(floor, record[1])
-                if record[1] >= index:
-                    wrong.append(f"trimmed: frame {index} expires frame {record[1]}")
+            if record[0] in (4, 13):
+                expiries.append([["*", record[1], 0]] if record[0] == 4 else record[1])
+                wrong += [f"trimmed: frame {index} expires frame {upto}" for _, upto, _ in expiries[-1] if upto >= index]
             elif record[0] == 8:
                 # A clock jump that reaches into the past does not revive a key that had already expired (seeds 15131, 19625).
                 over.update(at for at, stored_us in times.items() if _age_us(jumps, stored_us, now_us) >= KEY_HONOURED_US)
@@ -112,7 +112,7 @@ def read_log(frames: list[bytes]) -> Log:
             else:
                 skipped.add((record[1], record[2], record[3]))
     log.old.update(number for number, stored_us in gone_at.items() if _age_us(jumps, stored_us, now_us) >= KEY_HONOURED_US)
-    _find_beginnings(log, runs, before_seq, floor)
+    _find_beginnings(log, runs, before_seq, expiries)
     return log
 
 
@@ -135,19 +135,19 @@ def _payloads(frames: list[bytes], wrong: list[str]) -> Iterator[tuple[int, bool
 
 
 def _find_beginnings(
-    log: Log, runs: dict[str, list[tuple[int, int, int, bool]]], before_seq: dict[str, int], floor: int
+    log: Log, runs: dict[str, list[tuple[int, int, int, bool]]], before_seq: dict[str, int], expiries: list[list[Any]]
 ) -> None:
     """Record each session's first untrimmed seq, and report messages that were compacted without a trim."""
     _, _, _, wrong, _, _, begins = log
     for session, its_runs in runs.items():
-        trim = before_seq.get(session, 1)
+        begin = before_seq.get(session, 1)
+        for rules in expiries:
+            _, upto, kept = next((rule for rule in rules if fnmatchcase(session, rule[0])), ("", 0, 0))
+            begin = max([begin, *(last + 1 - kept for index, _, last, _ in its_runs if index <= upto)])
         for index, first, last, gone in its_runs:
-            if gone and index > floor and last >= trim:
-                wrong.append(
-                    f"gone: {first} of {session} in frame {index}: it is trimmed below {trim}, and up to frame {floor}"
-                )
-        kept = [first for index, first, _, _ in its_runs if index > floor]
-        begins[session] = max(trim, kept[0] if kept else its_runs[-1][2] + 1)
+            if gone and last >= begin:
+                wrong.append(f"gone: {first} of {session} in frame {index}: it is trimmed only below {begin}")
+        begins[session] = begin
 
 
 def _age_us(jumps: list[list[int]], stored_us: int, now_us: int) -> int:

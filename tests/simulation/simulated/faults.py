@@ -16,7 +16,7 @@ from simulated.shells.client import ClientProcess
 from simulated.shells.session import SessionProcess
 from simulated.shells.store import INCARNATION, Disk, StoreProcess
 from simulated.shells.supervisor import SupervisorProcess
-from trilogue.actors.protocol.format.records import FLOOR, LowWatermark
+from trilogue.actors.protocol.format.records import EXPIRY, FLOOR, Expiry, ExpiryRule, LowWatermark
 from trilogue.actors.protocol.replication.ensemble import ReplicationOptions
 
 PROCESSES_MAX = 14
@@ -72,7 +72,11 @@ class Faults(EventScheduler):
         if owner is not None and owner.log.committed:
             upto = self.step_rng.randrange(1, owner.log.committed + 1)
             self.count("owner: a low watermark was logged")
-            owner.note(LowWatermark(FLOOR, upto, owner.log_time_us()))
+            if upto % 3 == 0:
+                owner.note(LowWatermark(FLOOR, upto, owner.log_time_us()))
+                return
+            special = ExpiryRule(f"*-{upto % 2}", self.step_rng.randrange(upto + 1), self.step_rng.choice((0, 0, 1, 2)))
+            owner.note(Expiry(EXPIRY, (special, ExpiryRule("session-*", upto)), owner.log_time_us()))
 
     def _pick(self, those: list[Any]) -> Any:
         return self.step_rng.choice(those) if those else None

@@ -6,16 +6,19 @@ knows to be committed must exist. A store that is not a replica may have extra f
 different frame at an index that it knows to be committed.
 
 Messages may be trimmed. TRIM [5, session, before, time] deletes the session's messages below the seq `before`, and FLOOR [4,
-upto, time] deletes the messages of all frames up to `upto`. Each store later compacts the bodies independently, and keeps GONE
-records with the numbers. A body is read from any store that still has it. A message compacted on all stores keeps its seq, but
-its mark is unknown. No store may compact a message that no logged trim covers.
+upto, time] deletes the messages of all frames up to `upto`. EXPIRY [13, [[pattern, upto, kept] …], time] does the same for each
+session by the first rule that matches its name, but spares the last `kept` of those messages. Each store later compacts the
+bodies independently, and keeps GONE records with the numbers. A body is read from any store that still has it. A message
+compacted on all stores keeps its seq, but its mark is unknown. No store may compact a message that no logged trim covers.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
 from typing import Any, NamedTuple
 
 from history_checker.anomalies import Anomaly, Kind
@@ -23,7 +26,7 @@ from history_checker.history import mark_of
 from history_checker.journals import Frame, StoreContents
 from history_checker.register import Ensembles, ReplicaRange
 
-RUN, FLOOR, KEYED, GONE = 1, 4, 6, 7
+RUN, FLOOR, KEYED, GONE, EXPIRY = 1, 4, 6, 7, 13
 WITH_MESSAGES = RUN, KEYED, GONE
 OUTBOX_ID_CHARACTERS = 33  # A slash and 32 hex digits follow the sender's name.
 ANY = 1 << 64  # Higher than any epoch.
@@ -57,7 +60,7 @@ class Truth:
     places: dict[str, list[Stored]] = field(default_factory=dict)  # mark -> the stored messages with that mark
     trims: dict[str, int] = field(default_factory=dict)  # session -> its messages below this seq are trimmed
     named: set[str] = field(default_factory=set)  # Marks of compacted messages that an ack or a reader identified.
-    floored: dict[str, int] = field(default_factory=dict)  # session -> first seq above the partition's low watermark
+    floored: dict[str, int] = field(default_factory=dict)  # session -> the first seq that retention has spared
 
     def trimmed(self, session: str) -> int:
         """Return the seq below which logged trims allow the session's messages to be deleted."""
@@ -109,7 +112,7 @@ class Truth:
                     numbers.append(first_n + k)
             case [5, session, before, _]:
                 self.trims[session] = max(before, self.trims.get(session, 1))
-            case [4, _, _] | [8, _, _]:
+            case [4 | 8 | 13, _, _]:
                 pass
             case [3, session, sender_id, n, seq, _, _]:
                 self.aliases[session, sender_id, n] = seq
@@ -146,26 +149,30 @@ def truth_of(
         for _, frame in frames:
             for record in frame.records:
                 truth.add_record(record, frame.epoch)
-        floor = max((record[1] for _, frame in frames for record in frame.records if record[0] == FLOOR), default=0)
-        for session, session_floor in _floors(frames, floor):
+        for session, session_floor in _floors(frames):
             truth.floored[session] = max(session_floor, truth.floored.get(session, 1))
         for store in holders:
-            anomalies += _gone_too_early(store, partition, frames, truth, floor)
+            anomalies += _gone_too_early(store, partition, frames, truth)
     return truth, anomalies
 
 
-def _floors(frames: Sequence[tuple[int, Frame]], floor: int) -> Iterator[tuple[str, int]]:
-    """Yield (session, end seq) for each run in the frames up to the low watermark `floor`. The end is exclusive."""
+def _floors(frames: Sequence[tuple[int, Frame]]) -> Iterator[tuple[str, int]]:
+    """Yield (session, seq) for each time that retention deletes the session's messages below that seq."""
+    ends: dict[str, list[tuple[int, int]]] = {}  # session -> (frame index, exclusive end seq) of each run
     for index, frame in frames:
-        if index > floor:
-            return
         for record in frame.records:
             if record[0] in WITH_MESSAGES:
-                yield record[1], record[4] + _messages(record)
+                ends.setdefault(record[1], []).append((index, record[4] + _messages(record)))
+            elif record[0] in (FLOOR, EXPIRY):
+                rules = [("*", record[1], 0)] if record[0] == FLOOR else record[1]
+                for session, runs in ends.items():
+                    _, upto, kept = next((rule for rule in rules if fnmatchcase(session, rule[0])), ("", 0, 0))
+                    if passed := bisect_right(runs, (upto, ANY)):
+                        yield session, runs[passed - 1][1] - kept
 
 
 def _gone_too_early(
-    store: StoreContents, partition: int, frames: Sequence[tuple[int, Frame]], truth: Truth, floor: int
+    store: StoreContents, partition: int, frames: Sequence[tuple[int, Frame]], truth: Truth
 ) -> Iterator[Anomaly]:
     """Report messages that this store compacted without a logged trim, and retained records that differ from the original
     frame."""
@@ -176,9 +183,9 @@ def _gone_too_early(
         where = f"{store.name}, partition {partition} frame {index}"
         for own, whole in zip(held.records, agreed.records, strict=True):
             if own[0] == GONE:
-                before = truth.trims.get(own[1], 1)
-                if index > floor and own[4] + own[6] > before:
-                    text = f"{own[1]} {own[4]} to {own[4] + own[6] - 1} though its trims end at {before}, retention at {floor}"
+                before = truth.trimmed(own[1])
+                if own[4] + own[6] > before:
+                    text = f"{own[1]} {own[4]} to {own[4] + own[6] - 1} though its trims and retention end at {before}"
                     yield Anomaly(Kind.NOT_TRIMMED, where, text)
                 if (own[1:6], own[6]) != (whole[1:6], _messages(whole)):
                     yield Anomaly(Kind.STORES_DISAGREE, where, f"this store has {str(own)[:100]}, others {str(whole)[:100]}")

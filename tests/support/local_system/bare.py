@@ -54,7 +54,7 @@ class BareSystem:
         self.record = record
         self.stores = tuple(f"store-{k}" for k in range(1, stores + 1))
         self.sessions = tuple(f"session-{k}" for k in range(sessions))
-        self._limits = limits
+        self.limits = limits
         ports = choose_ports((*self.stores, *self.sessions), "127.0.0.1", 0, {})
         self._addresses = {name: f"127.0.0.1:{port}" for name, port in ports.items()}
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
@@ -190,7 +190,7 @@ class BareSystem:
     def _config(self, name: str) -> dict[str, Any]:
         record, usual = self.record, asdict(DEFAULT_LIMITS)
         # As under Ray, each version uses its own defaults.
-        limits = {name: value for name, value in asdict(self._limits).items() if value != usual[name]}
+        limits = {name: value for name, value in asdict(self.limits).items() if value != usual[name]}
         common = {
             "name": name, "cluster_id": record.cluster, "log_id": record.log_id, "partitions": record.partitions,
             "token": TOKEN, "listen": self._addresses[name], "limits": limits,

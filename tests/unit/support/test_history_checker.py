@@ -406,7 +406,7 @@ def give_up(run: GoodRun, *indexes: int, stores: tuple[int, ...] = (0, 1, 2)) ->
             chain[index - 1] = chain[index - 1]._replace(records=[gone(sender_id, n, seq)], thin=True)
 
 
-@pytest.mark.parametrize("trim", [TRIM_BELOW_4, FLOOR_AT_3])
+@pytest.mark.parametrize("trim", [TRIM_BELOW_4, FLOOR_AT_3, [13, [["r*", 4, 1]], 9]])
 @pytest.mark.parametrize("stores", [(0, 1, 2), (1,)])
 def test_a_message_covered_by_a_logged_trim_may_be_compacted_and_counts_as_stored(
     run: GoodRun, trim: list[Any], stores: tuple[int, ...]
@@ -416,7 +416,17 @@ def test_a_message_covered_by_a_logged_trim_may_be_compacted_and_counts_as_store
     assert check_history(run.history, run.stores) == []
 
 
-@pytest.mark.parametrize("trim", [[], [TRIM_BELOW_4], [FLOOR_AT_3], [[5, "another room", 99, 9]]])
+@pytest.mark.parametrize(
+    "trim",
+    [
+        [],
+        [TRIM_BELOW_4],
+        [FLOOR_AT_3],
+        [[5, "another room", 99, 9]],
+        [[13, [["r*", 4, 1]], 9]],
+        [[13, [["room", 0, 0], ["*", 4, 0]], 9]],
+    ],
+)
 @pytest.mark.parametrize("stores", [(0, 1, 2), (1,)])
 def test_a_message_compacted_without_a_trim_is_a_distinct_anomaly(
     run: GoodRun, trim: list[Any], stores: tuple[int, ...]

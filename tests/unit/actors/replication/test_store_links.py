@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from trilogue.actors.config import SessionConfig
+from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.replication import store_links
@@ -35,7 +36,7 @@ class World:
             raise Unavailable("connection refused")
         self._on_closed = on_closed
         self.connected.put_nowait(address)
-        return Link(peer_info={"name": "store-1", "cluster": "c", "store": "a", "incarnation": 1})
+        return Link(version=VERSION, peer_info={"name": "store-1", "cluster": "c", "store": "a", "incarnation": 1})
 
     def kill(self) -> None:
         self.address = ""

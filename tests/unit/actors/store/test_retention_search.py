@@ -33,7 +33,7 @@ class Looking:
 
     def look(self, before_us: int, keep_bytes: int = KEEP_ALL, deadline: float = FOR_EVER) -> int:
         self.read.clear()
-        floor = self.store.indexes.of(0).recent.floor
+        floor = self.store.indexes.of(0).watermarks.floor
         return self.expired.upto(floor, self.store.places.last_index, before_us, keep_bytes, deadline)
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from trilogue.actors.protocol.format.frames import HEADER_BYTES, encode_frame
-from trilogue.actors.protocol.format.records import ALIAS, FLOOR, GONE, JUMPS, KEYED, RUN, SKIP, TRIM, pack_records
+from trilogue.actors.protocol.format.records import ALIAS, EXPIRY, FLOOR, GONE, JUMPS, KEYED, RUN, SKIP, TRIM, pack_records
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.cluster.admin.verify.log_checker import PROBLEMS_KEPT_MAX, Findings, PartitionChecker
 
@@ -270,7 +270,16 @@ def test_an_invalid_key_or_duplicate_key_record_is_reported(kind: str, records: 
 
 
 @pytest.mark.parametrize(
-    ("behind", "found"), [([TRIM, SESSION, 4, 9], []), ([TRIM, SESSION, 3, 9], ["gone"]), ([FLOOR, 1, 9], [])]
+    ("behind", "found"),
+    [
+        ([TRIM, SESSION, 4, 9], []),
+        ([TRIM, SESSION, 3, 9], ["gone"]),
+        ([FLOOR, 1, 9], []),
+        ([EXPIRY, [["*", 1, 0]], 9], []),
+        ([EXPIRY, [[SESSION, 0, 0], ["*", 1, 0]], 9], ["gone"]),
+        ([EXPIRY, [["*", 1, 1]], 9], ["gone"]),
+        ([EXPIRY, [["*", 2, 1]], 9], []),
+    ],
 )
 @pytest.mark.guarantee("G8")
 def test_a_trim_record_after_the_checked_frames_accounts_for_compacted_messages(behind: list[Any], found: list[str]) -> None:

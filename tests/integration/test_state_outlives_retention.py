@@ -1,0 +1,129 @@
+"""Retention keeps the newest states, timers, read positions and recent results, also during an upgrade."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+import releases
+from local_system.bare import NEW, PATIENCE_S, BareSystem
+from local_system.working import working
+from trilogue.actors.protocol.limits import Limits
+from trilogue.client import Client, HistoryTrimmed
+from trilogue.client.handlers import operating
+from trilogue.client.handlers.access import PartitionAccess
+from trilogue.cluster import App, Context, Event
+from trilogue.cluster.admin.problems import retention_in_words
+
+LOOKS_OFTEN = Limits(retention_look_ms=50, member_grace_ms=500)
+KEEPS_NOTHING = NEW._replace(keep_bytes=1, copies=1, min_copies=1)
+COMMITS, RESULTS = "$trilogue/commits/shop/cart~0", "$trilogue/results/shop/cart~0"
+
+
+async def first_available(client: Client, session: str) -> int:
+    try:
+        return (await client.history(session))[0].seq
+    except HistoryTrimmed as trimmed:
+        return trimmed.first_available
+
+
+async def expire_everything(client: Client) -> None:
+    """Wait until retention has passed everything that is stored now."""
+    seq = (await client.send("filler", b"")).seq
+    while await first_available(client, "filler") <= seq:
+        await client.send("filler", b"")
+        await asyncio.sleep(0.05)
+
+
+def shop() -> App:
+    app = App("shop")
+
+    @app.on("cart")
+    def cart(event: Event, ctx: Context) -> None:
+        if event.timer:
+            ctx.send("reminders", b"%d items" % ctx.state["items"])
+            return
+        ctx.state["items"] = ctx.state.get("items", 0) + 1
+        ctx.send("audit", event.body)
+        if event.body == b"last":
+            ctx.later(seconds=1, name="remind")
+
+    return app
+
+
+def test_only_the_newest_state_its_timer_and_read_positions_outlive_retention(tmp_path: Path) -> None:
+    async def work() -> None:
+        app = shop()
+        async with asyncio.timeout(PATIENCE_S), system.client("ann") as client:
+            async with working(system, app):
+                for body in (b"first", b"second", b"last"):
+                    await app.state(client, "cart", after=await client.send("cart", body))
+            await client.read("cart", 2)
+            await PartitionAccess(client, 0).note(RESULTS, b"a result")
+            await asyncio.to_thread(take_over, "session-1", 1, LOOKS_OFTEN)
+            await expire_everything(client)
+            assert [await first_available(client, one) for one in ("cart", COMMITS, RESULTS)] == [4, 3, 1]
+            async with system.client("ann") as other:
+                assert await other.unread("ann") == {"cart": 1}
+
+            await asyncio.to_thread(take_over, "session-2", 2, Limits(retention_look_ms=50, key_honoured_ms=1_100))
+            while await first_available(client, RESULTS) == 1:  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+            async with client.subscribe("reminders") as reminders, working(system, app):
+                assert (await anext(reminders)).body == b"3 items"
+            assert await client.heads(["audit"]) == {"audit": 3}
+            assert await operating.remove(client, "shop") == 1
+            assert await app.state(client, "cart") == {}
+
+    def take_over(session: str, epoch: int, limits: Limits) -> None:
+        system.kill(f"session-{epoch - 1}")
+        system.record, system.limits = KEEPS_NOTHING, limits
+        system.start(session)
+        system.take(session, epoch=epoch)
+
+    with BareSystem(tmp_path, stores=1, sessions=3, record=KEEPS_NOTHING._replace(keep_bytes=0)) as system:
+        system.start("store-1", "session-0")
+        system.take("session-0")
+        asyncio.run(work())
+
+
+@pytest.mark.long
+def test_during_an_upgrade_retention_loses_no_state_and_reports_that_it_waits(tmp_path: Path) -> None:
+    old = releases.install(releases.PREVIOUS, tmp_path / "old")
+
+    async def expire_and_store_a_position() -> None:
+        async with asyncio.timeout(PATIENCE_S), system.client("ann") as client:
+            await expire_everything(client)
+            await client.read("filler", 1)
+
+    async def position_is_kept() -> bool:
+        async with asyncio.timeout(PATIENCE_S), system.client("ann") as client:
+            await expire_everything(client)
+            return await first_available(client, "~read/ann") == 1
+
+    record = NEW._replace(keep_bytes=1, min_copies=2)
+    with BareSystem(tmp_path, stores=3, sessions=2, record=record, limits=LOOKS_OFTEN) as system:
+        system.start("store-1", "store-2", "session-0")
+        system.start("store-3", code=old)
+        system.take("session-0")
+        system.until("session-0", state="open", whole_copies=3)
+        asyncio.run(expire_and_store_a_position())
+        status = system.until("session-0", retention_waits_for=["store-3"])
+        assert "upgrade store-3" in retention_in_words({"session-0": status})
+        system.restart("store-3")
+        system.until("session-0", retention_waits_for=[], whole_copies=3)
+        assert asyncio.run(position_is_kept())
+
+        # An old store that joins a later writer is refused before it receives the record.
+        system.kill("session-0", "store-3")
+        (tmp_path / "store-3").rename(tmp_path / "lost")
+        system.start("store-3", code=old)
+        system.until("store-3", state="open")
+        system.start("session-1")
+        system.take("session-1", epoch=status["epoch"])
+        system.until("session-1", state="open", members=["store-1", "store-2"], spares=[])
+        assert asyncio.run(position_is_kept())
+        assert not system.has_exited("store-3")
+        assert system.parse_errors() == []

@@ -1,0 +1,23 @@
+"""A handler worker for a `BareSystem`, in the test's event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+
+from local_system.bare import BareSystem
+from trilogue.actors.protocol.delivery.feeds import WorkerSlot
+from trilogue.client.handlers.worker import HandlerWorker
+from trilogue.cluster import App
+
+
+@contextlib.asynccontextmanager
+async def working(system: BareSystem, app: App) -> AsyncIterator[None]:
+    """Run a new worker inside the block. It starts with nothing in memory."""
+    async with system.client("worker") as client, asyncio.TaskGroup() as tasks:
+        ready, worker = asyncio.Event(), HandlerWorker(app.group, client, WorkerSlot(app.group.name, "w", 0, 1))
+        tasks.create_task(worker.run(ready.set))
+        await ready.wait()
+        yield
+        worker.stop()

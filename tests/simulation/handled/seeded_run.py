@@ -250,7 +250,7 @@ class HandlerRun:
         one = self.dice.choice(self.world.partitions)
         if one.records:
             upto = self.dice.randint(len(one.records) // 2 + 1, len(one.records))
-            is_earlier_release = upto % 3 == 0
+            is_earlier_release = self._count % 2 == 0
             record = LowWatermark(FLOOR, upto, 0) if is_earlier_release else Expiry(EXPIRY, expiry_rules(upto, 0), 0)
             self.world.spawn(one.note(record))
 

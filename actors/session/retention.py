@@ -17,6 +17,7 @@ from typing import Final
 
 from trilogue.actors.config import SessionConfig
 from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.protocol.format.handler_sessions import COMMITS, RESULTS
 from trilogue.actors.protocol.format.records import EXPIRY, FLOOR, Expiry, ExpiryRule, LowWatermark
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import HIDDEN, RESERVED
@@ -27,7 +28,7 @@ from trilogue.actors.session.reads import Note
 logger = logging.getLogger(__name__)
 
 KEEP_ALL_BYTES: Final = 1 << 62
-RESULTS: Final = f"{RESERVED}results/*"
+ALL_RESULTS: Final = f"{RESULTS}*"
 OTHERS: Final = "*"
 
 
@@ -37,9 +38,9 @@ def expiry_rules(upto: int, results_upto: int) -> tuple[ExpiryRule, ...]:
     The newest commit or checkpoint supersedes all earlier ones. The other internal sessions are trimmed by their writers.
     """
     return (
-        ExpiryRule(f"{RESERVED}commits/*", upto, kept=1),
+        ExpiryRule(f"{COMMITS}*", upto, kept=1),
         ExpiryRule(f"{RESERVED}checkpoints/*", upto, kept=1),
-        ExpiryRule(RESULTS, results_upto),
+        ExpiryRule(ALL_RESULTS, results_upto),
         *(ExpiryRule(f"{prefix}*", 0) for prefix in HIDDEN),
         ExpiryRule(OTHERS, upto),
     )
@@ -82,7 +83,7 @@ class Retention:
             return
         self.waits_for = []
         upto = max(self.floor, await self._last_expired(self._log.committed, *limits, OTHERS))
-        results_upto = upto and await self._last_expired(upto, self._time.ago(self._results_us), KEEP_ALL_BYTES, RESULTS)
+        results_upto = upto and await self._last_expired(upto, self._time.ago(self._results_us), KEEP_ALL_BYTES, ALL_RESULTS)
         if (upto > self.floor or results_upto > self._results_floor) and self._log.allow_record(EXPIRY):
             await self._note(Expiry(EXPIRY, expiry_rules(upto, results_upto), self._time.now_us()))
             self.floor, self._results_floor = upto, max(results_upto, self._results_floor)

@@ -37,6 +37,7 @@ from trilogue.actors.protocol.format.records import (
     RUN,
     SKIP,
     Numbered,
+    Properties,
     Run,
     TrimmedRun,
     Unnumbered,
@@ -157,9 +158,12 @@ class PartitionIndex:
                 raise DiskIndexDamaged(f"session {session!r} has a hole after seq {last_seq}")
             last_seq = entry.last_seq
         state = [last_seq, last_n, whole, *self._keys(segments, memory, session, keys)]
-        properties = self.recent.properties.get(session) or (self.leaving.properties.get(session) if self.leaving else None)
-        properties = properties or disk_index.properties(self.partition, segments, session)
+        properties = self._properties(segments, session)
         return [*state, properties] if properties.revision else state
+
+    def _properties(self, segments: list[int], session: str) -> Properties:
+        found = self.recent.properties.get(session) or (self.leaving.properties.get(session) if self.leaving else None)
+        return found or self._disk_index.properties(self.partition, segments, session)
 
     def _keys(
         self, segments: list[int], memory: list[RecentSession], session: str, asked: list[str]
@@ -392,6 +396,33 @@ class PartitionIndex:
         if not any(one.erases for one in self._in_force(session, seq, 1).values()):
             return ()
         return chain([*islice(self._locations_from(session, seq), 1)], self.replacements(session, seq, seq + 1))
+
+    # ------------------------------------------------------------------ deleted sessions
+
+    def deleted_upto(self, session: str) -> int:
+        """Return the session's last seq at its latest deletion, or 0 if it was never deleted."""
+        if not self.trimmed(session):
+            return 0
+        return self._properties(self._disk_index.segments_with(self.partition, session), session).after
+
+    def erased_or_deleted(self, item: list[Any]) -> list[int]:
+        """Like `erased`, but include the messages that were deleted with their session."""
+        if item[0] != EDIT and item[4] <= self.deleted_upto(item[1]):
+            return [*range(item[4], item[4] + len(item[7]))]
+        return self.erased(item)
+
+    def frames_of_deleted(self, session: str) -> Iterator[int]:
+        """Yield the frames that had any body of the session's deleted messages. The index may change during iteration."""
+        upto, seq = self.deleted_upto(session), 1
+        while seq <= upto and (locations := [*islice(self._locations_from(session, seq), EDITS_AT_ONCE)]):
+            yield from dict.fromkeys(one.frame_index for one in locations if one.first_seq <= upto)
+            seq = locations[-1].first_seq + locations[-1].messages
+        if upto:
+            yield from (one.frame_index for one in self.replacements(session, 1, upto + 1))
+
+    def revised_in_memory(self) -> list[str]:
+        """Return the sessions whose newest properties are not on disk yet."""
+        return [*self.recent.properties, *(self.leaving.properties if self.leaving is not None else ())]
 
     # ------------------------------------------------------------------ lost frames
 

@@ -56,7 +56,10 @@ TrimmedBefore = Callable[[str], int]
 
 
 class TrimOrEdit(NamedTuple):
-    """A trim of the seqs from `first` up to but excluding `before`, or an edit of message `first` if `before` is 0."""
+    """A trim of the seqs from `first` up to but excluding `before`, or an edit of message `first` if `before` is 0.
+
+    If `first` is 0, the session was deleted.
+    """
 
     frame_index: int
     session: str
@@ -107,6 +110,7 @@ class Recent:
 
     __slots__ = (
         "_is_first",
+        "_last_trim",
         "_sender_crcs",
         "changes",
         "edits",
@@ -133,6 +137,7 @@ class Recent:
         self.edits: dict[str, list[EditEntry]] = {}  # Each list is sorted.
         self.watermarks = watermarks
         self.changes: list[TrimOrEdit] = []  # Trims and edits that the compactor has not consumed yet.
+        self._last_trim = 0, "", 0  # (frame index, session, before) of the newest TRIM record
         self.size_bytes = 0
         self._sender_crcs: dict[str, tuple[str, int]] = {}  # sender_id -> (shared copy of the string, CRC)
 
@@ -213,6 +218,8 @@ class Recent:
         frame_index = self.upto + 1
         if isinstance(record, Revised):
             self.properties[record.session] = record.properties
+            if self._last_trim == (frame_index, record.session, record.properties.after + 1):  # A deletion logs both records.
+                self.changes.append(TrimOrEdit(frame_index, record.session, 0, record.properties.after + 1))
             return EDIT_BYTES + 2 * len(record.session)
         if isinstance(record, Edit):
             self.changes.append(TrimOrEdit(frame_index, record.session, record.seq, 0))
@@ -228,6 +235,7 @@ class Recent:
             self.watermarks = self.watermarks.raised(record.rules)
             return 0
         session, before = record.session, record.before
+        self._last_trim = frame_index, session, before
         first = max(1, trimmed_before(session))
         if first >= before:
             return 0

@@ -11,13 +11,13 @@ The compactor counts the reclaimable bytes of each segment. It runs in small ste
    lost, everything is recounted.
 4. A segment with an erased body is compacted regardless of the saving; if it is the last segment, it is closed first. Such
    segments are batched for `erase_every_ms`, or each erasure would rewrite a whole segment. A backfilled frame may reintroduce
-   an erased body.
+   an erased body. The messages of a deleted session count as erased.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Container, Generator, Iterator
+from collections.abc import Callable, Container, Generator, Iterable, Iterator
 from functools import cache
 from time import monotonic
 from typing import Any, Final
@@ -162,7 +162,12 @@ class Compactor:
         if counted is None:
             yield from self._count_erasures(index, ALL_SEGMENTS)
         for _, session, first, before in changes:
-            yield from self._count_session(index, session, first, before) if before else self._count_edit(index, session, first)
+            if not first:
+                yield from self._count_deletion(index, session, ALL_SEGMENTS)
+            elif before:
+                yield from self._count_session(index, session, first, before)
+            else:
+                yield from self._count_edit(index, session, first)
 
     def _count_expired(self, index: PartitionIndex, frames: range, earlier: Watermarks, now: Watermarks) -> Iterator[None]:
         """Count what the EXPIRY rules have removed by passing these frames. That depends on the sessions in each frame.
@@ -209,13 +214,27 @@ class Compactor:
                 if entry.erases and entry.revision > 0:
                     yield from self._count_edit(index, session, entry.seq, segments)
             yield
+        for session in index.revised_in_memory():
+            yield from self._count_deletion(index, session, segments)
+        last = ""
+        while some := index.trimmed_sessions(last, STEP_SESSIONS):
+            last = some[-1][0]
+            for session, _ in some:
+                yield from self._count_deletion(index, session, segments)
+
+    def _count_deletion(self, index: PartitionIndex, session: str, segments: Container[int]) -> Iterator[None]:
+        """If the session was deleted, flag each of `segments` that still contains one of the deleted bodies."""
+        return self._flag(index, index.frames_of_deleted(session), segments)
 
     def _count_edit(
         self, index: PartitionIndex, session: str, seq: int, segments: Container[int] = ALL_SEGMENTS
     ) -> Iterator[None]:
         """If the message is erased, flag each of `segments` that still contains one of its bodies."""
-        for location in index.locations_to_erase(session, seq):
-            position = self._places[index.partition].at(location.frame_index)
+        return self._flag(index, (one.frame_index for one in index.locations_to_erase(session, seq)), segments)
+
+    def _flag(self, index: PartitionIndex, frames: Iterable[int], segments: Container[int]) -> Iterator[None]:
+        for frame_index in frames:
+            position = self._places[index.partition].at(frame_index)
             if position is not None and position.segment in segments:
                 gone = self._gone_bytes.get(position.segment, 0)
                 if not gone & HAS_ERASED and self._may_have_erased(index, position):
@@ -365,10 +384,11 @@ class Compactor:
                 gone[partition] = index.gone()
             is_gone, recent = gone[partition], index.recent
             keys_from_us = expiry_cutoff_us(recent.jumps, recent.last_stored_at_us, wall_us(), self._key_honoured_us)
-            return compact_frame(frame, lambda item: is_held and is_gone(frame_index, item), keys_from_us, index.erased)
+            erased = index.erased_or_deleted if erases else index.erased
+            return compact_frame(frame, lambda item: is_held and is_gone(frame_index, item), keys_from_us, erased)
 
         return left_of
 
 
 def _has_erased(index: PartitionIndex, frame: bytes) -> bool:
-    return compact_frame(frame, lambda _: False, 0, index.erased) is not frame
+    return compact_frame(frame, lambda _: False, 0, index.erased_or_deleted) is not frame

@@ -67,6 +67,7 @@ nav:
       - Handlers: handlers.md
       - State and steps: state.md
       - Testing: testing.md
+      - Listing, rebuilding and forgetting: lifecycle.md
       - Agents: agents.md
       - HTTP gateway: http.md
       - Guarantees: guarantees.md

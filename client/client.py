@@ -37,6 +37,7 @@ from trilogue.client.connection.state import ClientState, ClientStateTracker, St
 from trilogue.client.direct.mutation_requests import MutationSender
 from trilogue.client.direct.read_positions import Positions
 from trilogue.client.direct.write_requests import Writes
+from trilogue.client.handlers.management.forgetting import forget
 from trilogue.client.outbox.deadlines import Deadlines, check_deadline
 from trilogue.client.outbox.outbox import Outbox, SenderQueue, Waiter, as_bytes, check_size
 from trilogue.client.outbox.sqlite_file import OutboxOnDisk
@@ -352,6 +353,18 @@ class Client:
         """
         self._owner.check_open()
         await self._edit(session, seq, None, sender)
+
+    async def forget(self, session: str) -> int:
+        """Permanently delete the session's messages, and its states, timers, results and old commits in every handler group.
+
+        Returns the last deleted seq, or 0 if the session never had a message. Later messages get later seqs and start from a
+        new state. A running handler is cancelled; sends that were already committed are still delivered. The stores remove the
+        bodies from their files within about `erase_every_ms`. No worker is needed, but the token must be unrestricted.
+
+        After `Unavailable` or a crash, the session may be partly forgotten and paused. Repeat the call to finish.
+        """
+        self._owner.check_open()
+        return await forget(self, self._mutations, session)
 
     async def edits(self, session: str, after: int = 0) -> list[Edit]:
         """Return the session's current edits after revision `after`, in order, for readers that cache messages.

@@ -219,6 +219,10 @@ class SyncClient:
         """Permanently erase the body of a message. See `Client.erase`."""
         self._call(lambda: self._client.erase(session, seq, sender=sender))
 
+    def forget(self, session: str) -> int:
+        """Permanently delete the session's messages, states, timers, results and old commits. See `Client.forget`."""
+        return self._call(lambda: self._client.forget(session))
+
     def edits(self, session: str, after: int = 0) -> list[Edit]:
         """Return the session's current edits after revision `after`. See `Client.edits`."""
         return self._call(lambda: self._client.edits(session, after))

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from trilogue.actors.protocol.errors import TerminalError
     from trilogue.client.handlers.calls import Context, Event
     from trilogue.client.handlers.classes.definition import read_only, retried
+    from trilogue.client.handlers.management.rebuilding import RebuildReport
     from trilogue.client.handlers.retries import DeadLetter, RetryPolicy
     from trilogue.cluster.app import App, Workers
     from trilogue.cluster.export.datasets import read_sessions
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "Cluster", "launch", "read_sessions", "App", "Workers", "Event", "Context", "RetryPolicy", "DeadLetter", "TerminalError",
-    "read_only", "retried",
+    "read_only", "retried", "RebuildReport",
 ]  # fmt: skip
 _HOMES = {
     "Cluster": "cluster.on_ray.launcher",
@@ -35,6 +36,7 @@ _HOMES = {
     "DeadLetter": "client.handlers.retries",
     "read_only": "client.handlers.classes.definition",
     "retried": "client.handlers.classes.definition",
+    "RebuildReport": "client.handlers.management.rebuilding",
     "TerminalError": "actors.protocol.errors",
 }
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import signal
 import threading
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from types import TracebackType
@@ -18,17 +18,22 @@ from trilogue.client.connection.queries import SEQ_MAX, check_count
 from trilogue.client.handlers import operating
 from trilogue.client.handlers.calls import Function, Group
 from trilogue.client.handlers.classes.definition import add_actor_class
+from trilogue.client.handlers.management import listing, rebuilding
+from trilogue.client.handlers.management.rebuilding import RebuildReport
 from trilogue.client.handlers.retries import DEFAULT_RETRY, RetryPolicy
 from trilogue.client.handlers.worker import WorkerThread
 from trilogue.client.sync import with_client
 from trilogue.cluster.local_workers import replace_older_code
 
 if TYPE_CHECKING:
+    import pyarrow
+
     from trilogue.cluster.locate import LocatedSystem
     from trilogue.cluster.on_ray.workers import WorkerActor
 
 Handler = TypeVar("Handler", bound=Function)
 A = TypeVar("A")
+Item = TypeVar("Item")
 
 
 class App:
@@ -129,8 +134,86 @@ class App:
         if isinstance(after, Ack) and after.session != session:
             raise InvalidRange(f"after= is an ack of session {after.session!r}: give an ack of {session!r}")
         seq = after.seq if isinstance(after, Ack) else check_count("after", after, 0, SEQ_MAX)
-        read = partial(operating.state, group=self.group, session=session, after=seq, timeout_s=timeout_s)
-        return read(client) if isinstance(client, Client) else with_client(client, read)
+        return _call_with(client, partial(operating.state, group=self.group, session=session, after=seq, timeout_s=timeout_s))
+
+    @overload
+    def ids(self, client: Client, of: type | str) -> Coroutine[Any, Any, list[str]]: ...
+
+    @overload
+    def ids(self, client: SyncClient, of: type | str) -> list[str]: ...
+
+    def ids(self, client: Client | SyncClient, of: type | str) -> Any:
+        """Return the sorted ids of a class's actors, or the sessions of a handler's pattern. With a `Client`, await it.
+
+        Only those that have a committed state are listed, so forgotten ones are not. The result is not a snapshot: an actor
+        that is created or forgotten during the call may be missing. Raises `UsageError` if the app has no such handler, and
+        `Forbidden` if the token is restricted.
+        """
+        return _call_with(client, partial(listing.ids, selection=listing.select(self.group, of)))
+
+    @overload
+    def table(self, client: Client, of: type | str) -> Coroutine[Any, Any, pyarrow.Table]: ...
+
+    @overload
+    def table(self, client: SyncClient, of: type | str) -> pyarrow.Table: ...
+
+    def table(self, client: Client | SyncClient, of: type | str) -> Any:
+        """Return the states of everything that `ids` lists as an Arrow table, in that order. With a `Client`, await it.
+
+        The first column is `id` for actors and `session` otherwise, followed by one column for each field. Each row is a
+        committed state, but the rows are read one after another. Raises `UsageError` if a value does not fit its column.
+        """
+        from trilogue.client.handlers.management import state_tables  # Imported lazily, because Arrow is slow to load.
+
+        return _call_with(client, partial(state_tables.table, selection=listing.select(self.group, of)))
+
+    @overload
+    def batches(self, client: Client, of: type | str) -> AsyncGenerator[pyarrow.RecordBatch, None]: ...
+
+    @overload
+    def batches(self, client: SyncClient, of: type | str) -> Iterator[pyarrow.RecordBatch]: ...
+
+    def batches(self, client: Client | SyncClient, of: type | str) -> Any:
+        """Iterate over the rows of `table` in unordered batches, with bounded memory. With a `Client`, use ``async for``."""
+        from trilogue.client.handlers.management import state_tables
+
+        read = partial(state_tables.batches, selection=listing.select(self.group, of))
+        return read(client) if isinstance(client, Client) else _iterate_with(client, read)
+
+    @overload
+    def rebuild(self, client: Client, of: type | str) -> Coroutine[Any, Any, RebuildReport]: ...
+
+    @overload
+    def rebuild(self, client: SyncClient, of: type | str) -> RebuildReport: ...
+
+    def rebuild(self, client: Client | SyncClient, of: type | str) -> Any:
+        """Replace states by replaying their stored messages through this program's code. With a `Client`, await it.
+
+        Nothing is sent and no step runs. Pending timers, results and send numbers are kept, and workers may keep running. A
+        session that cannot be replayed faithfully keeps its state, and is named in the report's `refused` with the reason.
+        After `Unavailable`, some states may be rebuilt; the call is safe to repeat. Other errors are as for `ids`.
+
+        Args:
+            client: An open client with an unrestricted token.
+            of: An actor class, a handler's pattern, or the name of one session.
+        """
+        return _call_with(client, partial(rebuilding.rebuild, selection=listing.select(self.group, of)))
+
+
+def _call_with(client: Client | SyncClient, work: Callable[[Client], Coroutine[Any, Any, Any]]) -> Any:
+    return work(client) if isinstance(client, Client) else with_client(client, work)
+
+
+def _iterate_with(client: SyncClient, start: Callable[[Client], AsyncGenerator[Item, None]]) -> Iterator[Item]:
+    items: AsyncGenerator[Item, None] | None = None
+
+    async def following(inner: Client) -> Item | None:
+        nonlocal items
+        items = items or start(inner)
+        return await anext(items, None)
+
+    while (item := with_client(client, following)) is not None:
+        yield item
 
 
 class Workers:

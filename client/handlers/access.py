@@ -8,9 +8,9 @@ from __future__ import annotations
 import logging
 import math
 import secrets
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.delivery.feeds import in_feed
@@ -19,8 +19,9 @@ from trilogue.actors.protocol.format.compacted_frame import is_compacted, payloa
 from trilogue.actors.protocol.format.records import KEYED, RUN, Run, unpack_items
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import sender_of
-from trilogue.client.client import Client
-from trilogue.client.handlers.commits import WRITER, GroupSessionNames
+from trilogue.client.connection.queries import History
+from trilogue.client.direct.write_requests import Writes
+from trilogue.client.handlers.commits import AT_ONCE, CHECKPOINTS, REMOVED, WRITER, GroupSessionNames, pack
 from trilogue.client.reading.bulk import BulkReader, SeqRange, SessionBounds, each
 
 logger = logging.getLogger(__name__)
@@ -32,10 +33,18 @@ async def retry_forever(once: Callable[[], Awaitable[T]]) -> T:
     return await retry_until(math.inf, once, lambda error: logger.info("a worker is retrying a request: %s", error))
 
 
+class OpenClient(Protocol):
+    """The parts of a `Client` that this module uses. It cannot import that class, because `Client.forget` is built on it."""
+
+    _writes: Writes
+
+    def _open_history(self) -> History: ...
+
+
 class PartitionAccess:
     """Reads and writes one partition through an open client."""
 
-    def __init__(self, client: Client, partition: int) -> None:
+    def __init__(self, client: OpenClient, partition: int) -> None:
         self.history, self.writes = client._open_history(), client._writes
         self.links, self.limits = self.history.links, self.history.links.limits
         self._bulk, self._partition = BulkReader(self.history), partition
@@ -125,15 +134,25 @@ class PartitionAccess:
         """Append a message to an internal `$trilogue/` session unconditionally, and return its seq."""
         return (await self.writes.write(session, "operator", 1, body, secrets.token_hex(16))).seq
 
-    async def named(self, prefix: str) -> AsyncIterator[SessionBounds]:
-        """Yield the internal `$trilogue/` sessions whose names start with `prefix`."""
-        async with aclosing(self._bulk.sessions(self._bulk.stores_of(self._partition), prefix, reserved=True)) as sessions:
+    async def wake(self, names: GroupSessionNames, session: str) -> None:
+        """Make the partition's worker reload the session."""
+        await self.note(names.alarms(AT_ONCE), pack((AT_ONCE, session)))
+
+    async def groups(self) -> dict[str, bool]:
+        """Return {group: False if it was removed} for every group that was ever created in this partition."""
+        sessions = [one.session async for one in self.named(CHECKPOINTS)]
+        found = zip(sessions, await self.newest(sessions), strict=True)
+        return {session.removeprefix(CHECKPOINTS).rpartition("~")[0]: body != REMOVED for session, (_, body) in found}
+
+    async def named(self, prefix: str, *, reserved: bool = True) -> AsyncGenerator[SessionBounds, None]:
+        """Yield the sessions whose names extend `prefix`. Internal `$trilogue/` sessions are included only with `reserved`."""
+        async with aclosing(self._bulk.sessions(self._bulk.stores_of(self._partition), prefix, reserved=reserved)) as sessions:
             async for bounds in sessions:
                 if not bounds.session.startswith(prefix):
                     return
                 yield bounds
 
 
-async def partitions_of(client: Client) -> int:
+async def partitions_of(client: OpenClient) -> int:
     """Return the number of partitions."""
     return await client._open_history().links.partitions()

@@ -28,6 +28,7 @@ from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.format.handler_sessions import COMMITS, RESULTS, Results, name_in_partition, plain_name
 from trilogue.actors.protocol.ids import RESERVED, sender_id_of
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
+from trilogue.client.handlers.trails import with_skipped, with_timer
 
 CHECKPOINTS: Final = f"{RESERVED}checkpoints/"
 PARKED: Final = f"{RESERVED}parked/"
@@ -42,6 +43,9 @@ REMOVED: Final = b""
 RESULTS_MAX: Final = 32
 RESULTS_BYTES_MAX: Final = 2_048
 """A commit with at least this many results, or bytes of results, archives them."""
+
+FORGETTING: Final = "it is being forgotten: if that was interrupted, repeat `trilogue forget`"
+"""The reason of the paused commit that holds a session while it is being forgotten."""
 
 Timers = Mapping[str, Sequence[Any]]
 """{name: [due_us, body]}"""
@@ -100,6 +104,7 @@ class HandlerCommit(NamedTuple):
     results: Results = {}  # noqa: RUF012  # The outcomes of an actor's latest awaited calls.
     # (identity, n, is_due) of the last message to the results session. If it is due, it has `results` and is sent like `sends`.
     archive: Sequence[Any] = ()
+    trail: Sequence[Any] | None = None  # A `Trail`, or None if there is no state or an earlier release has written it.
 
     @property
     def needs_operator(self) -> bool:
@@ -126,7 +131,13 @@ class HandlerCommit(NamedTuple):
         if not is_archived:
             results = {**last.results, **results}
         is_due = len(results) >= RESULTS_MAX or sum(map(len, results.values())) >= RESULTS_BYTES_MAX
-        return tuple.__new__(HandlerCommit, (*self[:-2], results, (identity, n + is_due, is_due)))
+        return tuple.__new__(HandlerCommit, (*self[:-3], results, (identity, n + is_due, is_due), self.trail))
+
+    def writes(self, names: GroupSessionNames, session: str) -> Sequence[Send]:
+        """Return what must be written before the next commit: the sends, and the results if this commit archives them."""
+        if not self.archive or not self.archive[2]:
+            return self.sends
+        return [*self.sends, (names.results(session), *self.archive[:2], [pack(self.results)])]
 
     def retried(self) -> HandlerCommit:
         """Return the commit that resumes a parked session at the failed event."""
@@ -139,7 +150,10 @@ class HandlerCommit(NamedTuple):
         assert parked is not None
         timers = {name: timer for name, timer in self.timers.items() if name != parked.timer}
         steps = self.steps if parked.refused else {}
-        return self._replace(parked=None, claim=None, alarm_us=0, cursor=parked.seq, timers=timers, steps=steps)
+        trail = with_skipped(self.trail, self.cursor + 1, parked.seq)
+        if parked.timer:
+            trail = with_timer(trail, self.cursor, parked.timer, 0)
+        return self._replace(parked=None, claim=None, alarm_us=0, cursor=parked.seq, timers=timers, steps=steps, trail=trail)
 
     def paused(self, now_us: int) -> HandlerCommit:
         """Return the commit that pauses the session. Like all operator commits, it keeps `sends`, which may still be unsent."""

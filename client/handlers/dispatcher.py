@@ -16,7 +16,7 @@ and any may stop at any point. Work is then duplicated, but takes effect once. R
    in the commit that skips it. A session is also parked if its next message was trimmed.
 7. A session without a commit starts at its first untrimmed message, or at the first message after the group's starting frame.
 8. Only commits below the newest one are trimmed. A commit keeps the results of its predecessor, unless that has archived them,
-   which is one of its sends.
+   which is one of its sends. Old commits are trimmed from time to time, and at once when a handler clears its `dict` state.
 
 *Timers* are stored in the commit. An *alarm*, or wake-up, makes the partition's worker check the session at a given time.
 
@@ -68,7 +68,6 @@ from trilogue.client.handlers.commits import (
     GroupSessionNames,
     HandlerCommit,
     Parked,
-    Send,
     checkpoint_of,
     commit_of,
     pack,
@@ -94,11 +93,13 @@ from trilogue.client.handlers.effects import (
     WriteRunEffect,
 )
 from trilogue.client.handlers.retries import DeadLetter, RetryPolicy
+from trilogue.client.handlers.trails import with_timer
 
 NEVER: Final = 1 << 62
 RUN_OVERHEAD_BYTES: Final = 400
 MESSAGE_OVERHEAD_BYTES: Final = 48
 DEATHS_MAX: Final = 4
+CLEARED: Final = pack({})
 CLAIMED_MESSAGES_MAX: Final = 256  # Maximum messages for a call that claims its session before it runs.
 CLAIM_POLL_MS: Final = 100
 MEMORY_DELAY_S_MAX: Final = 3  # A longer retry delay is committed instead of kept in memory.
@@ -412,7 +413,10 @@ class Dispatcher:
         if body is not None:
             commit = commit_of(body)
             has_fired = 0 < commit.alarm_us <= max(cell.fired_us, self.now_us)
-            cell.commit, cell.unsent = commit._replace(alarm_us=0) if has_fired else commit, self._sends_of(cell, commit)
+            cell.commit, cell.unsent = (
+                commit._replace(alarm_us=0) if has_fired else commit,
+                commit.writes(self._names, cell.session),
+            )
             cell.head = max(cell.head, head, commit.cursor + bool(commit.steps and not commit.steps_timer))
             if commit.parked is not None and commit.parked.retry_us:
                 cell.head = max(cell.head, commit.parked.seq)
@@ -582,7 +586,12 @@ class Dispatcher:
         require(last.cursor <= cursor <= cell.head, "a call's cursor lies between the last cursor and the head")
         if cursor > last.cursor or (failure is None and waiter is None):
             cell.tries = 0
-        commit = HandlerCommit(cursor, state, timers, last.alarm_us, steps, steps_timer, (), last.identity, last.next_n)
+        trail = last.trail if last.state else (last.cursor,)
+        if steps_timer and timers is not last.timers:  # The timer's event has finished.
+            trail = with_timer(trail, cursor, steps_timer, last.timers[steps_timer][0])
+        commit = HandlerCommit(
+            cursor, state, timers, last.alarm_us, steps, steps_timer, (), last.identity, last.next_n, trail=trail
+        )
         if results or last.archive:
             commit = commit.with_results(last, results, cell.number + 1)
         if failure is not None:
@@ -646,12 +655,6 @@ class Dispatcher:
         cell.awaited += 1
         self.effects.append(WriteRunEffect(cell.name, WRITER, cell.number + 1, [pack(commit)], cell, commit, waiter))
 
-    def _sends_of(self, cell: HandledSession, commit: HandlerCommit) -> Sequence[Send]:
-        """Return what must be written before the next commit: the commit's sends, and its results if it archives them."""
-        if not commit.archive or not commit.archive[2]:
-            return commit.sends
-        return [*commit.sends, (self._names.results(cell.session), *commit.archive[:2], [pack(commit.results)])]
-
     def _send(self, cell: HandledSession) -> None:
         sends, cell.unsent, cell.refused = cell.unsent, (), False
         for send in sends:
@@ -673,7 +676,9 @@ class Dispatcher:
             self._checkpoint_written(write, is_stored)
             return
         if is_stored:
-            cell.number, cell.commit, cell.unsent = write.first_n, write.what, self._sends_of(cell, write.what)
+            if write.what.state == CLEARED and cell.commit is not None and cell.commit.state not in (CLEARED, b""):
+                self.effects.append(TrimSessionEffect(write.session, write.first_n))
+            cell.number, cell.commit, cell.unsent = write.first_n, write.what, write.what.writes(self._names, cell.session)
             cell.commit_bytes, cell.is_new = len(write.bodies[0]), False
         else:
             cell.commit = None

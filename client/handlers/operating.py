@@ -21,8 +21,7 @@ from trilogue.client.client import Client
 from trilogue.client.handlers.access import PartitionAccess, partitions_of
 from trilogue.client.handlers.calls import Group
 from trilogue.client.handlers.commits import (
-    AT_ONCE,
-    CHECKPOINTS,
+    FORGETTING,
     REMOVED,
     SPAN_US,
     Checkpoint,
@@ -46,7 +45,8 @@ HUNG_US: Final = 1_000_000
 OVERDUE_US: Final = 10_000_000
 
 
-async def _all_partitions(client: Client, group: str) -> list[tuple[PartitionAccess, GroupSessionNames]]:
+async def all_partitions(client: Client, group: str) -> list[tuple[PartitionAccess, GroupSessionNames]]:
+    """Return the access and the group's names for each partition. Raises `Forbidden` if the token is restricted."""
     count = await partitions_of(client)
     PartitionAccess(client, 0).links.routes.trust.need_all_rights("run or manage handlers")
     return [(PartitionAccess(client, number), GroupSessionNames(check_group(group), number, count)) for number in range(count)]
@@ -56,10 +56,6 @@ async def _partition_for(client: Client, group: str, session: str) -> tuple[Part
     count = await partitions_of(client)
     number = partition_of(check_session(session), count)
     return PartitionAccess(client, number), GroupSessionNames(check_group(group), number, count)
-
-
-async def _wake(access: PartitionAccess, names: GroupSessionNames, session: str) -> None:
-    await access.note(names.alarms(AT_ONCE), pack((AT_ONCE, session)))
 
 
 # ---------------------------------------------------------------------- creating and removing a group
@@ -75,7 +71,7 @@ async def begin_group(client: Client, group: Group) -> None:
             first = Checkpoint(frame, wall_us() // SPAN_US, {}, group.patterns, frame)
             await access.write_next(names.checkpoints, number + 1, pack(first))
 
-    await asyncio.gather(*(begin(*one) for one in await _all_partitions(client, group.name)))
+    await asyncio.gather(*(begin(*one) for one in await all_partitions(client, group.name)))
 
 
 async def retention_removes_states(client: Client) -> bool:
@@ -88,14 +84,12 @@ async def groups(client: Client) -> list[str]:
     """Return the names of all groups that were created and not removed."""
     access = PartitionAccess(client, 0)
     access.links.routes.trust.need_all_rights("manage handlers")
-    sessions = [one.session async for one in access.named(CHECKPOINTS)]
-    there = [session for session, (_, body) in zip(sessions, await access.newest(sessions), strict=True) if body != REMOVED]
-    return sorted(session.removeprefix(CHECKPOINTS).rpartition("~")[0] for session in there)
+    return sorted(group for group, exists in (await access.groups()).items() if exists)
 
 
 async def remove(client: Client, group: str) -> int:
     """Delete the group's states and timers, and return the number of sessions. Raises `UsageError` if it has workers."""
-    partitions, removed = await _all_partitions(client, group), 0
+    partitions, removed = await all_partitions(client, group), 0
     if any(await asyncio.gather(*(workers_of(*one) for one in partitions))):
         raise UsageError(f"{group} has workers: `trilogue handlers stop {group}` first")
     for access, names in reversed(partitions):  # Partition 0 goes last, so that `groups` lists the group until the end.
@@ -154,7 +148,9 @@ async def state(client: Client, group: Group, session: str, after: int, timeout_
 
 def _is_stuck(commit: HandlerCommit) -> bool:
     parked = commit.parked
-    return parked is not None and (not parked.retry_us or parked.retry_us - parked.since_us > PATIENCE_US)
+    if parked is None or parked.reason == FORGETTING:
+        return False
+    return not parked.retry_us or parked.retry_us - parked.since_us > PATIENCE_US
 
 
 async def _commit_with(client: Client, access: PartitionAccess, name: str, seq: int) -> HandlerCommit:
@@ -185,7 +181,7 @@ async def order(client: Client, group: str, session: str, what: Order) -> bool:
         is_same = what == "pause" or seen[-1] == seen[0]  # Repeating a `skip` must not skip a second message.
         changed = _changed(commit, what, head) if is_same else None
         is_stored = changed is None or await access.write_next(name, number + 1, pack(changed))
-        await _wake(access, names, session)
+        await access.wake(names, session)
         if not is_stored:
             raise Unavailable(f"a worker kept changing session {session!r} concurrently: try again")
         return changed is not None
@@ -232,7 +228,7 @@ def _changed(commit: HandlerCommit, what: Order, head: int) -> HandlerCommit | N
 
 async def status(client: Client, group: str) -> dict[str, Any]:
     """Return the data of `trilogue handlers status --json`. If `exact` is false (large backlog), `behind` is a lower bound."""
-    partitions = await _all_partitions(client, group)
+    partitions = await all_partitions(client, group)
     workers: dict[str, list[int]] = {}
     for number, found in enumerate(await asyncio.gather(*(workers_of(*one) for one in partitions))):
         for name, is_owner in found.items():
@@ -323,7 +319,7 @@ async def _noted(access: PartitionAccess, names: GroupSessionNames) -> dict[str,
 
 async def forget_unparked(client: Client, group: str) -> None:
     """Run `review_parked` in each partition."""
-    for one in await _all_partitions(client, group):
+    for one in await all_partitions(client, group):
         await review_parked(*one)
 
 
@@ -338,5 +334,5 @@ async def review_parked(access: PartitionAccess, names: GroupSessionNames) -> No
     before = min((noted[session] for session in parked), default=max(noted.values()) + 1)
     overdue = [session for session, one in parked.items() if 0 < one.retry_us < wall_us() - OVERDUE_US]
     for session in [*overdue, *(session for session, seq in noted.items() if seq < before)]:
-        await _wake(access, names, session)
+        await access.wake(names, session)
     await access.history.trim(names.parked, before)

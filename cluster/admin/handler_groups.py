@@ -1,4 +1,4 @@
-"""`trilogue handlers`: load an App, and inspect, change, stop or remove a group of handlers.
+"""`trilogue handlers`: load an App, and inspect, change, rebuild, stop or remove a group of handlers.
 
 Naming a group that does not exist raises `UsageError`.
 """
@@ -15,6 +15,8 @@ from trilogue.client import Client
 from trilogue.client.connection.discovery import own_namespace
 from trilogue.client.handlers import operating
 from trilogue.client.handlers.calls import Group
+from trilogue.client.handlers.management import listing, rebuilding
+from trilogue.client.handlers.management.rebuilding import RebuildReport
 from trilogue.cluster.app import App
 from trilogue.cluster.locate import LocatedSystem, client_of, stop_workers
 from trilogue.cluster.on_ray.launcher import join_system
@@ -84,3 +86,14 @@ async def remove(system: LocatedSystem, group: str) -> int:
     async with client_of(system) as client:
         await _groups(client, group)
         return await operating.remove(client, group)
+
+
+async def rebuild(system: LocatedSystem, group: Group, targets: Sequence[str]) -> RebuildReport:
+    """Rebuild the states of these actor classes, patterns and sessions, each given by name."""
+    classes = {one.pattern.removesuffix("/*"): one.pattern for one in group.handlers if listing.id_prefix_of(one)}
+    selections = [listing.select(group, classes.get(target, target)) for target in dict.fromkeys(targets)]
+    async with client_of(system) as client:
+        await _groups(client, group.name)
+        reports = [await rebuilding.rebuild(client, one) for one in selections]
+    refused = {session: reason for one in reports for session, reason in one.refused.items()}
+    return RebuildReport(sum(one.changed for one in reports), sum(one.unchanged for one in reports), refused)

@@ -1,4 +1,4 @@
-"""`trilogue send`, `tail`, `trim` and `erase`: work on the messages of one session.
+"""`trilogue send`, `tail`, `trim`, `erase` and `forget`: work on the messages of one session.
 
 A timeout error states that the message may have been stored, why there was no ack, and what to do.
 """
@@ -137,6 +137,12 @@ async def erase(system: LocatedSystem, session: str, seq: int) -> None:
     """Erase one message. Raises the errors of `Client.erase`."""
     async with client_of(system) as client:
         await client.erase(session, seq, sender=_default_sender(system))
+
+
+async def forget(system: LocatedSystem, session: str) -> int:
+    """Forget a session, and return its last deleted seq. Raises the errors of `Client.forget`."""
+    async with client_of(system) as client:
+        return await client.forget(session)
 
 
 def _default_sender(system: LocatedSystem) -> str:

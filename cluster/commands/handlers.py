@@ -26,6 +26,7 @@ from trilogue.cluster.terminal import reporting_interruption, run, shell_command
 app = typer.Typer(help="Run a group of handlers, show its status, and manage its sessions.", no_args_is_help=True)
 
 GroupName = Annotated[str, typer.Argument(metavar="GROUP", help="The name of the group's App.")]
+Target = Annotated[str, typer.Argument(metavar="MODULE:APP", help="shop:app is the App named `app` in shop.py.")]
 ORDERS: Final[dict[operating.Order, tuple[str, str, str]]] = {
     "retry": ("Retry parked or retrying sessions now.", "is being retried", "is not parked"),
     "skip": ("Skip the failed or hung event of each session, and continue.", "has resumed", "is not parked"),
@@ -37,7 +38,7 @@ ORDERS: Final[dict[operating.Order, tuple[str, str, str]]] = {
 
 @app.command("run", help="Run the handlers of an App until Ctrl-C, or until they are stopped or replaced.")
 def run_group(
-    target: Annotated[str, typer.Argument(metavar="MODULE:APP", help="shop:app is the App named `app` in shop.py.")],
+    target: Target,
     workers: Annotated[int, typer.Option(metavar="N", help="Number of Ray actors; 0 runs in this process.")] = 0,
     address: Address = None,
     data: Data = None,
@@ -118,6 +119,32 @@ def remove(group: GroupName, address: Address = None, data: Data = None, json: J
         sessions = run(handler_groups.remove(locate(address, data), group))
     summary = f"{group} is removed, with the states of {counted(sessions, 'session')}"
     end_with({"group": group, "sessions": sessions}, json, summary)
+
+
+@app.command(
+    help="Replace states by replaying their messages through the App's code; nothing is sent again. "
+    "Exit code 1: a session cannot be replayed, and keeps its state."
+)
+def rebuild(
+    target: Target,
+    what: Annotated[list[str] | None, typer.Argument(metavar="WHAT…", help="Actor classes, patterns or sessions.")] = None,
+    everything: Annotated[bool, typer.Option("--all", help="All actor classes and patterns of the App.")] = False,
+    address: Address = None,
+    data: Data = None,
+    json: Json = False,
+) -> None:
+    if bool(what) == everything:
+        raise UsageError("name the actor classes, patterns or sessions to rebuild, or pass --all")
+    system = locate(address, data)
+    sys.path.insert(0, os.getcwd())
+    group = handler_groups.load_group(target)
+    with reporting_interruption("rebuilding the states", "some may be rebuilt, and the command is safe to repeat"):
+        changed, unchanged, refused = report = run(handler_groups.rebuild(system, group, what or group.patterns))
+    lines = [f"{group.name}: {counted(changed, 'state')} changed, {unchanged:,} unchanged, {len(refused):,} refused"]
+    lines += [f"  {session!r}: {printable_text(reason)}" for session, reason in [*refused.items()][:PROBLEMS_SHOWN]]
+    if len(refused) > PROBLEMS_SHOWN:
+        lines.append(f"  {len(refused) - PROBLEMS_SHOWN:,} more: --json lists them")
+    end_with({"group": group.name, **report._asdict()}, json, "\n".join(lines), not refused)
 
 
 def _print_groups(groups: list[dict[str, Any]], named: Sequence[object]) -> None:

@@ -1,4 +1,4 @@
-"""`trilogue send`, `tail`, `trim` and `erase`. A message is printed on one line, whatever its body contains."""
+"""`trilogue send`, `tail`, `trim`, `erase` and `forget`. A message is printed on one line, whatever its body contains."""
 
 from __future__ import annotations
 
@@ -98,6 +98,15 @@ def erase(
         run(messages.erase(locate(address, data), session, seq))
     summary = f"message {seq} is erased. It is removed from the disks within ten minutes: `trilogue logs` shows when"
     end_with({"session": session, "seq": seq}, json, summary)
+
+
+@app.command(help="Permanently delete a session's messages, states, timers and results. Exit code 1: repeat it to finish.")
+def forget(session: Session, json: Json = False, address: Address = None, data: Data = None) -> None:
+    with reporting_interruption("forgetting the session", "it may be partly forgotten and paused: repeat the command"):
+        last_seq = run(messages.forget(locate(address, data), session))
+    done = f"is forgotten up to seq {last_seq}. It is removed from the disks within ten minutes: `trilogue logs` shows when"
+    summary = f"session {session!r} {done if last_seq else 'has never had a message, so there is nothing to forget'}"
+    end_with({"session": session, "last_seq": last_seq}, json, summary)
 
 
 def _read_standard_input() -> bytes:

@@ -103,6 +103,7 @@ def test_cluster_exports_exactly_the_public_names() -> None:
         "RetryPolicy",
         "TerminalError",
         "DeadLetter",
+        "RebuildReport",
     }
     assert set(importlib.import_module("trilogue.cluster").__all__) == names
 

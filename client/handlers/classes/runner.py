@@ -82,7 +82,7 @@ class ActorRunner:
             return None
         if call.kind == SCHEDULE:
             self.interface.method(call.method).decode(call.arguments, call.is_json)
-        running.timers = timers.changed_by(running.timers, call, event.body, event.at_us)
+        running.timers = timers.changed_by(running.timers, call, event.body, event.at_us, event.at_us)
         return None
 
     def _finish(self, event: Event, context: Context, call: CallMessage, method: MethodInterface, value: Any) -> None:
@@ -113,7 +113,7 @@ class ActorRunner:
         """Apply a SCHEDULE or UNSCHEDULE message of the running actor to itself, within the current event."""
         running, call = context._call, unpack_call(body)
         assert call is not None
-        running.timers = timers.changed_by(running.timers, call, body, running.host.now_us())
+        running.timers = timers.changed_by(running.timers, call, body, running.host.now_us(), running.event.at_us)
 
     # ------------------------------------------------------------------ failures, for the dispatcher
 

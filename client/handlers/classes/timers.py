@@ -16,8 +16,11 @@ from trilogue.client.calls.schedules import check_schedule_name, schedule_of
 from trilogue.client.handlers.commits import Timers
 
 
-def changed_by(timers: Timers, call: CallMessage, body: bytes, stored_at_us: int) -> Timers:
-    """Return the timers after a SCHEDULE or UNSCHEDULE message. Raises `UsageError` if the message is invalid."""
+def changed_by(timers: Timers, call: CallMessage, body: bytes, stored_at_us: int, event_us: int) -> Timers:
+    """Return the timers after a SCHEDULE or UNSCHEDULE message. Raises `UsageError` if the message is invalid.
+
+    An unnamed call's timer is named after `event_us`, the time of the current event, so that a rebuild gives it the same name.
+    """
     if call.kind == UNSCHEDULE:
         return _without(timers, call.method, None if call.detail is None else check_schedule_name(call.detail))
     schedule = schedule_of(call.detail)
@@ -25,7 +28,7 @@ def changed_by(timers: Timers, call: CallMessage, body: bytes, stored_at_us: int
     if not schedule.repeats:
         body = _occurrence(call)
         if not schedule.name:  # No given name contains a control character.
-            name = next(unused for k in count(len(timers)) if (unused := f"{name}\t{stored_at_us}.{k}") not in timers)
+            name = next(unused for k in count(len(timers)) if (unused := f"{name}\t{event_us}.{k}") not in timers)
     elif name in timers and timers[name][1] == body:  # A program that sets its schedules at each start must not delay them.
         return timers
     if (due_us := schedule.first_us(stored_at_us)) is None:

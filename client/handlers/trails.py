@@ -1,0 +1,54 @@
+"""A commit's *trail*: what a rebuild must know about a state's past, besides the session's messages. Pure.
+
+Every commit copies its trail, so the trail is small and bounded. It changes only when a timer fires or an event is skipped.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from hashlib import blake2b
+from typing import Any, Final, NamedTuple
+
+SKIPPED_RANGES_MAX: Final = 16
+TIMERS_MAX: Final = 16
+
+
+class Trail(NamedTuple):
+    """The state was new after message `after`, and has seen every later message except the skipped ones."""
+
+    after: int
+    skipped: Sequence[Sequence[int]] = ()  # [first seq, last seq] of the first messages that were handled without effect.
+    more_skipped: int = 0  # A digest of the ranges that `skipped` has no room for, or 0 if there are none.
+    timers: Sequence[Sequence[Any]] | None = ()  # [cursor, name, due_us or 0 if skipped] in order; None if too many.
+
+
+def trail_of(stored: Sequence[Any]) -> Trail:
+    """Parse a commit's trail, ignoring fields from later versions."""
+    return Trail(*stored[: len(Trail._fields)])
+
+
+def with_skipped(stored: Sequence[Any] | None, first: int, last: int) -> Sequence[Any] | None:
+    """Add messages that were handled without effect. An unknown trail stays unknown."""
+    if stored is None or first > last:
+        return stored
+    trail = trail_of(stored)
+    ranges = trail.skipped
+    if ranges and ranges[-1][1] + 1 == first:
+        return trail._replace(skipped=[*ranges[:-1], (ranges[-1][0], last)])
+    if len(ranges) < SKIPPED_RANGES_MAX:
+        return trail._replace(skipped=[*ranges, (first, last)])
+    return trail._replace(more_skipped=digest_with(trail.more_skipped, first, last))
+
+
+def with_timer(stored: Sequence[Any] | None, cursor: int, name: str, due_us: int) -> Sequence[Any] | None:
+    """Add a timer that fired after message `cursor`, or that was skipped if `due_us` is 0."""
+    if stored is None or (trail := trail_of(stored)).timers is None:
+        return stored
+    if len(trail.timers) == TIMERS_MAX:
+        return Trail(trail.after, timers=None)
+    return trail._replace(timers=[*trail.timers, (cursor, name, due_us)])
+
+
+def digest_with(digest: int, first: int, last: int) -> int:
+    """Return the digest of a sequence of seq ranges, after appending one more. This mapping must never change."""
+    return int.from_bytes(blake2b(f"{digest} {first} {last}".encode(), digest_size=8).digest(), "little") or 1

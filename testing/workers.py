@@ -1,6 +1,6 @@
 """The workers of a test system, and the virtual clock that drives their timers. All methods run in the workers' loop.
 
-1. The clock stands still. `advance` moves it from one alarm to the next, and settles at each.
+1. The clock is frozen. `advance` moves it from one alarm to the next, and settles at each.
 2. The workers have *settled* when no session is busy, and every dispatcher has seen all committed messages.
 3. While they are settling, a handler's sleep ends as soon as nothing else can happen. It takes no time on the clock.
 4. A retry does not wait longer than it would in production: after its delay in real time, the clock advances to it.

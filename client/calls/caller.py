@@ -21,7 +21,7 @@ from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.messages import Ack
 from trilogue.actors.runtime.tasks import Timer
 from trilogue.client.connection.links import Links, PartitionLink
-from trilogue.client.outbox.outbox import Outbox, check_size
+from trilogue.client.outbox.outbox import Outbox, SenderQueue, check_size
 from trilogue.client.ownership import CLOSED
 
 DEFAULT_SENDER: Final = "caller"
@@ -38,13 +38,15 @@ _CALLS_SINCE: Final = SINCE[MessageType.QUERY]
 class _Wait:
     """One caller that waits for a call's outcome, or only for its ack. To the outbox, it is the `Waiter` of the message."""
 
-    __slots__ = ("_caller", "began_s", "future", "group", "seq", "session", "timeout_s", "wants_outcome")
+    __slots__ = ("_caller", "began_s", "future", "group", "queue", "round", "seq", "session", "timeout_s", "wants_outcome")
 
     def __init__(self, caller: Caller, group: str, session: str, timeout_s: float | None, wants_outcome: bool) -> None:
         self._caller, self.group, self.session, self.wants_outcome = caller, group, session, wants_outcome
         self.timeout_s = math.inf if timeout_s is None else timeout_s
         self.future: asyncio.Future[Any] = caller.loop.create_future()
         self.began_s, self.seq = caller.loop.time(), 0
+        self.queue: SenderQueue | None = None  # Set if this client has sent the call.
+        self.round = 0  # The submission whose results the queue's pacer waits for.
 
     def done(self) -> bool:
         return self.future.done()
@@ -52,6 +54,8 @@ class _Wait:
     def set_result(self, ack: Ack, /) -> None:
         if self.wants_outcome:
             self._caller.expect(self, ack.seq)
+            if self.queue is not None and self.queue.flow is not None:
+                self.round = self.queue.flow.pacer.expects_result(self._caller.loop.time())
         else:
             self.future.set_result(ack)
 
@@ -154,6 +158,8 @@ class Caller:
                 else:
                     why = "it was one-way, was skipped or does not exist, or its result has expired or was forgotten"
                     wait.future.set_exception(NoResult(f"call {seq} to {session!r} has no result: {why}"))
+                if wait.queue is not None and (flow := wait.queue.flow) is not None:
+                    flow.pacer.got_result(wait.round, has_waiting=bool(flow.waiting))
 
     # ------------------------------------------------------------------ internals
 
@@ -173,7 +179,7 @@ class Caller:
         if sender is None and self._sender is None:
             sender = DEFAULT_SENDER if rights is None else rights.name
         wait = _Wait(self, group, session, timeout_s, waits)
-        self._outbox.enqueue(session, body, sender, wait, time_ns() // 1000, key, True)
+        wait.queue = self._outbox.enqueue(session, body, sender, wait, time_ns() // 1000, key, True)
         return wait
 
     async def _wait(self, wait: _Wait) -> Any:

@@ -7,12 +7,17 @@ For the client, the SessionActor and the stores, an extra submission costs far m
 3. After the response, they accumulate until one iteration of the event loop adds none. The callers that the ack woke then join
    the same submission instead of drifting apart, and a program that posts without pause gets large batches.
 4. The delay ends `post_linger_s` after the previous submission. If a caller of `send` is waiting, `send_linger_s` applies.
+5. If a submission has calls to durable actors, their results are its response, because those wake the callers. A method may be
+   slow, so this delay lasts at most `RESULT_ROUND_TRIPS` times as long as the ack took, and at most `post_linger_s`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from math import inf
+from typing import Final
+
+RESULT_ROUND_TRIPS: Final = 4
 
 
 class Pacer:
@@ -24,8 +29,20 @@ class Pacer:
     """
 
     __slots__ = (
-        "_has_several_callers", "_is_polled", "_poll", "_post_linger_s", "_send_linger_s", "_submit_at", "_submitted_at",
-        "has_grown", "is_awaited",
+        "_has_several_callers",
+        "_is_polled",
+        "_poll",
+        "_post_linger_s",
+        "_results_due",
+        "_results_seen",
+        "_results_until",
+        "_round",
+        "_round_began",
+        "_send_linger_s",
+        "_submit_at",
+        "_submitted_at",
+        "has_grown",
+        "is_awaited",
     )  # fmt: skip
 
     def __init__(
@@ -39,12 +56,16 @@ class Pacer:
         self._submit_at, self._poll = submit_at, poll
         self._submitted_at = -inf  # Time of the previous submission, from which the batching delay is measured.
         self._has_several_callers = self._is_polled = self.has_grown = self.is_awaited = False
+        self._round = self._results_due = self._results_seen = 0  # A round is one submission with its results (rule 5).
+        self._round_began = self._results_until = -inf
 
     def delays(self, now: float) -> bool:
         """Return whether waiting messages must be held back for now. If so, schedule another attempt to submit them."""
         due = self._submitted_at + (self._send_linger_s if self.is_awaited else self._post_linger_s)
+        if self._results_until > now:
+            due = self._results_until
         if now >= due:
-            self._submitted_at = -inf
+            self.release()
             return False
         self._submit_at(due)
         return True
@@ -53,21 +74,45 @@ class Pacer:
         """Record that all waiting messages have been submitted."""
         if self._post_linger_s:
             self._submitted_at, self.is_awaited = now, False
+            self._round_began = now
 
     def submits_alone(self, now: float) -> bool:
         """Return whether the client's only pending message may skip batching: False if other callers are about to send too."""
         if self._post_linger_s:
-            if self._has_several_callers:
+            if self._has_several_callers or self._results_until > now:
                 return False
-            self._submitted_at = now
+            self._submitted_at = self._round_began = now
         return True
 
     def responded(self, runs: int, *, has_waiting: bool) -> None:
         """Record that the SessionActor has acked `runs` runs, and that their callers were woken."""
-        self._has_several_callers = runs > 1
-        if not has_waiting:
+        if self._results_due:
             self._submitted_at = -inf
-        elif self._submitted_at > -inf and not self._is_polled:
+            if has_waiting:
+                self._submit_at(self._results_until)
+        else:
+            self._wake(runs, has_waiting)
+
+    def expects_result(self, now: float) -> int:
+        """Record that an acked message is a call whose caller still waits. Pass the return value to `got_result`."""
+        if self._results_until <= now:
+            self._round, self._results_due, self._results_seen = self._round + 1, 0, 0
+            self._results_until = now + min(RESULT_ROUND_TRIPS * (now - self._round_began), self._post_linger_s)
+        self._results_due += 1
+        return self._round
+
+    def got_result(self, round_number: int, *, has_waiting: bool) -> None:
+        """Record that a call's result has woken its caller."""
+        if round_number == self._round and self._results_due:
+            self._results_due, self._results_seen = self._results_due - 1, self._results_seen + 1
+            if not self._results_due:
+                self._wake(self._results_seen, has_waiting)
+
+    def _wake(self, callers: int, has_waiting: bool) -> None:
+        self._has_several_callers = callers > 1
+        if not has_waiting:
+            self._submitted_at = self._results_until = -inf
+        elif max(self._submitted_at, self._results_until) > -inf and not self._is_polled:
             self._is_polled, self.has_grown = True, False
             self._poll(self)
 
@@ -76,9 +121,9 @@ class Pacer:
         if self.has_grown:
             self.has_grown = False
             return False
-        self._submitted_at, self._is_polled = -inf, False
+        self._submitted_at, self._results_until, self._results_due, self._is_polled = -inf, -inf, 0, False
         return True
 
     def release(self) -> None:
         """End the batching delay, because the previous submission will never be acked."""
-        self._submitted_at = -inf
+        self._submitted_at, self._results_until, self._results_due = -inf, -inf, 0

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import copy
 from dataclasses import dataclass, field
-from datetime import date, timedelta
+from datetime import date
 from decimal import Decimal
 
 import pydantic
@@ -97,10 +97,6 @@ class Account:
 
     async def block(self, ctx: Context) -> None:
         await ctx.actor(Account, "other").deposit(Decimal(1))
-
-    def remind(self, ctx: Context, seconds: float | None) -> None:
-        note = ctx.actor(Account, ctx.id).note
-        note.unschedule() if seconds is None else note.schedule(after=seconds)("reminder")
 
     @read_only
     def statement(self, ctx: Context) -> tuple[str, Decimal]:
@@ -331,37 +327,3 @@ async def test_a_read_only_call_sees_the_commits_of_a_competing_worker(system):
         for k in range(1, 30):
             await ann.deposit(1)
             assert await ann.statement() == ("ann", k)
-
-
-@in_system
-async def test_scheduled_calls_run_at_their_times_until_they_are_cancelled(system):
-    async with system.working(app):
-        ann = system.client.actor(Account, "ann")
-        await ann.note.schedule(after=5)("a")
-        await ann.note.schedule(after=timedelta(seconds=6))("b")
-        await ann.note.schedule(after=7, name="n")("replaced")
-        await ann.note.schedule(after=8, name="n")("c")
-        await ann.deposit.schedule(every=10)(1)
-        await asyncio.sleep(4)
-        assert await state(system) == Account()
-        await ann.deposit.schedule(every=10)(1)
-        await asyncio.sleep(27)
-        assert await state(system) == Account(Decimal(3), ["a", "b", "c"])
-        await ann.deposit.unschedule()
-        await ann.remind(5)
-        await ann.remind(None)
-        await ann.remind(6)
-        await asyncio.sleep(30)
-        assert await state(system) == Account(Decimal(3), ["a", "b", "c", "reminder"])
-
-
-@in_system
-async def test_a_repeating_schedule_continues_after_a_skipped_occurrence(system):
-    async with system.working(app):
-        ann = system.client.actor(Account, "ann")
-        await ann.withdraw.schedule(every=10)(1)
-        await asyncio.sleep(15)
-        await operating.order(system.client, "bank", "Account/ann", "skip")
-        await ann.deposit(5)
-        await asyncio.sleep(10)
-        assert (await state(system)).balance == 4

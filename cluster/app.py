@@ -53,9 +53,19 @@ class App:
     def actor(self, cls: type[A], /) -> type[A]: ...
 
     @overload
-    def actor(self, /, *, name: str | None = None, retry: RetryPolicy = DEFAULT_RETRY) -> Callable[[type[A]], type[A]]: ...
+    def actor(
+        self, /, *, name: str | None = None, retry: RetryPolicy = DEFAULT_RETRY, concurrency: int | None = None
+    ) -> Callable[[type[A]], type[A]]: ...
 
-    def actor(self, cls: type[A] | None = None, /, *, name: str | None = None, retry: RetryPolicy = DEFAULT_RETRY) -> Any:
+    def actor(
+        self,
+        cls: type[A] | None = None,
+        /,
+        *,
+        name: str | None = None,
+        retry: RetryPolicy = DEFAULT_RETRY,
+        concurrency: int | None = None,
+    ) -> Any:
         """Make a dataclass or a pydantic model an actor class: `@app.actor`. Call its instances with `Client.actor`.
 
         The fields are an actor's durable state, and need defaults. The public methods can be called, one call at a time for
@@ -65,10 +75,14 @@ class App:
             cls: The class.
             name: The class's name in sessions and routes, by default its own. Set it to keep the states after a renaming.
             retry: The policy that applies when a one-way or scheduled call raises.
+            concurrency: The most calls of the class's async methods that run at once, over all its actors and all workers.
+                Other calls wait, which does not count towards a `RetryPolicy`'s `timeout_s`. The cap can be exceeded in two
+                cases. A worker that is paused, blocked or cut off from partition 0 for 3 s loses its permits, but not its
+                running calls. And work that a call leaves behind, such as a step's thread after a timeout, has no permit.
         """
 
         def add(cls: type[A]) -> type[A]:
-            add_actor_class(self.group, cls, name, retry)
+            add_actor_class(self.group, cls, name, retry, concurrency)
             return cls
 
         return add if cls is None else add(cls)

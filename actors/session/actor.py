@@ -29,6 +29,7 @@ from trilogue.actors.net.connection import Refused as RequestRefused
 from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.net.server import Server, listen_preferring, respond_later, respond_with_logs
 from trilogue.actors.protocol.delivery.feeds import FeedResponse, Feeds, WorkerSlot
+from trilogue.actors.protocol.delivery.permits import Declaration, PermitTable, declaration_of
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
 from trilogue.actors.protocol.format.records import ClockJumps, Numbered, Run, Unnumbered, pack_records, unpack_record
 from trilogue.actors.protocol.format.wire_messages import (
@@ -93,6 +94,7 @@ class SessionActor:
         self._sequencer = Sequencer(0, config.partitions, config.limits)  # replaced when a partition is taken
         self._feeds = Feeds(0, config.limits)  # also replaced when a partition is taken
         self._feed_timer = Timer(guarded(lambda: self._feed(self._feeds.tick(self._now_ms()))))
+        self._permits = PermitTable(config.limits)
         self._info = {"role": "session", "name": config.name, "cluster": config.cluster_id, "pid": os.getpid()}
         self._server = Server(
             trust_of(config), self._info, guarded(self._on_message), guarded(self._on_opened), guarded(self._on_closed),
@@ -207,6 +209,7 @@ class SessionActor:
             lambda: 0 < self._log.stores_version < LARGE_BODIES_SINCE, self._tails,
         )  # fmt: skip
         self._feeds = Feeds(self._partition, self._limits)
+        self._permits.open(self._now_ms(), is_takeover=self._log.epoch > 1)
         self._open = True
         if last_us:
             self._lease_ends_s = self._loop.time() + LEASE_WAIT_S
@@ -314,6 +317,7 @@ class SessionActor:
         self._results.waiters.lost(connection)
         self._feed(self._feeds.lost(connection, self._now_ms()))
         self._queries.review()
+        self._permits.lost(connection)
 
     def _on_message(self, connection: Connection, message: list[Any]) -> None:
         message_type = message[0]
@@ -359,6 +363,8 @@ class SessionActor:
                 self._queries.query(connection, request, group, session, body)
             case [MessageType.ANSWER, int(ticket), bytes(outcome)]:
                 self._queries.answer(connection, ticket, outcome)
+            case [MessageType.PERMITS, *items]:
+                self._declare_permits(connection, declaration_of(items))
             case [MessageType.LISTEN, {**groups}]:
                 self._results.waiters.listen(connection, groups)
             case [MessageType.AWAIT, list(calls)]:
@@ -465,6 +471,11 @@ class SessionActor:
             connection.reply(request, answer)
         if self._feeds.groups and not self._feed_timer.is_set:
             self._feed_timer.after(aligned_delay_s(self._limits.feed_tick_ms / 1000))
+
+    def _declare_permits(self, connection: Connection, declared: Declaration) -> None:
+        may_grant = not self._waiting_text  # A writer that cannot reach its stores may have been replaced.
+        for worker, *grant in self._permits.declare(connection, declared, self._now_ms(), may_grant=may_grant):
+            worker.send([MessageType.GRANTED, *grant])
 
     def _now_ms(self) -> int:
         return int(self._loop.time() * 1000)

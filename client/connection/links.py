@@ -118,6 +118,7 @@ class PartitionLink:
         self.flow = flow
         self.callers: ResultListener | None = None
         self.on_asked: Callable[[Connection, int, str, int, bytes], None] | None = None  # A worker's handler of ASKED.
+        self.on_granted: Callable[[str, int], None] | None = None  # A worker's handler of GRANTED.
         self.partition = flow.partition
         self.connection: Connection | None = None
         self.readers: dict[int, DeliveryListener] = {}
@@ -416,6 +417,8 @@ class PartitionLink:
                     self.readers[number].changed(session)
             case MessageType.ASKED if self.on_asked is not None:
                 self.on_asked(connection, *message[1:])
+            case MessageType.GRANTED if self.on_granted is not None:
+                self.on_granted(*message[1:])
             case MessageType.OPEN:
                 _, partition, epoch, _, _ = message
                 self._on_open(connection, partition, epoch)

@@ -70,6 +70,7 @@ class MethodRunner(Protocol):
     """What the handler of an actor class provides beyond its function. ``classes.runner`` implements and documents it."""
 
     interface: ActorInterface
+    concurrency: int | None
 
     def prepare(self) -> None: ...
     def may_wait(self, body: bytes) -> bool: ...

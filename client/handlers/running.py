@@ -89,6 +89,7 @@ class _Running:
     task: asyncio.Task[None] = field(init=False)
     began_s: float | None = None  # None while the call waits for a slot.
     timeout: asyncio.TimerHandle | None = None
+    lacks_permit: bool = False
 
 
 class RunningCalls:
@@ -101,10 +102,11 @@ class RunningCalls:
         self._slots = asyncio.Semaphore(host.limits.calls_at_once_max)
         self._sweep_timer = Timer(self._sweep)
 
-    def start(self, effect: CallHandlerEffect) -> None:
-        """Start a call in a task."""
+    def start(self, effect: CallHandlerEffect, permit: contextlib.AbstractAsyncContextManager[None] | None = None) -> None:
+        """Start a call in a task. If its class has a concurrency cap, it runs inside `permit`."""
         one = self._running[effect.cell] = _Running(HandlerCall(effect, self._host))
-        work = self._run_claimed(effect, one) if effect.claiming is Claiming.FIRST else self._run(one)
+        one.lacks_permit = permit is not None
+        work = self._work(effect, one) if permit is None else self._run_permitted(effect, one, permit)
         one.task = self._tasks.spawn(work, "trilogue-handler")
         if not self._sweep_timer.is_set:
             self._sweep_timer.after(SWEEP_S)
@@ -113,6 +115,11 @@ class RunningCalls:
         """Cancel the session's call if it is still running, and discard its results."""
         if (one := self._running.get(cell)) is not None:
             one.call.end()
+            self._interrupt(one, None)
+
+    def drop_unpermitted(self) -> None:
+        """Cancel the calls that wait for a permit, because their partition has moved to another worker."""
+        for one in [one for one in self._running.values() if one.lacks_permit]:
             self._interrupt(one, None)
 
     def abandon(self) -> None:
@@ -125,6 +132,21 @@ class RunningCalls:
         self._sweep_timer.stop()
         for one in [*self._running.values()]:
             self._forget(one)
+
+    def _work(self, effect: CallHandlerEffect, one: _Running) -> Coroutine[Any, Any, None]:
+        return self._run_claimed(effect, one) if effect.claiming is Claiming.FIRST else self._run(one)
+
+    async def _run_permitted(
+        self, effect: CallHandlerEffect, one: _Running, permit: contextlib.AbstractAsyncContextManager[None]
+    ) -> None:
+        """Wait for the permit without a slot, a claim or a timeout. Keep it until the handler has really ended."""
+        if not self._host.is_owner:
+            self._finish(one, None)
+            return
+        async with permit:
+            one.lacks_permit = False
+            effect.cell.called_us = self._host.now_us()  # A claim reports how long the call has run, not how long it waited.
+            await self._work(effect, one)
 
     async def _run_claimed(self, effect: CallHandlerEffect, one: _Running) -> None:
         async with self._isolation.slot(effect.deaths):

@@ -27,6 +27,7 @@ from operator import itemgetter
 from typing import Any, Final, Generic, TypeVar
 
 from trilogue.actors.protocol.delivery.feeds import FeedOwnership, WorkerSlot
+from trilogue.actors.protocol.delivery.permits import HOST_PARTITION
 from trilogue.actors.protocol.errors import ClientClosed, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.records import unpack_items
 from trilogue.actors.protocol.format.wire_messages import MessageType
@@ -40,6 +41,7 @@ from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.client import Client
 from trilogue.client.handlers.access import PartitionAccess, partitions_of, retry_forever
 from trilogue.client.handlers.calls import Group, HandlerCall, may_wait
+from trilogue.client.handlers.classes.permits import Permits
 from trilogue.client.handlers.classes.read_only import ReadOnlyServer
 from trilogue.client.handlers.commits import WRITER, Claim, GroupSessionNames
 from trilogue.client.handlers.dispatcher import NEVER, Dispatcher
@@ -79,6 +81,8 @@ _live_tokens: set[bytes] = set()  # The claim tokens of this process's running w
 class HandlerWorker:
     """One worker of a group, in the event loop of its open client."""
 
+    permits: Permits  # Set by `run`.
+
     def __init__(self, group: Group, client: Client, slot: WorkerSlot) -> None:
         self.group, self.client, self.slot = group, client, slot
         self.tasks = Tasks(lambda _, error: self.stop(error))
@@ -94,6 +98,8 @@ class HandlerWorker:
             logger.warning("upgrade this system, or its retention removes the states and timers of %s", group.name)
         count = await partitions_of(self.client)
         names = [GroupSessionNames(group.name, number, count) for number in range(count)]
+        links = PartitionAccess(self.client, HOST_PARTITION).links
+        self.permits = Permits(group, links.link(HOST_PARTITION), self.token, links.limits, self.tasks, self.notices.warn)
         partitions = [self._new_partition(one) for one in names]
         TaskWatcher.install(asyncio.get_running_loop())
         self.tasks.spawn(self.notices.publish(PartitionAccess(self.client, 0), names[0]), "trilogue-notices")
@@ -109,6 +115,7 @@ class HandlerWorker:
                 one.end()
             ending = asyncio.ensure_future(self.tasks.end(ClientClosed("the worker has stopped")))
             await asyncio.wait([ending], timeout=partitions[0].limits.settle_ms / 1000)  # a handler may ignore its cancellation
+            self.permits.declare_changes()  # Return the permits now, or they would count until their heartbeat timeout.
         if self._error is not None:
             raise self._error
 
@@ -170,7 +177,7 @@ class _PartitionWorker:
         self._loads = _Batcher(self._tasks, self._load, limits.records_sessions_max)
         self._reads = _Batcher(self._tasks, self._read, limits.records_sessions_max)
         self._trims = _Batcher(self._tasks, self._trim, limits.trims_at_once_max)
-        read_only = ReadOnlyServer(group, names, self._access, self._tasks, self._dispatcher.cached_state)
+        read_only = ReadOnlyServer(group, names, self._access, self._tasks, self._dispatcher.cached_state, worker.permits)
         self._access.links.link(names.partition).on_asked = read_only.asked
         self._tasks.spawn(self._follow(), f"trilogue-feed-{names.partition}")
 
@@ -230,6 +237,8 @@ class _PartitionWorker:
             else:
                 self._counted.set()
         self._now().set_owner(is_owner)
+        if not is_owner:
+            self._calls.drop_unpermitted()
 
     async def _own(self, backlog_upto: int) -> None:
         await recover(self._access, self._names, self._dispatcher, backlog_upto, self._counted)
@@ -287,7 +296,7 @@ class _PartitionWorker:
             self._access.writes.post(partition, *effect[:4], partial(self._written, effect))
         elif isinstance(effect, CallHandlerEffect):
             if (effect.cell.handler.is_async and may_wait(effect)) or effect.claiming is Claiming.FIRST:
-                self._calls.start(effect)
+                self._calls.start(*self._worker.permits.for_effect(effect))
             else:
                 self._call_at_once(effect)
         elif isinstance(effect, LoadCommitEffect):

@@ -121,6 +121,10 @@ class MessageType(IntEnum):
     ASKED = 105
     # [ticket, outcome]: the worker's response to ASKED
     ANSWER = 106
+    # [name, worker, cap, held, wanted, received]: a worker's `Declaration` for a class with a concurrency cap (``permits``)
+    PERMITS = 107
+    # [name, permits]: the worker may start this many more calls of that class
+    GRANTED = 108
 
     # ---------------------------------------------------------------- a SessionActor to a store: writing
 
@@ -253,7 +257,13 @@ FEED: Final = int(MessageType.FEED)
 DELIVER: Final = int(MessageType.DELIVER)
 RETURNED: Final = int(MessageType.RETURNED)
 
-SINCE: Final = {MessageType.RELAY: 5, MessageType.EDITS: 5, MessageType.GATEWAY: 6, MessageType.QUERY: 7}
+SINCE: Final = {
+    MessageType.RELAY: 5,
+    MessageType.EDITS: 5,
+    MessageType.GATEWAY: 6,
+    MessageType.QUERY: 7,
+    MessageType.PERMITS: 7,
+}
 """Requests that older peers do not support, with the wire version that introduced each."""
 
 LARGE_BODIES_SINCE: Final = 6

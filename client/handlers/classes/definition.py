@@ -9,8 +9,10 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final, TypeVar
 
+from trilogue.actors.protocol.delivery.permits import CONCURRENCY_MAX
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.client.calls.interface import INTERFACE, ActorInterface, MethodInterface
+from trilogue.client.connection.queries import check_count
 from trilogue.client.handlers.calls import Context, Group, Handler, is_async_function
 from trilogue.client.handlers.classes.runner import ActorRunner
 from trilogue.client.handlers.retries import RetryPolicy
@@ -46,7 +48,7 @@ def retried(policy: RetryPolicy) -> Callable[[F], F]:
     return mark
 
 
-def add_actor_class(group: Group, cls: type, name: str | None, retry: RetryPolicy) -> None:
+def add_actor_class(group: Group, cls: type, name: str | None, retry: RetryPolicy, concurrency: int | None) -> None:
     """Implement `App.actor`."""
     name = _check_class(cls, name, group.name)
     if not isinstance(retry, RetryPolicy):
@@ -56,7 +58,12 @@ def add_actor_class(group: Group, cls: type, name: str | None, retry: RetryPolic
         raise UsageError(f"{cls.__name__} has no public method, so nothing could call it")
     policies = {key: getattr(one.function, _RETRY) for key, one in methods.items() if hasattr(one.function, _RETRY)}
     interface = ActorInterface(cls, name, group.name, methods)
-    runner = ActorRunner(interface, retry, policies)
+    runner = ActorRunner(interface, retry, policies, concurrency)
+    if concurrency is not None:
+        check_count("concurrency", concurrency, 1, CONCURRENCY_MAX)
+        if not runner.async_methods:
+            advice = "write the methods that call the service as `async def`"
+            raise UsageError(f"concurrency= caps only async methods, and {cls.__name__} has none: {advice}")
     function = runner.handle_async if runner.async_methods else runner.handle
     # The runner applies timeouts itself, because they differ between methods.
     group.put(Handler(f"{name}/*", cls, function, bool(runner.async_methods), replace(retry, timeout_s=None), runner))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable
 from functools import partial
 
@@ -12,7 +13,8 @@ from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.calls.outcomes import describe_error
 from trilogue.client.handlers.access import PartitionAccess, retry_forever
-from trilogue.client.handlers.calls import Group
+from trilogue.client.handlers.calls import Group, Handler
+from trilogue.client.handlers.classes.permits import Permits
 from trilogue.client.handlers.commits import GroupSessionNames, commit_of
 
 
@@ -26,21 +28,24 @@ class ReadOnlyServer:
         access: PartitionAccess,
         tasks: Tasks,
         cached_state: Callable[[str, int], bytes | None],
+        permits: Permits,
     ) -> None:
         self._group, self._names, self._access, self._tasks, self._cached_state = group, names, access, tasks, cached_state
-        self._slots = asyncio.Semaphore(access.limits.calls_at_once_max)
+        self._permits, self._slots = permits, asyncio.Semaphore(access.limits.calls_at_once_max)
 
     def asked(self, connection: Connection, ticket: int, session: str, number: int, body: bytes) -> None:
         """Handle an ASKED message. The SessionActor limits the number of unanswered ones."""
         self._tasks.spawn(self._answer(connection, ticket, session, number, body), "trilogue-read-only")
 
     async def _answer(self, connection: Connection, ticket: int, session: str, number: int, body: bytes) -> None:
-        async with self._slots:
+        handler = self._group.handler_of(session)
+        permit = None if handler is None else self._permits.for_body(handler, body)
+        async with permit or contextlib.nullcontext(), self._slots:
             if not connection.closed:
-                connection.send([MessageType.ANSWER, ticket, await self._outcome(session, number, body)])
+                connection.send([MessageType.ANSWER, ticket, await self._outcome(handler, session, number, body)])
 
-    async def _outcome(self, session: str, number: int, body: bytes) -> bytes:
-        handler, bytes_max = self._group.handler_of(session), self._access.limits.commit_bytes_max
+    async def _outcome(self, handler: Handler | None, session: str, number: int, body: bytes) -> bytes:
+        bytes_max = self._access.limits.commit_bytes_max
         if handler is None or handler.runner is None:
             return _refusal(f"the worker of {self._group.name} has no actor class for {session!r}: deploy the code that has it")
         state = self._cached_state(session, number) if number else b""

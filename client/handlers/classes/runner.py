@@ -33,10 +33,15 @@ _NO_RECEIVERS: Final = None, None
 
 
 class ActorRunner:
-    """Runs the calls of one actor class. `retry` is the class's policy, and `policies` has those of its methods."""
+    """Runs the calls of one actor class. `retry` is the class's policy, and `policies` has those of its methods.
 
-    def __init__(self, interface: ActorInterface, retry: RetryPolicy, policies: Mapping[str, RetryPolicy]) -> None:
-        self.interface, self._retry, self._policies = interface, retry, policies
+    `concurrency` is the class's cap, which the worker applies (``permits``).
+    """
+
+    def __init__(
+        self, interface: ActorInterface, retry: RetryPolicy, policies: Mapping[str, RetryPolicy], concurrency: int | None
+    ) -> None:
+        self.interface, self._retry, self._policies, self.concurrency = interface, retry, policies, concurrency
         self.async_methods = {name for name, one in interface.methods.items() if is_async_function(one.function)}
 
     def prepare(self) -> None:

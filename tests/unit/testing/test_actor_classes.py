@@ -72,3 +72,27 @@ def test_a_transfer_is_applied_once_at_every_crash_point(system):
     system.start(app)
     transfer(system)
     assert len(crashed) == 6
+
+
+def test_capped_calls_that_sleep_finish_across_a_crash(system):
+    capped, running = App("capped"), []
+
+    @capped.actor(concurrency=2)
+    @dataclass
+    class Mailer:
+        peak: int = 0
+
+        async def mail(self) -> None:
+            running.append(self)
+            self.peak = len(running)
+            try:
+                await asyncio.sleep(600)
+            finally:
+                running.pop()
+
+    system.start(capped)
+    system.crash(at="before_commit")
+    for k in range(6):
+        system.client.actor(Mailer, str(k)).mail.send()
+    system.settle()
+    assert {capped.state(system.client, f"Mailer/{k}").peak for k in range(6)} <= {1, 2}

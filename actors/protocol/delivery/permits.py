@@ -1,0 +1,118 @@
+"""The permits that cap the concurrent calls of actor classes, across all workers. Partition 0's SessionActor hosts them.
+
+Pure, and kept only in memory. A worker *declares* how many permits it holds and wants, whenever that changes and every
+`feed_tick_ms` while either is positive. Rules:
+
+1. A permit is granted only while fewer than the cap are held or in flight. If workers declare different caps, as during a
+   deploy, the lowest applies.
+2. The worker that holds the fewest gets the next permit. Among equals, it is the one that has waited longest since it
+   last got or returned one.
+3. A worker that has declared nothing for `feed_silent_ms` loses its permits. A closed connection alone frees none, because the
+   worker may still run its calls, and reconnect. Time in which no worker is heard does not count: the fault may be here.
+4. After a takeover, nothing is granted for `feed_silent_ms`, so that the workers can declare what they hold.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from dataclasses import dataclass
+from itertools import count
+from typing import Any, Final, NamedTuple
+
+from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.actors.protocol.limits import Limits
+
+HOST_PARTITION: Final = 0
+CONCURRENCY_MAX: Final = 1_000_000
+
+
+class Declaration(NamedTuple):
+    """The items of a PERMITS message. `received` counts all permits of this class that arrived on the current connection."""
+
+    name: str  # GROUP/CLASS
+    worker: bytes
+    cap: int
+    held: int
+    wanted: int
+    received: int
+
+
+class Grant(NamedTuple):
+    """Permits to send to a worker's connection."""
+
+    source: Any
+    name: str
+    permits: int
+
+
+def declaration_of(items: list[Any]) -> Declaration:
+    """Parse a PERMITS message. Raises `ProtocolError`."""
+    if [*map(type, items)] != [str, bytes, int, int, int, int] or not 0 < items[2] <= CONCURRENCY_MAX or min(items[3:]) < 0:
+        raise ProtocolError("a PERMITS message has an unknown shape")
+    return Declaration(*items)
+
+
+@dataclass(slots=True, eq=False)
+class _Holder:
+    source: Hashable | None  # None once its connection is closed.
+    cap: int = 0
+    held: int = 0  # Includes the permits in flight.
+    wanted: int = 0
+    granted: int = 0  # All permits that were sent on this connection.
+    heard_ms: int = 0  # On the clock `_listened_ms`.
+    ticket: int = 0  # Its place in the queue.
+
+
+class PermitTable:
+    """Tracks the permits of all capped classes. It needs no timer, because waiting workers keep declaring."""
+
+    def __init__(self, limits: Limits) -> None:
+        self._limits = limits
+        self._holders: dict[str, dict[bytes, _Holder]] = {}  # By class and worker. Bounded by the workers' connections.
+        self._tickets = count()
+        self._grants_from_ms: int | None = None
+        self._listened_ms = self._last_ms = 0
+
+    def open(self, now_ms: int, *, is_takeover: bool) -> None:
+        """Begin to grant permits (rule 4). Earlier declarations count."""
+        self._grants_from_ms = now_ms + (self._limits.feed_silent_ms if is_takeover else 0)
+
+    def declare(self, source: Hashable, declared: Declaration, now_ms: int, *, may_grant: bool = True) -> list[Grant]:
+        """Record a worker's declaration, and return the permits that its class can now grant."""
+        self._listened_ms += min(now_ms - self._last_ms, 2 * self._limits.feed_tick_ms)
+        self._last_ms = now_ms
+        holders = self._holders.setdefault(declared.name, {})
+        one = holders.get(declared.worker)
+        if one is None or one.source != source:
+            one = holders[declared.worker] = _Holder(source, granted=declared.received)
+        in_flight = max(0, one.granted - declared.received)
+        if not one.wanted or declared.held + in_flight < one.held:
+            one.ticket = next(self._tickets)
+        one.cap, one.heard_ms = declared.cap, self._listened_ms
+        one.held, one.wanted = declared.held + in_flight, max(0, declared.wanted - in_flight)
+        if not may_grant or self._grants_from_ms is None or now_ms < self._grants_from_ms:
+            return []
+        return self._grant(declared.name, [one for one in holders.values() if self._counts(one)])
+
+    def lost(self, source: Hashable) -> None:
+        """Grant nothing more to a closed connection, and forget the disconnected workers whose permits no longer count."""
+        for name, holders in [*self._holders.items()]:
+            for worker, one in [*holders.items()]:
+                if one.source == source:
+                    one.source, one.wanted = None, 0
+                if one.source is None and not self._counts(one):
+                    del holders[worker]
+            if not holders:
+                del self._holders[name]
+
+    def _counts(self, one: _Holder) -> bool:
+        return bool(one.held or one.wanted) and self._listened_ms - one.heard_ms < self._limits.feed_silent_ms
+
+    def _grant(self, name: str, holders: list[_Holder]) -> list[Grant]:
+        free = min((one.cap for one in holders), default=0) - sum(one.held for one in holders)
+        given: dict[_Holder, int] = {}
+        while free > 0 and (waiting := [one for one in holders if one.wanted]):
+            one = min(waiting, key=lambda one: (one.held, one.ticket))
+            one.held, one.wanted, one.granted, one.ticket = one.held + 1, one.wanted - 1, one.granted + 1, next(self._tickets)
+            given[one], free = given.get(one, 0) + 1, free - 1
+        return [Grant(one.source, name, permits) for one, permits in given.items()]

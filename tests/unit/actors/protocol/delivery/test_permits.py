@@ -1,0 +1,76 @@
+"""The table of permits for classes with a concurrency cap."""
+
+import pytest
+
+from trilogue.actors.protocol.delivery.permits import Declaration, PermitTable, declaration_of
+from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+
+
+def new_table(is_takeover=False):
+    """Return a table and a function that declares on it. The first letter of a connection's name is its worker."""
+    table = PermitTable(DEFAULT_LIMITS)
+    table.open(0, is_takeover=is_takeover)
+
+    def declare(source, *, cap=2, held=0, wanted=0, received=0, at=0, name="app/A"):
+        grants = table.declare(source, Declaration(name, source[0].encode(), cap, held, wanted, received), at)
+        return {one.source: one.permits for one in grants}
+
+    return table, declare
+
+
+def test_permits_in_flight_count_and_are_not_granted_twice():
+    _, declare = new_table()
+    assert declare("a", wanted=1) == {"a": 1}
+    assert declare("a", wanted=1) == {}
+    assert declare("b", wanted=5) == {"b": 1}
+    assert declare("b", wanted=5, name="app/B") == {"b": 2}
+    assert declare("a", received=1) == {"b": 1}
+
+
+def test_workers_take_turns_with_a_single_permit():
+    _, declare = new_table()
+    assert [declare(one, cap=1, wanted=9) for one in "abc"] == [{"a": 1}, {}, {}]
+    assert [declare(one, cap=1, wanted=8, received=1) for one in "abc"] == [{"b": 1}, {"c": 1}, {"a": 1}]
+
+
+def test_the_lowest_cap_of_the_active_workers_applies():
+    _, declare = new_table()
+    assert declare("a", cap=2, wanted=1) == {"a": 1}
+    assert declare("b", cap=8, wanted=9) == {"b": 1}
+    assert declare("a", cap=2, received=1) == {"b": 7}
+
+
+def test_an_unresponsive_worker_loses_its_permits_and_they_count_again_when_it_returns():
+    _, declare = new_table()
+    assert declare("a", wanted=2) == {"a": 2}
+    assert [declare("b", wanted=3, at=at) for at in range(0, 3_001, 500)] == [{}] * 6 + [{"b": 2}]
+    assert declare("a", held=2, received=2, at=3_000) == {}
+    assert declare("b", wanted=1, received=2, at=3_000) == {}
+
+
+def test_a_pause_of_the_table_itself_frees_nothing():
+    _, declare = new_table()
+    assert declare("a", wanted=2) == {"a": 2}
+    assert declare("b", wanted=1, at=60_000) == {}
+
+
+def test_a_worker_that_reconnects_keeps_only_the_permits_that_it_declares():
+    table, declare = new_table()
+    assert declare("a1", wanted=3) == {"a1": 2}
+    table.lost("a1")
+    assert declare("b", wanted=2) == {}
+    assert declare("a2", held=1) == {"b": 1}
+
+
+def test_after_a_takeover_the_workers_declare_before_anything_is_granted():
+    _, declare = new_table(is_takeover=True)
+    assert declare("b", wanted=2, at=100) == {}
+    assert declare("a", held=1, at=2_900) == {}
+    assert declare("b", wanted=2, at=3_000) == {"b": 1}
+
+
+@pytest.mark.parametrize("items", [[], ["n", b"w", 0, 0, 0, 0], ["n", b"w", 1, -1, 0, 0], ["n", "w", 1, 0, 0, 0]])
+def test_a_malformed_declaration_is_refused(items):
+    with pytest.raises(ProtocolError):
+        declaration_of(items)

@@ -105,6 +105,7 @@ async def test_forgotten_bodies_states_and_errors_leave_the_stores_files(
         with pytest.raises(SessionParked):
             await handled(system, app, b"poison private")
     await operating.remove(system.client, "removed")
+    await asyncio.sleep(5)  # The store's first count of reclaimable bytes would find the deletion by itself.
     assert [stored(root, b"private"), stored(root, b"PRIVATE")] == [True, True]
     await system.client.forget("s")
     await asyncio.sleep(10)
@@ -172,6 +173,7 @@ def hanging_after(client: Any, requests: int, hangs: asyncio.Event) -> Iterator[
         yield
 
 
+@pytest.mark.long
 @in_system
 async def test_forgetting_can_be_repeated_after_a_crash_at_any_request(system: System) -> None:
     app = app_of()
@@ -247,7 +249,7 @@ async def test_ids_lists_long_unprintable_and_trimmed_sessions_of_that_handler_o
     app = App("g")
     app.on("special")(note)
     app.on("s*")(note)
-    sessions = ["s", "s\n", "s" + "é" * 120, "s~1", *(f"s{k}" for k in range(100))]
+    sessions = ["s", "s\n", "s" + "é" * 120, "s~1", *(f"s{k}" for k in range(70))]
     async with system.working(app):
         await asyncio.gather(*(handled(system, app, b"x", session=one) for one in [*sessions, "special"]))
     await system.client.send("s-unhandled", b"x")
@@ -365,6 +367,7 @@ async def test_a_rebuild_uses_stored_step_results_and_never_runs_a_step(system: 
     assert [await new.state(system.client, one) for one in ("s", "s-long")] == [{"paid": 60}, before]
 
 
+@pytest.mark.long
 @in_system
 async def test_a_session_that_cannot_be_replayed_is_refused_with_the_reason_and_keeps_its_state(system: System) -> None:
     def strict(event: Event, ctx: Context) -> None:

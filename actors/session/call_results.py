@@ -106,9 +106,10 @@ class CallResults:
         try:
             if max(seqs) > await self._head(session):  # Only the current writer can know that a call does not exist.
                 await self._confirm_epoch()
-            head, (cursor, newest) = await self._head(session), await self._newest_commit(commits)
+                await self._reads.load([session], lambda heads: self._answer_absent(lookup, heads[0]))
+            cursor, newest = await self._newest_commit(commits)
             older: Results = {}
-            for seq in sorted(seq for seq in seqs if seq <= cursor or seq > head):
+            for seq in sorted(seq for seq in seqs if seq <= cursor):
                 if seq < min(newest, default=cursor + 1) and seq > max(older, default=0):
                     older = await self._archived(archive, seq)
                 self.waiters.found(lookup, [seq])
@@ -116,6 +117,12 @@ class CallResults:
                 await connection.drained()
         except (Unavailable, Refused):
             self.waiters.found(lookup, seqs)  # The client repeats its request.
+
+    def _answer_absent(self, lookup: ResultLookup, head: int) -> None:
+        """Report that the calls after `head` do not exist. This must precede the ack of a new call with such a seq."""
+        absent = [seq for seq in lookup.seqs if seq > head]
+        self.waiters.found(lookup, absent)
+        _send(lookup.source, [(lookup.session, seq, None) for seq in absent])
 
     async def _head(self, session: str) -> int:
         return await self._reads.load([session], lambda heads: heads[0])

@@ -77,9 +77,11 @@ class ResultWaiters:
                 lookups += self.wait_late(source, group, session, range(first_seq, first_seq + count))
             elif self._counts[source] + count <= WAITERS_MAX:
                 self._counts[source] += count
-                waiters = self._actor(group, session).waiters
+                actor = self._actor(group, session)
+                if actor.late:  # A late waiter may have named a seq above these, before that call existed.
+                    actor.is_sorted = False
                 for seq in range(first_seq, first_seq + count):
-                    waiters.setdefault(seq, []).append(source)
+                    actor.waiters.setdefault(seq, []).append(source)
         return lookups
 
     def wait_late(self, source: Hashable, group: str, session: str, seqs: Iterable[int]) -> list[ResultLookup]:

@@ -7,6 +7,7 @@
 --profile NAME selects the fault profile. --bug NAME first plants a bug from `simulated/bugs.py`.
 --real simulates the real processes (``real_shells``), and takes bugs from `real_shells/bugs.py`.
 --handlers simulates handlers (``handled``). These runs are short, so all stored messages are printed.
+--calls simulates calls to durable actors (``called``), and prints the same.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parent))
 sys.path.append(str(Path(__file__).parents[1] / "support"))
 
+from called.seeded_run import CallsRun
 from handled import seeded_run as handled
 from planting import plant
 from real_shells.bugs import REAL_BUGS
@@ -93,9 +95,8 @@ def replay_real(first: int, last: int | None, bug: str | None, only: set[int] | 
     return bool(outcome.anomalies)
 
 
-def replay_handlers(seed: int) -> bool:
-    """Replay one seed of the handler simulation."""
-    run = handled.HandlerRun(seed)
+def replay_handlers(run: handled.HandlerRun) -> bool:
+    """Play a run of handlers or of calls, and print its trace."""
     anomalies = run.play()
     print(*run.trace(), *(f"ANOMALY {anomaly}" for anomaly in anomalies), sep="\n")
     return bool(anomalies)
@@ -108,14 +109,15 @@ def main() -> int:
     parser.add_argument("--profile", default="", choices=["", *PROFILES])
     parser.add_argument("--real", action="store_true")
     parser.add_argument("--handlers", action="store_true")
+    parser.add_argument("--calls", action="store_true")
     parser.add_argument("--bug", choices=sorted([*BUGS, *REAL_BUGS]))
     parser.add_argument("--shrink", action="store_true")
     parser.add_argument("--only", help="comma-separated step numbers")
     options = parser.parse_args()
     only = {int(number) for number in options.only.split(",")} if options.only is not None else None
     first, _, last = options.seed.partition("-")
-    if options.handlers:
-        return int(replay_handlers(int(first)))
+    if options.handlers or options.calls:
+        return int(replay_handlers((CallsRun if options.calls else handled.HandlerRun)(int(first))))
     if options.real:
         return int(replay_real(int(first), int(last) if last else None, options.bug, only, options.shrink))
     if options.bug:

@@ -3,6 +3,7 @@
 .venv/bin/python tests/simulation/soak.py                    run until Ctrl-C; the first seed is derived from the clock
 .venv/bin/python tests/simulation/soak.py --real             simulate the real processes (``real_shells``)
 .venv/bin/python tests/simulation/soak.py --handlers         simulate handlers (``handled``)
+.venv/bin/python tests/simulation/soak.py --calls            simulate calls to durable actors (``called``)
 .venv/bin/python tests/simulation/soak.py --seeds 20000      run 20,000 seeds, starting at 0
 .venv/bin/python tests/simulation/soak.py --minutes 30 --first 1000000
 The exit code is 1 if a run violated a guarantee. Each failing run is printed with the command that replays it.
@@ -17,14 +18,17 @@ import os
 import sys
 import time
 from collections import Counter
+from collections.abc import Callable
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
 from concurrent.futures.process import BrokenProcessPool
+from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 sys.path.insert(0, str(Path(__file__).parent))
 sys.path.append(str(Path(__file__).parents[1] / "support"))
 
+from called import seeded_run as called
 from handled import seeded_run as handled
 from real_shells.seeded_run import play
 from simulated.seeded_run import PartitionRun
@@ -70,17 +74,18 @@ def play_real_chunk(first: int, count: int) -> SoakResult:
     return SoakResult(count, covered, [(outcome.seed, outcome.anomalies[0]) for outcome in outcomes if outcome.anomalies])
 
 
-def play_handlers_chunk(first: int, count: int) -> SoakResult:
+def play_handlers_chunk(first: int, count: int, play: Callable[[int], Any] = handled.play) -> SoakResult:
     """Like `play_chunk`, for handlers."""
     played = SoakResult(count, Counter(), [])
     for seed in range(first, first + count):
-        anomalies, covered = handled.play(seed)
+        anomalies, covered = play(seed)
         played.covered.update(covered)
         played.failed.extend((seed, anomaly) for anomaly in anomalies[:1])
     return played
 
 
-KINDS = {"": play_chunk, " --real": play_real_chunk, " --handlers": play_handlers_chunk}
+play_calls_chunk = partial(play_handlers_chunk, play=called.play)
+KINDS = {"": play_chunk, " --real": play_real_chunk, " --handlers": play_handlers_chunk, " --calls": play_calls_chunk}
 
 
 def report(seeds: int, covered: Counter[str], failed: int, took_s: float) -> str:
@@ -137,7 +142,7 @@ def soak(first: int, seeds: int | None, minutes: float | None, processes: int, o
 def main() -> int:
     """Return exit code 0 if all guarantees held, and 1 otherwise."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    for name, what in (("--real", "the real processes"), ("--handlers", "handlers")):
+    for name, what in (("--real", "the real processes"), ("--handlers", "handlers"), ("--calls", "calls to actors")):
         parser.add_argument(name, dest="option", action="store_const", const=f" {name}", default="", help=f"simulate {what}")
     parser.add_argument("--seeds", type=int, help="the number of seeds to run (default: until Ctrl-C)")
     parser.add_argument("--minutes", type=float)

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 from bug_table import TABLE, known_seeds
 from real_shells.bugs import A_STORE_IS_DROPPED, REAL_BUGS, first_real_anomaly
+from real_shells.calls import STRANDED, CallsSystemRun, first_anomaly_without_confirmation
 from real_shells.gateways import GATEWAY_BUGS, GatewaySystemRun, LostResponsesRun, first_anomaly_with
 from real_shells.handlers import HandlerSystemRun
 from real_shells.recent import CACHE_BUGS, RecentReadsRun, first_anomaly_with_cache_bug
@@ -43,6 +44,20 @@ def test_real_workers_handle_each_event_once_under_faults(pool: ProcessPoolExecu
     outcomes = [*pool.map(partial(play, kind=HandlerSystemRun), range(HANDLERS_SEEDS), chunksize=CHUNK_SEEDS)]
     assert {one.seed: one.anomalies for one in outcomes if one.anomalies} == {}
     assert min(one.covered["events handled"] for one in outcomes) >= 80
+
+
+@pytest.mark.guarantee("G12", "G13", "G14")
+def test_real_callers_get_one_result_and_read_only_calls_see_it_under_faults(pool: ProcessPoolExecutor) -> None:
+    """The first runs strand a former writer, and the others have random faults."""
+    plans = [*STRANDED.values(), *[None] * (HANDLERS_SEEDS // 7)]
+    outcomes = [*pool.map(partial(play, kind=CallsSystemRun), range(len(plans)), plans, chunksize=CHUNK_SEEDS)]
+    assert {one.seed: one.anomalies for one in outcomes if one.anomalies} == {}
+    assert sum(min(one.covered["calls returned"], one.covered["read-only calls"]) for one in outcomes) >= 30 * len(plans)
+
+
+def test_a_read_only_call_through_an_unconfirmed_former_writer_is_detected(pool: ProcessPoolExecutor) -> None:
+    found = pool.map(first_anomaly_without_confirmation, STRANDED.values(), chunksize=len(STRANDED))
+    assert [anomaly.partition(":")[0] for anomaly in found] == ["stale"] * len(STRANDED)
 
 
 @pytest.mark.guarantee("G3", "G5", "G7", "G8")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import sys
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
@@ -20,13 +20,14 @@ SEEDS = 20_000
 
 
 class Bug(NamedTuple):
-    """A source patch. `seed` detected the bug last time, so it is tried first."""
+    """A source patch. `seed` detected the bug last time, so it is tried first. `also` has further (right, wrong) pairs."""
 
     seed: int
     owner: Any
     function: str
     right: str
     wrong: str
+    also: tuple[tuple[str, str], ...] = ()
 
 
 BUGS = {
@@ -96,9 +97,11 @@ def planted(bug: Bug) -> Iterator[None]:
     """Plant the bug in the product for the duration of the block."""
     right = getattr(bug.owner, bug.function)
     text = textwrap.dedent(inspect.getsource(right))
-    assert text.count(bug.right) == 1, f"{bug.function} has changed: update the bug's patch"
+    for before, after in ((bug.right, bug.wrong), *bug.also):
+        assert text.count(before) == 1, f"{bug.function} has changed: update the bug's patch"
+        text = text.replace(before, after)
     made: dict[str, Any] = {}
-    code = compile(text.replace(bug.right, bug.wrong), "<planted>", "exec")
+    code = compile(text, "<planted>", "exec")
     exec(code, vars(sys.modules[bug.owner.__module__]), made)
     setattr(bug.owner, bug.function, made[bug.function])
     try:
@@ -107,7 +110,7 @@ def planted(bug: Bug) -> Iterator[None]:
         setattr(bug.owner, bug.function, right)
 
 
-def first_anomaly(bug: Bug, seeds: int = SEEDS) -> tuple[int, str] | None:
+def first_anomaly(bug: Bug, seeds: int = SEEDS, play: Callable[[int], Any] = play) -> tuple[int, str] | None:
     """Return the first seed that detects the bug and the anomaly found, or None if no seed does."""
     with planted(bug):
         return next(((seed, found[0]) for seed in (bug.seed, *range(seeds)) if (found := play(seed)[0])), None)

@@ -10,15 +10,15 @@ from typing import Any
 
 import msgpack
 
-from handled.world import BEGIN_US, Answer, Worker, World
+from handled.world import BEGIN_US, Answer, Partition, Worker, World, runs_in
 from recording_handler import DOINGS, HOPELESS, RecordingHandler, anomalies_of
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
-from trilogue.actors.protocol.format.records import EXPIRY, FLOOR, RUN, Expiry, LowWatermark, Run, messages_of
+from trilogue.actors.protocol.format.records import EXPIRY, FLOOR, RUN, Expiry, LowWatermark, messages_of
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.session.retention import expiry_rules
 from trilogue.client.handlers.calls import Group
-from trilogue.client.handlers.commits import AT_ONCE, SPAN_US, WRITER, Checkpoint, GroupSessionNames, commit_of, pack
+from trilogue.client.handlers.commits import AT_ONCE, SPAN_US, WRITER, Checkpoint, GroupSessionNames, commit_of, pack, unpack
 from trilogue.client.handlers.retries import RetryPolicy
 
 GROUP = "g"
@@ -50,9 +50,12 @@ class NeverIdle(Exception):
 class HandlerRun:
     """One seeded run. Call `play` only once."""
 
+    PARTITION = Partition
+    sessions = SESSIONS
+
     def __init__(self, seed: int) -> None:
         self.dice = dice = Random(seed)
-        self.world = World(dice, dice.choice((ROOMY, TIGHT)), dice.choice((1, 1, 1, 2)))
+        self.world = World(dice, dice.choice((ROOMY, TIGHT)), dice.choice((1, 1, 1, 2)), self.PARTITION)
         self._diary = RecordingHandler(dice, longest_s=LONGEST_S)
         self._doings = dice.sample([*DOINGS, b"poison", b"timer", b"send"], dice.randint(1, 4))
         self._is_calm, self._policy = dice.random() < 0.15, dice.choice(POLICIES)
@@ -74,7 +77,7 @@ class HandlerRun:
         world, dice = self.world, self.dice
         try:
             self._begin()
-            faults = CALM if self._is_calm else FAULTS
+            faults = self._faults()
             for what in dice.choices([*faults], [*faults.values()], k=dice.randint(5, 20)):
                 world.covered[f"fault: {what}"] += 1
                 self._happened.append(f"after frames {[len(one.records) for one in world.partitions]}: {what}")
@@ -100,8 +103,11 @@ class HandlerRun:
                 said = record
                 if record[0] == RUN:
                     is_packed = record[1].startswith("$") and "/parked/" not in record[1]
-                    said = record[1], record[4], [*map(msgpack.unpackb, record[7])] if is_packed else record[7]
+                    said = record[1], record[4], [*map(unpack, record[7])] if is_packed else record[7]
                 yield f"partition {number}, frame {index}: {said}"
+
+    def _faults(self) -> dict[str, int]:
+        return CALM if self._is_calm else FAULTS
 
     def _begin(self) -> None:
         """Start the group. Some groups start at "now", when messages already exist."""
@@ -116,13 +122,16 @@ class HandlerRun:
             self._drain()
         self._start(GROUP)
 
-    def _start(self, group_in_feed: str) -> None:
+    def _group(self) -> Group:
         group = Group(GROUP)
         for pattern in self._patterns:
             group.add(pattern, dict, self._handle, self._policy)
+        return group
+
+    def _start(self, group_in_feed: str) -> None:
         self._count += 1
         seat = WorkerSlot(group_in_feed, f"w{self._count}", self._count % 2, 2)
-        self._workers.append(Worker(self.world, group, seat, is_careful=self._deaths > 0 or self.dice.random() < 0.1))
+        self._workers.append(Worker(self.world, self._group(), seat, is_careful=self._deaths > 0 or self.dice.random() < 0.1))
         self._workers[-1].wrong_us = self.dice.choice((0, 0, 0, -2_000_000))
 
     async def _handle(self, event: Any, ctx: Any) -> None:
@@ -205,7 +214,7 @@ class HandlerRun:
         self.dice.choice(self._workers).wrong_us = self.dice.choice((-700, 0, 700)) * 1_000_000
 
     def pause(self) -> None:
-        self.world.spawn(self._operate(self.dice.choice(SESSIONS), pauses=True))
+        self.world.spawn(self._operate(self.dice.choice(self.sessions), pauses=True))
 
     def unpark(self) -> None:
         """Unpark sessions as an operator would, who learns of them only from their notes."""
@@ -287,9 +296,8 @@ class HandlerRun:
     def _messages(self) -> dict[str, list[Any]]:
         """Return every message that was ever stored, by session."""
         found: dict[str, list[Any]] = {}
-        for record in (record for one in self.world.partitions for frame in one.records for record in frame):
-            if record[0] == RUN:
-                found.setdefault(record[1], []).extend(messages_of(Run(*record)))
+        for run in (run for one in self.world.partitions for run in runs_in(one.records)):
+            found.setdefault(run.session, []).extend(messages_of(run))
         return found
 
     def _judge(self) -> list[str]:

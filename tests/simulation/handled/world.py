@@ -15,7 +15,18 @@ from typing import Any
 
 from indexed_log import Log
 from trilogue.actors.protocol.delivery.feeds import FeedOwnership, FeedResponse, Feeds, WorkerSlot, in_feed
-from trilogue.actors.protocol.format.records import GONE, RUN, TRIM, Run, TrimmedRun, TrimRecord, Unnumbered, unpack_items
+from trilogue.actors.protocol.format.idempotency_keys import KnownKey
+from trilogue.actors.protocol.format.records import (
+    GONE,
+    KEYED,
+    RUN,
+    TRIM,
+    Run,
+    TrimmedRun,
+    TrimRecord,
+    Unnumbered,
+    unpack_items,
+)
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import MIB, Limits
 from trilogue.actors.protocol.sequencing import sequencer_events as submissions
@@ -29,6 +40,11 @@ from trilogue.client.handlers.dispatcher import Dispatcher
 from trilogue.client.reading.bulk import SeqRange
 
 BEGIN_US = 1_766_000_000_000_000
+
+
+def runs_in(frames: Iterable[list[Any]]) -> list[Run]:
+    """Return the message runs in these frames, without their idempotency keys."""
+    return [Run(RUN, *record[1:8]) for frame in frames for record in frame if record[0] in (RUN, KEYED)]
 
 
 class Answer:
@@ -50,7 +66,7 @@ class Answer:
 class World:
     """The pool of runnable steps, the clock and the partitions."""
 
-    def __init__(self, dice: Random, limits: Limits, partitions: int) -> None:
+    def __init__(self, dice: Random, limits: Limits, partitions: int, kind: type[Partition]) -> None:
         self.dice, self.limits, self.now_us = dice, limits, BEGIN_US
         self.pool: list[tuple[Worker | None, Coroutine[Any, Any, Any]]] = []
         self._all: dict[Coroutine[Any, Any, Any], Context] = {}
@@ -58,7 +74,7 @@ class World:
         self.alive: dict[str, Worker] = {}
         self.stepping: Worker | None = None
         self.is_reliable = False  # If true, no response is lost.
-        self.partitions = [Partition(self, number, partitions) for number in range(partitions)]
+        self.partitions = [kind(self, number, partitions) for number in range(partitions)]
 
     def spawn(self, work: Coroutine[Any, Any, Any], owner: Worker | None = None) -> None:
         self._all[work] = Context()
@@ -145,12 +161,16 @@ class Partition(PartitionAccess):
                     effect.source.asker.set(effect.source.outcomes[0])
             elif isinstance(effect, submissions.LookupEffect):
                 states = [submissions.StoredSessionState(*state) for state in index.states(effect.asked, 64, MIB)[2]]
+                states = [one._replace(keys={key: KnownKey(*known) for key, known in one.keys.items()}) for one in states]
                 self._do(sequencer.handle(submissions.LookupResultEvent(effect.asked, states, self._world.now_us)))
             elif isinstance(effect, submissions.RecallEffect):
                 retry = effect.retry
                 found = index.recall(retry.session, retry.sender_id, retry.first_n, retry.last_n, self._log.read)
                 first = index.first_available(retry.session)  # Trimmed messages are compacted immediately.
-                found = [one if one.first_seq >= first else TrimmedRun(GONE, *one[1:6], len(one.bodies), []) for one in found]
+                found = [
+                    TrimmedRun(GONE, *one[1:6], len(one.bodies), []) if isinstance(one, Run) and one.first_seq < first else one
+                    for one in found
+                ]
                 self._do(sequencer.handle(submissions.RecalledEvent(retry, found)))
         if sequencer.waiting:
             self._proposed.append(sequencer.cut_frame(len(self.records) + len(self._proposed) + 1))
@@ -161,8 +181,7 @@ class Partition(PartitionAccess):
             self._store(self._proposed.pop(0))
             self._do(sequencer.committed(len(self.records)))
             if self.feeds.groups:
-                runs = [record for record in self.records[-1] if record[0] == RUN]
-                self.tell(self.feeds.committed(len(self.records), runs, self._world.now_us // 1000))
+                self.tell(self.feeds.committed(len(self.records), runs_in(self.records[-1:]), self._world.now_us // 1000))
 
     def feed(self, seat: WorkerSlot, above: int | None) -> Answer:
         self._unanswered.append(answer := Answer())
@@ -186,7 +205,7 @@ class Partition(PartitionAccess):
 
     async def frames(self, above: int, upto: int) -> tuple[int, list[Any]]:
         upto = self._world.dice.randint(above + 1, upto)
-        return await Answer((upto, in_feed(one for records in self.records[above:upto] for one in records if one[0] == RUN)))
+        return await Answer((upto, in_feed(runs_in(self.records[above:upto]))))
 
 
 class Worker:

@@ -1,0 +1,156 @@
+"""Simulated callers and their connections, and a partition that serves them with the product's `CallResults`.
+
+A caller repeats a request only on a new connection, never after a timeout. So a result that the partition misses stays missing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from typing import Any
+
+from handled.world import Answer, Partition, World
+
+from trilogue.actors.protocol.delivery.result_waiters import ResultLookup
+from trilogue.actors.protocol.sequencing import sequencer_events as submissions
+from trilogue.actors.session.call_results import CallResults
+
+GROUP = "g"
+LOSS = 0.03  # The probability that a connection breaks before a message arrives.
+
+
+@dataclass(eq=False)
+class Request:
+    """A call to store as `run`, or a fetch of the result of call `seq`."""
+
+    session: str
+    run: list[Any] | None = None
+    seq: int = 0
+    wants_result: bool = True
+    may_not_exist: bool = False  # True if the fetch began before message `seq` was stored.
+    seen: list[tuple[bytes | None, int]] = field(default_factory=list)  # Each outcome, and the frames committed by then.
+
+    @property
+    def is_done(self) -> bool:
+        return bool(self.seen or (self.seq and not self.wants_result))
+
+
+class Link:
+    """One caller's connection to a partition. To `CallResults`, it is a `Connection`."""
+
+    rights = None
+
+    def __init__(self, world: World, home: CallsPartition, caller: str) -> None:
+        self._world, self._home, self._caller = world, home, caller
+        self.closed = False
+        self.requests: list[Request] = []
+
+    @property
+    def writable(self) -> bool:
+        return self._world.dice.random() < 0.9
+
+    async def drained(self) -> None:
+        await Answer(None)
+
+    def acked(self, acks: Iterable[Any]) -> None:
+        if self._arrives():
+            for _, sender_id, _, _, seq, duplicate in acks:
+                self._world.covered[f"ack: {('new', 'duplicate', 'repeated key')[duplicate]}"] += 1
+                for request in self.requests:
+                    if request.run is not None and request.run[1] == sender_id:
+                        request.seq = seq
+
+    def send(self, message: list[Any]) -> None:
+        """Receive a RETURNED message."""
+        if self._arrives():
+            for session, seq, outcome in message[1]:
+                for request in self.requests:
+                    if (request.session, request.seq) == (session, seq) and not request.is_done:
+                        request.seen.append((outcome, len(self._home.records)))
+
+    def close(self) -> None:
+        """Break the connection. The partition notices that later, and the caller repeats its open requests."""
+        if not self.closed:
+            self.closed = True
+            self._world.spawn(self._home.notice_loss(self))
+            for request in self.requests:
+                if not request.is_done:
+                    self._world.spawn(self._home.serve(self._caller, request))
+
+    def _arrives(self) -> bool:
+        if self._world.dice.random() < LOSS:
+            self.close()
+        return not self.closed
+
+
+class SimulatedResults(CallResults):
+    """Runs the product's lookups as steps of the world, instead of as asyncio tasks."""
+
+    world: World
+
+    def _look_up(self, connection: Any, lookups: list[ResultLookup]) -> None:
+        for lookup in lookups:
+            self.world.spawn(self._find(lookup))
+
+
+class CallsPartition(Partition):
+    """A partition that also serves callers. A takeover closes their connections."""
+
+    links: dict[str, Link] = {}  # noqa: RUF012  (never mutated)
+
+    def take_over(self) -> None:
+        super().take_over()
+        for link in self.links.values():
+            link.close()
+        self.links = {}
+        self._results = SimulatedResults(self._place[1], self, self._page, self._sequencer.owns, self._delay)
+        self._results.world = self._world
+
+    async def serve(self, caller: str, request: Request) -> None:
+        """Submit a call, or wait for its result if its seq is known."""
+        link = self.links.get(caller)
+        if link is None or link.closed:
+            link = self.links[caller] = Link(self._world, self, caller)
+            self._results.waiters.listen(link, {"Ledger": GROUP})
+        link.requests.append(request)
+        if request.seq:
+            self._results.await_calls(link, [[request.session, GROUP, request.seq]])
+        else:
+            self._do(self._sequencer.submit_any(link, [request.run], self._world.now_us))
+
+    async def notice_loss(self, link: Link) -> None:
+        self._results.waiters.lost(link)
+
+    def head(self, session: str) -> int:
+        return self._index.states([submissions.SessionStateQuery(session, [], [])], 0, 1 << 20)[2][0][0]
+
+    async def load(self, sessions: list[str], then: Callable[[list[int]], Any]) -> Any:
+        """See `Reads.load`."""
+        await self._delay()
+        return await Answer(then([*map(self.head, sessions)]))
+
+    async def _page(self, session: str, after: int, limit: int, size: int) -> list[Any] | int:
+        await self._delay()
+        page = self._index.runs(session, after, limit, size, self._log.read)
+        self._world.covered[f"lookup: {'trimmed' if isinstance(page, int) else session.split('/')[1]}"] += 1
+        return await Answer(page)
+
+    async def _delay(self) -> None:
+        """Sometimes take long enough for a worker to write several commits."""
+        for _ in range(self._world.dice.choice((0, 0, 0, 5, 40))):
+            await Answer(None)
+
+    def _do(self, effects: Iterable[Any]) -> None:
+        others = []
+        for effect in effects:
+            if isinstance(effect, submissions.ReadableEffect):
+                self._results.committed(effect.runs)
+            elif not isinstance(getattr(effect, "source", None), Link):
+                others.append(effect)
+            elif isinstance(effect, submissions.AckedEffect):
+                effect.source.acked(effect.acks)
+                if effect.source in self._results.waiters.listeners:
+                    self._results.acked(effect.source, effect.acks)
+            else:
+                effect.source.close()
+        super()._do(others)

@@ -1,0 +1,25 @@
+"""The simulation of calls to durable actors: no seeded run violates a guarantee, and each planted bug is detected."""
+
+from __future__ import annotations
+
+import pytest
+from called.bugs import BUGS
+from called.seeded_run import FAULTS, play
+from handled.bugs import first_anomaly
+from soak import play_calls_chunk
+
+MUST_OCCUR = ["ack: duplicate", "ack: repeated key", "calls skipped", "lookup: results", "lookup: trimmed"]
+
+
+@pytest.mark.guarantee("G12", "G13")
+def test_each_call_counts_once_and_its_callers_get_the_committed_result() -> None:
+    played = play_calls_chunk(0, 40)
+    assert played.failed == []
+    assert [name for name in (*(f"fault: {fault}" for fault in FAULTS), *MUST_OCCUR) if not played.covered[name]] == []
+
+
+@pytest.mark.parametrize("name", BUGS)
+def test_each_bug_planted_in_calls_is_detected(name: str) -> None:
+    found = first_anomaly(BUGS[name], play=play)
+    assert found is not None
+    assert play(found[0])[0] == [], "the same seed must pass without the bug"

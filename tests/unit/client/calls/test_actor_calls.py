@@ -162,6 +162,7 @@ async def test_wrong_calls_are_refused_before_anything_is_stored(system):
     assert await system.bodies("Account/ann") == []
 
 
+@pytest.mark.guarantee("G12")
 @in_system
 async def test_an_exception_ends_its_call_at_once_and_changes_nothing(system):
     async with system.working(app):
@@ -199,6 +200,7 @@ async def test_a_message_that_is_not_a_call_does_not_block_the_actor(system):
         assert await ann.deposit(1) == 1
 
 
+@pytest.mark.guarantee("G13")
 @in_system
 async def test_results_stay_available_to_other_clients_without_a_worker(system):
     ann = system.client.actor(Account, "ann")
@@ -222,6 +224,7 @@ async def test_results_stay_available_to_other_clients_without_a_worker(system):
     assert (await state(system)).balance == 201
 
 
+@pytest.mark.guarantee("G12")
 @in_system
 async def test_a_call_that_times_out_still_runs_once(system):
     ann = system.client.actor(Account, "ann")
@@ -239,6 +242,7 @@ async def test_a_call_that_times_out_still_runs_once(system):
         assert await ann.deposit(0) == 7
 
 
+@pytest.mark.guarantee("G13")
 @in_system
 async def test_a_caller_gets_its_result_after_losing_its_connection_and_its_worker(system):
     ann = system.client.actor(Account, "ann")
@@ -278,6 +282,7 @@ async def test_a_failing_one_way_call_parks_its_actor_until_it_is_skipped(system
         assert await behind.result() == 2
 
 
+@pytest.mark.guarantee("G13")
 @in_system
 async def test_a_result_or_an_error_is_delivered_to_another_method(system):
     async with system.working(app):
@@ -300,6 +305,7 @@ async def test_a_client_cannot_make_an_actor_reply_to_another_session(system):
         assert await system.bodies("secret") == []
 
 
+@pytest.mark.guarantee("G14")
 @in_system
 async def test_a_read_only_call_stores_nothing_and_sees_every_returned_call(system):
     ann = system.client.actor(Account, "ann")
@@ -320,6 +326,7 @@ async def test_a_read_only_call_stores_nothing_and_sees_every_returned_call(syst
     assert len(await system.bodies("Account/ann")) == 4
 
 
+@pytest.mark.guarantee("G14")
 @in_system
 async def test_a_read_only_call_sees_the_commits_of_a_competing_worker(system):
     ann = system.client.actor(Account, "ann")

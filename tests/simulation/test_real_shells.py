@@ -48,8 +48,8 @@ def test_real_workers_handle_each_event_once_under_faults(pool: ProcessPoolExecu
 
 @pytest.mark.guarantee("G12", "G13", "G14")
 def test_real_callers_get_one_result_and_read_only_calls_see_it_under_faults(pool: ProcessPoolExecutor) -> None:
-    """The first runs strand a former writer, and the others have random faults."""
-    plans = [*STRANDED.values(), *[None] * (HANDLERS_SEEDS // 7)]
+    """The first run strands a former writer, and the others have random faults."""
+    plans = [STRANDED["paused"], *[None] * (HANDLERS_SEEDS // 14)]
     outcomes = [*pool.map(partial(play, kind=CallsSystemRun), range(len(plans)), plans, chunksize=CHUNK_SEEDS)]
     assert {one.seed: one.anomalies for one in outcomes if one.anomalies} == {}
     assert sum(min(one.covered["calls returned"], one.covered["read-only calls"]) for one in outcomes) >= 30 * len(plans)

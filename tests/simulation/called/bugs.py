@@ -17,7 +17,7 @@ BUGS = {
     "a commit without new results drops the old ones": Bug(0, Dispatcher, "_take_result", "results or last.archive", "results"),
     "results are dropped before they are archived": Bug(0, HandlerCommit, "with_results", "if not is_archived:", "if False:"),
     "archived results reuse a number": Bug(2, HandlerCommit, "with_results", "n + is_due", "1"),
-    "a loaded commit is not archived": Bug(8, Dispatcher, "loaded", "self._sends_of(cell, commit)", "commit.sends"),
+    "a loaded commit is not archived": Bug(8, Dispatcher, "loaded", "commit.writes(self._names, cell.session)", "commit.sends"),
     "an operator drops the results": Bug(2, HandlerCommit, "skipped", "_replace(", "_replace(results={}, "),
     "a call that fails after it returned keeps its value": Bug(
         16, HandlerCall, "_result", "results.pop(self.cursor + 1, None)", "pass",

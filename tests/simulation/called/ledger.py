@@ -10,13 +10,13 @@ from typing import Any, ClassVar
 
 from handled.world import Answer
 
-from trilogue.client.handlers.calls import Context, Group
-from trilogue.client.handlers.classes.definition import add_actor_class, retried
-from trilogue.client.handlers.retries import RetryPolicy
+from trilogue.cluster import App, Context, RetryPolicy, retried
 
 BEATS = 3
+app = App("g")
 
 
+@app.actor(retry=RetryPolicy(2))
 @dataclass
 class Ledger:
     entries: list[str] = field(default_factory=list)
@@ -80,7 +80,3 @@ class Ledger:
 
 async def _step() -> int:
     return 1
-
-
-LEDGERS = Group("g")
-add_actor_class(LEDGERS, Ledger, None, RetryPolicy(2))

@@ -13,7 +13,7 @@ from handled.world import runs_in
 
 from called.callers import GROUP, CallsPartition, Request
 from called.checker import ActorLog, Stored, anomalies_between
-from called.ledger import BEATS, LEDGERS, Ledger
+from called.ledger import BEATS, Ledger, app
 from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, pack_call
 from trilogue.client.calls.interface import interface_of
 from trilogue.client.calls.schedules import new_schedule
@@ -60,7 +60,7 @@ class CallsRun(HandlerRun):
         self._start(GROUP)
 
     def _group(self) -> Group:
-        return LEDGERS
+        return app.group
 
     def die(self) -> None:
         """Kill the worker that runs the current step."""

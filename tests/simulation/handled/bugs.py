@@ -34,14 +34,16 @@ BUGS = {
     "a conflict counts as success": Bug(24, Dispatcher, "written", "not outcome.code and ", ""),
     "a duplicate counts as success": Bug(12, Dispatcher, "written", " and not outcome.duplicate", ""),
     "a conflict retries with the next number": Bug(2, Dispatcher, "written", "cell.commit = None", "cell.number += 1"),
-    "the newest commit is trimmed": Bug(0, Dispatcher, "written", "session, write.first_n)", "session, write.first_n + 1)"),
+    "the newest commit is trimmed": Bug(
+        0, Dispatcher, "written", "write.first_n))\n    if cell is None", "write.first_n + 1))\n    if cell is None"
+    ),
     "sends leave before their commit": Bug(
         2, Dispatcher, "_commit", "self._write(", "cell.unsent = commit.sends; self._send(cell); self._write("
     ),
     "the next commit does not wait for sends": Bug(
         0, Dispatcher, "_advance", "elif cell.unsent:", "elif cell.unsent and commit and cell.head <= commit.cursor:"
     ),
-    "a loaded commit is not sent again": Bug(0, Dispatcher, "loaded", ", self._sends_of(cell, commit)", ", ()"),
+    "a loaded commit is not sent again": Bug(0, Dispatcher, "loaded", "commit.writes(self._names, cell.session)", "()"),
     "a send without a response is dropped": Bug(18, Dispatcher, "_sent", "self.effects.append(write)", "self._responded(cell)"),
     "a send is numbered when it leaves": Bug(1, Dispatcher, "_send", "= send\n", "= send[0], self.now_us, 1, send[3]\n"),
     "forgotten numbers begin at 1 again": Bug(7, HandlerCommit, "sending", "else number", "else 1"),
@@ -66,7 +68,7 @@ BUGS = {
         628, Dispatcher, "alarms_loaded", "self._take_alarms(run)",
         "self._take_alarms(run); self.effects.append(TrimSessionEffect(run[1], run[4] + 1))",
     ),
-    "a timer is kept after it fires": Bug(2, HandlerCall, "run", "context.cancel(self._effect.timer)", "pass"),
+    "a timer is kept after it fires": Bug(2, HandlerCall, "run", "self.drop_timer(self._effect.timer)", "pass"),
     "a timer comes before a message with steps": Bug(
         3038, Dispatcher, "_begin_next", "commit.steps or (claim is not None and commit.steps_timer)", "False"
     ),

@@ -59,7 +59,7 @@ class CallsSystem(System):
         self.last_read: dict[str, list[str]] = {}
 
     def is_loaded(self) -> bool:
-        return self.world.now < BEGIN_S + FAULTS_END_S
+        return self.world.now < BEGIN_S + FAULTS_END_S and not self.world.problems
 
     async def _run_program(self, name: str) -> None:
         limits, slot = Limits(commits_kept_max=3), WorkerSlot(name if self._compete else "g", name, CLIENTS.index(name), 2)

@@ -71,7 +71,8 @@ def error_of_failure(failure: Failure) -> CallFailed:
     error: CallFailed = CallFailed(failure.message)
     for name in failure.classes:
         with contextlib.suppress(BadValue, TypeError):  # The class is not loaded, or cannot be subclassed.
-            if issubclass(original := class_named(name), Exception) and not issubclass(original, _NEVER_INHERITED):
+            original: Any = class_named(name)
+            if Exception in original.__mro__ and not issubclass(original, _NEVER_INHERITED):
                 builtin: Any = next(cls for cls in original.__mro__ if cls.__module__ == "builtins")
                 error = builtin.__new__(_combined(original))
                 error.args = (failure.message,)

@@ -20,6 +20,12 @@ FOLDERS = ("actors", "client", "cluster", "testing", "bench")
 DOCUMENTS = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("tests/**/README.md")]
 
 CLIENT_NAMES = {
+    "ActorRef",
+    "SyncActorRef",
+    "ActorMethod",
+    "SyncActorMethod",
+    "CallHandle",
+    "SyncCallHandle",
     "Rights",
     "new_token",
     "Client",
@@ -104,6 +110,8 @@ def test_cluster_exports_exactly_the_public_names() -> None:
         "TerminalError",
         "DeadLetter",
         "RebuildReport",
+        "read_only",
+        "retried",
     }
     assert set(importlib.import_module("trilogue.cluster").__all__) == names
 

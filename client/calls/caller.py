@@ -131,6 +131,12 @@ class Caller:
         wait.seq = seq
         self._expected.setdefault((wait.session, seq), []).append(wait)
 
+    def time_out_acked(self) -> None:
+        """End the waits for acked calls now, with `CallTimeout`."""
+        for wait in self._waits:
+            if wait.seq and not wait.done():
+                wait.set_exception(self._timeout(wait))
+
     def close(self) -> None:
         """Fail the waits for acked calls. The outbox fails the others."""
         self._timer.stop()

@@ -20,6 +20,7 @@ from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.client import Client
 from trilogue.client.handlers.access import PartitionAccess, partitions_of
 from trilogue.client.handlers.calls import Group
+from trilogue.client.handlers.catalogue.publishing import free_class_names
 from trilogue.client.handlers.commits import (
     FORGETTING,
     REMOVED,
@@ -92,6 +93,7 @@ async def remove(client: Client, group: str) -> int:
     partitions, removed = await all_partitions(client, group), 0
     if any(await asyncio.gather(*(workers_of(*one) for one in partitions))):
         raise UsageError(f"{group} has workers: `trilogue handlers stop {group}` first")
+    await free_class_names(client, group)
     for access, names in reversed(partitions):  # Partition 0 goes last, so that `groups` lists the group until the end.
         removed += await _trim_all(access, names.all_commits)
         await _trim_all(access, names.all_alarms)

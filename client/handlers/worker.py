@@ -41,6 +41,7 @@ from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.client import Client
 from trilogue.client.handlers.access import PartitionAccess, partitions_of, retry_forever
 from trilogue.client.handlers.calls import Group, HandlerCall, may_wait
+from trilogue.client.handlers.catalogue.publishing import check_class_names, publish_classes
 from trilogue.client.handlers.classes.permits import Permits
 from trilogue.client.handlers.classes.read_only import ReadOnlyServer
 from trilogue.client.handlers.commits import WRITER, Claim, GroupSessionNames
@@ -93,7 +94,9 @@ class HandlerWorker:
     async def run(self, on_ready: Callable[[], object] = lambda: None) -> None:
         """Run until `stop` is called or an operator stops the group. Messages stored after the `on_ready` call are handled."""
         group = self.group
+        await check_class_names(self.client, group)  # A refused worker must leave no group behind.
         await begin_group(self.client, group)
+        await publish_classes(self.client, group)  # Only an existing group can be removed, which frees the names.
         if await retention_removes_states(self.client):
             logger.warning("upgrade this system, or its retention removes the states and timers of %s", group.name)
         count = await partitions_of(self.client)

@@ -45,9 +45,9 @@ class TypedValue:
         return self._codec.load(packed, Memory(package=self._package))
 
     def dump_json(self, value: Any) -> bytes:
-        """Encode a value as JSON, with pydantic's rules."""
+        """Encode a value as JSON, with pydantic's rules. Fields have their aliases, as in the value's JSON Schema."""
         try:
-            return self.hint.adapter.dump_json(value)
+            return self.hint.adapter.dump_json(value, by_alias=True)
         except (ValueError, TypeError) as error:
             raise BadValue(f"the value cannot be represented in JSON: {error}").within(self._name) from None
 

@@ -37,7 +37,7 @@ async def send(
     if outbox is None:
         await check_system_responds(system)
     client = system.client(
-        sender=sender if sender is not None else _default_sender(system),
+        sender=sender if sender is not None else default_sender(system),
         outbox=outbox,
         connect_timeout_s=timeout_s,
         close_timeout_s=DEFAULT_LIMITS.command_close_ms / 1000,
@@ -136,7 +136,7 @@ async def trim(system: LocatedSystem, session: str, before: int) -> int:
 async def erase(system: LocatedSystem, session: str, seq: int) -> None:
     """Erase one message. Raises the errors of `Client.erase`."""
     async with client_of(system) as client:
-        await client.erase(session, seq, sender=_default_sender(system))
+        await client.erase(session, seq, sender=default_sender(system))
 
 
 async def forget(system: LocatedSystem, session: str) -> int:
@@ -145,7 +145,8 @@ async def forget(system: LocatedSystem, session: str) -> int:
         return await client.forget(session)
 
 
-def _default_sender(system: LocatedSystem) -> str:
+def default_sender(system: LocatedSystem) -> str:
+    """Return the sender name of a command: the token's name, or else the user's."""
     if system.trust.rights is not None:
         return system.trust.rights.name
     try:

@@ -18,7 +18,7 @@ import typer
 
 from trilogue.actors.printable import printable_text
 from trilogue.actors.protocol.errors import TrilogueError, UsageError
-from trilogue.cluster.commands import data, deployment, lifecycle, monitoring, sessions
+from trilogue.cluster.commands import actor_calls, data, deployment, lifecycle, monitoring, sessions
 from trilogue.cluster.commands.options import flag
 from trilogue.cluster.commands.output import FAILURE, SUCCESS, USAGE_ERROR
 from trilogue.cluster.config.quantities import UnitWarning
@@ -33,7 +33,7 @@ app = typer.Typer(
     pretty_exceptions_enable=False,
     rich_markup_mode=None,
 )
-for _group in (lifecycle, monitoring, deployment, sessions, data):
+for _group in (lifecycle, monitoring, deployment, sessions, actor_calls, data):
     app.registered_commands += _group.app.registered_commands
 
 

@@ -11,6 +11,8 @@ from typing import Annotated, Any
 
 import typer
 
+from trilogue.actors.protocol.errors import UsageError
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cluster.config.quantities import SECONDS, parse_duration, parse_size
 
 
@@ -24,6 +26,19 @@ def named_path(text: str) -> Path:
 def named_by(address: str | None, data: Path | None) -> tuple[object, ...]:
     """Return the option that selected the system, for use in suggested commands."""
     return ("--address", address) if address is not None else ("--data", data) if data is not None else ()
+
+
+def read_standard_input() -> bytes:
+    """Return all of standard input, unchanged. Raises `UsageError` if it is empty or too large for one message."""
+    most = DEFAULT_LIMITS.body_bytes_max
+    if sys.stdin is not None and sys.stdin.isatty():
+        print("trilogue: type the message, then press Ctrl-D", file=sys.stderr)
+    body = sys.stdin.buffer.read(most + 1) if sys.stdin is not None else b""
+    if not body:  # Empty input probably means that the previous command in the pipeline failed.
+        raise UsageError("- reads the message from standard input, which is empty: nothing was sent")
+    if len(body) > most:
+        raise UsageError(f"standard input has more than {most:,} bytes, the limit of one message: nothing was sent")
+    return body
 
 
 def warn_deprecated(option: str, advice: str) -> None:

@@ -11,11 +11,20 @@ from typing import Annotated, Any
 import typer
 
 from trilogue.actors.printable import printable_text
-from trilogue.actors.protocol.errors import UsageError, counted
-from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.protocol.errors import counted
 from trilogue.actors.protocol.messages import Message
 from trilogue.cluster.admin import messages
-from trilogue.cluster.commands.options import Address, Data, Json, Session, flag, named_path, option, seconds_option
+from trilogue.cluster.commands.options import (
+    Address,
+    Data,
+    Json,
+    Session,
+    flag,
+    named_path,
+    option,
+    read_standard_input,
+    seconds_option,
+)
 from trilogue.cluster.commands.output import end_with
 from trilogue.cluster.locate import locate
 from trilogue.cluster.terminal import json_text, reporting_interruption, run
@@ -39,7 +48,7 @@ def send(
 ) -> None:
     system = locate(address, data)
     with reporting_interruption("reading standard input", "nothing was sent"):
-        body = _read_standard_input() if text == "-" else text
+        body = read_standard_input() if text == "-" else text
     state = f"the message may have been stored; {messages.advice_without_ack(system, session, outbox)}"
     with reporting_interruption("waiting for the ack", state):
         ack = run(messages.send(system, session, body, sender, outbox, timeout))
@@ -107,19 +116,6 @@ def forget(session: Session, json: Json = False, address: Address = None, data: 
     done = f"is forgotten up to seq {last_seq}. It is removed from the disks within ten minutes: `trilogue logs` shows when"
     summary = f"session {session!r} {done if last_seq else 'has never had a message, so there is nothing to forget'}"
     end_with({"session": session, "last_seq": last_seq}, json, summary)
-
-
-def _read_standard_input() -> bytes:
-    """Return all of standard input, unchanged. Raises `UsageError` if it is empty or too large for one message."""
-    most = DEFAULT_LIMITS.body_bytes_max
-    if sys.stdin is not None and sys.stdin.isatty():
-        print("trilogue: type the message, then press Ctrl-D", file=sys.stderr)
-    body = sys.stdin.buffer.read(most + 1) if sys.stdin is not None else b""
-    if not body:  # Empty input probably means that the previous command in the pipeline failed.
-        raise UsageError("- reads the message from standard input, which is empty: nothing was sent")
-    if len(body) > most:
-        raise UsageError(f"standard input has more than {most:,} bytes, the limit of one message: nothing was sent")
-    return body
 
 
 def describe_trim(session: str, first: int) -> str:

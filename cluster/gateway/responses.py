@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import json
 import zlib
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, MutableMapping, Sequence
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple
 
+Scope = MutableMapping[str, Any]
+Receive = Callable[[], Awaitable[MutableMapping[str, Any]]]
+Send = Callable[[MutableMapping[str, Any]], Awaitable[None]]
 Header = tuple[bytes, bytes]
 JSON: Final = "application/json"
 NO_STORE: Final = b"cache-control", b"no-store"
@@ -40,9 +43,9 @@ class BadRequest(Exception):
         self.response = problem(status, detail, *headers)
 
 
-def problem(status: int, detail: str, *headers: Header) -> HttpResponse:
-    """Return an RFC 9457 error response. `detail` tells the client what to do next."""
-    body = json_of({"status": status, "title": HTTPStatus(status).phrase, "detail": detail})
+def problem(status: int, detail: str, *headers: Header, **more: Any) -> HttpResponse:
+    """Return an RFC 9457 error response. `detail` tells the client what to do next, and `more` has further members."""
+    body = json_of({"status": status, "title": HTTPStatus(status).phrase, "detail": detail, **more})
     return HttpResponse(status, [(b"content-type", b"application/problem+json"), NO_STORE, *headers], body + b"\n")
 
 

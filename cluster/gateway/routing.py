@@ -4,7 +4,8 @@
 2. Checks run in this order: token, the member's limits, body, rights. All of them precede any request to the system, so a
    refusal does not reveal whether a session exists.
 3. At most `http_bodies_bytes_max` of request bodies are held in memory. Further requests wait before their body is read.
-4. After a 503, a write may have been applied. After any other error status it was not (G8).
+4. After a 503, a write may have been applied. After any other error status it was not (G8). Calls to actors have
+   their own rules (``actor_calls``).
 """
 
 from __future__ import annotations
@@ -20,11 +21,11 @@ import socket
 import threading
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator, MutableMapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 from urllib.parse import parse_qsl, quote
 
 from trilogue.actors.protocol.errors import (
@@ -35,10 +36,11 @@ from trilogue.actors.protocol.errors import (
     SessionClosed,
     TrilogueError,
     Unavailable,
+    Unsent,
     UsageError,
 )
 from trilogue.actors.protocol.format.records import messages_of
-from trilogue.actors.protocol.ids import POSITIONS, check_session, partition_of
+from trilogue.actors.protocol.ids import POSITIONS, partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.rights import Rights
 from trilogue.actors.protocol.sequencing.mutations import APPEND, CREATE, Mutation, MutationOutcome, MutationResult
@@ -47,17 +49,26 @@ from trilogue.client import Client
 from trilogue.client.client import parts_of
 from trilogue.cluster.config.settings import LOOPBACK
 from trilogue.cluster.gateway import responses, streams
+from trilogue.cluster.gateway.actor_calls import ActorRoutes
 from trilogue.cluster.gateway.live import FollowedSession, Live, LiveReader
-from trilogue.cluster.gateway.members import Account, Admission, Members, TokenPolicy
-from trilogue.cluster.gateway.responses import RETRY_SOON, BadRequest, Header, HttpResponse, Request, json_response, problem
+from trilogue.cluster.gateway.members import Admission, AdmittedRequest, Members, TokenPolicy, check_member_may
+from trilogue.cluster.gateway.responses import (
+    RETRY_SOON,
+    BadRequest,
+    Header,
+    HttpResponse,
+    Receive,
+    Request,
+    Scope,
+    Send,
+    json_response,
+    problem,
+)
 from trilogue.cluster.gateway.streams import FIRST, NOW, StreamPage, StreamReadQuery
 from trilogue.cluster.metrics.gateway_reports import STOPPED, Reporter
 
 logger = logging.getLogger(__name__)
 
-Scope = MutableMapping[str, Any]
-Receive = Callable[[], Awaitable[MutableMapping[str, Any]]]
-Send = Callable[[MutableMapping[str, Any]], Awaitable[None]]
 
 NO_SNIFF: Final = b"x-content-type-options", b"nosniff"
 PREFLIGHT: Final = (
@@ -74,19 +85,10 @@ PROXY_HEADERS: Final = frozenset((
     b"fly-client-ip", b"x-cluster-client-ip", b"x-original-forwarded-for", b"x-envoy-external-address",
 ))  # fmt: skip
 """Headers that indicate a proxy, in addition to all that start with X-Forwarded."""
+LIST_HEADERS: Final = frozenset((b"content-encoding", b"prefer"))
+"""Headers whose occurrences form one list."""
 STOPPING_S: Final = 120
 """Seconds for which new streams are also closed after a stop signal. The server may still accept requests in that time."""
-
-
-class AdmittedRequest(NamedTuple):
-    """An authenticated and admitted request, as passed to a route."""
-
-    request: Request
-    rights: Rights
-    account: Account
-    scope: Scope
-    receive: Receive
-    send: Send
 
 
 Route = Callable[[AdmittedRequest], Awaitable[HttpResponse | None]]
@@ -94,7 +96,7 @@ Route = Callable[[AdmittedRequest], Awaitable[HttpResponse | None]]
 
 
 class Gateway:
-    """Serves sessions over HTTP: `uvicorn.run(Gateway(keys=["jwt.key"]), lifespan="on")`, or in FastAPI or Ray Serve.
+    """Serves sessions and actors: `uvicorn.run(Gateway(keys=["jwt.key"]), lifespan="on")`, or in FastAPI or Ray Serve.
 
     Args:
         keys: Files with the keys that verify tokens, reread when they change. Without keys, only this machine is served.
@@ -131,6 +133,9 @@ class Gateway:
             "unread": {"GET": self._unread},
             "read": {"POST": self._read},
             "me": {"GET": self._me},
+            "actor/": dict.fromkeys(("GET", "POST"), lambda call: self._actors.call(call)),
+            "result/": {"GET": lambda call: self._actors.result(call)},
+            "openapi.json": {"GET": lambda call: self._actors.document(call)},
         }
 
     async def open(self, url: str = "") -> None:
@@ -149,15 +154,17 @@ class Gateway:
             raise
         self._tasks = Tasks(lambda name, error: logger.error("%s has ended", name, exc_info=error))
         self._live = Live(self._client, self._mutations, self._tasks, limits)
+        self._actors: ActorRoutes = ActorRoutes(self._client, self._tasks, limits, self._members.has_keys)
         self._loop = self._open_in = asyncio.get_running_loop()
         self._reporter = Reporter(self._history.links.routes, limits, partial(self._status, url))
         self._tasks.spawn(self._maintain(), "the gateway's maintenance")
         self._tasks.spawn(self._reporter.run(), "the gateway's reports")
 
     def end_streams(self) -> None:
-        """End all requests that are waiting for messages or for admission, because they would delay the server's shutdown."""
+        """End all requests that are waiting for messages, results or admission, because they would delay a shutdown."""
         if self._open_in is not None:
             self._live.end_readers()
+            self._actors.end_waits()
             self._admission.end_waits()
 
     async def close(self) -> None:
@@ -169,7 +176,8 @@ class Gateway:
         client, reporter = self._client, self._reporter
         await self._tasks.end(ClientClosed("this gateway is shutting down"))
         await reporter.report(STOPPED)
-        await client.close()
+        with contextlib.suppress(Unsent):  # The requests of these calls were answered with 503.
+            await client.close()
 
     async def _open_on_demand(self) -> None:
         """Open the gateway once for all concurrent requests. After a failure, the next request tries again."""
@@ -221,8 +229,8 @@ class Gateway:
             await (self._lifespan(receive, send) if scope["type"] == "lifespan" else send({"type": "websocket.close"}))
             return
         headers = dict(scope["headers"])
-        if b"content-encoding" in headers:  # Each occurrence of this header adds an encoding layer.
-            headers[b"content-encoding"] = b",".join(text for name, text in scope["headers"] if name == b"content-encoding")
+        for listed in headers.keys() & LIST_HEADERS:
+            headers[listed] = b",".join(text for name, text in scope["headers"] if name == listed)
         self._counts["requests"] += 1
         try:
             response = await self._dispatch(scope, headers, receive, send)
@@ -323,7 +331,7 @@ class Gateway:
             standing = self._client.state.standing
             return json_response({"system": standing, **self._live.counts}, 503 if standing == "offline" else 200)
         found = _page_files().get("/index.html" if path == "/" else path) if method in ("GET", "HEAD") else None
-        return found or problem(404, "nothing is here: sessions are at /v1/stream/NAME")
+        return found or problem(404, "nothing is here: use /v1/stream/SESSION or /v1/actor/CLASS/ID/METHOD")
 
     # ------------------------------------------------------------------ writing
 
@@ -341,7 +349,7 @@ class Gateway:
         return await self._mutate(call.rights, mutation._replace(of_anyone=may_trim), "")
 
     async def _mutate(self, rights: Rights, mutation: Mutation, producer: str) -> HttpResponse:
-        _check_rights(rights, mutation._replace(closes=False))
+        check_member_may(rights, mutation._replace(closes=False))
         if mutation.session.startswith(POSITIONS):
             return problem(403, "positions are changed by POST /v1/read")
         if mutation.action == CREATE:
@@ -392,7 +400,7 @@ class Gateway:
         self._charge(call, len(positions))
         for session, seq in positions.items():
             if seq is not None:
-                _check_rights(call.rights, Mutation(session))
+                check_member_may(call.rights, Mutation(session))
         await self._positions.read(call.rights.name, positions)
         return HttpResponse(204)
 
@@ -400,7 +408,7 @@ class Gateway:
 
     async def _get(self, call: AdmittedRequest) -> HttpResponse | None:
         request, session = call.request, call.request.name
-        _check_rights(call.rights, Mutation(session))
+        check_member_may(call.rights, Mutation(session))
         query, state = streams.read_query_of(request, self._limits), await self._mutations.look(session)
         if not state.exists:
             return streams.MISSING
@@ -515,12 +523,6 @@ async def _read_body(headers: dict[bytes, bytes], receive: Receive, declared: in
         advice = 'omit that header, or run uvicorn with http="h11"'
         raise BadRequest(400, f"the server has dropped the body because of Upgrade: {advice}")
     return bytes(body)
-
-
-def _check_rights(rights: Rights, mutation: Mutation) -> None:
-    check_session(mutation.session)
-    if refusal := rights.relay_refusal(mutation, rights.name):
-        raise BadRequest(403, f"{refusal.rpartition(': ask for')[0]}: ask the application for a token that may")
 
 
 def _error_response(error: TrilogueError) -> HttpResponse:

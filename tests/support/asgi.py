@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from typing import Any
+from urllib.parse import unquote
 
 
 class AsgiRequest:
@@ -21,7 +22,8 @@ class AsgiRequest:
         headers = {"host": "localhost", "content_type": "application/json", **headers}
         path, _, query = path.partition("?")
         scope = {
-            "type": "http", "method": method, "path": f"/v1/{path}", "query_string": query.encode(), "client": (peer, 1),
+            "type": "http", "method": method, "path": unquote(f"/v1/{path}"), "raw_path": f"/v1/{path}".encode(),
+            "query_string": query.encode(), "client": (peer, 1),
             "headers": [(name.replace("_", "-").encode(), str(text).encode()) for name, text in headers.items()],
         }  # fmt: skip
         self.task = asyncio.ensure_future(app(scope, self._incoming.get, self._take))

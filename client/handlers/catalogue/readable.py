@@ -1,0 +1,60 @@
+"""Converts stored values (``values.value_format``) to JSON without their classes.
+
+The value codec already stores decimals, dates and UUIDs as text, sets as arrays, and records as maps. Bytes become text if they
+are UTF-8, and otherwise ``{"base64": …}``. A dict whose keys JSON cannot distinguish becomes an array of pairs.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import math
+from typing import Any
+
+from trilogue.client.calls.outcomes import JSON
+from trilogue.client.values.value_format import Mark, split
+
+
+def readable(packed: bytes) -> Any:
+    """Return an encoded state or result with only JSON's types."""
+    return _readable(*split(packed))
+
+
+def result_json(outcome: bytes) -> bytes:
+    """Return the JSON text of an outcome that is not a failure, even if the call was made from Python."""
+    return outcome[1:] if outcome[:1] == JSON else json.dumps(readable(outcome[1:]), separators=(",", ":")).encode()
+
+
+def _readable(data: Any, mark: Mark) -> Any:
+    tag, detail, marks = mark or (None, None, None)
+    kind = type(data)
+    if type(marks) is dict and [*marks] == ["root"] and not (kind is dict and "root" in data):  # a pydantic RootModel
+        return _readable(data, marks["root"])
+    if kind is list and type(detail) is dict and "pairs" in detail:
+        return _mapping(data[0], data[1], marks)
+    if kind is list:
+        return _items(data, marks)
+    if kind is dict:
+        by_position = [None, dict(enumerate(map(marks.get, data)))] if type(marks) is dict else marks  # A record has names.
+        return _mapping([*data], [*data.values()], by_position)
+    if kind is bytes:
+        try:
+            return data.decode()
+        except UnicodeDecodeError:
+            return {"base64": base64.b64encode(data).decode()}
+    if kind is str and tag == "int":
+        return int(data, 16) if len(data) < 3_500 else data  # Python refuses to print more than 4,300 decimal digits.
+    if kind is float and not math.isfinite(data):
+        return json.dumps(data)
+    return data if data is None or kind in (bool, int, float, str) else repr(data)
+
+
+def _items(items: list[Any], marks: Any) -> list[Any]:
+    return [_readable(item, marks.get(at) if marks else None) for at, item in enumerate(items)]
+
+
+def _mapping(keys: list[Any], items: list[Any], marks: Any) -> Any:
+    key_marks, item_marks = marks or (None, None)
+    pairs = [[*pair] for pair in zip(_items(keys, key_marks), _items(items, item_marks), strict=True)]
+    named = {key if type(key) is str else json.dumps(key): item for key, item in pairs if type(key) not in (list, dict)}
+    return named if len(named) == len(pairs) else pairs

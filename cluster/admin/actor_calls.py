@@ -1,0 +1,153 @@
+"""`trilogue call`, `result`, `state` and `classes`: work with durable actors through the catalogue, without their code."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import AsyncIterator, Awaitable, Sequence
+from typing import Any, Literal, NamedTuple
+
+from trilogue.actors.protocol.errors import CallTimeout, Forbidden, InvalidArguments, TrilogueError, Unsent, UsageError
+from trilogue.actors.protocol.ids import check_key, check_session, partition_of
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.client import Client
+from trilogue.client.calls.call_messages import CALL, SEND, pack_call, session_of
+from trilogue.client.calls.outcomes import failure_in
+from trilogue.client.client import caller_of
+from trilogue.client.connection.queries import SEQ_MAX, check_count
+from trilogue.client.handlers import operating
+from trilogue.client.handlers.access import PartitionAccess, partitions_of
+from trilogue.client.handlers.catalogue.entries import CATALOGUE, Catalogue, ClassDescription, NotInCatalogue, read_catalogue
+from trilogue.client.handlers.catalogue.readable import readable, result_json
+from trilogue.client.handlers.commits import GroupSessionNames, check_group, commit_of
+from trilogue.cluster.admin.messages import default_sender
+from trilogue.cluster.locate import LocatedSystem, check_system_responds, client_of
+
+Mode = Literal["wait", "start", "one-way"]
+
+
+class CommandLineCall(NamedTuple):
+    """A call. `words` is one JSON object, or any number of NAME=VALUE."""
+
+    class_name: str
+    actor_id: str
+    method: str
+    words: Sequence[str | bytes]
+    mode: Mode = "wait"
+    key: str | None = None
+
+
+async def call(system: LocatedSystem, wanted: CommandLineCall, timeout_s: float) -> dict[str, Any]:
+    """Make a call. The report has its `result` or `error`, or its `seq` if it is stored and has not returned.
+
+    Raises `UsageError` if nothing was stored, and `CallTimeout` if it is unknown whether the call is stored.
+    """
+    session, key = session_of(wanted.class_name, wanted.actor_id), None if wanted.key is None else check_key(wanted.key)
+    async with _calling(system) as client:
+        described = _described(await _catalogue(client), wanted.class_name)
+        body = pack_call(SEND if wanted.mode == "one-way" else CALL, wanted.method, _arguments(described, wanted), True)
+        caller, group = caller_of(client), described.group
+        if described.method(wanted.method).is_read_only:
+            if wanted.mode != "wait":
+                raise UsageError(f"{wanted.method} is read-only, so its call is not stored: wait for its result")
+            return await _report(session, caller.query(group, session, body, timeout_s))
+        if wanted.mode == "wait":
+            return await _report(session, caller.call(group, session, body, key, timeout_s))
+        return {"session": session, "seq": (await caller.store(group, session, body, key, timeout_s)).seq}
+
+
+async def result(system: LocatedSystem, class_name: str, actor_id: str, seq: int, timeout_s: float) -> dict[str, Any]:
+    """Wait for the outcome of a stored call, and report it like `call`. Raises `NoResult`."""
+    session, seq = session_of(class_name, actor_id), check_count("SEQ", seq, 1, SEQ_MAX)
+    async with client_of(system) as client:
+        group = (await _catalogue(client)).group_of(class_name)
+        return await _report(session, caller_of(client).outcome(group, session, seq, timeout_s))
+
+
+async def state(system: LocatedSystem, name: str, actor_id: str | None, group: str | None) -> dict[str, Any]:
+    """Report the committed state of an actor, or of the session `name` if `actor_id` is None."""
+    session = check_session(name) if actor_id is None else session_of(name, actor_id)
+    async with client_of(system) as client:
+        if group is not None:
+            groups = [check_group(group)]
+        elif actor_id is not None:
+            groups = [(await _catalogue(client)).group_of(name)]
+        else:
+            groups = await operating.groups(client)
+        count = await partitions_of(client)
+        partition = partition_of(session, count)
+        names = [GroupSessionNames(one, partition, count).commits(session) for one in groups]
+        newest = await PartitionAccess(client, partition).newest(names)
+    commits = {one: commit_of(body) for one, (_, body) in zip(groups, newest, strict=True) if body}
+    found = [(one, commit) for one, commit in commits.items() if commit.state]
+    if not found:
+        searched = f" in {' or '.join(groups)}" if groups else ""
+        raise TrilogueError(f"{session!r} has no stored state{searched}: nothing has changed it yet, or it was deleted")
+    if len(found) > 1:
+        raise UsageError(f"{session!r} has a state in each of {', '.join(one for one, _ in found)}: choose one with --group")
+    [(group, commit)] = found
+    return {"session": session, "group": group, "seq": commit.cursor, "state": readable(commit.state)}
+
+
+async def classes(system: LocatedSystem, only: str | None) -> list[ClassDescription]:
+    """Return all deployed actor classes, or the one that is named."""
+    async with client_of(system) as client:
+        catalogue = await _catalogue(client)
+    return [_described(catalogue, name) for name in (catalogue.names if only is None else [only])]
+
+
+@contextlib.asynccontextmanager
+async def _calling(system: LocatedSystem) -> AsyncIterator[Client]:
+    await check_system_responds(system)
+    client = await system.client(sender=default_sender(system), close_timeout_s=DEFAULT_LIMITS.command_close_ms / 1000).open()
+    try:
+        yield client
+    finally:
+        with contextlib.suppress(Unsent):  # The call's own error reports this.
+            await client.close()
+
+
+async def _catalogue(client: Client) -> Catalogue:
+    try:
+        return await read_catalogue(client)
+    except Forbidden:
+        advice = f"ask for one that may (`trilogue tokens new --read '{CATALOGUE}' …`)"
+        raise Forbidden(f"this token may not read the catalogue of actor classes: {advice}") from None
+
+
+def _described(catalogue: Catalogue, name: str) -> ClassDescription:
+    try:
+        return catalogue.described(name)
+    except NotInCatalogue as error:
+        raise NotInCatalogue(f"{error}; existing classes: {', '.join(catalogue.names) or 'none'}") from None
+
+
+def _arguments(described: ClassDescription, wanted: CommandLineCall) -> dict[str, str]:
+    from trilogue.client.handlers.catalogue.arguments import encode_json, encode_texts  # jsonschema is slow to import.
+
+    words = wanted.words
+    if len(words) == 1 and (isinstance(words[0], bytes) or words[0].lstrip().startswith("{")):
+        return encode_json(described, wanted.method, words[0])
+    parameters, pairs = described.method(wanted.method).parameters, []
+    for word in map(str, words):
+        name, equals, text = word.partition("=")
+        if not equals:
+            form = " ".join(f"{one}=…" for one in parameters) or "no arguments"
+            raise InvalidArguments(f"{word!r:.100} is neither NAME=VALUE nor a JSON object: {wanted.method} takes {form}")
+        pairs.append((name, text))
+    return encode_texts(described, wanted.method, pairs)
+
+
+async def _report(session: str, waiting: Awaitable[bytes]) -> dict[str, Any]:
+    try:
+        outcome = await waiting
+    except CallTimeout as error:
+        if error.seq is None:
+            raise
+        return {"session": session, "seq": error.seq, "timeout": str(error)}
+    if (failure := failure_in(outcome)) is None:
+        return {"session": session, "result": json.loads(result_json(outcome))}
+    return {
+        "session": session,
+        "error": {"type": failure.type_name, "message": failure.message, "traceback": failure.traceback},
+    }

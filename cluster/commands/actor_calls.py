@@ -1,0 +1,155 @@
+"""`trilogue call`, `result`, `state` and `classes`. Results and states are printed as JSON."""
+
+from __future__ import annotations
+
+import sys
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from trilogue.actors.printable import printable_text
+from trilogue.actors.protocol.errors import UsageError
+from trilogue.cluster.commands.options import Address, Data, Json, flag, named_by, option, read_standard_input, seconds_option
+from trilogue.cluster.commands.output import FAILURE, end_with
+from trilogue.cluster.locate import locate
+from trilogue.cluster.terminal import json_text, reporting_interruption, run, shell_command_line
+
+if TYPE_CHECKING:
+    from trilogue.client.handlers.catalogue.entries import ClassDescription, Schema
+
+app = typer.Typer()
+
+ClassName = Annotated[str, typer.Argument(metavar="CLASS", help="The actor's class.")]
+ActorId = Annotated[str, typer.Argument(metavar="ID", help="The actor's id.")]
+Timeout = Annotated[float, seconds_option("How long to wait, such as 10 (seconds), 500ms or 2m.", least=0.001, most=86_400)]
+
+
+@app.command(help="Call a method of a durable actor, and print its result. Exit code 1: it has failed, or may still run.")
+def call(
+    class_name: ClassName,
+    actor_id: ActorId,
+    method: Annotated[str, typer.Argument(metavar="METHOD", help="The method; `trilogue classes` lists them.")],
+    words: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="[NAME=VALUE]...", help="The arguments, or one JSON object; - reads that from standard input."),
+    ] = None,
+    key: Annotated[str | None, option("KEY", "For 24 hours, a repeated call gets the original's result.", "--key")] = None,
+    timeout: Timeout = 60.0,
+    no_wait: Annotated[bool, flag("Only store the call; `trilogue result` fetches its result.", "--no-wait")] = False,
+    one_way: Annotated[bool, flag("Only store the call, and keep no result.", "--one-way")] = False,
+    address: Address = None,
+    data: Data = None,
+    json: Json = False,
+) -> None:
+    from trilogue.cluster.admin import actor_calls
+
+    if no_wait and one_way:
+        raise UsageError("--no-wait keeps the call's result, and --one-way does not: pass only one of them")
+    system = locate(address, data)
+    with reporting_interruption("reading standard input", "nothing was sent"):
+        given: list[str] | list[bytes] = [read_standard_input()] if words == ["-"] else words or []
+    mode: actor_calls.Mode = "one-way" if one_way else "start" if no_wait else "wait"
+    wanted = actor_calls.CommandLineCall(class_name, actor_id, method, given, mode, key)
+    with reporting_interruption("waiting for the call", "it may still run, so repeat it only with the same --key"):
+        report = run(actor_calls.call(system, wanted, timeout))
+    _end_call(report, json, None if one_way else (*named_by(address, data), *["--"] * actor_id.startswith("-"), *wanted[:2]))
+
+
+@app.command(help="Wait for the result of a stored call, and print it. Exit code 1: it has failed, or has no result yet.")
+def result(
+    class_name: ClassName,
+    actor_id: ActorId,
+    seq: Annotated[int, typer.Argument(metavar="SEQ", help="The call's seq.", min=1)],
+    timeout: Timeout = 60.0,
+    address: Address = None,
+    data: Data = None,
+    json: Json = False,
+) -> None:
+    from trilogue.cluster.admin import actor_calls
+
+    with reporting_interruption("waiting for the result"):
+        report = run(actor_calls.result(locate(address, data), class_name, actor_id, seq, timeout))
+    _end_call(report, json, None)
+
+
+@app.command(help="Print the committed state of an actor, or of a handler's session. Exit code 1: it has none.")
+def state(
+    name: Annotated[str, typer.Argument(metavar="CLASS|SESSION", help="The actor's class, or a session's id.")],
+    actor_id: Annotated[str | None, typer.Argument(metavar="[ID]", help="The actor's id.")] = None,
+    group: Annotated[str | None, option("GROUP", "The app, if several handle the session.", "--group")] = None,
+    address: Address = None,
+    data: Data = None,
+    json: Json = False,
+) -> None:
+    from trilogue.cluster.admin import actor_calls
+
+    with reporting_interruption("reading the state"):
+        report = run(actor_calls.state(locate(address, data), name, actor_id, group))
+    end_with(report, json, json_text(report["state"], indent=1))
+
+
+@app.command(help="List the actor classes and their methods. --json includes the JSON Schemas.")
+def classes(
+    class_name: Annotated[str | None, typer.Argument(metavar="[CLASS]", help="Only this class.")] = None,
+    address: Address = None,
+    data: Data = None,
+    json: Json = False,
+) -> None:
+    from trilogue.cluster.admin import actor_calls
+
+    with reporting_interruption("reading the catalogue"):
+        found = run(actor_calls.classes(locate(address, data), class_name))
+    listed = [{**one._asdict(), "methods": {name: it._asdict() for name, it in one.methods.items()}} for one in found]
+    lines = [printable_text(line) for one in found for line in _lines_of(one)]
+    end_with({"classes": listed}, json, "\n".join(lines) or "there are no actor classes: start an app that has one")
+
+
+def _end_call(report: dict[str, Any], json: bool, fetched_with: tuple[object, ...] | None) -> None:
+    """Print a call's report. `fetched_with` has the arguments of `trilogue result` that precede the seq."""
+    is_ok = not report.keys() & {"error", "timeout"}
+    if json or "result" in report:
+        end_with(report, json, json_text(report.get("result"), indent=1), is_ok)
+    if error := report.get("error"):
+        text = f"{error['traceback']}\ntrilogue: the call has failed: {error['type']}: {error['message']}".lstrip("\n")
+    else:
+        fetch = f"; `{shell_command_line('result', *fetched_with, report['seq'])}` fetches its result" if fetched_with else ""
+        if is_ok:
+            end_with(report, False, printable_text(f"call {report['seq']} to {report['session']} is stored{fetch}"))
+        text = f"trilogue: {report['timeout']}{fetch}"
+    print(*map(printable_text, text.split("\n")), sep="\n", file=sys.stderr)
+    raise typer.Exit(FAILURE)
+
+
+def _lines_of(described: ClassDescription) -> list[str]:
+    lines = [f"{described.name} (app {described.group})  {_first_line(described.doc)}".rstrip()]
+    for name, method in described.methods.items():
+        parameters = ", ".join(
+            f"{key}: {_type_of(schema)}" + ("" if key in method.required else f" = {_default_of(schema)}")
+            for key, schema in method.parameters.items()
+        )
+        signature = (
+            f"(…)  [Python only: {method.problem}]" if method.problem else f"({parameters}) -> {_type_of(method.result)}"
+        )
+        lines.append(f"  {name}{signature}{'  [read-only]' * method.is_read_only}  {_first_line(method.doc)}".rstrip())
+    return lines
+
+
+def _first_line(doc: str) -> str:
+    return doc.partition("\n")[0]
+
+
+def _default_of(schema: Schema) -> str:
+    return json_text(schema["default"]) if "default" in schema else "…"
+
+
+def _type_of(schema: Schema) -> str:
+    """Return a short name for the JSON that a schema allows."""
+    if "$ref" in schema:
+        return str(schema["$ref"]).rpartition("/")[2]
+    if union := schema.get("anyOf") or schema.get("oneOf"):
+        return " | ".join(dict.fromkeys(map(_type_of, union)))
+    if "enum" in schema or "const" in schema:
+        return " | ".join(map(json_text, schema.get("enum") or [schema.get("const")]))
+    if isinstance(schema.get("items"), dict):
+        return f"[{_type_of(schema['items'])}]"
+    return str(schema.get("format") or schema.get("type") or "any")

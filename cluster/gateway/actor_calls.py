@@ -1,0 +1,295 @@
+"""The routes that call durable actors (docs/http.md#calling-actors). Rules:
+
+1. Rights are checked before the catalogue, so a refusal does not reveal which classes exist. Arguments are checked before
+   anything is stored.
+2. The cached catalogue is checked for changes after `CATALOGUE_FRESH_S`, and before it causes a refusal. While its partition
+   does not respond, the cached one serves valid calls.
+3. A call goes through the gateway's outbox in memory, under the member's name. After a 503 or 504 it may still run.
+4. A traceback is shown only to a member that may read the actor's commits, which contain it anyway.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+import re
+import time
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, Final, NamedTuple, TypeVar
+from urllib.parse import parse_qsl, quote, unquote_to_bytes
+
+from trilogue.actors.protocol.errors import (
+    CallTimeout,
+    ClientClosed,
+    ConflictingKey,
+    InvalidArguments,
+    NoResult,
+    Overloaded,
+    SessionClosed,
+    TerminalError,
+    Unavailable,
+)
+from trilogue.actors.protocol.ids import check_key, partition_of
+from trilogue.actors.protocol.limits import KIB, Limits
+from trilogue.actors.protocol.sequencing.mutations import APPEND, LOOK, Mutation
+from trilogue.actors.runtime.tasks import Tasks
+from trilogue.client import Client
+from trilogue.client.calls.call_messages import CALL, SEND, pack_call, session_of
+from trilogue.client.calls.outcomes import failure_in
+from trilogue.client.client import caller_of
+from trilogue.client.connection.queries import SEQ_MAX
+from trilogue.client.handlers.access import partitions_of
+from trilogue.client.handlers.catalogue.arguments import encode_json, encode_texts
+from trilogue.client.handlers.catalogue.entries import Catalogue, ClassDescription, NotInCatalogue, read_catalogue
+from trilogue.client.handlers.catalogue.readable import result_json
+from trilogue.client.handlers.commits import GroupSessionNames
+from trilogue.client.values.classes import name_of
+from trilogue.cluster.gateway import openapi
+from trilogue.cluster.gateway.members import AdmittedRequest, check_member_may
+from trilogue.cluster.gateway.responses import JSON, NO_STORE, RETRY_SOON, BadRequest, HttpResponse, json_response, problem
+
+logger = logging.getLogger(__name__)
+T = TypeVar("T")
+
+CATALOGUE_FRESH_S: Final = 1.0
+CATALOGUE_PATIENCE_S: Final = 0.25
+"""How long a request waits for the check of a cached catalogue."""
+WAIT_S_MIN: Final = 0.25
+WAIT_S_MAX: Final = 240.0
+INLINE_BYTES_MAX: Final = 8 * KIB
+"""Larger arguments are validated in a thread, so that other requests continue."""
+_EXPECTED_ERRORS: Final = frozenset(map(name_of, (TerminalError, InvalidArguments)))
+_UNKNOWN: Final = "the system does not answer. The call may still run: repeat it only with the same Idempotency-Key"
+
+
+class _Target(NamedTuple):
+    """The parts of the path `CLASS/ID/LAST`. The id may contain slashes."""
+
+    class_name: str
+    actor_id: str
+    last: str
+    session: str
+
+
+class ActorRoutes:
+    """Serves `/v1/actor/`, `/v1/result/` and `/v1/openapi.json` through an open client."""
+
+    def __init__(self, client: Client, tasks: Tasks, limits: Limits, has_keys: bool) -> None:
+        self._client, self._tasks, self._limits, self._has_keys = client, tasks, limits, has_keys
+        self._caller, self._clock = caller_of(client), asyncio.get_running_loop().time
+        self._catalogue: Catalogue | None = None
+        self._checked_s = -math.inf
+
+    def end_waits(self) -> None:
+        """Let the requests that wait for a stored call respond with its location, so that the server can stop."""
+        self._caller.time_out_acked()
+
+    async def call(self, admitted: AdmittedRequest) -> HttpResponse:
+        """Call a method."""
+        request, rights, target = admitted.request, admitted.rights, _target_of(admitted, "actor/CLASS/ID/METHOD")
+        pairs = _query_of(request.query)
+        is_one_way = request.method == "POST" and _is_one_way(pairs)
+        check_member_may(rights, Mutation(target.session, APPEND if is_one_way else LOOK))
+        described, arguments = await self._with_catalogue(partial(_checked, admitted, target, pairs))
+        group, session = described.group, target.session
+        body = pack_call(SEND if is_one_way else CALL, target.last, arguments, True)
+        is_async, wait_s = _preferences(request.headers)
+        if described.methods[target.last].is_read_only:
+            if is_one_way:
+                raise BadRequest(400, f"{target.last} is read-only, so a one-way call would have no effect")
+            waiting = self._caller.query(group, session, body, self._timeout_s(admitted, wait_s))
+            return await self._responded(self._result(admitted, group, session, waiting), partial(_timed_out, None))
+        key = _key_of(request.headers)
+        if is_one_way or (is_async and not wait_s):
+            return await self._responded(self._store(admitted, target, group, body, key, is_one_way))
+        waiting = self._caller.call(group, session, body, key, self._timeout_s(admitted, wait_s), rights.name)
+        late = partial(_accepted if is_async else _timed_out, _results_path(admitted, target))
+        return await self._responded(self._result(admitted, group, session, waiting), late)
+
+    async def result(self, admitted: AdmittedRequest) -> HttpResponse:
+        """Return the result of a stored call, or 202 if it has none yet."""
+        target = _target_of(admitted, "result/CLASS/ID/SEQ")
+        check_member_may(admitted.rights, Mutation(target.session))
+        if not re.fullmatch("[0-9]{1,19}", target.last) or not 0 < (seq := int(target.last)) <= SEQ_MAX:
+            raise BadRequest(400, f"{target.last!r:.100} is not the seq of a call: use the Location of its response")
+
+        async def group_in(catalogue: Catalogue) -> str:
+            return catalogue.group_of(target.class_name)
+
+        group, timeout_s = await self._with_catalogue(group_in), _preferences(admitted.request.headers)[1]
+        waiting = self._caller.outcome(group, target.session, seq, self._timeout_s(admitted, timeout_s))
+        late = partial(_accepted, _results_path(admitted, target))
+        return await self._responded(self._result(admitted, group, target.session, waiting), late)
+
+    async def document(self, admitted: AdmittedRequest) -> HttpResponse:
+        """Return the OpenAPI document of the calls that the member may make."""
+        return json_response(openapi.document(await self._current(), admitted.rights, _root(admitted), self._has_keys))
+
+    # ------------------------------------------------------------------ the catalogue (rule 2)
+
+    async def _with_catalogue(self, use: Callable[[Catalogue], Awaitable[T]]) -> T:
+        if self._catalogue is not None and self._clock() - self._checked_s > CATALOGUE_FRESH_S:
+            self._checked_s = self._clock()
+            with contextlib.suppress(TimeoutError, Unavailable):
+                await asyncio.wait_for(self._current(), CATALOGUE_PATIENCE_S)
+        try:
+            if (cached := self._catalogue) is not None:
+                try:
+                    return await use(cached)
+                except (NotInCatalogue, InvalidArguments, BadRequest):
+                    if await self._current() is cached:
+                        raise
+            return await use(self._catalogue or await self._current())
+        except NotInCatalogue as error:
+            raise BadRequest(404, str(error)) from None
+
+    async def _current(self) -> Catalogue:
+        async def read() -> Catalogue:
+            self._catalogue = await read_catalogue(self._client, self._catalogue)
+            self._checked_s = self._clock()
+            return self._catalogue
+
+        return await self._tasks.share("the catalogue", read)
+
+    # ------------------------------------------------------------------ outcomes
+
+    def _timeout_s(self, admitted: AdmittedRequest, wait_s: float | None) -> float:
+        wanted_s = self._limits.long_poll_ms / 1000 if wait_s is None else wait_s
+        return max(WAIT_S_MIN, min(wanted_s, WAIT_S_MAX, admitted.rights.expires_s - time.time()))
+
+    async def _store(
+        self, admitted: AdmittedRequest, target: _Target, group: str, body: bytes, key: str | None, is_one_way: bool
+    ) -> HttpResponse:
+        timeout_s = self._limits.http_answer_ms / 1000
+        ack = await self._caller.store(group, target.session, body, key, timeout_s, admitted.rights.name)
+        return json_response({"seq": ack.seq}, 202) if is_one_way else _accepted(_results_path(admitted, target), ack.seq)
+
+    async def _result(self, admitted: AdmittedRequest, group: str, session: str, waiting: Awaitable[bytes]) -> HttpResponse:
+        if (failure := failure_in(outcome := await waiting)) is None:
+            return HttpResponse(200, [(b"content-type", JSON.encode()), NO_STORE], result_json(outcome))
+        error = {"type": failure.type_name, "message": failure.message}
+        count = await partitions_of(self._client)
+        commits = GroupSessionNames(group, partition_of(session, count), count).commits(session)
+        if not self._has_keys or admitted.rights.may("read")(commits):
+            error["traceback"] = failure.traceback
+        return problem(500 if _EXPECTED_ERRORS.isdisjoint(failure.classes) else 422, str(failure), error=error)
+
+    async def _responded(
+        self, responding: Awaitable[HttpResponse], late: Callable[[int | None], HttpResponse] | None = None
+    ) -> HttpResponse:
+        """Return the response, or the one for its error. `late` gets the call's seq after a timeout."""
+        try:
+            return await responding
+        except ConflictingKey:
+            return problem(409, "this Idempotency-Key was used for a different call to this actor: nothing was stored")
+        except SessionClosed:
+            return problem(409, "this actor's session is closed: nothing was stored")
+        except NoResult as error:
+            return problem(404, str(error))
+        except Overloaded:
+            return problem(429, "this gateway has too many calls that are not stored yet: send it again", RETRY_SOON)
+        except (Unavailable, ClientClosed) as error:
+            if isinstance(error, CallTimeout) and late is not None:
+                return late(error.seq)
+            logger.warning("a call has failed: %s", error)  # The error may contain internal addresses.
+            return problem(503, _UNKNOWN, RETRY_SOON)
+
+
+def _accepted(results: str, seq: int | None) -> HttpResponse:
+    if seq is None:
+        return problem(503, _UNKNOWN, RETRY_SOON)
+    status, headers, body = json_response({"seq": seq, "location": f"{results}{seq}"}, 202)
+    return HttpResponse(status, [*headers, (b"location", f"{results}{seq}".encode())], body)
+
+
+def _timed_out(results: str | None, seq: int | None) -> HttpResponse:
+    """`results` is None for a read-only call."""
+    if results is None:
+        return problem(504, "the read-only call has not returned in time: repeat it, and check that its app is running")
+    if seq is None:
+        return problem(503, _UNKNOWN, RETRY_SOON)
+    detail = f"the call is stored and may still run, but has not returned in time: GET {results}{seq} for its result"
+    return problem(504, detail, (b"location", f"{results}{seq}".encode()), seq=seq, location=f"{results}{seq}")
+
+
+# ---------------------------------------------------------------------- requests
+
+
+async def _checked(
+    admitted: AdmittedRequest, target: _Target, pairs: list[tuple[str, str]], catalogue: Catalogue
+) -> tuple[ClassDescription, dict[str, str]]:
+    """Check the method, the right to call it and its arguments. Return its class and the encoded arguments."""
+    request, described = admitted.request, catalogue.described(target.class_name)
+    if not described.method(target.last).is_read_only:
+        if request.method != "POST":
+            raise BadRequest(405, f"{target.last} is not read-only: use POST", (b"allow", b"POST"))
+        check_member_may(admitted.rights, Mutation(target.session, APPEND))
+    encode: Callable[[], dict[str, str]]
+    if request.method == "POST":
+        encode = partial(encode_json, described, target.last, request.body)
+    elif request.body:
+        raise BadRequest(400, "a GET has its arguments in the query: use POST for a body")
+    else:
+        encode = partial(encode_texts, described, target.last, pairs)
+    is_small = len(request.body) + len(request.query) <= INLINE_BYTES_MAX
+    return described, encode() if is_small else await asyncio.to_thread(encode)
+
+
+def _target_of(admitted: AdmittedRequest, form: str) -> _Target:
+    class_name, _, rest = admitted.request.name.partition("/")
+    actor_id, _, last = rest.rpartition("/")
+    if not (class_name and actor_id and last):
+        raise BadRequest(404, f"nothing is here: the path must be /v1/{form}")
+    # The server replaces invalid bytes, so different ids would name the same actor.
+    _text_of(unquote_to_bytes(admitted.scope.get("raw_path") or b""), "the path")
+    return _Target(class_name, actor_id, last, session_of(class_name, actor_id))
+
+
+def _root(admitted: AdmittedRequest) -> str:
+    """Return the path at which the gateway is mounted."""
+    return quote(str(admitted.scope.get("root_path", "")).rstrip("/"))
+
+
+def _results_path(admitted: AdmittedRequest, target: _Target) -> str:
+    return f"{_root(admitted)}/v1/result/{quote(target.class_name)}/{quote(target.actor_id, safe='')}/"
+
+
+def _text_of(raw: bytes, what: str) -> str:
+    try:
+        return raw.decode()
+    except UnicodeDecodeError:
+        raise BadRequest(400, f"{what} is not valid UTF-8") from None
+
+
+def _query_of(query: bytes) -> list[tuple[str, str]]:
+    _text_of(unquote_to_bytes(query), "the query")
+    return parse_qsl(_text_of(query, "the query"), keep_blank_values=True)
+
+
+def _is_one_way(pairs: list[tuple[str, str]]) -> bool:
+    if pairs not in ([], [("one_way", "true")], [("one_way", "false")]):
+        raise BadRequest(400, "the only query of a POST is one_way=true: send the arguments as a JSON object in the body")
+    return pairs == [("one_way", "true")]
+
+
+def _key_of(headers: dict[bytes, bytes]) -> str | None:
+    """Return the Idempotency-Key, which may be quoted as a structured field's string. Raises `InvalidKey`."""
+    if (raw := headers.get(b"idempotency-key")) is None:
+        return None
+    key = _text_of(raw, "the Idempotency-Key").strip(" \t")
+    quoted = re.fullmatch(r'"((?:[^"\\]|\\["\\])*)"', key)
+    return check_key(re.sub(r"\\(.)", r"\1", quoted[1]) if quoted else key)
+
+
+def _preferences(headers: dict[bytes, bytes]) -> tuple[bool, float | None]:
+    """Return whether Prefer (RFC 7240) has `respond-async`, and its `wait` in seconds. Other preferences are ignored."""
+    found: dict[Any, bytes] = {}
+    for preference in headers.get(b"prefer", b"").lower().split(b","):
+        name, _, value = preference.partition(b";")[0].partition(b"=")
+        found.setdefault(name.strip(), value.strip(b' \t"'))
+    if (wait := found.get(b"wait")) is not None and not re.fullmatch(rb"[0-9]+(\.[0-9]+)?", wait):
+        raise BadRequest(400, "the wait in Prefer must be a number of seconds, such as wait=5")
+    return b"respond-async" in found, None if wait is None else float(wait)

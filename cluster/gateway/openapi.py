@@ -1,0 +1,173 @@
+"""Builds the OpenAPI 3.1 document of the actor routes from the catalogue, for the rights of one member. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from fnmatch import fnmatchcase
+from typing import Any, Final
+from urllib.parse import quote
+
+from trilogue.actors.protocol.rights import Rights
+from trilogue.client.handlers.catalogue.entries import DEFINITIONS, SCALAR, Catalogue, ClassDescription, Schema
+from trilogue.cluster.gateway.members import may_send
+from trilogue.cluster.gateway.responses import JSON
+
+_SCHEMAS: Final = "#/components/schemas/"
+_GLOB_PART: Final = re.compile(r"\[!?+\]?+[^\]]*\]|.", re.DOTALL)
+_TEXT: Final = {"type": "string"}
+_SEQ: Final = {"type": "integer", "minimum": 1}
+_SHARED_SCHEMAS: Final = {
+    "Accepted": {"type": "object", "required": ["seq"], "properties": {"seq": _SEQ, "location": _TEXT}},
+    "Problem": {
+        "type": "object",
+        "required": ["status", "title", "detail"],
+        "properties": {
+            "status": {"type": "integer"}, "title": _TEXT, "detail": _TEXT, "seq": _SEQ, "location": _TEXT,
+            "error": {
+                "description": "The exception that the method raised.", "type": "object", "required": ["type", "message"],
+                "properties": {"type": _TEXT, "message": _TEXT, "traceback": _TEXT},
+            },
+        },
+    },
+}  # fmt: skip
+_PROBLEMS: Final = {
+    "400": "The request or its arguments are invalid. Nothing was stored.",
+    "404": "The class, the method or the result does not exist.",
+    "409": "The Idempotency-Key was used for a different call, or the actor's session is closed.",
+    "422": "The method raised a TerminalError, or its validators refused an argument. The state is unchanged.",
+    "500": "The method raised another exception. The state is unchanged.",
+    "503": "The system does not answer. The call may still run.",
+    "504": "The call has not returned in time, and may still run. If it is stored, Location has the path of its result.",
+    "default": "The token, its rights or its limits do not allow the request.",
+}
+_RESPONSES: Final = {
+    "202": {
+        "description": "The call is stored. Unless it is one-way, Location has the path of its result.",
+        "headers": {"Location": {"schema": _TEXT}},
+        "content": {JSON: {"schema": {"$ref": f"{_SCHEMAS}Accepted"}}},
+    },
+    **{
+        status: {"description": text, "content": {"application/problem+json": {"schema": {"$ref": f"{_SCHEMAS}Problem"}}}}
+        for status, text in _PROBLEMS.items()
+    },
+}
+
+
+def _parameter(name: str, place: str, schema: Schema, description: str) -> dict[str, Any]:
+    return {"name": name, "in": place, "required": place == "path", "schema": schema, "description": description}
+
+
+_ID: Final = _parameter("id", "path", {**_TEXT, "minLength": 1}, "The actor's id.")
+_KEY: Final = _parameter("Idempotency-Key", "header", _TEXT, "For 24 hours, a repeated call gets the original's result.")
+_PREFER: Final = _parameter("Prefer", "header", _TEXT, "`wait=SECONDS` sets the timeout. `respond-async` does not wait.")
+_ONE_WAY: Final = _parameter("one_way", "query", {"type": "boolean"}, "Store the call, and keep no result.")
+
+
+def document(catalogue: Catalogue, rights: Rights, root: str, has_keys: bool) -> dict[str, Any]:
+    """Return the document. It has only the methods that the rights allow for some id. `root` is the gateway's path."""
+    paths: dict[str, Any] = {}
+    schemas, tags = dict[str, Any](_SHARED_SCHEMAS), []
+    for name in catalogue.names:
+        may_read, may_write = _matches_some_id(rights.read, name), may_send(rights) and _matches_some_id(rights.write, name)
+        if may_read or may_write:
+            builder = _ClassPaths(catalogue.described(name), schemas)
+            if found := builder.paths(may_read, may_write):
+                paths |= found
+                tags.append({"name": name, "description": catalogue.described(name).doc})
+    components: dict[str, Any] = {"schemas": schemas, "responses": _RESPONSES}
+    if has_keys:
+        components["securitySchemes"] = {"token": {"type": "http", "scheme": "bearer", "bearerFormat": "JWT"}}
+    return {
+        "openapi": "3.1.0", "info": {"title": "trilogue actors", "version": str(catalogue.number)},
+        "servers": [{"url": root or "/"}], "security": [{"token": []}] * has_keys, "tags": tags, "paths": paths,
+        "components": components,
+    }  # fmt: skip
+
+
+def _matches_some_id(patterns: Sequence[str], class_name: str) -> bool:
+    """Return whether a glob matches the session of some actor: a part of it matches `CLASS/`, and the rest takes the id."""
+    for parts in map(_GLOB_PART.findall, patterns):
+        for end in range(1, len(parts) + 1):
+            if (end < len(parts) or parts[-1] == "*") and fnmatchcase(f"{class_name}/", "".join(parts[:end])):
+                return True
+    return False
+
+
+class _ClassPaths:
+    """Builds the paths of one class, and adds the definitions that they use to `schemas`."""
+
+    def __init__(self, described: ClassDescription, schemas: dict[str, Any]) -> None:
+        self._class, self._schemas = described, schemas
+
+    def paths(self, may_read: bool, may_write: bool) -> dict[str, Any]:
+        paths, class_name = dict[str, Any](), quote(self._class.name)
+        for name, method in self._class.methods.items():
+            if not method.problem and (may_read if method.is_read_only else may_write):
+                operations = self._reading(name) if method.is_read_only else self._writing(name, may_read)
+                paths[f"/v1/actor/{class_name}/{{id}}/{quote(name)}"] = operations
+        if may_read:
+            parameters = [_parameter("seq", "path", _SEQ, "The seq of the call."), _PREFER]
+            fetch = self._operation("result.fetch", "Wait for the result of a stored call.", parameters, {}, "409", "504")
+            paths[f"/v1/result/{class_name}/{{id}}/{{seq}}"] = {"get": fetch}
+        return paths
+
+    def _writing(self, name: str, may_read: bool) -> dict[str, Any]:
+        method = self._class.methods[name]
+        parameters = (
+            [_KEY, _PREFER, _ONE_WAY] if may_read else [_KEY, {**_ONE_WAY, "required": True, "schema": {"const": True}}]
+        )
+        operation = self._operation(name, method.doc, parameters, method.result if may_read else None)
+        return {"post": {**operation, "requestBody": self._body(name)}}
+
+    def _reading(self, name: str) -> dict[str, Any]:
+        method, query = self._class.methods[name], []
+        for key, schema in method.parameters.items():
+            converted = {"schema": self._converted(schema)}
+            form = converted if self._is_scalar(schema) else {"content": {JSON: converted}}
+            query.append({"name": key, "in": "query", "required": key in method.required, **form})
+        post = self._operation(name, method.doc, [_PREFER], method.result, "202", "409")
+        get = self._operation(f"{name}.get", method.doc, [_PREFER, *query], method.result, "202", "409")
+        return {"get": get, "post": {**post, "requestBody": self._body(name)}}
+
+    def _operation(self, name: str, doc: str, parameters: list[Any], result: Schema | None, *omitted: str) -> dict[str, Any]:
+        responses: dict[str, Any] = {one: {"$ref": f"#/components/responses/{one}"} for one in _RESPONSES if one not in omitted}
+        if result is not None:
+            responses["200"] = {"description": "The method's result.", "content": {JSON: {"schema": self._converted(result)}}}
+        return {
+            "operationId": f"{_escaped(self._class.name)}.{name}", "tags": [self._class.name], "description": doc,
+            "summary": doc.partition("\n")[0] or name, "parameters": [_ID, *parameters],
+            "responses": dict(sorted(responses.items())),
+        }  # fmt: skip
+
+    def _body(self, name: str) -> dict[str, Any]:
+        method = self._class.methods[name]
+        properties = {key: self._converted(schema) for key, schema in method.parameters.items()}
+        schema = {"type": "object", "properties": properties, "required": method.required, "additionalProperties": False}
+        return {"required": bool(method.required), "content": {JSON: {"schema": schema}}}
+
+    def _is_scalar(self, schema: Schema) -> bool:
+        if "$ref" in schema:
+            return "enum" in self._class.definitions.get(schema["$ref"].removeprefix(DEFINITIONS), {})
+        if "anyOf" in schema:
+            return all(map(self._is_scalar, schema["anyOf"]))
+        return schema.get("type", "object") not in ("object", "array")
+
+    def _converted(self, item: Any) -> Any:
+        """Return part of a schema without our own keyword, and with its references pointing into the components."""
+        if type(item) is dict:
+            return {key: self._converted(value) for key, value in item.items() if key != SCALAR}
+        if type(item) is list:
+            return [*map(self._converted, item)]
+        if type(item) is str and item.startswith(DEFINITIONS) and (name := item[len(DEFINITIONS) :]) in self._class.definitions:
+            key = f"{_escaped(self._class.name)}.{_escaped(name)}"
+            if key not in self._schemas:
+                self._schemas[key] = {}  # A definition may refer to itself.
+                self._schemas[key] = self._converted(self._class.definitions[name])
+            return _SCHEMAS + key
+        return item
+
+
+def _escaped(name: str) -> str:
+    """Return a name with only the characters that a component's key allows, and without the dot that joins two names."""
+    return re.sub(r"[^A-Za-z0-9_-]", lambda found: f"-{ord(found[0]):x}-", name)

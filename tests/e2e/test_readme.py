@@ -4,14 +4,21 @@ from __future__ import annotations
 
 import os
 import re
+import signal
 import socket
 import subprocess
 import sys
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import pytest
+from playwright.sync_api import expect, sync_playwright
+
+from local_system.waiting import eventually
+from redis_server import missing
+from trilogue.bench.harness.redis_process import find_server
 
 ROOT = Path(__file__).parents[2]
 DEADLINE_S = 900.0
@@ -19,17 +26,39 @@ PAGES = ("README.md", "docs/examples.md", "docs/guide.md", "docs/handlers.md")
 TEXT = "".join((ROOT / name).read_text() for name in PAGES)
 BLOCKS = re.findall(r"^```(sh|python)\n(.*?)^```", TEXT, re.MULTILINE | re.DOTALL)
 PROGRAMS = [text for language, text in BLOCKS if language == "python"]
-WHILE_UP, EMBEDDED = PROGRAMS[0], PROGRAMS[1:]
+EMBEDDED = [text for text in PROGRAMS if "launch(" in text]
+WHILE_UP = {re.search(r'(?:App\(|sender=)"(\w+)"', text)[1]: text for text in PROGRAMS if text not in EMBEDDED}
+"""The programs that use the system of `trilogue up`, by the name of their app or sender."""
+QUICK_START = [line for line in BLOCKS[0][1].splitlines() if line.startswith("trilogue ")]
+OUTPUT_WHILE_UP = {
+    "shop": "please pay 25 EUR\nnot paid (TerminalError: the card has expired)\nreceived 25 EUR from visa\n25 EUR, paid\n"
+    "refused: the order is paid\n",
+    "counters": "ann {'count': 1}\nbob {'count': 1}\nann {'count': 2}\n",
+    "agent": "Yes: rain in Oslo.\n",
+}
 EXPECTED_OUTPUT = {
     "chat-data": ["1. alice: is anybody here?", "2. bob: I am!"],
-    "order-data": ["order-7: please pay\nOrder(receipt='paid as billing/order-7/2')\n"],
-    "counter-data": ["ann {'count': 1}\nbob {'count': 1}\nann {'count': 2}\n"],
-    "tools-data": ["Yes: rain in Oslo.\n"],
+    "serve-data": ["a 200 {'left': 1}\na 200 {'left': 1}", "b 200 {'left': 0}", "c 429 {'error': 'the quota is used up'}"],
     "write-data": ["3 of 5 could take 30\n['refused', 'stored']\n"],
     "news-data": ["the first available article is 4\n4 article 4\n5 article 5\n"],
     "table-data": ["ann said 2", "bob said 2", "3 pairs, such as", "'reply': 'no, thanks'", "me, please\\nwith milk?"],
     "agent-data": ["I remember 0 messages\nI remember 2 messages\n"],
 }
+GATED_MODEL = """
+import os
+
+async def model(talk, documented=model):
+    if talk[-1] != "gated":
+        async for token in documented(talk):
+            yield token
+        return
+    for word in ("one", "two", "three"):
+        while not os.path.exists(os.path.join(GATES, word)):
+            await asyncio.sleep(0.01)
+        yield f"{word}-{os.getpid()} "
+
+"""
+"""Replaces the agent example's model. Each token waits for a file, and names its worker, so no two attempts answer alike."""
 
 
 @dataclass
@@ -49,36 +78,109 @@ class Newcomer:
         return done.stdout
 
 
-@pytest.fixture
-def newcomer(tmp_path_factory: pytest.TempPathFactory) -> Newcomer:
+def new_user(tmp_path_factory: pytest.TempPathFactory) -> Newcomer:
     base = tmp_path_factory.mktemp("newcomer")
     kept = {key: value for key, value in os.environ.items() if not key.startswith(("RAY_", "TRILOGUE_", "XDG_"))}
     path = f"{Path(sys.executable).parent}{os.pathsep}{kept.get('PATH', '')}"
     return Newcomer(base, {**kept, "HOME": str(base), "XDG_STATE_HOME": str(base / "state"), "PATH": path})
 
 
-def test_the_quick_start_gives_the_documented_output(newcomer: Newcomer) -> None:
-    block = next(text for language, text in BLOCKS if language == "sh" and "trilogue up" in text)
-    lines = [line for line in block.splitlines() if line.startswith("trilogue ")]
-    assert lines[0].startswith("trilogue up")
-    assert lines[-1].startswith("trilogue down")
+@pytest.fixture
+def newcomer(tmp_path_factory: pytest.TempPathFactory) -> Newcomer:
+    return new_user(tmp_path_factory)
+
+
+@pytest.fixture(scope="class")
+def user(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Newcomer]:
+    """A newcomer who has run the quick start's first command, and finally runs its last one."""
+    up, *_, down = QUICK_START
+    assert (up.split()[1], down.split()[1]) == ("up", "down")
+    user = new_user(tmp_path_factory)
     try:
-        output = {line.split()[1]: newcomer.run("sh", "-c", line) for line in lines[:-1]}
-        program = newcomer.run(sys.executable, "-c", WHILE_UP)
+        user.run("sh", "-c", up)
+        yield user
     finally:
-        newcomer.run("sh", "-c", lines[-1])
-    assert "alice  who wants tea?" in output["tail"]
-    assert "bob  me, please" in output["tail"]
-    assert "stored as number 3, on 3 disks" in program
-    assert "1 alice who wants tea?" in program
+        user.run("sh", "-c", down)
+
+
+def free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        return probe.getsockname()[1]
+
+
+def is_listening(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+@pytest.fixture
+def agent_url(user: Newcomer, tmp_path: Path) -> Iterator[str]:
+    """Run the agent example with `GATED_MODEL`, whose gates are files in `tmp_path`. Stop it with Ctrl-C."""
+    port, model = free_port(), GATED_MODEL.replace("GATES", repr(str(tmp_path)))
+    program = WHILE_UP["assistant"].replace("8000", str(port)).replace("with app.start(", f"{model}with app.start(")
+    with subprocess.Popen([sys.executable, "-c", program], cwd=user.folder, env=user.environment) as process:
+        try:
+            eventually(lambda: process.poll() is not None or is_listening(port), DEADLINE_S, "the example listens")
+            yield f"http://127.0.0.1:{port}"
+        finally:
+            process.send_signal(signal.SIGINT)
+    assert process.returncode == 0
+
+
+class TestWhileTheSystemIsUp:
+    def test_the_quick_start_gives_the_documented_output(self, user: Newcomer) -> None:
+        output = {line.split()[1]: user.run("sh", "-c", line) for line in QUICK_START[1:-1]}
+        assert "alice  who wants tea?" in output["tail"]
+        assert "bob  me, please" in output["tail"]
+        program = user.run(sys.executable, "-c", WHILE_UP["alice"])
+        assert "stored as number 3, on 3 disks" in program
+        assert "1 alice who wants tea?" in program
+
+    def test_the_bank_keeps_its_balances_between_runs(self, user: Newcomer) -> None:
+        for balance in (10, 17):
+            assert user.run(sys.executable, "-c", WHILE_UP["bank"]) == f"{balance}\nrefused: not enough money\n"
+
+    @pytest.mark.parametrize("name", sorted(WHILE_UP.keys() - {"alice", "bank", "assistant"}))
+    def test_each_example_runs_unchanged(self, user: Newcomer, name: str) -> None:
+        assert user.run(sys.executable, "-c", WHILE_UP[name]) == OUTPUT_WHILE_UP[name]
+
+    def test_a_streamed_answer_survives_a_reload_and_the_death_of_its_worker(self, agent_url: str, tmp_path: Path) -> None:
+        if not (path := find_server("chromium")):
+            missing("chromium")
+        expect.set_options(timeout=180_000)
+        options = {"executable_path": path, "args": ["--no-proxy-server", "--disable-gpu"]}
+        with sync_playwright() as playwright, playwright.chromium.launch(**options) as browser:
+            page = browser.new_page()
+            page.set_default_timeout(180_000)
+            page.goto(agent_url)
+            answers = page.locator("dd")
+
+            def ask(question: str) -> None:
+                page.fill("#say", question)
+                page.press("#say", "Enter")
+
+            ask("gated")
+            (tmp_path / "one").touch()
+            expect(answers).to_have_text([re.compile(r"^one-\d+ $")])
+            worker = int(answers.inner_text().partition("-")[2])
+            page.reload()
+            (tmp_path / "two").touch()
+            expect(answers).to_have_text([f"one-{worker} two-{worker} "])
+
+            os.kill(worker, signal.SIGKILL)
+            expect(answers).to_have_text([re.compile(rf"^one-(?!{worker} )(\d+) two-\1 $")])
+            (tmp_path / "three").touch()
+            ask("<b>and now?</b>")
+            expect(answers.last).to_contain_text("This is answer 2.")
+            page.reload()
+            expect(page.locator("dt")).to_have_text(["gated", "<b>and now?</b>"])
+            expect(answers.first).to_have_text(re.compile(r"^one-(\d+) two-\1 three-\1 $"))
 
 
 @pytest.mark.long
 def test_the_http_example_stores_a_message_and_follows_it(newcomer: Newcomer) -> None:
     block = next(text for language, text in BLOCKS if language == "sh" and "--http 4437" in text)
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
-    *lines, follow, down = block.replace("4437", str(port)).splitlines()
+    *lines, follow, down = block.replace("4437", str(free_port())).splitlines()
     # A user would press Ctrl-C once the message arrives. The test closes the stream instead.
     close = "curl -X POST $S -H 'stream-closed: true'"
     try:
@@ -89,15 +191,15 @@ def test_the_http_example_stores_a_message_and_follows_it(newcomer: Newcomer) ->
 
 
 def _named(program: str) -> Any:
-    """Name the test case after the program's data directory. The Ray Data program takes half a minute, so it is `long`."""
+    """Name the test case after the program's data directory. Ray Data and Ray Serve take long to start."""
     name = re.search(r"[a-z]+-data", program)
     assert name is not None
-    return pytest.param(program, id=name[0], marks=[pytest.mark.long] * (name[0] == "table-data"))
+    return pytest.param(program, id=name[0], marks=[pytest.mark.long] * (name[0] in ("table-data", "serve-data")))
 
 
 @pytest.mark.parametrize("program", [_named(program) for program in EMBEDDED])
 def test_each_documented_program_runs_unchanged(newcomer: Newcomer, program: str) -> None:
-    output = newcomer.run(sys.executable, "-c", program)
+    output = newcomer.run(sys.executable, "-c", program.replace("8000", str(free_port())))
     name = re.search(r"[a-z]+-data", program)
     assert name is not None
     for line in EXPECTED_OUTPUT[name[0]]:

@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from playwright.sync_api import expect, sync_playwright
 
 from local_system.waiting import eventually
 from redis_server import missing
@@ -116,6 +115,7 @@ def is_listening(port: int) -> bool:
 @pytest.fixture
 def agent_url(user: Newcomer, tmp_path: Path) -> Iterator[str]:
     """Run the agent example with `GATED_MODEL`, whose gates are files in `tmp_path`. Stop it with Ctrl-C."""
+    pytest.importorskip("playwright")  # `make versions` installs no development tools.
     port, model = free_port(), GATED_MODEL.replace("GATES", repr(str(tmp_path)))
     program = WHILE_UP["assistant"].replace("8000", str(port)).replace("with app.start(", f"{model}with app.start(")
     with subprocess.Popen([sys.executable, "-c", program], cwd=user.folder, env=user.environment) as process:
@@ -145,6 +145,8 @@ class TestWhileTheSystemIsUp:
         assert user.run(sys.executable, "-c", WHILE_UP[name]) == OUTPUT_WHILE_UP[name]
 
     def test_a_streamed_answer_survives_a_reload_and_the_death_of_its_worker(self, agent_url: str, tmp_path: Path) -> None:
+        from playwright.sync_api import expect, sync_playwright
+
         if not (path := find_server("chromium")):
             missing("chromium")
         expect.set_options(timeout=180_000)
@@ -199,6 +201,8 @@ def _named(program: str) -> Any:
 
 @pytest.mark.parametrize("program", [_named(program) for program in EMBEDDED])
 def test_each_documented_program_runs_unchanged(newcomer: Newcomer, program: str) -> None:
+    if "import serve" in program:
+        pytest.importorskip("ray.serve", exc_type=ImportError)
     output = newcomer.run(sys.executable, "-c", program.replace("8000", str(free_port())))
     name = re.search(r"[a-z]+-data", program)
     assert name is not None

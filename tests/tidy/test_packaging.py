@@ -38,6 +38,12 @@ CLIENT_NAMES = {
     "Message",
     "Limits",
     "DEFAULT_LIMITS",
+    "ActorRef",
+    "ActorMethod",
+    "CallHandle",
+    "SyncActorRef",
+    "SyncActorMethod",
+    "SyncCallHandle",
 }
 
 
@@ -131,7 +137,8 @@ def test_modules_and_paths_that_a_document_mentions_exist(document: Path) -> Non
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: path.name)
 def test_links_in_a_document_point_to_existing_files_and_headings(document: Path) -> None:
-    for path, heading in re.findall(r"\]\((?!https?:)([^)#]*)#?([^)]*)\)", document.read_text()):
+    prose = re.sub(r"```.*?```|`[^`\n]*`", "", document.read_text(), flags=re.DOTALL)  # `actor[method](x)` is no link.
+    for path, heading in re.findall(r"\]\((?!https?:)([^)#]*)#?([^)]*)\)", prose):
         target = (document.parent / path) if path else document
         assert target.exists(), path
         headings = re.findall(r"^#+ (.+)$", target.read_text(), re.MULTILINE) if heading else []

@@ -264,9 +264,10 @@ class CallFailed(TrilogueError):
     `message` and `traceback` describe the original.
     """
 
-    type_name: str = ""
-    message: str = ""
-    traceback: str = ""
+    # Defaults would hide the values in Ray's wrapper of a task's error, which subclasses this class and uses `__getattr__`.
+    type_name: str
+    message: str
+    traceback: str
 
 
 class NoResult(TrilogueError):

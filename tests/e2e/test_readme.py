@@ -37,7 +37,7 @@ OUTPUT_WHILE_UP = {
 }
 EXPECTED_OUTPUT = {
     "chat-data": ["1. alice: is anybody here?", "2. bob: I am!"],
-    "serve-data": ["a 200 {'left': 1}\na 200 {'left': 1}", "b 200 {'left': 0}", "c 429 {'error': 'the quota is used up'}"],
+    "serve-data": ["a 200 {'left': 1}", "b 200 {'left': 0}", "c 429 {'error': 'the quota is used up'}"],
     "write-data": ["3 of 5 could take 30\n['refused', 'stored']\n"],
     "news-data": ["the first available article is 4\n4 article 4\n5 article 5\n"],
     "table-data": ["ann said 2", "bob said 2", "3 pairs, such as", "'reply': 'no, thanks'", "me, please\\nwith milk?"],

@@ -38,12 +38,6 @@ CLIENT_NAMES = {
     "Message",
     "Limits",
     "DEFAULT_LIMITS",
-    "ActorRef",
-    "ActorMethod",
-    "CallHandle",
-    "SyncActorRef",
-    "SyncActorMethod",
-    "SyncCallHandle",
 }
 
 

@@ -27,6 +27,7 @@ DEFAULT_SEED = 1
 PICTURES = (".png", ".svg")
 CHAT_WORKLOADS = ("lone", "callers", "new-sessions", "history", "open-loop")
 CHAT_PARTITIONS = 4
+CALL_WORKLOADS = ("lone", "callers", "read-only", "new-actors")
 PEERS = ("trilogue", "nats", "kafka", "redis")
 PEER_CONFIGURATIONS = ("default", "syncing")
 PEER_WORKLOADS = ("lone", "callers", "new-sessions", "history", "pipelined", "failover")
@@ -175,6 +176,22 @@ def peers(
         "configurations": _chosen("--configurations", configurations, PEER_CONFIGURATIONS),
         "workloads": _chosen("--workloads", workloads, PEER_WORKLOADS),
     }
+
+
+@_benchmark("scenarios.calls", without=("seed", "address"))
+def calls(
+    restate: Annotated[Path | None, _file("Also run the workloads on one node of this restate-server binary.")] = None,
+    workloads: Annotated[str | None, _names("Run only these workloads", CALL_WORKLOADS)] = None,
+    seconds: WorkloadSeconds = 6,
+    processes: Annotated[int, _count("Client processes that share the callers.", limits.CALLER_PROCESSES_MAX)] = 1,
+    partitions: Annotated[int, _count("Number of partitions.", PARTITIONS_MAX)] = CHAT_PARTITIONS,
+) -> Overrides:
+    """Measure rate and latency of calls to durable actors: counters that return their new value, which is checked.
+
+    Four closed loops: 1 caller, 64 callers on 64 actors, read-only calls to those actors, and 256 callers on 10,000 new actors.
+    Restate runs in a network namespace that has only loopback, because it checks for updates when it starts.
+    """
+    return {"workloads": _chosen("--workloads", workloads, CALL_WORKLOADS)}
 
 
 @_benchmark("scenarios.scale", without=("address",))

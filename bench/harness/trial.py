@@ -10,19 +10,22 @@ from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
+from rich.table import Table
 
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.bench import limits
 from trilogue.bench.harness.baseline import HardwareBaseline
 from trilogue.bench.harness.measure import MeasuredRun, show_progress
-from trilogue.bench.load.callers import CallerJob, CallerSample, Shape, serve
+from trilogue.bench.load import callers, counters
+from trilogue.bench.load.callers import CallerJob, CallerSample, Shape
 from trilogue.bench.load.checker import Verdict
+from trilogue.bench.load.counters import CounterEndpoint
 from trilogue.bench.load.driver import Report
 from trilogue.bench.load.endpoint import Endpoint
 from trilogue.bench.load.machine import CpuMeter, machine_facts, us_each
 from trilogue.bench.load.subprocesses import BenchSubprocess
 from trilogue.bench.load.workload import Ints
-from trilogue.bench.output.report import CPU_ROLES, Latency, Progress
+from trilogue.bench.output.report import CPU_ROLES, Latency, Progress, figure, table_of, verdict_cell
 
 WARM_UP: Final = Shape("warm-up", "warming up", "send", 8, 8)
 LONE: Final = Shape("lone", "send, 1 caller", "send", 1, 1)
@@ -72,17 +75,24 @@ class Measurement:
 
 
 class Trial:
-    """Client processes that stay connected to one log system for several workloads. They are stopped when `stack` closes."""
+    """Client processes that stay connected to one system for several workloads. They are stopped when `stack` closes."""
 
     def __init__(
-        self, stack: ExitStack, endpoint: Endpoint, pids: Mapping[str, Sequence[int]], progress: Progress,
-        *, seed: int, processes: int = 1, prefix: str = "",
+        self, stack: ExitStack, endpoint: Endpoint | CounterEndpoint, pids: Mapping[str, Sequence[int]], progress: Progress,
+        *, seed: int, processes: int = 1, prefix: str = "", launcher: Sequence[str] = (),
     ) -> None:  # fmt: skip
-        """`pids` are the PIDs of the measured system, by role. `prefix` is prepended to every session name."""
+        """`pids` are the PIDs of the measured system, by role. `prefix` is prepended to every session name.
+
+        `launcher` is the command through which the client processes are started.
+        """
         self._pids, self._progress, self._prefix = pids, progress, prefix
         self._measurements: dict[str, Measurement] = {}
         progress.phase("connecting")
-        self._workers = [stack.enter_context(BenchSubprocess(serve, endpoint, k, processes, seed)) for k in range(processes)]
+        serve, own = (callers.serve, (seed,)) if isinstance(endpoint, Endpoint) else (counters.serve, ())
+        self._workers = [
+            stack.enter_context(BenchSubprocess(serve, endpoint, k, processes, *own, launcher=launcher))
+            for k in range(processes)
+        ]
         self._responses(limits.STUCK_S)
 
     def run(self, shape: Shape, seconds: float, victims: Sequence[int] = ()) -> Measurement:
@@ -140,3 +150,14 @@ def combined(
         cpu_s=cpu_s, verdict=verdict, submitted_ns=np.zeros_like(latencies_ns), acked_ns=latencies_ns,
     )  # fmt: skip
     return MeasuredRun(report, floor, machine_facts(scratch), settings)
+
+
+def measurement_table(measurements: Sequence[Measurement]) -> Table:
+    """Return a table of one system's rates, latencies, processor times per operation, and anomalies."""
+    roles = [*measurements[0].cpu_s]
+    table = table_of("workload", "per s", "p50\nms", "p99\nms", *(f"{role}\nµs" for role in roles), "lost/dup\n/reord")
+    for one in measurements:
+        latency, cpu_us = one.latency_ms, one.cpu_us
+        figures = (one.per_s, latency.p50, latency.p99, *(cpu_us.get(role) for role in roles))
+        table.add_row(one.shape.title, *map(figure, figures), verdict_cell(one.verdict))
+    return table

@@ -9,9 +9,10 @@ import os
 import random
 import signal
 import time
+from abc import ABC, abstractmethod
 from array import array
 from collections import deque
-from collections.abc import Awaitable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
 from typing import Final, Literal
@@ -34,7 +35,7 @@ class Shape:
 
     name: str
     title: str
-    kind: Literal["send", "history", "pipelined", "open", "failover"]
+    kind: Literal["send", "history", "pipelined", "open", "failover", "call", "read-only"]
     callers: int
     sessions: int
     per_s: float = 0.0  # requests per second that an open-loop workload schedules
@@ -63,15 +64,12 @@ class CallerSample:
     stall_ns: int = 0
 
 
-class Share:
+class TimedShare(ABC):
     """The share of a `CallerJob` that one client process runs."""
 
-    def __init__(
-        self, connection: LogConnection, receipts: Receipts, job: CallerJob, process: int, processes: int, seed: int
-    ) -> None:
+    def __init__(self, job: CallerJob, process: int, processes: int) -> None:
         self.sample = CallerSample()
-        self._connection, self._receipts, self._job, self._seed = connection, receipts, job, seed + process
-        shape = job.shape
+        self._job, shape = job, job.shape
         self._sessions_by_caller = [
             [f"{job.prefix}{k}" for k in range(caller, shape.sessions, shape.callers)]
             for caller in range(process, shape.callers, processes)
@@ -79,15 +77,32 @@ class Share:
         self._end_ns = job.start_ns + int(job.seconds * 1e9)
 
     async def run(self) -> CallerSample:
-        """Wait for the start time that all client processes share, then run until every message is acked."""
+        """Wait for the start time that all client processes share, then run until every request has its response."""
         await asyncio.sleep(max(0.0, (self._job.start_ns - time.monotonic_ns()) / 1e9))
         before_s = time.process_time()
         if self._sessions_by_caller:
-            special = {"pipelined": self._pipeline, "open": self._open_loop, "failover": self._fail_over}
-            await special.get(self._job.shape.kind, self._closed_loop)()
+            self.sample.operations = await self._work()
         self.sample.ended_ns, self.sample.cpu_s = time.monotonic_ns(), time.process_time() - before_s
-        self.sample.operations = len(self._receipts.sessions)
         return self.sample
+
+    @abstractmethod
+    async def _work(self) -> int:
+        """Run the callers, and return the number of their operations."""
+
+
+class Share(TimedShare):
+    """A share of a workload that sends messages to a log."""
+
+    def __init__(
+        self, connection: LogConnection, receipts: Receipts, job: CallerJob, process: int, processes: int, seed: int
+    ) -> None:
+        super().__init__(job, process, processes)
+        self._connection, self._receipts, self._seed = connection, receipts, seed + process
+
+    async def _work(self) -> int:
+        special = {"pipelined": self._pipeline, "open": self._open_loop, "failover": self._fail_over}
+        await special.get(self._job.shape.kind, self._closed_loop)()
+        return len(self._receipts.sessions)
 
     async def _send(self, session: str) -> None:
         number, body = self._receipts.issue(session)
@@ -169,6 +184,18 @@ class Share:
         self.sample.stall_ns = time.monotonic_ns() - killed_ns
 
 
+async def jobs_of(parent: Parent) -> AsyncIterator[CallerJob]:
+    """Yield the parent's jobs until it sends None, and report before each that this process is ready."""
+    while True:
+        # Garbage collection stays on, as in an application, but need not scan the records of earlier jobs.
+        gc.collect()
+        gc.freeze()
+        parent.send(None)
+        if (job := await parent.receive()) is None:
+            return
+        yield job
+
+
 async def serve(parent: Parent, endpoint: Endpoint, process: int, processes: int, seed: int) -> dict[str, Verdict]:
     """Run the parent's jobs until it sends None. Then verify with a new client, and return a `Verdict` per session prefix.
 
@@ -177,13 +204,7 @@ async def serve(parent: Parent, endpoint: Endpoint, process: int, processes: int
     noise, by_prefix = Noise(limits.BODY_BYTES, seed), dict[str, Receipts]()
     try:
         async with endpoint.connect() as connection:
-            while True:
-                # Garbage collection stays on, as in an application, but need not scan the records of earlier jobs.
-                gc.collect()
-                gc.freeze()
-                parent.send(None)
-                if (job := await parent.receive()) is None:
-                    break
+            async for job in jobs_of(parent):
                 connection.tune(job.shape.callers)
                 receipts = by_prefix[job.prefix] = Receipts(noise, counts_from_one=endpoint.counts_from_one)
                 parent.send(await Share(connection, receipts, job, process, processes, seed).run())

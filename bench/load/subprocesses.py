@@ -18,7 +18,7 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import suppress
 from multiprocessing import Pipe
 from multiprocessing.connection import Connection
@@ -97,15 +97,20 @@ class Parent:
 
 
 class BenchSubprocess:
-    """Runs ``await work(parent, *arguments, **options)`` in a subprocess. `work` must be a module-level function."""
+    """Runs ``await work(parent, *arguments, **options)`` in a subprocess. `work` must be a module-level function.
 
-    def __init__(self, work: Callable[..., Coroutine[Any, Any, Any]], *arguments: object, **options: object) -> None:
+    `launcher` is a command that replaces itself with the interpreter, such as `nsenter`.
+    """
+
+    def __init__(
+        self, work: Callable[..., Coroutine[Any, Any, Any]], *arguments: object, launcher: Sequence[str] = (), **options: object
+    ) -> None:
         self.result: Any = None
         self.ended = False
         self._pipe, theirs = Pipe()
         with theirs:
             self._process = subprocess.Popen(
-                [sys.executable, "-c", f"from {__name__} import main; main({theirs.fileno()})"],
+                [*launcher, sys.executable, "-c", f"from {__name__} import main; main({theirs.fileno()})"],
                 pass_fds=[theirs.fileno()],
                 stdin=subprocess.DEVNULL,
                 process_group=0,  # Ctrl-C reaches only the parent, which then stops the subprocess

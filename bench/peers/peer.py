@@ -72,12 +72,12 @@ def free_ports(count: int) -> list[int]:
 class PeerServer:
     """A child process that writes its output to `log`."""
 
-    def __init__(self, command: Sequence[str | Path], log: Path) -> None:
+    def __init__(self, command: Sequence[str | Path], log: Path, launcher: Sequence[str] = ()) -> None:
         self._name, self._log = command[0], log
         try:
             with log.open("wb") as output:
                 self.process = subprocess.Popen(
-                    command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, cwd=log.parent,
+                    [*launcher, *command], stdin=subprocess.DEVNULL, stdout=output, stderr=output, cwd=log.parent,
                     preexec_fn=end_with_the_parent,
                 )  # fmt: skip
         except OSError as error:
@@ -90,9 +90,9 @@ class PeerServer:
 
 
 @contextmanager
-def server(command: Sequence[str | Path], log: Path) -> Iterator[PeerServer]:
-    """Run a server until the `with` block ends."""
-    started = PeerServer(command, log)
+def server(command: Sequence[str | Path], log: Path, launcher: Sequence[str] = ()) -> Iterator[PeerServer]:
+    """Run a server until the `with` block ends. `launcher` is a command that replaces itself with the server."""
+    started = PeerServer(command, log, launcher)
     try:
         yield started
     finally:

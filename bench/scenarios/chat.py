@@ -9,12 +9,12 @@ from typing import Any, Final
 from rich.table import Table
 
 from trilogue.bench.harness.measure import Bench
-from trilogue.bench.harness.trial import CALLERS, CLOSED_LOOPS, LONE, WARM_UP, Measurement, Trial, combined
+from trilogue.bench.harness.trial import CALLERS, CLOSED_LOOPS, LONE, WARM_UP, Measurement, Trial, combined, measurement_table
 from trilogue.bench.limits import BODY_BYTES
 from trilogue.bench.load.callers import Shape
 from trilogue.bench.load.endpoint import trilogue_endpoint
 from trilogue.bench.output import plots
-from trilogue.bench.output.report import CPU_ROLES, BenchOutcome, Latency, figure, table_of, verdict_cell
+from trilogue.bench.output.report import BenchOutcome, Latency, figure, table_of
 
 LOAD_PERCENTS: Final = (10, 50, 80)
 
@@ -46,7 +46,7 @@ def chat(bench: Bench, *, workloads: Collection[str], seconds: int, processes: i
     summary = f"{first.per_s:,.0f}/s ({first.shape.title})"
     if ratio is not None:
         summary += f"; at half that rate, p99 is {ratio:.1f} × a lone send's p50"
-    tables = [_table(measurements), *([_schedule_table(opened)] if opened else [])]
+    tables = [measurement_table(measurements), *([_schedule_table(opened)] if opened else [])]
     return run.outcome(result, summary, tables=tables, panels=_panels([*closed.values()], opened), widths=(1, 1), height=5.4)
 
 
@@ -57,15 +57,6 @@ def _open_loop(percent: int, maximum: Measurement) -> Shape:
 def _open_loop_json(percent: int, one: Measurement) -> dict[str, Any]:
     schedule = {"percent": percent, "scheduled_per_s": round(one.shape.per_s, 1), "send_delay_ms": Latency.of(one.delays_ns)}
     return one.as_json() | schedule
-
-
-def _table(measurements: Sequence[Measurement]) -> Table:
-    table = table_of("workload", "per s", "p50\nms", "p99\nms", *(f"{role}\nµs" for role in CPU_ROLES), "lost/dup\n/reord")
-    for one in measurements:
-        latency, cpu_us = one.latency_ms, one.cpu_us
-        figures = (one.per_s, latency.p50, latency.p99, *(cpu_us.get(role) for role in CPU_ROLES))
-        table.add_row(one.shape.title, *map(figure, figures), verdict_cell(one.verdict))
-    return table
 
 
 def _schedule_table(opened: Mapping[int, Measurement]) -> Table:

@@ -1,4 +1,4 @@
-"""`trilogue bench chat` and `trilogue bench peers`, shortened, as a user runs them."""
+"""`trilogue bench chat`, `trilogue bench calls` and `trilogue bench peers`, shortened, as a user runs them."""
 
 import json
 import os
@@ -40,6 +40,18 @@ def test_bench_chat_runs_every_workload_in_two_processes():
     assert half["operations"] == pytest.approx(callers["operations_per_s"] / 2, abs=2)
     ratio = half["latency_ms"]["p99"] / lone["latency_ms"]["p50"]
     assert result["p99_at_half_load_over_lone_p50"] == pytest.approx(ratio, abs=0.01)
+
+
+def test_bench_calls_runs_every_workload_and_compares_with_restate_if_installed():
+    restate = shutil.which("restate-server")
+    result = bench("calls --processes 2" + (f" --restate {restate}" if restate else ""))
+    assert [one["system"] for one in result["systems"]] == ["trilogue", *(["Restate"] if restate else [])]
+    for system in result["systems"]:
+        assert [one["workload"] for one in system["workloads"]] == ["lone", "callers", "read-only", "new-actors"]
+        assert all(one["operations"] and one["cpu_us_per_operation"]["worker"] for one in system["workloads"])
+    if restate:
+        ours, theirs = (system["workloads"][1]["operations_per_s"] for system in result["systems"])
+        assert result["ratios"]["callers"]["operations_per_s"] == pytest.approx(ours / theirs, rel=0.01)
 
 
 @pytest.mark.parametrize("peer", PEERS, ids=lambda peer: peer.name)

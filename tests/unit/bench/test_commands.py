@@ -61,6 +61,8 @@ from trilogue.cluster.files import PROGRAM, RayRun, RunFile
         ("chat --processes 0", "--processes"),
         ("chat --seconds 0", "--seconds"),
         ("chat --address 127.0.0.1:1 --partitions 2", "leave out --address"),
+        ("calls --workloads history", "'history' is not one of lone, callers, read-only"),
+        ("calls --restate nowhere", "is not an executable file"),
         ("peers --peers pulsar", "'pulsar' is not one of trilogue, nats"),
         ("peers --configurations fast", "--configurations"),
         ("peers --workloads ,", "--workloads"),

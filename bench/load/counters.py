@@ -1,0 +1,99 @@
+"""The client processes of `calls`: they call durable counters on any system, time the calls, and check every result.
+
+Each counter has one caller, which therefore knows the result of each call in advance.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple
+
+from trilogue.actors.protocol.errors import Unavailable
+from trilogue.bench.load.callers import CallerJob, TimedShare, jobs_of
+from trilogue.bench.load.checker import Kind, Verdict
+from trilogue.bench.load.driver import read_each
+from trilogue.bench.load.subprocesses import Parent
+
+
+class Counters(NamedTuple):
+    """A connection to named counters. `add` increments one and returns its new value, and `value` only returns it."""
+
+    add: Callable[[str], Awaitable[int]]
+    value: Callable[[str], Awaitable[int]]
+
+
+CounterEndpoint = Callable[[], AbstractAsyncContextManager[Counters]]
+"""Connects to a running system. It is sent to the client processes, so it must be picklable."""
+
+
+@dataclass(slots=True)
+class Tally:
+    """The values that the counters must have, and the results that differed from them."""
+
+    expected: dict[str, int] = field(default_factory=dict)
+    verdict: Verdict = field(default_factory=Verdict)
+
+    def check(self, name: str, added: int, result: int) -> None:
+        """Check the result of a call that added `added`. Later calls continue from the result, so an anomaly counts once."""
+        expected = self.expected.get(name, 0) + added
+        if result != expected:
+            kind: Kind = "lost" if result < expected else "duplicated"
+            self.verdict.found(kind, f"the counter {name} returned {result} instead of {expected}", abs(result - expected))
+        self.expected[name] = result
+
+
+class CounterShare(TimedShare):
+    """A share of a workload that calls counters in a closed loop."""
+
+    def __init__(self, counters: Counters, tally: Tally, job: CallerJob, process: int, processes: int) -> None:
+        super().__init__(job, process, processes)
+        self._counters, self._tally = counters, tally
+
+    async def _work(self) -> int:
+        await asyncio.gather(*map(self._call, self._sessions_by_caller))
+        return len(self.sample.latencies_ns)
+
+    async def _call(self, names: Sequence[str]) -> None:
+        call, added = (self._counters.value, 0) if self._job.shape.kind == "read-only" else (self._counters.add, 1)
+        clock, record, check = time.monotonic_ns, self.sample.latencies_ns.append, self._tally.check
+        for name in itertools.cycle(names):
+            began_ns = clock()
+            result = await call(name)
+            ended_ns = clock()
+            record(ended_ns - began_ns)
+            check(name, added, result)
+            if ended_ns >= self._end_ns:
+                return
+
+
+async def serve(parent: Parent, connect: CounterEndpoint, process: int, processes: int) -> dict[str, Verdict]:
+    """Run the parent's jobs, then read every counter with a new client. Return a `Verdict` for each job's prefix.
+
+    A read-only job uses the counters of the job before it, because new ones have no state to read. Raises `Unavailable` if a
+    call fails.
+    """
+    tallies, verdicts = dict[str, Tally](), dict[str, Verdict]()
+    try:
+        async with connect() as counters:
+            async for job in jobs_of(parent):
+                prefix = next(reversed(tallies)) if job.shape.kind == "read-only" else job.prefix
+                tally = Tally(tallies.setdefault(prefix, Tally()).expected)
+                verdicts[job.prefix] = tally.verdict
+                parent.send(await CounterShare(counters, tally, replace(job, prefix=prefix), process, processes).run())
+        owners = {name: Tally(one.expected, verdicts[prefix]) for prefix, one in tallies.items() for name in one.expected}
+        parent.enter("reading the counters", len(owners))
+        async with connect() as counters:
+
+            async def read(name: str) -> None:
+                owners[name].check(name, 0, await counters.value(name))
+                parent.done += 1
+
+            await read_each(owners, read)
+    except Exception as error:  # each client library has its own errors
+        raise Unavailable(f"a call failed: {type(error).__name__}: {error}") from error
+    return verdicts

@@ -1,0 +1,110 @@
+"""Runs the counters of `bench calls` on one Restate node.
+
+Restate checks for updates when it starts, even with DO_NOT_TRACK. So its binary is only ever run in a private network, and so
+is everything that connects to it. All ports are free there.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
+from pathlib import Path
+from typing import Any, Final
+
+import psutil
+
+from trilogue.actors.protocol.errors import Unavailable, UsageError
+from trilogue.bench import limits
+from trilogue.bench.harness.private_network import private_network
+from trilogue.bench.harness.redis_process import HOST
+from trilogue.bench.load.counters import Counters
+from trilogue.bench.load.subprocesses import BenchSubprocess, Parent
+from trilogue.bench.peers.peer import is_program, missing_library, server, wait_until
+
+INGRESS: Final = f"http://{HOST}:8080"
+ADMIN: Final = f"http://{HOST}:9070"
+JSON: Final = {"Content-Type": "application/json"}
+SERVICE_PORT: Final = 9080
+PROBED_COUNTERS: Final = 256  # enough to reach each of the 24 default partitions
+LIBRARIES: Final = {"restate": "restate-sdk", "granian": "granian", "aiohttp": "aiohttp"}
+QUIET: Final = ("DO_NOT_TRACK=1", "RESTATE_DISABLE_TELEMETRY=true", "RESTATE_LOG_FILTER=warn", "RESTATE_CORE_LOG=warn")
+
+
+class Restate:
+    """A Restate binary. `launcher` is the command that runs a program in its private network."""
+
+    def __init__(self, binary: Path, enter_network: Sequence[str]) -> None:
+        # The user's settings could name a real data directory, and no proxy is reachable from the private network.
+        dropped = [name for name in os.environ if name.startswith("RESTATE_") or name.lower().endswith("_proxy")]
+        self.launcher = ["env", *(f"--unset={name}" for name in dropped), *QUIET, *enter_network]
+        self._binary = binary
+        try:
+            command = [*self.launcher, str(binary), "--version"]
+            output = subprocess.run(command, capture_output=True, stdin=subprocess.DEVNULL, timeout=limits.SERVER_TIMEOUT_S)
+        except subprocess.TimeoutExpired:
+            raise UsageError(f"--restate {binary}: it did not print its version") from None
+        printed = (output.stdout or output.stderr).decode(errors="replace").strip()
+        name, _, self.version = printed.partition(" ")
+        if name != "restate-server":
+            raise UsageError(f"--restate {binary}: it is not restate-server, since --version printed {printed[:200]!r}")
+
+    @contextmanager
+    def deployed(self, directory: Path) -> Iterator[dict[str, list[int]]]:
+        """Run a node with its data in `directory`, and the service. Yield their PIDs by role once calls succeed."""
+        node = [str(self._binary), "--no-logo", "--listen-mode=tcp", f"--bind-ip={HOST}", f"--advertised-host={HOST}"]
+        granian = [sys.executable, "-m", "granian", "--interface=asginl", "--loop=uvloop", f"--host={HOST}"]
+        service = [*granian, f"--port={SERVICE_PORT}", "--factory", f"{__package__}.restate_service:application"]
+        with (
+            server(node, directory / "restate.log", self.launcher) as restate,
+            server(service, directory / "service.log", self.launcher) as worker,
+        ):
+            with BenchSubprocess(_register, launcher=self.launcher) as registering:
+                wait_until(lambda: [*registering.reports(0)] or registering.ended, "Restate", [restate, worker])
+            children = psutil.Process(worker.process.pid).children(recursive=True)
+            yield {"server": [restate.process.pid], "worker": [worker.process.pid, *(child.pid for child in children)]}
+
+
+@contextmanager
+def isolated_restate(binary: Path) -> Iterator[Restate]:
+    """Check the binary and the libraries, and create the private network. Raises `UsageError` or `Unavailable`."""
+    if not is_program(binary):
+        raise UsageError(f"--restate {binary}: it is not an executable file; name the binary restate-server")
+    for module, package in LIBRARIES.items():
+        if advice := missing_library(module, package):
+            raise Unavailable(advice[0])
+    with private_network("Restate checks for updates when it starts, so it must run without a network") as enter_network:
+        yield Restate(binary.absolute(), enter_network)
+
+
+async def _register(_: Parent) -> None:
+    """Register the service, and return once all partitions respond."""
+    import aiohttp
+
+    while True:
+        with suppress(aiohttp.ClientError):
+            async with aiohttp.ClientSession(raise_for_status=True) as http, connect() as counters:
+                await http.post(f"{ADMIN}/deployments", json={"uri": f"http://{HOST}:{SERVICE_PORT}"})
+                for number in range(PROBED_COUNTERS):
+                    await counters.value(f"probe-{number}")
+                return
+        await asyncio.sleep(limits.PEER_POLL_S)
+
+
+@asynccontextmanager
+async def connect() -> AsyncIterator[Counters]:
+    """Connect to the counters through Restate's ingress, with one connection for each concurrent call."""
+    import aiohttp
+
+    # Restate refuses a request that has a content type and no argument.
+    connector, skipped = aiohttp.TCPConnector(limit=0), ["Content-Type"]
+    async with aiohttp.ClientSession(connector=connector, raise_for_status=True, skip_auto_headers=skipped) as http:
+
+        async def invoke(name: str, handler: str, **argument: Any) -> int:
+            async with http.post(f"{INGRESS}/Counter/{name}/{handler}", **argument) as response:
+                return int(await response.read())
+
+        yield Counters(lambda name: invoke(name, "add", data=b"1", headers=JSON), lambda name: invoke(name, "value"))

@@ -1,0 +1,147 @@
+"""`trilogue bench calls`: measures calls to durable actors, and optionally the same calls on one Restate node."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from rich.table import Table
+from rich.text import Text
+
+from trilogue.actors.protocol.errors import Unavailable, counted
+from trilogue.actors.release import RELEASE
+from trilogue.bench import limits
+from trilogue.bench.harness.measure import Bench
+from trilogue.bench.harness.system import MeasuredSystem, scratch_directory
+from trilogue.bench.harness.trial import Measurement, Trial, combined, measurement_table
+from trilogue.bench.load.callers import Shape
+from trilogue.bench.load.checker import Verdict
+from trilogue.bench.load.counters import CounterEndpoint
+from trilogue.bench.load.subprocesses import BenchSubprocess
+from trilogue.bench.output import plots
+from trilogue.bench.output.report import BenchOutcome, figure, table_of
+from trilogue.bench.peers import on_restate
+from trilogue.bench.scenarios.loads import calls as counter
+
+WARM_UP: Final = Shape("warm-up", "warming up", "call", 8, 8)
+LONE: Final = Shape("lone", "1 caller", "call", 1, 1)
+CALLERS: Final = Shape("callers", "64 callers", "call", 64, 64)
+READ_ONLY: Final = Shape("read-only", "64 callers, read-only", "read-only", 64, 64)
+NEW_ACTORS: Final = Shape("new-actors", "256 callers, 10,000 new actors", "call", 256, 10_000)
+SHAPES: Final = (LONE, CALLERS, READ_ONLY, NEW_ACTORS)  # READ_ONLY reads the counters of the workload before it
+
+Ratios = Mapping[Shape, Mapping[str, float]]
+
+
+@dataclass(frozen=True, slots=True)
+class CallResults:
+    """One system's measurements. `copies` is the number of disks on which a call is synced before its result is sent."""
+
+    system: str
+    version: str
+    copies: int
+    measurements: Mapping[Shape, Measurement]
+    verdict: Verdict
+
+    @property
+    def result_means(self) -> str:
+        """What is durable when a caller has its result."""
+        return f"the call and the new state are synced on {self.copies} {'copy' if self.copies == 1 else 'copies'}"
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the results as `--json` writes them."""
+        workloads = [one.as_json() for one in self.measurements.values()]
+        return {"system": self.system, "version": self.version, "result_means": self.result_means, "workloads": workloads}
+
+
+@dataclass(frozen=True, slots=True)
+class _Plan:
+    bench: Bench
+    shapes: Sequence[Shape]
+    seconds: int
+    processes: int
+
+    def on_trilogue(self, system: MeasuredSystem) -> CallResults:
+        self.bench.progress.phase("starting the worker")
+        with BenchSubprocess(counter.run_worker, system.target) as worker:
+            if (pid := next(worker.reports(limits.STUCK_S), None)) is None:
+                raise Unavailable(f"the worker was not ready within {limits.STUCK_S:.0f} s")
+            measured = self._measure(partial(counter.connect, system.target), {"worker": [pid], **system.target.pids})
+        return CallResults("trilogue", RELEASE, system.target.copies, *measured)
+
+    def on_restate(self, restate: on_restate.Restate) -> CallResults:
+        self.bench.progress.about = "Restate: "
+        self.bench.progress.phase("starting the system")
+        with scratch_directory(self.bench.options) as directory, restate.deployed(directory) as pids:
+            return CallResults("Restate", restate.version, 1, *self._measure(on_restate.connect, pids, restate.launcher))
+
+    def _measure(
+        self, endpoint: CounterEndpoint, pids: Mapping[str, Sequence[int]], launcher: Sequence[str] = ()
+    ) -> tuple[dict[Shape, Measurement], Verdict]:
+        bench = self.bench
+        with ExitStack() as stack:
+            trial = Trial(stack, endpoint, pids, bench.progress, seed=bench.seed, processes=self.processes, launcher=launcher)
+            trial.run(WARM_UP, self.seconds / 3)
+            return {shape: trial.run(shape, self.seconds) for shape in self.shapes}, trial.verify()
+
+
+def calls(bench: Bench, *, restate: Path | None, workloads: Collection[str], seconds: int, processes: int) -> BenchOutcome:
+    """Run the named workloads on trilogue, and then on the Restate binary if one is given. `read-only` also runs `callers`."""
+    shapes = [shape for shape in SHAPES if shape.name in workloads or (shape is CALLERS and READ_ONLY.name in workloads)]
+    plan = _Plan(bench, shapes, seconds, processes)
+    with ExitStack() as stack:
+        peer = None if restate is None else stack.enter_context(on_restate.isolated_restate(restate))
+        with bench.system() as system:
+            floor = bench.baseline(system.scratch)
+            ours = plan.on_trilogue(system)
+            floor = floor.merged_with(bench.baseline(system.scratch))
+            settings = {"seconds_each": seconds, "processes": processes, "workers": 1, **system.settings}
+            verdict = Verdict()
+            run = combined([*ours.measurements.values()], verdict, floor, system.scratch, settings)
+        systems = [ours] if peer is None else [ours, plan.on_restate(peer)]
+    for one in systems:
+        verdict.add(one.verdict)
+    ratios = {} if peer is None else {shape: _ratios(*(one.measurements[shape] for one in systems)) for shape in shapes}
+    by_name = {shape.name: one for shape, one in ratios.items()}
+    result = run.result("calls", systems=[one.as_json() for one in systems], ratios=by_name)
+    first = CALLERS if CALLERS in shapes else shapes[0]
+    summary = f"{ours.measurements[first].per_s:,.0f} calls/s ({first.title})"
+    if ratios:
+        summary += f", {ratios[first]['operations_per_s']:.1f} × one Restate node"
+    checked = sum(each.operations for one in systems for each in one.measurements.values())
+    tables = [part for one in systems for part in (_heading(one), measurement_table([*one.measurements.values()]))]
+    tables += [_ratio_table(ratios)] if ratios else []
+    read = f"{counted(checked, 'result')} checked"
+    return run.outcome(result, summary, read=read, tables=tables, panels=_panels(shapes, systems), widths=(1, 1), height=5.4)
+
+
+def _ratios(ours: Measurement, theirs: Measurement) -> dict[str, float]:
+    return {
+        "operations_per_s": round(ours.per_s / theirs.per_s, 3),
+        "p50": round(ours.latency_ms.p50 / theirs.latency_ms.p50, 3),
+        "p99": round(ours.latency_ms.p99 / theirs.latency_ms.p99, 3),
+    }
+
+
+def _heading(results: CallResults) -> Text:
+    return Text.assemble((f"{results.system} {results.version}", "bold"), f": a result means that {results.result_means}")
+
+
+def _ratio_table(ratios: Ratios) -> Table:
+    table = table_of("trilogue ÷ Restate", "calls/s", "p50", "p99")
+    for shape, one in ratios.items():
+        table.add_row(shape.title, *(f"{figure(ratio)} ×" for ratio in one.values()))
+    return table
+
+
+def _panels(shapes: Sequence[Shape], systems: Sequence[CallResults]) -> list[Any]:
+    bars = {f"{shape.title}:\n{one.system}": one.measurements[shape] for shape in shapes for one in systems}
+    colours = (plots.BLUE, plots.QUIET)[: len(systems)]
+    return [
+        plots.ranking("Calls per second", {label: one.per_s for label, one in bars.items()}, colours),
+        plots.ranking("p50 in ms", {label: one.latency_ms.p50 for label, one in bars.items()}, colours),
+    ]

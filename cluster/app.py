@@ -258,9 +258,7 @@ def start_workers(group: Group, known: LocatedSystem | None, workers: int, ray_o
     """Implement `App.start`. `known` is the system's location if the caller has already looked it up, otherwise None."""
     if not group.handlers:
         raise UsageError(f'{group.name} has no handler: add one with @app.actor or @app.on("PATTERN")')
-    for handler in group.handlers:
-        if handler.runner is not None:
-            handler.runner.prepare()
+    group.prepare()
     if check_count("workers", workers, 0, WORKERS_MAX):
         from trilogue.cluster.on_ray.launcher import join_system  # Slow to import, and only needed for Ray actors.
 

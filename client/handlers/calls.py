@@ -126,6 +126,12 @@ class Group:
         by_pattern = {one.pattern: one for one in (*self.handlers, handler)}
         self.handlers = [*by_pattern.values()]
 
+    def prepare(self) -> None:
+        """Build the codecs of the actors' methods, so that no call waits for that. Raises `UsageError` for an invalid hint."""
+        for handler in self.handlers:
+            if handler.runner is not None:
+                handler.runner.prepare()
+
     def _unreachable(self, new: Handler) -> str | None:
         """Return a warning if adding this handler would make any handler unreachable, and otherwise None."""
         pattern = new.pattern

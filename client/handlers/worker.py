@@ -94,6 +94,7 @@ class HandlerWorker:
     async def run(self, on_ready: Callable[[], object] = lambda: None) -> None:
         """Run until `stop` is called or an operator stops the group. Messages stored after the `on_ready` call are handled."""
         group = self.group
+        group.prepare()
         await check_class_names(self.client, group)  # A refused worker must leave no group behind.
         await begin_group(self.client, group)
         await publish_classes(self.client, group)  # Only an existing group can be removed, which frees the names.

@@ -1,0 +1,41 @@
+"""The bank's actor class. Each method returns (version, balance), where the version is the number of changes so far."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from trilogue.cluster import App, Context, TerminalError, read_only
+
+app = App("bank")
+
+
+@app.actor
+@dataclass
+class Account:
+    balance: int = 100
+    journal: list[str] = field(default_factory=list)  # The id of each change. The credit of transfer X has the id "X+".
+
+    def deposit(self, id: str, amount: int) -> tuple[int, int]:
+        self.balance += amount
+        self.journal.append(id)
+        return self.statement()
+
+    def withdraw(self, id: str, amount: int) -> tuple[int, int]:
+        """Change the state before the check, so that a refusal depends on the rollback."""
+        version, balance = self.statement()
+        result = self.deposit(id, -amount)
+        if self.balance < 0:
+            raise TerminalError(f"{version} {balance}")
+        return result
+
+    async def transfer(self, ctx: Context, id: str, amount: int, to: str) -> tuple[int, int]:
+        ctx.actor(Account, to).deposit(f"{id}+", amount)
+        return self.withdraw(id, amount)
+
+    @read_only
+    def statement(self) -> tuple[int, int]:
+        return len(self.journal), self.balance
+
+    @read_only
+    def audit(self) -> tuple[int, list[str]]:
+        return self.balance, self.journal

@@ -100,6 +100,12 @@ def has_epochs(sender_id: str) -> bool:
     return sender_id.startswith(RELAYED, -OUTBOX_ID_HEX_DIGITS)
 
 
+def is_handler_id(sender_id: str) -> bool:
+    """Return whether a handler sends under this id. Its outbox id is a commit's number, where an outbox has 128 random bits."""
+    outbox_id = sender_id[-OUTBOX_ID_HEX_DIGITS:]
+    return sender_id.startswith("@") and outbox_id.startswith("0" * 16) and outbox_id != "0" * OUTBOX_ID_HEX_DIGITS
+
+
 def follows(sender_id: str, last_n: int, n: int) -> bool:
     """Return whether `n` is a valid next number for this sender after `last_n`."""
     return n == last_n + 1 or (n > last_n and n % EPOCH_NUMBERS == 1 and has_epochs(sender_id))

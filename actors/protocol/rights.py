@@ -22,7 +22,7 @@ from typing import Any, Final
 
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.actors.protocol.ids import HIDDEN, POSITIONS, RESERVED, SESSION_BYTES_MAX, sender_of
+from trilogue.actors.protocol.ids import HIDDEN, POSITIONS, RESERVED, SESSION_BYTES_MAX, is_handler_id, sender_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, MIB, TIME_END_US, Limits
 from trilogue.actors.protocol.sequencing.mutations import DELETE, LOOK, REPLACE, Mutation, mutation_of
 
@@ -93,6 +93,8 @@ class Rights:
         times = run[3] if len(run) > 3 and type(run[3]) is list else ()
         if not all(type(time_us) is int and 0 <= time_us < TIME_END_US for time_us in times):
             raise ProtocolError("a message has an invalid send time")
+        if is_handler_id(sender_id):
+            return f"the token of {self.name} may not send as a handler: {NEEDS_ALL}"
         return self.write_refusal(session, sender_of(sender_id))
 
     def write_refusal(self, session: str, sender: str) -> str:

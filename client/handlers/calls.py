@@ -75,9 +75,9 @@ class MethodRunner(Protocol):
     def prepare(self) -> None: ...
     def may_wait(self, body: bytes) -> bool: ...
     def schedule_own(self, context: Context, body: bytes) -> None: ...
-    def retry_of(self, sender: str, body: bytes) -> RetryPolicy: ...
+    def retry_of(self, sender_id: str, body: bytes) -> RetryPolicy: ...
     def answer_failure(
-        self, seq: int, sender: str, body: bytes, error: BaseException | None, reason: str
+        self, seq: int, sender_id: str, body: bytes, error: BaseException | None, reason: str
     ) -> FailureAnswer | None: ...
     async def read(self, session: str, state: bytes, body: bytes) -> bytes: ...
 
@@ -330,7 +330,7 @@ class HandlerCall:
 
     __slots__ = (
         "_claimed_at", "_done_sends", "_done_state", "_done_timers", "_effect", "_log", "_steps", "cell", "cursor", "event",
-        "host", "is_answered", "is_over", "outcome", "results", "sends", "sends_bytes", "timers",
+        "host", "is_answered", "is_over", "outcome", "results", "sender_id", "sends", "sends_bytes", "timers",
     )  # fmt: skip
 
     def __init__(self, effect: CallHandlerEffect, host: Host) -> None:
@@ -340,6 +340,7 @@ class HandlerCall:
         self.timers: Timers = commit.timers
         self.sends: list[tuple[str, bytes]] = []
         self.results: dict[int, bytes] = {}  # The outcomes of an actor's awaited calls. They count towards `sends_bytes`.
+        self.sender_id = ""  # That of the current event, if it is a message.
         self.is_answered = False  # True if a failure of the current event is reported to its caller.
         self.sends_bytes = self._done_sends = 0
         self._steps: Mapping[str, bytes] = commit.steps
@@ -471,7 +472,7 @@ class HandlerCall:
             yield Event(cell.session, 0, cell.sender, body, False, timer, due_us)
         for first_seq, sender_id, stored_at_us, bodies, _ in runs:
             sender, seq = sender_of(sender_id), self.cursor + 1
-            own = sender == cell.sender
+            own, self.sender_id = sender == cell.sender, sender_id
             require(first_seq <= seq < first_seq + len(bodies), "a call's messages follow each other")
             for body in bodies[seq - first_seq :]:
                 yield _new(Event, (cell.session, seq, sender, body, own, "", stored_at_us))

@@ -53,11 +53,12 @@ from itertools import takewhile
 from typing import Any, Final
 from zlib import crc32
 
+from trilogue.actors.protocol.format.records import REPLACED
 from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.protocol.ids import HIDDEN, OUTBOX_ID_HEX_DIGITS, sender_id_of, sender_of
 from trilogue.actors.protocol.invariants import require, violated
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.sequencing.conditional_writes import Written
+from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID, Written
 from trilogue.actors.protocol.timing.backoff import retry_after_s
 from trilogue.client.handlers.commits import (
     AT_ONCE,
@@ -331,7 +332,9 @@ class Dispatcher:
             if not follows or cell.waiting_bytes * len(self.busy) > self._limits.busy_bytes_max:
                 return
         size = RUN_OVERHEAD_BYTES + MESSAGE_OVERHEAD_BYTES * len(bodies) + sum(map(len, bodies))
-        waiting.append(PendingRun(run[4], run[2], run[5], bodies, size))
+        # Somebody else may have written a replaced body, so it does not count as a handler's message.
+        sender_id = run[2] if run[0] != REPLACED else sender_id_of(sender_of(run[2]), SHARED_ID)
+        waiting.append(PendingRun(run[4], sender_id, run[5], bodies, size))
         cell.waiting_bytes += size
 
     # ------------------------------------------------------------------ what a session does next
@@ -551,14 +554,14 @@ class Dispatcher:
         if answer is None and not has_target:
             self._commit(cell, commit, sends)
             return
-        seq, sender, body = _failed_event(cell, commit, failure)
+        seq, sender_id, body = _failed_event(cell, commit, failure)
         commit = commit.skipped()._replace(alarm_us=commit.alarm_us, sends=())
         if answer is not None:
             assert cell.commit is not None
             results = {done: outcome for done, outcome in commit.results.items() if done > cell.commit.cursor}
             commit, sends = commit.with_results(cell.commit, results | answer.results, cell.number + 1), [*sends, *answer.sends]
         if target is not None and has_target:
-            group, session = self._names.group, cell.session
+            group, session, sender = self._names.group, cell.session, sender_of(sender_id)
             letter = partial(DeadLetter, group, session, seq, failure.timer, sender, failure.attempts, failure.reason)
             encoded = letter(body).to_bytes()
             if len(pack((commit, sends))) + len(encoded) > self._limits.commit_bytes_max:
@@ -705,11 +708,11 @@ class Dispatcher:
 
 
 def _failed_event(cell: HandledSession, commit: HandlerCommit, failure: Parked) -> tuple[int, str, bytes]:
-    """Return the seq, the sender and the body of the failed event, which is the next one after `commit`."""
+    """Return the seq, the sender id and the body of the failed event, which is the next one after `commit`."""
     if failure.timer:
-        return 0, cell.sender, commit.timers[failure.timer][1]
+        return 0, sender_id_of(cell.sender, SHARED_ID), commit.timers[failure.timer][1]
     run = _after(cell, commit.cursor)[0]
-    return failure.seq, sender_of(run.sender_id), run.bodies[failure.seq - run.first_seq]
+    return failure.seq, run.sender_id, run.bodies[failure.seq - run.first_seq]
 
 
 def _policy_of(cell: HandledSession, commit: HandlerCommit, failure: Parked) -> RetryPolicy:

@@ -6,7 +6,6 @@
 3. In each gateway, all tokens with the same name share their limits. A request above a limit waits in a FIFO queue, because the
    official clients lose data or stop on 429. It gets 429 only if the queue is too long or too slow.
 4. Live reads have separate slots, so that they cannot block the same member's writes.
-5. A member whose name starts with "@" can only read. Such names belong to handlers, and actors trust their calls.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ from trilogue.actors.protocol.errors import InvalidSettings, UsageError
 from trilogue.actors.protocol.ids import check_sender, check_session
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.rights import Budget, Rights
-from trilogue.actors.protocol.sequencing.mutations import LOOK, Mutation
+from trilogue.actors.protocol.sequencing.mutations import Mutation
 from trilogue.cluster.gateway.responses import RETRY_SOON, BadRequest, Receive, Request, Scope, Send
 from trilogue.cluster.gateway.signing_keys import Key, KeyFiles
 
@@ -135,18 +134,9 @@ def _unverified_rights(name: bytes) -> Rights:
     return Rights(sender, ALL, ALL, ALL, connections_max=huge, requests_per_s=huge, bytes_per_s=huge, expires_s=huge)
 
 
-def may_send(rights: Rights) -> bool:
-    """Return whether the member's name may be the sender of a message (rule 5)."""
-    return not rights.name.startswith("@")
-
-
 def check_member_may(rights: Rights, mutation: Mutation) -> None:
     """Raise `BadRequest` unless the member may apply the mutation, and `InvalidSession` if its session's name is invalid."""
     check_session(mutation.session)
-    if mutation.action != LOOK and not may_send(rights):
-        raise BadRequest(
-            403, f"{rights.name} cannot write, because names that start with @ belong to handlers: use another name"
-        )
     if refusal := rights.relay_refusal(mutation, rights.name):
         raise BadRequest(403, f"{refusal.rpartition(': ask for')[0]}: ask the application for a token that may")
 

@@ -10,7 +10,6 @@ from urllib.parse import quote
 
 from trilogue.actors.protocol.rights import Rights
 from trilogue.client.handlers.catalogue.entries import DEFINITIONS, SCALAR, Catalogue, ClassDescription, Schema
-from trilogue.cluster.gateway.members import may_send
 from trilogue.cluster.gateway.responses import JSON
 
 _SCHEMAS: Final = "#/components/schemas/"
@@ -69,7 +68,7 @@ def document(catalogue: Catalogue, rights: Rights, root: str, has_keys: bool) ->
     paths: dict[str, Any] = {}
     schemas, tags = dict[str, Any](_SHARED_SCHEMAS), []
     for name in catalogue.names:
-        may_read, may_write = _matches_some_id(rights.read, name), may_send(rights) and _matches_some_id(rights.write, name)
+        may_read, may_write = _matches_some_id(rights.read, name), _matches_some_id(rights.write, name)
         if may_read or may_write:
             builder = _ClassPaths(catalogue.described(name), schemas)
             if found := builder.paths(may_read, may_write):

@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Mapping
 from typing import Any, Final, NoReturn
 
 from trilogue.actors.protocol.errors import InvalidSession, UsageError
-from trilogue.actors.protocol.ids import check_writable
+from trilogue.actors.protocol.ids import check_writable, is_handler_id
 from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, CallMessage, ReplyTarget, pack_call, unpack_call
 from trilogue.client.calls.interface import ActorInterface, MethodInterface
 from trilogue.client.calls.outcomes import Failure, describe_error
@@ -74,7 +74,7 @@ class ActorRunner:
     def _begin(self, event: Event, context: Context) -> tuple[CallMessage, MethodInterface, dict[str, Any]] | None:
         """Decode the event. Return the call to run, or None if the event only changes schedules."""
         running, call = context._call, unpack_call(event.body)
-        running.is_answered = call is None or call.kind == CALL or _receivers(call, event.sender)[1] is not None
+        running.is_answered = call is None or call.kind == CALL or _receivers(call, running.sender_id)[1] is not None
         if call is None:
             raise UsageError(
                 f"message {event.seq} of {event.session!r} is not a call: use client.actor({self.interface.name}, …)"
@@ -100,7 +100,7 @@ class ActorRunner:
         if call.kind == CALL:
             running.results[event.seq] = outcome = method.outcome_of(value, call.is_json)
             running.sends_bytes += len(outcome)
-        elif (receiver := _receivers(call, event.sender)[0]) is not None:
+        elif (receiver := _receivers(call, running.sender_id)[0]) is not None:
             context.send(receiver.session, _reply(receiver, method.reply_of(value)))
 
     async def _within_timeout(self, method: MethodInterface, running: Awaitable[Any]) -> Any:
@@ -122,21 +122,21 @@ class ActorRunner:
 
     # ------------------------------------------------------------------ failures, for the dispatcher
 
-    def retry_of(self, sender: str, body: bytes) -> RetryPolicy:
+    def retry_of(self, sender_id: str, body: bytes) -> RetryPolicy:
         """Return the retry policy of the event with this body (rules 2 to 4)."""
         if (call := unpack_call(body)) is None:
             return ONE_ATTEMPT
-        is_answered = call.kind == CALL or _receivers(call, sender)[1] is not None
+        is_answered = call.kind == CALL or _receivers(call, sender_id)[1] is not None
         return self._policies.get(call.method) or (ONE_ATTEMPT if is_answered else self._retry)
 
     def answer_failure(
-        self, seq: int, sender: str, body: bytes, error: BaseException | None, reason: str
+        self, seq: int, sender_id: str, body: bytes, error: BaseException | None, reason: str
     ) -> FailureAnswer | None:
         """Return what reports an event's final failure to its caller, or None if nobody waits for it."""
         call = unpack_call(body)
         if call is None or call.kind == CALL:
             return FailureAnswer({seq: _failure(error, reason).to_outcome()}, [])
-        if (receiver := _receivers(call, sender)[1]) is not None:
+        if (receiver := _receivers(call, sender_id)[1]) is not None:
             return FailureAnswer({}, [(receiver.session, _reply(receiver, pack(str(_failure(error, reason)))))])
         return None
 
@@ -196,9 +196,9 @@ def _check_unchanged(method: MethodInterface, state: Any, committed: bytes) -> N
             raise UsageError(f"{method.label} is read-only, but has changed the state: remove @read_only")
 
 
-def _receivers(call: CallMessage, sender: str) -> tuple[ReplyTarget | None, ReplyTarget | None]:
+def _receivers(call: CallMessage, sender_id: str) -> tuple[ReplyTarget | None, ReplyTarget | None]:
     """Return the receivers of a one-way call's result and error (rule 5)."""
-    if call.detail is None or call.kind != SEND or not sender.startswith("@"):
+    if call.detail is None or call.kind != SEND or not is_handler_id(sender_id):
         return _NO_RECEIVERS
     match call.detail:
         case [reply_to, on_error, *_]:

@@ -299,7 +299,7 @@ async def test_a_result_or_an_error_is_delivered_to_another_method(system):
 async def test_a_client_cannot_make_an_actor_reply_to_another_session(system):
     forged = b"\x95\x02\xa4note\x80\xc2\x92\x93\xa6secret\xa1m\xa1p\xc0"
     async with system.working(app):
-        ack = await system.client.send("Account/ann", forged)
+        ack = await system.client.send("Account/ann", forged, sender="@bank/Account/bob")
         assert (await app.state(system.client, "Account/ann", after=ack)).notes == ["none"]
         await system.client.actor(Account, "ann").note()
         assert await system.bodies("secret") == []

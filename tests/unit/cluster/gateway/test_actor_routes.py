@@ -264,13 +264,13 @@ async def test_rights_decide_who_may_call_read_and_fetch(system):
     async with system.working(app), serving(system, has_key=True) as http:
         assert (await http("POST", "actor/Account/ann/who", **bearer("eve"))).json == ["ann", "eve"]
         for method, path, statuses in [
-            ("POST", "actor/Account/ann/who", [403, 403, 403, 403, 401]),
-            ("POST", "actor/Account/ann/who?one_way=true", [403, 202, 403, 403, 401]),
-            ("GET", "actor/Account/ann/statement", [200, 403, 403, 200, 401]),
-            ("POST", "actor/Missing/ann/who", [404, 403, 403, 404, 401]),
-            ("GET", "result/Account/ann/1", [200, 403, 403, 200, 401]),
+            ("POST", "actor/Account/ann/who", [403, 403, 403, 401]),
+            ("POST", "actor/Account/ann/who?one_way=true", [403, 202, 403, 401]),
+            ("GET", "actor/Account/ann/statement", [200, 403, 403, 401]),
+            ("POST", "actor/Missing/ann/who", [404, 403, 403, 401]),
+            ("GET", "result/Account/ann/1", [200, 403, 403, 401]),
         ]:
-            tokens = reader, writer, other, bearer("@bank/Account/bob"), {}
+            tokens = reader, writer, other, {}
             assert [(await http(method, path, **token)).status for token in tokens] == statuses, path
         read = await http("GET", "actor/Account/ann/statement?label=12&times=2&tags=[%22a%22]", **reader)
         assert read.json == ["12", "0", ["a"]]
@@ -278,13 +278,11 @@ async def test_rights_decide_who_may_call_read_and_fetch(system):
 
 
 @in_system
-async def test_a_member_cannot_write_to_a_stream_under_a_handlers_name(system):
-    await system.client.send("s", b"1", sender="@bank/x")
-    async with serving(system) as keyless, serving(system, has_key=True) as keyed:
-        for http, who in ((keyless, {"trilogue_sender": "%40bank/x"}), (keyed, bearer("@bank/x"))):
-            for method, path in (("POST", "stream/s"), ("PUT", "stream/t"), ("PUT", "message/s/1")):
-                assert (await http(method, path, 2, **who)).status == 403
-    assert (await system.bodies("s"), await system.bodies("t")) == ([b"1"], [])
+async def test_a_member_whose_name_starts_with_an_at_sign_can_write(system):
+    await deploy(system, app)
+    async with serving(system, has_key=True) as http:
+        assert (await http("PUT", "stream/t", 2, **bearer("@ann"))).status == 201
+        assert (await http("POST", "actor/Account/ann/who?one_way=true", **bearer("@ann"))).status == 202
 
 
 @in_system

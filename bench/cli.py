@@ -309,6 +309,19 @@ def sessions(
     """
 
 
+@_benchmark("scenarios.sessions", without=("address",))
+def finding(
+    sessions: Annotated[
+        int, _count("Number of sessions, and of messages in the long one.", limits.SESSIONS_MAX, 1_000)
+    ] = 1_000_000,
+    partitions: Partitions = None,
+) -> None:
+    """Measure listing 100 of a million sessions by prefix, and finding a time among a million messages.
+
+    Both are compared with a plain send, and with a tenth as many sessions and messages.
+    """
+
+
 @_benchmark("scenarios.replay")
 def replay(
     file: Annotated[Path, typer.Argument(metavar="FILE", parser=named_path, help="A conversation: .jsonl or .jsonl.gz.")],

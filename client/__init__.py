@@ -54,7 +54,7 @@ from trilogue.actors.protocol.errors import (
     WrongCluster,
 )
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
-from trilogue.actors.protocol.messages import Ack, Edit, Message
+from trilogue.actors.protocol.messages import Ack, Edit, Message, SessionInfo
 from trilogue.actors.protocol.rights import Rights
 from trilogue.client.calls.methods import ActorMethod, CallHandle, SyncActorMethod, SyncCallHandle
 from trilogue.client.calls.references import ActorRef, SyncActorRef
@@ -65,7 +65,7 @@ from trilogue.client.sync import SyncClient, SyncSubscription
 
 __all__ = [
     "Client", "SyncClient", "Ack", "Message", "Subscription", "SyncSubscription", "ClientState", "Limits", "DEFAULT_LIMITS",
-    "Edit", "Rights", "new_token",
+    "Edit", "SessionInfo", "Rights", "new_token",
     "ActorRef", "SyncActorRef", "ActorMethod", "SyncActorMethod", "CallHandle", "SyncCallHandle",
     "CallFailed", "CallTimeout", "NoResult", "InvalidArguments",
     "TrilogueError",

@@ -24,14 +24,15 @@ from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import ClientClosed, GivenUp, TrilogueError, Unavailable, Unsent, UsageError
 from trilogue.actors.protocol.ids import check_key, check_sender, check_session, check_writable, partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
-from trilogue.actors.protocol.messages import Ack, Edit, Message
+from trilogue.actors.protocol.messages import Ack, Edit, Message, SessionInfo
+from trilogue.actors.protocol.name_filter import NameFilter
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client import ownership
 from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.references import ActorRef
 from trilogue.client.connection.discovery import find
 from trilogue.client.connection.links import Links
-from trilogue.client.connection.queries import SEQ_MAX, History, check_count
+from trilogue.client.connection.queries import SEQ_MAX, History, Since, check_count
 from trilogue.client.connection.routes import Routes
 from trilogue.client.connection.state import ClientState, ClientStateTracker, States
 from trilogue.client.direct.mutation_requests import MutationSender
@@ -45,6 +46,7 @@ from trilogue.client.outbox.submit_pacing import Pacer
 from trilogue.client.ownership import CLOSED, NOT_OPEN, ClientOwner
 from trilogue.client.paths import absolute_data_path
 from trilogue.client.reading.bulk import BulkReader
+from trilogue.client.reading.listing import list_sessions
 from trilogue.client.reading.subscriptions import MissedMessages, OnChange, Sessions, Subscription, SubscriptionManager
 
 if TYPE_CHECKING:
@@ -264,7 +266,22 @@ class Client:
 
     # ------------------------------------------------------------------ reading
 
-    async def history(self, session: str, after: int = 0, limit: int = 100, last: int | None = None) -> list[Message]:
+    async def sessions(self, pattern: str = "*", *, prefix: str = "", after: str = "", limit: int = 100) -> list[SessionInfo]:
+        """Return up to `limit` sessions that match `pattern`, ordered by name (by code point), after the name `after`.
+
+        A shorter result means that there are no more. For the next page, pass ``after=page[-1].session``. `pattern` is a
+        case-sensitive shell glob. `prefix` is literal text that the names must start with, even if it contains `*`, `?` or `[`.
+        A page's cost depends on the number of names that share the pattern's literal start, and lie before the page's end.
+
+        Every session with a message acked to this client before the call is listed, even if all its messages are trimmed.
+        Deleted and internal sessions, and those that the token may not read, are omitted. Raises `InvalidSession`,
+        `InvalidRange`, or `Unavailable` if the system does not respond in time.
+        """
+        return await list_sessions(self._open_history().links, NameFilter(pattern, prefix), after, limit)
+
+    async def history(
+        self, session: str, after: int = 0, limit: int = 100, last: int | None = None, *, since: Since | None = None
+    ) -> list[Message]:
         """Return up to `limit` messages after seq `after`, in order and without gaps. `last=50` returns the newest 50 instead.
 
         A shorter result means that there are no more messages. Everything acked to this client before the call is visible.
@@ -272,8 +289,11 @@ class Client:
 
         Raises `HistoryTrimmed` if a requested message was trimmed, before or during the read. Pass
         ``after=error.first_available - 1`` to read the rest. With `last`, trimmed messages are omitted instead.
+
+        `since` leaves out the messages that were stored before a time: a `datetime` with a time zone, or a `timedelta` for that
+        long ago. It applies in addition to `after` or `last`. Without `after`, trimmed messages are omitted.
         """
-        return await self._open_history().history(session, after, limit, last)
+        return await self._open_history().history(session, after, limit, last, since)
 
     async def table(self, session: str, after: int = 0, limit: int | None = None) -> pyarrow.Table:
         """Return up to `limit` messages after seq `after` as a `pyarrow.Table`, in order and without gaps.
@@ -301,7 +321,13 @@ class Client:
         return await self._open_history().trim(check_writable(session), before)
 
     def subscribe(
-        self, sessions: Sessions, after: int | None = 0, *, cursor: str | None = None, on_change: OnChange = None
+        self,
+        sessions: Sessions,
+        after: int | None = 0,
+        *,
+        cursor: str | None = None,
+        on_change: OnChange = None,
+        since: Since | None = None,
     ) -> Subscription:
         """Subscribe to the session's messages after seq `after`, or with `after=None` to new messages only.
 
@@ -313,11 +339,14 @@ class Client:
         `after`. A message is delivered once, even if it is edited later. `on_change` is called in the event loop with a
         session's name whenever `edits` may have changed: after an edit, on subscribing and after each reconnect.
 
+        `since` leaves out older messages, as in `history`. If the time is in the future, delivery begins then. An age counts
+        from the start of the iteration. A cursor's saved position overrides `since` too.
+
         Raises `InvalidSession`, `InvalidRange`, or `UsageError` for a cursor without an outbox file. The iteration raises
         `HistoryTrimmed` if the next message of a session was trimmed (see `Subscription`).
         """
         self._owner.check_open()
-        return self._subscriptions.subscribe(sessions, after, cursor, on_change)
+        return self._subscriptions.subscribe(sessions, after, cursor, on_change, since)
 
     def sync(self, cursors: Mapping[str, int]) -> MissedMessages:
         """Iterate over the messages after each session's given seq, up to its last message at the time of the call.

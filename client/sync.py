@@ -28,10 +28,11 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from trilogue.actors.protocol.errors import ClientClosed, HistoryTrimmed, TrilogueError, UsageError
 from trilogue.actors.protocol.ids import check_key
 from trilogue.actors.protocol.limits import ABANDONED_OPENING_S, DEFAULT_LIMITS, Limits
-from trilogue.actors.protocol.messages import Ack, Edit, Message
+from trilogue.actors.protocol.messages import Ack, Edit, Message, SessionInfo
 from trilogue.client import ownership
 from trilogue.client.calls.references import SyncActorRef
 from trilogue.client.client import Client
+from trilogue.client.connection.queries import Since
 from trilogue.client.connection.state import ClientState
 from trilogue.client.outbox.deadlines import check_deadline
 from trilogue.client.ownership import CLOSED
@@ -195,9 +196,15 @@ class SyncClient:
 
     # ------------------------------------------------------------------ reading
 
-    def history(self, session: str, after: int = 0, limit: int = 100, last: int | None = None) -> list[Message]:
-        """Return the session's messages after seq `after`, or its `last` messages. See `Client.history`."""
-        return self._call(lambda: self._client.history(session, after, limit, last))
+    def sessions(self, pattern: str = "*", *, prefix: str = "", after: str = "", limit: int = 100) -> list[SessionInfo]:
+        """Return a page of the sessions that match `pattern`, ordered by name. See `Client.sessions`."""
+        return self._call(lambda: self._client.sessions(pattern, prefix=prefix, after=after, limit=limit))
+
+    def history(
+        self, session: str, after: int = 0, limit: int = 100, last: int | None = None, *, since: Since | None = None
+    ) -> list[Message]:
+        """Return the session's messages after a seq, from a time on, or its `last` messages. See `Client.history`."""
+        return self._call(lambda: self._client.history(session, after, limit, last, since=since))
 
     def table(self, session: str, after: int = 0, limit: int | None = None) -> pyarrow.Table:
         """Return the session's messages as a `pyarrow.Table`. See `Client.table`."""
@@ -236,7 +243,13 @@ class SyncClient:
         return self._call(lambda: self._client.unread(member))
 
     def subscribe(
-        self, sessions: Sessions, after: int | None = 0, *, cursor: str | None = None, on_change: OnChange = None
+        self,
+        sessions: Sessions,
+        after: int | None = 0,
+        *,
+        cursor: str | None = None,
+        on_change: OnChange = None,
+        since: Since | None = None,
     ) -> SyncSubscription:
         """Return a subscription for ``for message in …`` and ``with …``. See `Client.subscribe`.
 
@@ -249,7 +262,7 @@ class SyncClient:
         notifier = _ChangeNotifier(self, on_change) if on_change is not None else None
 
         async def subscribe() -> Subscription:
-            return self._client.subscribe(sessions, after, cursor=cursor, on_change=notifier)
+            return self._client.subscribe(sessions, after, cursor=cursor, on_change=notifier, since=since)
 
         subscription = SyncSubscription(self, self._call(subscribe))
         subscription._notifier = notifier

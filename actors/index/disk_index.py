@@ -52,6 +52,7 @@ from trilogue.actors.protocol.format.idempotency_keys import KnownKey
 from trilogue.actors.protocol.format.records import NO_PROPERTIES, Properties
 from trilogue.actors.protocol.format.watermarks import Watermarks
 from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.name_filter import ABOVE_ALL_NAMES, just_after
 from trilogue.actors.protocol.timing.log_clock import Times, expiry_cutoff_us
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.sqlite import FileKind, OtherFile, open_sqlite
@@ -160,6 +161,8 @@ _NAMES: Final = (
     " SELECT (SELECT min(session) FROM parts WHERE segment = ?1 AND session > names.name) FROM names WHERE name IS NOT NULL"
     " LIMIT ?3) SELECT name FROM names WHERE name IS NOT NULL"
 )
+_NAMES_BETWEEN: Final = "SELECT session FROM parts WHERE segment = ? AND session >= ? AND session < ? ORDER BY session LIMIT ?"
+NAME_ROWS_FIRST, NAME_ROWS_MAX = 16, 1024
 LEVELS_MAX: Final = 3
 SLICE_ROWS: Final = 128
 MERGE_ROWS: Final = 1024
@@ -177,8 +180,6 @@ _TABLES: Final = {"parts": "session, first_seq, at, last_seq, entries, crc",
 _INSERTS: Final = {
     table: f"INSERT INTO {table} VALUES (?{', ?' * (columns.count(',') + 1)})" for table, columns in _TABLES.items()
 }
-
-ABOVE_ALL_NAMES: Final = chr(0x10FFFF) * 64
 
 
 Job = Iterator[None]
@@ -302,12 +303,28 @@ class DiskIndex:
         segments = [segment.id for segment in self.segments if segment.partition == partition]
         return [row[0] for segment in segments for row in self.database.execute(_NAMES, (segment, above, count))]
 
-    def last_seq(self, segments: list[int], session: str) -> int:
-        """Return the session's last seq in these segments, or 0 if it has none."""
+    def names_between(self, segment: int, low: str, high: str) -> Iterator[str]:
+        """Yield the segment's session names from `low` up to, but excluding, `high`, in order and each once."""
+        count = NAME_ROWS_FIRST
+        while rows := self.database.execute(_NAMES_BETWEEN, (segment, low, high, count)).fetchall():
+            names = [name for (name,) in dict.fromkeys(rows)]
+            yield from names
+            if len(rows) < count:
+                return
+            # The next query skips the rest of a long session's rows. It reads more rows only if these had many names.
+            low, count = just_after(names[-1]), max(NAME_ROWS_FIRST, min(2 * len(names), NAME_ROWS_MAX))
+
+    def newest_part(self, segments: list[int], session: str) -> IndexPart | None:
+        """Return the session's last `IndexPart` in these segments, or None if it has none."""
         for segment in reversed(segments):
             for row in self.database.execute(_NEWEST_PART, (segment, session)):
-                return self._part(session, row).last_seq
-        return 0
+                return self._part(session, row)
+        return None
+
+    def last_seq(self, segments: list[int], session: str) -> int:
+        """Return the session's last seq in these segments, or 0 if it has none."""
+        part = self.newest_part(segments, session)
+        return part.last_seq if part is not None else 0
 
     def parts(self, segments: list[int], session: str, seq: int) -> Iterator[IndexPart]:
         """Yield the session's `IndexPart`s in these segments, starting at or before the `IndexPart` that contains `seq`."""

@@ -19,14 +19,14 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator
 from functools import cache
-from heapq import nsmallest
-from itertools import chain, islice
+from heapq import merge, nsmallest
+from itertools import chain, islice, repeat
 from math import inf
 from typing import Any
 
 import msgpack
 
-from trilogue.actors.index.disk_index import ABOVE_ALL_NAMES, DiskIndex, DiskIndexDamaged
+from trilogue.actors.index.disk_index import DiskIndex, DiskIndexDamaged
 from trilogue.actors.index.entries import POSITION_BITS, EditEntry, IndexPart, RecordLocation
 from trilogue.actors.index.recent import Recent, RecentSession, TrimOrEdit
 from trilogue.actors.protocol.format.records import (
@@ -50,6 +50,7 @@ from trilogue.actors.protocol.format.wire_messages import HistoryRange
 from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import Edit
+from trilogue.actors.protocol.name_filter import ABOVE_ALL_NAMES
 from trilogue.actors.protocol.sequencing.sequencer import RECORD_OVERHEAD_BYTES
 from trilogue.actors.protocol.sequencing.sequencer_events import SessionStateQuery
 
@@ -213,6 +214,32 @@ class PartitionIndex:
         for memory in filter(None, (self.leaving, self.recent)):
             names.update(nsmallest(count, (name for name in memory.sessions if name > above)))
         return sorted(names)[:count]
+
+    def names_between(self, low: str, high: str) -> Iterator[tuple[str, list[int]]]:
+        """Yield the session names from `low` up to, but excluding, `high`, in order. With each comes the `segments` argument
+        for `newest_part`."""
+        segments = [one.id for one in reversed(self._disk_index.segments) if one.partition == self.partition]
+        sources = [zip(one.names_between(low, high), repeat(-1)) for one in (self.leaving, self.recent) if one is not None]
+        sources += (zip(self._disk_index.names_between(one, low, high), repeat(age)) for age, one in enumerate(segments))
+        previous = None
+        for name, age in merge(*sources):
+            if name != previous:
+                yield (previous := name), segments[age : age + 1]
+
+    def newest_part(self, session: str, segments: list[int] | None = None) -> IndexPart | None:
+        """Return the session's last index entries, or None if it has none. Passing `segments` saves the search for them."""
+        for entry in reversed(self._in_memory(session)):
+            return entry.part
+        disk_index = self._disk_index
+        return disk_index.newest_part(segments or disk_index.segments_with(self.partition, session), session)
+
+    def exists(self, session: str, last_seq: int) -> bool:
+        """Return whether the session was created or got a message since its last deletion."""
+        return self._properties(self._disk_index.segments_with(self.partition, session), session).exists_at(last_seq)
+
+    def packed_runs(self, session: str, seq: int, read: ReadRecord) -> Iterator[tuple[RecordLocation, bytes]]:
+        """Yield the session's runs with their locations, starting with the run that has `seq`. Edits are not applied."""
+        return ((location, read(session, location)) for location in self._locations_from(session, seq))
 
     # ------------------------------------------------------------------ runs
 

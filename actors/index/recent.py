@@ -10,6 +10,7 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
 from typing import Any, NamedTuple
 
 import msgpack
@@ -46,6 +47,9 @@ RECORD_BYTES = ENTRY_BYTES + 8
 KEY_BYTES = 330
 TRIM_BYTES = 200
 EDIT_BYTES = 400  # A session's properties are counted at this size too.
+
+INSERTED_NAMES_MAX = 256
+"""Up to this many new names are inserted into the sorted list one by one, which is faster than sorting it again."""
 
 
 LastSeq = Callable[[str], int]
@@ -112,6 +116,7 @@ class Recent:
         "_is_first",
         "_last_trim",
         "_sender_crcs",
+        "_sorted_names",
         "changes",
         "edits",
         "frame_crc",
@@ -140,6 +145,19 @@ class Recent:
         self._last_trim = 0, "", 0  # (frame index, session, before) of the newest TRIM record
         self.size_bytes = 0
         self._sender_crcs: dict[str, tuple[str, int]] = {}  # sender_id -> (shared copy of the string, CRC)
+        self._sorted_names: list[str] = []  # Updated only by listings, so that indexing does not pay for it.
+
+    def names_between(self, low: str, high: str) -> Iterator[str]:
+        """Yield the session names from `low` up to, but excluding, `high`, in order."""
+        names = self._sorted_names
+        new = [*islice(reversed(self.sessions), len(self.sessions) - len(names))]  # Sessions are never removed.
+        if len(new) > INSERTED_NAMES_MAX:
+            names += reversed(new)
+            names.sort()
+        else:
+            for name in new:
+                insort(names, name)
+        return map(names.__getitem__, range(bisect_left(names, low), bisect_left(names, high)))
 
     def take(self, frame: bytes, last_seq_before: LastSeq, trimmed_before: TrimmedBefore) -> None:
         """Index the next frame. This is the index's hot path, so plain message runs are handled without a function call."""

@@ -50,6 +50,19 @@ class Ack(NamedTuple):
     machines: int = 1
 
 
+class SessionInfo(NamedTuple):
+    """One session in a listing. Its available messages have the seqs `first_seq` to `last_seq`.
+
+    `last_stored_at_us` is the last message's `Message.stored_at_us`. If no message is available, because all were trimmed or
+    the session was created empty, it is None and `first_seq` is `last_seq + 1`.
+    """
+
+    session: str
+    first_seq: int
+    last_seq: int
+    last_stored_at_us: int | None
+
+
 class Edit(NamedTuple):
     """Sets the body of the message `seq` as of this session `revision`. A body of None erases the message."""
 

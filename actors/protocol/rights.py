@@ -13,17 +13,15 @@ The system's own token may do everything. Any other token names a *principal* an
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from fnmatch import translate
-from functools import lru_cache
 from typing import Any, Final
 
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import HIDDEN, POSITIONS, RESERVED, SESSION_BYTES_MAX, is_handler_id, sender_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, MIB, TIME_END_US, Limits
+from trilogue.actors.protocol.name_filter import matcher
 from trilogue.actors.protocol.sequencing.mutations import DELETE, LOOK, REPLACE, Mutation, mutation_of
 
 NEEDS_ALL: Final = "use the system's own token (DATA/token)"
@@ -62,7 +60,9 @@ class Rights:
                 return self._refusal("read", [session])
             case [MessageType.HISTORY | MessageType.NEWEST, _, session, *_] | [MessageType.EDITS, _, _, _, session, _, None]:
                 return self._refusal("read", [session])
-            case [MessageType.HEADS, _, [*sessions]]:
+            case [MessageType.LIST, _, _, _, _, _, _, _, _]:
+                return ""  # The SessionActor lists only what the token may read.
+            case [MessageType.HEADS, _, [*sessions]] | [MessageType.SEEK, _, _, [*sessions], _, _]:
                 return self._refusal("read", sessions)
             case (
                 [MessageType.SUBSCRIBE, _, _, [*items], _, _]
@@ -113,19 +113,19 @@ class Rights:
     def may(self, what: str) -> Callable[[str], object]:
         """Return a predicate that tests whether the principal may "read", "write" or "trim" (`what`) a given session."""
         patterns = (*getattr(self, what),)
-        matches = _matcher(patterns)
+        matches = matcher(patterns)
 
         def is_allowed(session: str) -> object:
             if not session.startswith(HIDDEN):
                 return matches(session)
             if session.startswith(POSITIONS):
                 return not self._sender_refusal(session.removeprefix(POSITIONS))
-            return what == "read" and _matcher(tuple(one for one in patterns if one.startswith(RESERVED)))(session)
+            return what == "read" and matcher(tuple(one for one in patterns if one.startswith(RESERVED)))(session)
 
         return is_allowed
 
     def _sender_refusal(self, sender: str) -> str:
-        is_own = _matcher((*self.senders,))(sender) if self.senders else sender == self.name
+        is_own = matcher((*self.senders,))(sender) if self.senders else sender == self.name
         return "" if is_own else self._may_not(f"send as {sender[:SESSION_BYTES_MAX]!r}", "--sender")
 
     def _refusal(self, what: str, sessions: Iterable[Any]) -> str:
@@ -139,11 +139,6 @@ class Rights:
 
     def _may_not(self, what: str, option: str) -> str:
         return f"the token of {self.name} may not {what}: ask for one that may (`trilogue tokens new {option} …`)"
-
-
-@lru_cache(maxsize=DEFAULT_LIMITS.http_tokens_kept_max)
-def _matcher(patterns: tuple[str, ...]) -> Callable[[str], object]:
-    return re.compile("|".join(map(translate, patterns)) or "(?!)").match
 
 
 def _first_two(item: Any) -> tuple[Any, Any]:

@@ -70,6 +70,7 @@ from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.runtime.process import aligned_delay_s, guarded, settle_process, spawn
 from trilogue.actors.runtime.tasks import Timer
 from trilogue.actors.session.call_results import CallResults
+from trilogue.actors.session.finding import Finding
 from trilogue.actors.session.log_time import LogTime
 from trilogue.actors.session.lookups import Lookups
 from trilogue.actors.session.mutation_requests import MutationRequests
@@ -113,6 +114,7 @@ class SessionActor:
         self._log = ReplicatedLog(config, book, self, lambda: self._server.address)
         self._time = LogTime(self._log, config.limits, self._log_jumps)
         self._lookups = Lookups(self._log, config.limits, self._looked_up, self._time.now_us)
+        self._finding = Finding(self._log, config.limits, self._time.now_us)
         self._retention = Retention(config, self._log, self._note, self._time)
         self._mutations = MutationRequests(
             self._log, self._reads, self._counts, self._page, lambda session: self._sequencer.owns(session),
@@ -463,6 +465,8 @@ class SessionActor:
             case MessageType.DISMISS, [str(group), bool(alone)]:
                 self._feed(self._feeds.dismiss(group, connection if alone else None, self._now_ms()))
                 connection.reply(request, None)
+            case MessageType.LIST | MessageType.SEEK, _:
+                self._finding.on_request(connection, message_type, request, arguments)
             case _:
                 self._reads.on_request(connection, message_type, request, arguments)
 

@@ -33,6 +33,7 @@ from typing import Any
 
 from trilogue.actors.index.disk_index import DiskIndexDamaged
 from trilogue.actors.index.entries import RecordLocation, sender_crc
+from trilogue.actors.index.finding import find_times, list_sessions
 from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.index.partition import SEQ_END, PartitionIndex, ReadRecord
 from trilogue.actors.journal.journal import Journal
@@ -41,6 +42,7 @@ from trilogue.actors.protocol.errors import Corrupt, ProtocolError, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import find_record
 from trilogue.actors.protocol.format.wire_messages import HistoryRange, MessageType
 from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.name_filter import NameFilter
 from trilogue.actors.protocol.sequencing.sequencer_events import SessionStateQuery
 from trilogue.actors.runtime.process import aligned_delay_s
 from trilogue.actors.store.compactor import Compactor
@@ -61,6 +63,8 @@ READS = (
     MessageType.RECALL,
     MessageType.OLD,
     MessageType.EDITS,
+    MessageType.NAMES,
+    MessageType.TIMES,
 )
 SLICE_S = 0.002
 """The maximum duration of one step of background work. A read that arrives during the step waits for it to end."""
@@ -166,6 +170,22 @@ class StoreReader:
                 page_bytes = self._limits.history_bytes_max
                 return lambda: self._ask(
                     partition, upto, lambda index, read: index.recall(session, sender_id, first_n, last_n, read, page_bytes)
+                )
+        return self._finding(message_type, arguments)
+
+    def _finding(self, message_type: int, arguments: list[Any]) -> Callable[[], Any]:
+        most = self._limits.records_sessions_max
+        match message_type, arguments:
+            case MessageType.NAMES, [int(partition), int(upto), str(pattern), str(prefix), readable, str(start), int(size)] if (
+                readable is None or _are_strings(readable)
+            ):
+                page = NameFilter(pattern, prefix, None if readable is None else tuple(readable)), start, size
+                return lambda: self._ask(
+                    partition, upto, lambda index, read: list_sessions(index, *page, _size_and_time_limit(most), read)
+                )
+            case MessageType.TIMES, [int(partition), int(upto), sessions, int(time_us)] if _are_strings(sessions):
+                return lambda: self._ask(
+                    partition, upto, lambda index, read: find_times(index, sessions, time_us, _size_and_time_limit(most), read)
                 )
         raise ProtocolError(f"a read {message_type} of unknown shape")
 
@@ -385,6 +405,10 @@ def _size_and_time_limit(bound: int) -> Callable[[int], bool]:
     """Return a predicate that lets a response grow while its size is below `bound` and the time slice has not ended."""
     deadline = monotonic() + STATES_SLICE_S
     return lambda size: size < bound and monotonic() < deadline
+
+
+def _are_strings(items: Any) -> bool:
+    return type(items) is list and {*map(type, items)} <= {str}
 
 
 def _parse_state_query(item: Any) -> SessionStateQuery:

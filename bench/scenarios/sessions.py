@@ -1,4 +1,4 @@
-"""`trilogue bench sessions`: the cost of many idle sessions."""
+"""`trilogue bench sessions` and `finding`: the cost of many idle sessions, and of searching them."""
 
 import random
 import time
@@ -17,6 +17,7 @@ from trilogue.bench.load.subprocesses import BenchSubprocess
 from trilogue.bench.load.workload import in_rounds
 from trilogue.bench.output import plots
 from trilogue.bench.output.report import BenchOutcome, Latency, Progress, Row
+from trilogue.bench.scenarios.loads.finding import PAGE_SESSIONS, PROBES, grow, probe
 from trilogue.bench.scenarios.loads.sessions import access_cold_sessions
 
 
@@ -78,6 +79,32 @@ def sessions(bench: Bench, *, sessions: int, body_bytes: int) -> BenchOutcome:
     curves = plots.percentiles({"first history": access.pages_ns, "first send": access.sends_ns})
     bars = plots.bars("Memory over the empty system", "private MiB (USS)", grew, colours, "{:+.0f}")
     return run.outcome(result, summary, read=verified, rows=rows, panels=[curves, bars])
+
+
+def finding(bench: Bench, *, sessions: int) -> BenchOutcome:
+    """Measure listings and searches for a time beside plain sends, first at a tenth of the full size, on an idle system."""
+    sizes, runs = (sessions // 10, sessions), []
+    with bench.system() as system:
+        for before, size in zip((0, sizes[0]), sizes, strict=True):
+            bench.run(grow, system.target, before, size, bench.seed)
+            until_idle(system, bench.progress)
+            runs.append(bench.measure(system, {"sessions": sessions, "seed": bench.seed}, probe, size, bench.seed))
+    small, full = (run.report for run in runs)
+    full.verdict.add(small.verdict)
+    send_ms, own, rows = Latency.of(full.waits_ns).p50, dict[str, Any](), list[Row]()
+    for key, waits_ns in (("page", (small.pages_ns, full.pages_ns)), ("time", (small.seeks_ns, full.seeks_ns))):
+        before_ms, ms = map(Latency.of, waits_ns)
+        sends, growth = round(ms.p50 / send_ms, 2), round(ms.p50 / before_ms.p50, 2)
+        own |= {f"{key}_ms": ms, f"{key}_at_a_tenth_ms": before_ms, f"{key}_over_send": sends, f"{key}_growth": growth}
+        rows.append(
+            (key, f"{ms.p50:.2f} ms p50", f"p99 {ms.p99:.2f}; {sends:.1f} x a send; {growth:.2f} x that at {sizes[0]:,}")
+        )
+    costs = (
+        f"{PAGE_SESSIONS} of {sessions:,} sessions cost {own['page_over_send']:.1f} sends, a time {own['time_over_send']:.1f}"
+    )
+    curves = plots.percentiles({"send": full.waits_ns, "page": full.pages_ns, "time": full.seeks_ns})
+    verified = f"{2 * PROBES} pages and {2 * PROBES} times checked"
+    return runs[-1].outcome(runs[-1].result("finding", **own), costs, read=verified, rows=rows, panels=[curves])
 
 
 def _memory_row(actor: dict[str, Any], grew_mib: float) -> Row:

@@ -1,30 +1,38 @@
-"""Requests to SessionActors for history pages, heads and trims. A session's *head* is its last seq. Rules:
+"""Requests to SessionActors for history pages, times, heads and trims. A session's *head* is its last seq. Rules:
 
 1. A page may be shorter than requested, and the next page continues from its end. A result never has a gap.
 2. If a head is below a seq that this client saw before the request, the response came from a stale SessionActor. The client
    looks up the partition and retries.
 3. If the first message of a page was trimmed, `HistoryTrimmed` is raised and earlier pages are discarded. A request for the
    newest messages (`last=`) omits trimmed messages instead.
+4. A read from a time (`since=`) starts at the first available message that is not older, and after `after`. If `after` is given
+   and the time may lie among the trimmed messages that follow it, rule 3 applies, so that a caller who pages misses nothing.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import compress
 from operator import ne
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
-from trilogue.actors.protocol.errors import HistoryTrimmed, InvalidRange, Unavailable, UsageError
+from trilogue.actors.net.connection import Connection
+from trilogue.actors.protocol.errors import HistoryTrimmed, InvalidRange, Unavailable, UsageError, VersionMismatch
 from trilogue.actors.protocol.format.records import Run, messages_in
-from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.format.wire_messages import SINCE, MessageType
 from trilogue.actors.protocol.ids import check_session, partition_of
 from trilogue.actors.protocol.messages import Message
 from trilogue.client.connection.links import Links, runs_of
 
 LIMIT_MAX = 1_000_000
 SEQ_MAX = 2**62
+_EPOCH, _MICROSECOND = datetime(1970, 1, 1, tzinfo=UTC), timedelta(microseconds=1)
+
+Since = datetime | timedelta
+"""A point in time, or an age."""
 
 Item = TypeVar("Item")
 Decode = Callable[[str, Any, int], list[Item] | None]
@@ -40,6 +48,42 @@ def check_count(name: str, value: object, low: int, high: int) -> int:
     return value
 
 
+def check_since(since: object) -> tuple[int, bool]:
+    """Return (µs, whether that is an age) for an aware `datetime` or a `timedelta`. Raises `InvalidRange`."""
+    if isinstance(since, timedelta):
+        if since < timedelta(0):
+            raise InvalidRange("since= must not be negative: timedelta(minutes=10) means ten minutes ago")
+        return min(since // _MICROSECOND, SEQ_MAX), True
+    if not isinstance(since, datetime):
+        raise InvalidRange(f"since must be a datetime with a time zone or a timedelta, not {type(since).__name__}")
+    if since.utcoffset() is None:
+        raise InvalidRange(f"since={since} has no time zone: pass tzinfo=UTC, or call .astimezone() for local time")
+    return max(0, (since - _EPOCH) // _MICROSECOND), False
+
+
+def needs(message_type: MessageType, feature: str) -> Callable[[Connection], None]:
+    """Return a `check` for `Links.ask` that fails at once if the SessionActor does not know this request."""
+
+    def check(connection: Connection) -> None:
+        if connection.version < SINCE[message_type]:
+            raise VersionMismatch(f"{connection.peer} is too old for {feature}: upgrade trilogue there")
+
+    return check
+
+
+class TimePosition(NamedTuple):
+    """Where the log time `time_us` lies in a session. `seq` is the first available message that is not older."""
+
+    time_us: int
+    first_available: int
+    seq: int  # last_seq + 1 if there is no such message
+    last_seq: int
+
+    def start(self, after: int) -> int:
+        """Return the seq after which to read, for a caller that also passed `after` (rule 4)."""
+        return after if after and self.seq == self.first_available else max(after, self.seq - 1)
+
+
 class History:
     """Reads and trims sessions for one client."""
 
@@ -47,16 +91,21 @@ class History:
         self.links = links
         self._messages_max = links.limits.history_messages_max
 
-    async def history(self, session: str, after: int, limit: int, last: int | None) -> list[Message]:
+    async def history(
+        self, session: str, after: int, limit: int, last: int | None, since: Since | None = None
+    ) -> list[Message]:
         """Implement `Client.history`."""
         check_session(session)
         check_count("after", after, 0, SEQ_MAX)
         check_count("limit", limit, 1, LIMIT_MAX)
         if last is None:
-            return await self._pages(session, after, limit)
+            return await (self._pages(session, after, limit) if since is None else self._since(session, after, limit, since))
         check_count("last", last, 1, LIMIT_MAX)
         if after:
             raise InvalidRange("last= and after= must not be combined: leave after= out")
+        if since is not None:
+            position = (await self.seek([session], since))[session]
+            return await self.left(session, max(position.start(0), position.last_seq - last), position.last_seq)
         read = partial(_read_newest, session, self.links.heads.of(session))
         newest, head = await self.links.ask(session, read, MessageType.NEWEST, session, min(last, self._messages_max))
         self.links.heads.note(session, head)
@@ -64,6 +113,36 @@ class History:
         if len(newest) == head - after and (not newest or newest[-1].seq == head):
             return newest
         return await self.left(session, after, head)
+
+    async def _since(self, session: str, after: int, limit: int, since: Since) -> list[Message]:
+        position = (await self.seek([session], since))[session]
+        while (start := position.start(after)) < position.last_seq:
+            try:
+                return await self._pages(session, start, min(limit, position.last_seq - start))
+            except HistoryTrimmed:  # A trim may have overtaken this read.
+                position = (await self.seek([session], since))[session]
+                if position.start(after) == start:
+                    raise
+        return []
+
+    async def seek(self, sessions: Iterable[str], since: Since) -> dict[str, TimePosition]:
+        """Find a time in each session. An age is measured in log time, so this machine's clock does not matter."""
+        time, partitions = check_since(since), await self.links.partitions()
+        groups: dict[int, list[str]] = {}
+        for session in sessions:
+            groups.setdefault(partition_of(session, partitions), []).append(session)
+        found: dict[str, TimePosition] = {}
+
+        async def seek_in(partition: int, names: list[str]) -> None:
+            at, check = 0, needs(MessageType.SEEK, "since=")
+            while some := names[at : at + self.links.limits.subscribe_sessions_max]:
+                read = partial(_read_positions, some, self.links.heads.of_all(some))
+                positions = await self.links.ask(partition, read, MessageType.SEEK, partition, some, *time, check=check)
+                found.update(zip(some, positions, strict=False))
+                at += len(positions)
+
+        await asyncio.gather(*map(seek_in, groups, groups.values()))
+        return found
 
     async def page(self, session: str, after: int, limit: int, *size: int) -> tuple[list[Run], int]:
         """Return a gapless page of runs after seq `after`, and the session's last seq. At the session's end the page is empty.
@@ -168,6 +247,16 @@ def check_head(session: str, head: int, seen: int) -> None:
     """Raise `Unavailable` if the reported last seq, `head`, is below a seq that this client saw earlier (rule 2)."""
     if head < seen:
         raise Unavailable(f"session {session!r} is reported to end at {head}, but this client has seen {seen}")
+
+
+def _read_positions(sessions: list[str], seen: Iterable[int], response: Any) -> list[TimePosition]:
+    time_us, items = response
+    positions = [TimePosition(time_us, *item) for item in items]
+    if not 0 < len(positions) <= len(sessions):
+        raise ValueError(f"it has {len(positions)} of {len(sessions)} sessions")
+    for session, position, before in zip(sessions, positions, seen, strict=False):
+        check_head(session, position.last_seq, before)
+    return positions
 
 
 def _read_newest(session: str, seen: int, response: Any) -> tuple[list[Message], int]:

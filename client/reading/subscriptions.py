@@ -14,6 +14,8 @@ at the partition's SessionActor and fills the buffer. Rules:
 4. When one PartitionReader fails permanently, all stop. The program gets the buffered messages and then the error.
 5. A subscription is closed when the program drops its last reference; its tasks do not keep it alive.
 6. A cancelled wait consumes no message.
+7. With `since`, a session that has no message from that time on starts at its end. The time may be in the future, so messages
+   are dropped until the first that is not older.
 """
 
 from __future__ import annotations
@@ -24,12 +26,14 @@ import math
 import random
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from datetime import timedelta
 from functools import partial
 from threading import get_ident
 from types import TracebackType
 from typing import Any
 
 from trilogue.actors.net.connection import Connection
+from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.delivery.fan_out import MESSAGE_COST_BYTES
 from trilogue.actors.protocol.errors import (
     ClientClosed,
@@ -49,7 +53,7 @@ from trilogue.actors.protocol.timing.backoff import reconnect_after_s
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import ownership
 from trilogue.client.connection.links import Delivery, PartitionLink
-from trilogue.client.connection.queries import SEQ_MAX, History, check_count
+from trilogue.client.connection.queries import SEQ_MAX, History, Since, check_count, check_since
 from trilogue.client.outbox.sqlite_file import OutboxOnDisk
 from trilogue.client.ownership import ClientOwner
 
@@ -61,6 +65,10 @@ Sessions = str | Mapping[str, int | None]
 OnChange = Callable[[str], object] | None
 StartSeqs = Mapping[str, int | None]
 """Maps each session to the seq to start after, or to None for new messages only."""
+NotBefore = dict[str, int]
+"""Maps sessions to the log time before which their messages are dropped (rule 7)."""
+Starts = Callable[[NotBefore], Awaitable[StartSeqs]]
+"""Determines where a subscription starts, and may add to its `NotBefore`."""
 
 _numbers = itertools.count(1)
 
@@ -291,7 +299,7 @@ def _seqs(count: int, response: Any) -> list[int]:
 class Buffer:
     """Queues the received messages of one subscription, and grants flow-control credit for more (rule 3)."""
 
-    def __init__(self, starts: Callable[[], Awaitable[StartSeqs]], history: History, tasks: Tasks, on_change: OnChange) -> None:
+    def __init__(self, starts: Starts, history: History, tasks: Tasks, on_change: OnChange) -> None:
         self.on_change = on_change
         self.error: TrilogueError | None = None
         self.changed = asyncio.Event()  # Wakes the consumer when a message arrives or the subscription ends.
@@ -301,6 +309,7 @@ class Buffer:
         self._size_bytes = 0
         self._window_bytes = min(WINDOW_BYTES, history.links.limits.credit_bytes_max)
         self._readers: list[PartitionReader] = []
+        self._not_before: NotBefore = {}
         self._begun = 0
         self._share_messages, self._share_bytes = WINDOW_MESSAGES, self._window_bytes
         self._tasks = tasks
@@ -352,6 +361,12 @@ class Buffer:
 
     def arrived(self, messages: list[Message], size_bytes: int) -> None:
         """Add these messages. The list is shared, and must not be changed."""
+        if self._not_before and (time_us := self._not_before.get(messages[0].session)):
+            if not (messages := [message for message in messages if message.stored_at_us >= time_us]):
+                self._top_up()
+                return
+            del self._not_before[messages[0].session]
+            size_bytes = sum(len(message.body) + MESSAGE_COST_BYTES for message in messages)
         self._messages.extend(messages)
         self._size_bytes += size_bytes
         self.changed.set()
@@ -389,10 +404,10 @@ class Buffer:
                 free -= max(messages, 0)
                 free_bytes -= max(size_bytes, 0)
 
-    async def _run(self, starts: Callable[[], Awaitable[StartSeqs]], history: History) -> None:
+    async def _run(self, starts: Starts, history: History) -> None:
         """Resolve the starting seq of each session, and start one PartitionReader per partition."""
         try:
-            sessions = await starts()
+            sessions = await starts(self._not_before)
         except TrilogueError as error:
             self.close(error)
             return
@@ -626,17 +641,23 @@ class SubscriptionManager:
         self._history, self._tasks, self._owner, self._file = history, tasks, owner, file
         self._buffers: set[Buffer] = set()
 
-    def subscribe(self, sessions: Sessions, after: int | None, cursor: str | None, on_change: OnChange) -> Subscription:
+    def subscribe(
+        self, sessions: Sessions, after: int | None, cursor: str | None, on_change: OnChange, since: Since | None = None
+    ) -> Subscription:
         """Implement `Client.subscribe`."""
         wanted = _checked(sessions, after)
+        if since is not None:
+            check_since(since)
+            if None in wanted.values():
+                raise InvalidRange("since= must not be combined with after=None, which means new messages only")
         if cursor is None:
-            return self._follow(wanted, on_change)
+            return self._follow(wanted, on_change, since)
         if type(cursor) is not str or not 0 < len(cursor.encode()) <= CURSOR_NAME_BYTES_MAX:
             raise UsageError(f"cursor={cursor!r}: pass a name of 1 to {CURSOR_NAME_BYTES_MAX} bytes")
         file = self._file
         if file is None:
             raise UsageError(f"cursor={cursor!r} needs an outbox file to store it: use Client(outbox=FILE)")
-        make = partial(self._make_buffer, partial(self._cursor_starts, file, cursor, wanted), on_change)
+        make = partial(self._make_buffer, partial(self._cursor_starts, file, cursor, wanted, since), on_change)
         return Subscription(self._owner, make, self._buffers.discard, partial(file.confirm, cursor))
 
     def sync(self, cursors: Mapping[str, int]) -> MissedMessages:
@@ -655,23 +676,34 @@ class SubscriptionManager:
             buffer.close(error)
         self._buffers.clear()
 
-    def _follow(self, sessions: StartSeqs, on_change: OnChange = None) -> Subscription:
-        async def starts() -> StartSeqs:
-            return sessions
-
+    def _follow(self, sessions: StartSeqs, on_change: OnChange = None, since: Since | None = None) -> Subscription:
+        starts = partial(self._starts, sessions, since)
         return Subscription(self._owner, partial(self._make_buffer, starts, on_change), self._buffers.discard)
 
-    def _make_buffer(self, starts: Callable[[], Awaitable[StartSeqs]], on_change: OnChange) -> Buffer:
+    def _make_buffer(self, starts: Starts, on_change: OnChange) -> Buffer:
         self._owner.check_open()
         buffer = Buffer(starts, self._history, self._tasks, on_change)
         self._buffers.add(buffer)
         return buffer
 
-    async def _cursor_starts(self, file: OutboxOnDisk, cursor: str, wanted: StartSeqs) -> StartSeqs:
-        """Return each session's starting seq for a cursor. For `after=None`, first store the session's last seq in the cursor,
-        so that a crash before the program's first `confirm` skips no messages."""
+    async def _starts(self, wanted: StartSeqs, since: Since | None, not_before: NotBefore) -> StartSeqs:
+        """Return each session's starting seq, which `since` may move forward."""
+        if since is None or not wanted:
+            return wanted
+        positions = await retry_until(math.inf, partial(self._history.seek, wanted, since))
+        not_before.update((session, one.time_us) for session, one in positions.items() if one.seq > one.last_seq)
+        return {session: positions[session].start(after or 0) for session, after in wanted.items()}
+
+    async def _cursor_starts(
+        self, file: OutboxOnDisk, cursor: str, wanted: StartSeqs, since: Since | None, not_before: NotBefore
+    ) -> StartSeqs:
+        """Return each session's starting seq for a cursor. A start that depends on the current time (`after=None`, or an age)
+        is first stored in the cursor, so that a crash before the program's first `confirm` skips no messages."""
         known = await file.cursors(cursor)
-        starts = {session: known.get(session, after) for session, after in wanted.items()}
+        unsaved = await self._starts({name: after for name, after in wanted.items() if name not in known}, since, not_before)
+        if isinstance(since, timedelta):
+            await asyncio.gather(*(file.confirm(cursor, session, after or 0) for session, after in unsaved.items()))
+        starts = {session: known[session] if session in known else unsaved[session] for session in wanted}
         new = [session for session, after in starts.items() if after is None]
         if new:
             heads = await self._history.heads(new)

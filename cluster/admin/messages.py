@@ -1,4 +1,4 @@
-"""`trilogue send`, `tail`, `trim`, `erase` and `forget`: work on the messages of one session.
+"""`trilogue send`, `sessions`, `tail`, `trim`, `erase` and `forget`: list sessions, and work on the messages of one.
 
 A timeout error states that the message may have been stored, why there was no ack, and what to do.
 """
@@ -16,14 +16,16 @@ from typing import Final
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable, Unsent, UsageError
 from trilogue.actors.protocol.ids import check_session, partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.actors.protocol.messages import Ack, Message
-from trilogue.client.connection.queries import LIMIT_MAX, SEQ_MAX
+from trilogue.actors.protocol.messages import Ack, Message, SessionInfo
+from trilogue.actors.protocol.name_filter import check_listing
+from trilogue.client.connection.queries import LIMIT_MAX, SEQ_MAX, Since
 from trilogue.cluster.locate import LocatedSystem, check_system_responds, client_of
 from trilogue.cluster.status import gather
 from trilogue.cluster.terminal import shell_command_line
 
 LAST_DEFAULT: Final = 10
 PAGE_MESSAGES: Final = 1_000
+PAGE_SESSIONS: Final = 1_000
 TIMEOUT_S_MIN, TIMEOUT_S_MAX = 0.001, 86_400
 
 
@@ -80,6 +82,27 @@ async def _explain_timeout(system: LocatedSystem, session: str) -> str:
     return f"partition {partition}: {why}"
 
 
+async def sessions(
+    system: LocatedSystem,
+    pattern: str,
+    prefix: str,
+    after: str,
+    limit: int | None,
+    on_page: Callable[[list[SessionInfo]], None],
+) -> int:
+    """Pass `on_page` up to `limit` sessions, or all, and return their number. Raises the errors of `Client.sessions`."""
+    check_listing(pattern, prefix, after)
+    count, most = 0, sys.maxsize if limit is None else limit
+    async with client_of(system) as client:
+        while size := min(most - count, PAGE_SESSIONS):
+            on_page(page := await client.sessions(pattern, prefix=prefix, after=after, limit=size))
+            count += len(page)
+            if len(page) < size:
+                break
+            after = page[-1].session
+    return count
+
+
 async def tail(
     system: LocatedSystem,
     session: str,
@@ -89,12 +112,15 @@ async def tail(
     on_trimmed: Callable[[int], None],
     *,
     follow: bool,
+    since: Since | None = None,
 ) -> None:
-    """Pass `on_page` up to `limit` messages: those after seq `after`, or the newest if `after` is None.
+    """Pass `on_page` up to `limit` messages: those after seq `after` and from the time `since` on, or else the newest.
 
     With `follow`, wait for new messages too. If some of the newest were trimmed, `on_trimmed` gets the first remaining seq.
     """
     check_session(session)
+    if after is None and since is not None:
+        after = 0
     if after is None and limit is not None and limit > LIMIT_MAX:
         raise UsageError(f"--limit {limit}: must be at most {LIMIT_MAX:,} messages, unless you pass --after")
     if after is not None and not 0 <= after <= SEQ_MAX:
@@ -110,11 +136,11 @@ async def tail(
                 on_trimmed(page[0].seq if page else after + 1)
             on_page(page)
         else:
-            while left and (page := await client.history(session, after=after, limit=min(left, PAGE_MESSAGES))):
+            while left and (page := await client.history(session, after=after, limit=min(left, PAGE_MESSAGES), since=since)):
                 on_page(page)
-                after, left = page[-1].seq, left - len(page)
+                after, left, since = page[-1].seq, left - len(page), None
         if follow and left:
-            async with client.subscribe(session, after=after) as messages:
+            async with client.subscribe(session, after=after, since=since) as messages:
                 async for message in messages:
                     on_page([message])
                     if not (left := left - 1):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Callable
+from datetime import datetime, timedelta
 from fractions import Fraction
 from pathlib import Path
 from typing import Annotated, Any
@@ -13,7 +14,7 @@ import typer
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.cluster.config.quantities import SECONDS, parse_duration, parse_size
+from trilogue.cluster.config.quantities import SECONDS, parse_duration, parse_size, parse_time
 
 
 def named_path(text: str) -> Path:
@@ -58,6 +59,19 @@ def seconds_option(help: str, *names: str, least: float = 0, most: float = math.
     """Return an option whose value is in seconds: a `float`, or an `int` if `whole`."""
     parser = _parser(parse_duration, "seconds", "90, 90s, 5m or 1.5h", least, most, whole)
     return typer.Option(*names, metavar="TIME", help=help, parser=parser)
+
+
+def time_option(help: str) -> Any:
+    """Return an option whose value is an age, or a point in time. Without a time zone, it is local time."""
+
+    def convert(text: str) -> datetime | timedelta:
+        try:
+            time = parse_time(text)
+            return time.astimezone() if isinstance(time, datetime) and time.tzinfo is None else time
+        except (ValueError, OverflowError) as error:
+            raise typer.BadParameter(f"{text!r}: {error}; use a value such as 10m, 2030-01-31 or 2030-01-31T09:30Z") from None
+
+    return typer.Option(metavar="TIME", help=help, parser=convert)
 
 
 def days_option(help: str, *, least: int, most: int) -> Any:

@@ -1,4 +1,4 @@
-"""`trilogue send`, `tail`, `trim`, `erase` and `forget`. A message is printed on one line, whatever its body contains."""
+"""`trilogue send`, `sessions`, `tail`, `trim`, `erase` and `forget`. A message or session is always printed on one line."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import typer
 
 from trilogue.actors.printable import printable_text
 from trilogue.actors.protocol.errors import counted
-from trilogue.actors.protocol.messages import Message
+from trilogue.actors.protocol.messages import Message, SessionInfo
 from trilogue.cluster.admin import messages
 from trilogue.cluster.commands.options import (
     Address,
@@ -24,6 +24,7 @@ from trilogue.cluster.commands.options import (
     option,
     read_standard_input,
     seconds_option,
+    time_option,
 )
 from trilogue.cluster.commands.output import end_with
 from trilogue.cluster.locate import locate
@@ -57,15 +58,42 @@ def send(
     end_with(ack._asdict(), json, summary)
 
 
+@app.command(help="List sessions in name order: first seq, last seq, time of the last message, name.")
+def sessions(
+    pattern: Annotated[str, typer.Argument(metavar="[PATTERN]", help="A pattern such as 'chat-*', in quotes.")] = "*",
+    prefix: Annotated[str, option("TEXT", "Only names that start with TEXT, in which no character is special.")] = "",
+    after: Annotated[str, option("SESSION", "Start after this name.")] = "",
+    limit: Annotated[int | None, option("N", "Print at most N sessions. Default: all.", min=1)] = None,
+    json: Annotated[bool, flag("Print one JSON object per session.", "--json")] = False,
+    address: Address = None,
+    data: Data = None,
+) -> None:
+
+    def print_page(page: list[SessionInfo]) -> None:
+        for one in page:
+            when = "-" if one.last_stored_at_us is None else local_time(one.last_stored_at_us)
+            line = f"{one.first_seq:>6}  {one.last_seq:>6}  {when:<19}  {printable_text(one.session)}"
+            print(json_text(one._asdict()) if json else line)
+        sys.stdout.flush()
+
+    with reporting_interruption("listing sessions"):
+        count = run(messages.sessions(locate(address, data), pattern, prefix, after, limit, print_page))
+    if not count:
+        print("trilogue: no session matches", file=sys.stderr)
+
+
 @app.command(help="Print a session's messages: seq, time, sender, text.")
 def tail(
     session: Session,
     after: Annotated[int | None, option("SEQ", "Start after this seq. Default: print the newest messages.")] = None,
-    limit: Annotated[int | None, option("N", "Print at most N messages. Default: 10, or all with --after.", min=1)] = None,
+    limit: Annotated[
+        int | None, option("N", "Print at most N messages. Default: 10, or all with --after or --since.", min=1)
+    ] = None,
     follow: Annotated[bool, flag("Keep printing new messages.", "--follow", "-f")] = False,
     json: Annotated[bool, flag("Print one JSON object per message.", "--json")] = False,
     address: Address = None,
     data: Data = None,
+    since: Annotated[Any, time_option("Start at this age, such as 10m, or at this ISO 8601 time (local by default).")] = None,
 ) -> None:
 
     def print_page(page: list[Message]) -> None:
@@ -77,7 +105,7 @@ def tail(
         print(f"trilogue: {describe_trim(session, first)}", file=sys.stderr)
 
     with reporting_interruption(f"waiting for messages of {printable(session.encode('utf-8', 'surrogateescape'))}"):
-        run(messages.tail(locate(address, data), session, after, limit, print_page, print_trim, follow=follow))
+        run(messages.tail(locate(address, data), session, after, limit, print_page, print_trim, follow=follow, since=since))
 
 
 @app.command(help="Permanently delete a session's older messages; seqs are not reused. Exit code 1: it may still have run.")
@@ -127,9 +155,14 @@ def describe_trim(session: str, first: int) -> str:
     return f"{name} begins with message {first} now: {gone} gone"
 
 
+def local_time(time_us: int) -> str:
+    """Format a time to the second, in this machine's time zone."""
+    return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(time_us / 1_000_000))
+
+
 def print_line(message: Message) -> None:
     """Print seq, time, sender and text on one line."""
-    when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(message.stored_at_us / 1_000_000))
+    when = local_time(message.stored_at_us)
     mark = f"({message.edit}) " if message.edit else ""
     print(f"{message.seq:>6}  {when}  {printable(message.sender.encode())}  {mark}{printable(message.body)}")
 

@@ -1,4 +1,4 @@
-"""Parses durations and sizes as people type them, and formats them so that they can be typed again.
+"""Parses durations, times and sizes as people type them, and formats them so that they can be typed again.
 
 Retention deletes messages permanently. So an ambiguous value (`6M`, `1,5h`, `3 months`) is refused with an explanation, and a
 small number without a unit gets a `UnitWarning`.
@@ -10,7 +10,7 @@ import math
 import re
 import sys
 import warnings
-from datetime import timedelta
+from datetime import datetime, timedelta
 from fractions import Fraction
 from types import FrameType
 from typing import Final
@@ -56,6 +56,7 @@ _SIZE_UNITS: Final = dict.fromkeys(("", "b", "byte", "bytes"), 1) | {
 }
 _NUMBER: Final = r"\d+(?:_\d{3})*(?:\.\d+)?|\.\d+"
 _TERM: Final = re.compile(rf"({_NUMBER})\s*([A-Za-z]*)(?:,?\s+(?:and\s+)?)?")
+_DATE: Final = re.compile(r"\d{4}-|\d{8}T")
 _ISO_8601: Final = re.compile(r"P((?:[\d.]+[YMWD])*)(?:T((?:[\d.]+[HMS])+))?")
 
 
@@ -79,6 +80,14 @@ def parse_duration(text: str) -> Fraction:
             raise ValueError("give each unit once, the largest first")
         seconds, previous = seconds + number * unit, float(unit)
     return seconds
+
+
+def parse_time(text: str) -> datetime | timedelta:
+    """Parse an age such as `10m`, or an ISO 8601 date or time, which may lack a time zone. Raises `ValueError`."""
+    text = text.strip()
+    if _DATE.match(text):
+        return datetime.fromisoformat(text.upper())
+    return timedelta(seconds=min(float(parse_duration(text)), KEEP_S_MAX))
 
 
 def parse_size(text: str) -> Fraction:

@@ -47,8 +47,9 @@ from trilogue.actors.protocol.sequencing.mutations import APPEND, CREATE, Mutati
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import Client
 from trilogue.client.client import parts_of
+from trilogue.client.reading.listing import list_sessions
 from trilogue.cluster.config.settings import LOOPBACK
-from trilogue.cluster.gateway import responses, streams
+from trilogue.cluster.gateway import finding, responses, streams
 from trilogue.cluster.gateway.actor_calls import ActorRoutes
 from trilogue.cluster.gateway.live import FollowedSession, Live, LiveReader
 from trilogue.cluster.gateway.members import Admission, AdmittedRequest, Members, TokenPolicy, check_member_may
@@ -130,6 +131,7 @@ class Gateway:
         self._routes: dict[str, dict[str, Route]] = {
             "stream/": {"GET": self._get, "HEAD": self._get, **changes},
             "message/": {"PUT": self._edit, "DELETE": self._edit},
+            "sessions": {"GET": self._sessions},
             "unread": {"GET": self._unread},
             "read": {"POST": self._read},
             "me": {"GET": self._me},
@@ -406,6 +408,18 @@ class Gateway:
 
     # ------------------------------------------------------------------ reading
 
+    async def _sessions(self, call: AdmittedRequest) -> HttpResponse:
+        query, limits = finding.listing_query_of(call.request, call.rights), self._limits
+        try:
+            async with asyncio.timeout(limits.http_answer_ms / 1000):
+                page = await list_sessions(
+                    self._history.links, *query, partial(self._charge, call, limits.records_sessions_max)
+                )
+        except TimeoutError:
+            return problem(503, "the search has taken too long: give a prefix, or a pattern that starts with more text")
+        self._charge(call, len(page))
+        return finding.listed(query, page)
+
     async def _get(self, call: AdmittedRequest) -> HttpResponse | None:
         request, session = call.request, call.request.name
         check_member_may(call.rights, Mutation(session))
@@ -432,6 +446,9 @@ class Gateway:
 
     async def _first_page(self, session: str, query: StreamReadQuery, state: MutationResult) -> StreamPage:
         after = {FIRST: state.properties.after, NOW: state.head}.get(query.after, query.after)
+        if query.since is not None:
+            position = (await self._history.seek([session], query.since))[session]
+            after = min(max(after, position.start(0)), state.head)
         while True:
             try:
                 return await self._page(session, state, after, query.limit)

@@ -16,6 +16,7 @@ import base64
 import codecs
 import re
 from collections.abc import Sequence
+from datetime import datetime, timedelta
 from functools import lru_cache
 from typing import Final, NamedTuple
 from urllib.parse import parse_qsl
@@ -37,6 +38,7 @@ from trilogue.actors.protocol.sequencing.mutations import (
     split_number,
     types_match,
 )
+from trilogue.cluster.gateway.finding import since_of
 from trilogue.cluster.gateway.responses import (
     JSON,
     NO_STORE,
@@ -242,7 +244,7 @@ def _refused(mutation: Mutation, result: MutationResult, headers: list[Header]) 
 
 
 class StreamReadQuery(NamedTuple):
-    """The parsed query of a GET. `after` is a seq, `FIRST` or `NOW`."""
+    """The parsed query of a GET. `after` is a seq, `FIRST` or `NOW`. `since` is set only with `FIRST`."""
 
     after: int
     live: str
@@ -250,6 +252,7 @@ class StreamReadQuery(NamedTuple):
     limit: int
     cursor: int
     revision: int
+    since: datetime | timedelta | None = None
 
 
 class StreamPage(NamedTuple):
@@ -272,7 +275,7 @@ def read_query_of(request: Request, limits: Limits) -> StreamReadQuery:
     live, view, cursor = params.get("live", ""), params.get("view", ""), params.get("cursor", "").encode()
     if live not in ("", "sse", "long-poll") or view not in ("", "messages", "edits") or (live and view == "edits"):
         raise BadRequest(400, "live must be sse or long-poll; view must be messages, or edits without live")
-    if len(offsets) > 1 or (live and not offsets):
+    if len(offsets) > 1 or (live and not offsets and "since" not in params):
         raise BadRequest(400, "give one offset: -1 for all messages, now for new ones")
     offset = params.get("offset", "-1")
     if live == "sse" and b"last-event-id" in request.headers:
@@ -282,7 +285,12 @@ def read_query_of(request: Request, limits: Limits) -> StreamReadQuery:
         raise BadRequest(400, "an offset must be -1, now, or the Stream-Next-Offset of an earlier response")
     limit, revision = (_number(name, params.get(name, "0").encode(), 2**53) for name in ("limit", "revision"))
     limit = min(limit or limits.page_messages_max, limits.page_messages_max)
-    return StreamReadQuery(after, live, view, limit, int(cursor) if _NUMBER.fullmatch(cursor) else 0, revision)
+    since = since_of(params["since"]) if "since" in params else None
+    if since is not None and after == NOW:
+        raise BadRequest(400, "since must not be combined with offset=now")
+    # Clients repeat the URL's other parameters when they resume, so an offset overrides `since`.
+    since = since if after == FIRST else None
+    return StreamReadQuery(after, live, view, limit, int(cursor) if _NUMBER.fullmatch(cursor) else 0, revision, since)
 
 
 def cursor_of(query: StreamReadQuery, now_s: float, chance: float) -> int:

@@ -409,8 +409,8 @@ def test_keyboard_and_accessible_names_suffice_to_sign_in_join_write_and_edit(
     with LocalGateway(system) as without_key:
         page = new_device(without_key).tab(session="")
 
-        def type_into(name: str, text: str) -> None:
-            expect(page.get_by_role("textbox", name=name, exact=True)).to_be_focused()
+        def type_into(name: str, text: str, role: Any = "textbox") -> None:
+            expect(page.get_by_role(role, name=name, exact=True)).to_be_focused()
             page.keyboard.press("ControlOrMeta+a")
             page.keyboard.insert_text(text)
             page.keyboard.press("Enter")
@@ -418,7 +418,9 @@ def test_keyboard_and_accessible_names_suffice_to_sign_in_join_write_and_edit(
         type_into("Your name", "Åsa 🌿")
         expect(page.get_by_role("navigation", name="Sessions")).to_contain_text("Åsa 🌿")
         page.keyboard.press("Tab")
-        type_into("Session to join", room.name)
+        page.keyboard.insert_text(room.name[:-1])
+        expect(page.locator("datalist option").first).to_have_attribute("value", room.name)
+        type_into("Session to join", room.name, "combobox")
         type_into("Message", "helo")
         shows(page, ["helo"], ["stored"])
         room.post("welcome")
@@ -429,5 +431,5 @@ def test_keyboard_and_accessible_names_suffice_to_sign_in_join_write_and_edit(
         expect(page.get_by_role("listitem").filter(has_text="hello")).to_be_focused()
         page.keyboard.press("Escape")
         expect(box(page)).to_be_focused()
-        assert not re.findall(r"- (?:button|link|textbox)(?! \")", page.locator("body").aria_snapshot())
+        assert not re.findall(r"- (?:button|link|textbox|combobox)(?! \")", page.locator("body").aria_snapshot())
     assert (room.texts(), client.history(room.name)[0].sender) == (["hello", "welcome"], "Åsa 🌿")

@@ -14,6 +14,7 @@ import pytest
 from bug_table import TABLE, known_seeds
 from real_shells.bugs import A_STORE_IS_DROPPED, REAL_BUGS, first_real_anomaly
 from real_shells.calls import STRANDED, CallsSystemRun, first_anomaly_without_confirmation
+from real_shells.finding import FINDING_BUGS, FindingRun, first_anomaly_with_finding_bug
 from real_shells.gateways import GATEWAY_BUGS, GatewaySystemRun, LostResponsesRun, first_anomaly_with
 from real_shells.handlers import HandlerSystemRun
 from real_shells.recent import CACHE_BUGS, RecentReadsRun, first_anomaly_with_cache_bug
@@ -85,6 +86,18 @@ def test_reads_of_recent_messages_reflect_edits_and_trims_under_faults(pool) -> 
     assert {one.seed: one.anomalies for one in outcomes if one.anomalies} == {}
     assert sum(one.covered["recent reads"] for one in outcomes) >= 50 * len(outcomes)
     assert all(pool.map(first_anomaly_with_cache_bug, CACHE_BUGS))
+
+
+@pytest.mark.guarantee("G15")
+def test_listings_and_reads_from_a_time_match_a_model_under_faults(pool) -> None:
+    outcomes = [*pool.map(partial(play, kind=FindingRun), range(max(1, HANDLERS_SEEDS // 14)))]
+    assert {one.seed: one.anomalies for one in outcomes if one.anomalies} == {}
+    assert sum(one.covered["searches"] for one in outcomes) >= 20 * len(outcomes)
+
+
+@pytest.mark.long
+def test_planted_bugs_of_listings_are_found(pool) -> None:
+    assert all(pool.map(first_anomaly_with_finding_bug, FINDING_BUGS))
 
 
 @pytest.mark.guarantee("G1", "G8")

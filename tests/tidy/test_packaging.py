@@ -35,6 +35,7 @@ CLIENT_NAMES = {
     "ClientState",
     "Ack",
     "Edit",
+    "SessionInfo",
     "Message",
     "Limits",
     "DEFAULT_LIMITS",

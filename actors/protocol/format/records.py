@@ -151,6 +151,10 @@ class Properties(NamedTuple):
     life: int = 0  # the number of times that the session was deleted
     revision: int = 0  # incremented by each edit and by each change of the other fields
 
+    def exists_at(self, last_seq: int) -> bool:
+        """Return whether a session with this last seq was created or got a message since its last deletion."""
+        return bool(self.content_type) or last_seq > self.after
+
 
 NO_PROPERTIES = Properties()
 

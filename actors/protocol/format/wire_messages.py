@@ -126,6 +126,21 @@ class MessageType(IntEnum):
     # [name, permits]: the worker may start this many more calls of that class
     GRANTED = 108
 
+    # ---------------------------------------------------------------- finding sessions and times. Since version 7
+
+    # [id, partition, pattern, prefix, readable or None, after, ticket, count] -> [[`SessionInfo` …], ticket or None at the
+    # end]: a client lists the sessions that this `NameFilter` selects, after the name `after`. The first ticket is 0
+    LIST = 113
+    # [id, partition, [session …], time_us, is_age] -> [time_us, the response to TIMES]: a client looks for a log time or, if
+    # `is_age`, for the time that long ago
+    SEEK = 114
+    # [id, partition, upto, pattern, prefix, readable or None, start, count] -> [[`SessionInfo` …], the next `start` or None]:
+    # a SessionActor asks a store on behalf of LIST
+    NAMES = 115
+    # [id, partition, upto, [session …], time_us] -> [[first_available, seq, last_seq] …], for as many sessions as fit. `seq` is
+    # the first available message that was stored at or after the time, or last_seq + 1
+    TIMES = 116
+
     # ---------------------------------------------------------------- a SessionActor to a store: writing
 
     # [id, partition] -> a StoreView as an array
@@ -263,6 +278,10 @@ SINCE: Final = {
     MessageType.GATEWAY: 6,
     MessageType.QUERY: 7,
     MessageType.PERMITS: 7,
+    MessageType.LIST: 7,
+    MessageType.SEEK: 7,
+    MessageType.NAMES: 7,
+    MessageType.TIMES: 7,
 }
 """Requests that older peers do not support, with the wire version that introduced each."""
 

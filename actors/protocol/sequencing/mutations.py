@@ -81,7 +81,7 @@ class MutationResult(NamedTuple):
     @property
     def exists(self) -> bool:
         """True if the session exists (rule 1)."""
-        return bool(self.properties.content_type) or self.head > self.properties.after
+        return self.properties.exists_at(self.head)
 
 
 def number_of(epoch: int, count: int) -> int:

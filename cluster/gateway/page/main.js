@@ -3,11 +3,12 @@
 import * as db from "./database.js"
 import { ask, backOff, connection, credentials, me, signIn, signOut, tolerate } from "./network.js"
 import * as sync from "./sync.js"
-import { $, announce, linkTo, say, showMessages, showSessions, textOf } from "./view.js"
+import { $, announce, linkTo, say, showMessages, showSessions, suggest, textOf } from "./view.js"
 
 const SHOWN_MAX_MESSAGES = 200
 const LOAD_AHEAD_PX = 400
 const AT_END_PX = 40
+const SUGGESTED_MAX_SESSIONS = 40
 const CONNECTION_WORDS = {
   online: "Connected",
   offline: "No connection. Your messages wait here.",
@@ -83,6 +84,15 @@ async function greet() {
     await ask("GET", "v1/me").then(({ json }) => askWho(json.tokens), tolerate)
   }
 }
+
+// Finding sessions
+
+/** Offers the sessions that the member may read and whose names start with the typed text. */
+const findSessions = serial(async () => {
+  const query = new URLSearchParams({ prefix: $("join-name").value.trim(), limit: SUGGESTED_MAX_SESSIONS })
+  const { json } = await ask("GET", `v1/sessions?${query}`)
+  suggest(json.sessions.filter(({ session }) => !session.endsWith("/seen")))  // those hold read receipts
+})
 
 // The open session
 
@@ -257,6 +267,7 @@ function start() {
     location.hash = linkTo($("join-name").value.trim())
     $("join").reset()
   })
+  $("join-name").onfocus = $("join-name").oninput = findSessions
   $("leave").onclick = () => sync.leave(chat.name).then(() => location.hash = "", error => complain(error.message))
   $("sign-out").onclick = () => db.forgetMessages().finally(signOut).finally(() => location.reload())
   $("newest").onclick = goToNewest

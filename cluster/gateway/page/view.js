@@ -7,6 +7,7 @@ const NEWS_MAX_MESSAGES = 5
 const HUES = [25, 65, 140, 190, 240, 280, 320, 355]
 const clock = new Intl.DateTimeFormat([], { timeStyle: "short" })
 const calendar = new Intl.DateTimeFormat([], { dateStyle: "full" })
+const moment = new Intl.DateTimeFormat([], { dateStyle: "medium", timeStyle: "short" })
 
 export const $ = id => document.getElementById(id)
 export const linkTo = name => `#${new URLSearchParams({ session: name })}`
@@ -62,6 +63,12 @@ export function showSessions(sessions, outbox, open) {
   ], { href: linkTo(key), title: key, ariaCurrent: current ? "page" : null })))
   const total = rows.reduce((sum, row) => sum + row.unread, 0)
   document.title = `${total ? `(${total}) ` : ""}${open ? `${open} · ` : ""}trilogue`
+}
+
+export function suggest(sessions) {
+  $("found").replaceChildren(...sessions.map(({ session, at }) => element("option", "", [], {
+    value: session, label: at === null ? session : `${session} · ${moment.format(at)}`,  // Firefox shows only the label
+  })))
 }
 
 function drawMessage(item, { seq, sender, at, values, edit, state, entry, day, leads }) {

@@ -1,0 +1,95 @@
+"""Searches a partition's index: for sessions by name, and for a session's messages by time. Rules:
+
+1. A listing reads only the ranges of names that can match. It stops when its share of work is used up, even if it has found
+   nothing, and reports where to continue.
+2. A session is listed if it exists (rule 1 of ``protocol.sequencing.mutations``), even if all of its messages are trimmed.
+3. The index holds no times. Log time never decreases, so a time is found by a binary search that reads one record per step.
+4. Only the records of available messages are read, because finding a compacted record means decoding its whole frame.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, Final
+
+import msgpack
+
+from trilogue.actors.index.disk_index import DiskIndexDamaged
+from trilogue.actors.index.entries import RecordLocation
+from trilogue.actors.index.partition import MayContinue, PartitionIndex, ReadRecord
+from trilogue.actors.protocol.name_filter import NameFilter, just_after
+
+HEAD_BYTES: Final = 1024
+"""Enough for the items of a run that precede its lists: the session's name, the sender_id and four numbers."""
+
+
+def list_sessions(
+    index: PartitionIndex, wanted: NameFilter, start: str, count: int, may_continue: MayContinue, read: ReadRecord
+) -> list[Any]:
+    """Build the NAMES response: up to `count` selected sessions from the name `start` on, and where to continue."""
+    found: list[list[Any]] = []
+    is_selected, examined = wanted.predicate(), 0
+    for low, high in wanted.ranges(start):
+        if examined and not may_continue(examined):
+            return [found, low]
+        for name, segments in index.names_between(low, high):
+            if is_selected(name) and (entry := _describe(index, name, segments, read)) is not None:
+                found.append(entry)
+            examined += 1
+            if len(found) >= count or not may_continue(examined):
+                return [found, just_after(name)]
+        examined += 1
+    return [found, None]
+
+
+def _describe(index: PartitionIndex, session: str, segments: list[int], read: ReadRecord) -> list[Any] | None:
+    """Return [session, first_seq, last_seq, the last message's time or None], or None if the session does not exist."""
+    part, first_seq = index.newest_part(session, segments), index.first_available(session)
+    if part is None:
+        raise DiskIndexDamaged(f"session {session!r} has a name in the index, but no entries")
+    if first_seq > part.last_seq:
+        return [session, first_seq, part.last_seq, None] if index.exists(session, part.last_seq) else None
+    last = part.place(len(part) - 1)
+    run = (last, read(session, last)) if last.messages else next(index.packed_runs(session, part.last_seq, read))
+    return [session, first_seq, part.last_seq, _stored_at_us(session, *run) or None]
+
+
+def find_times(
+    index: PartitionIndex, sessions: Iterable[str], time_us: int, may_continue: MayContinue, read: ReadRecord
+) -> list[list[int]]:
+    """Build the TIMES response, for the first session and as many further ones as fit."""
+    found: list[list[int]] = []
+    for session in sessions:
+        if found and not may_continue(len(found)):
+            break
+        part = index.newest_part(session)
+        first_seq, last_seq = index.first_available(session), part.last_seq if part is not None else 0
+        found.append([first_seq, _first_since(index, session, first_seq, last_seq + 1, time_us, read), last_seq])
+    return found
+
+
+def _first_since(index: PartitionIndex, session: str, low: int, high: int, time_us: int, read: ReadRecord) -> int:
+    """Return the first seq from `low` on that was stored at or after `time_us`, or `high` if there is none below that."""
+    while low < high:
+        middle = (low + high) // 2
+        # A run that all stores have lost has the time 0. It counts as stored with the next run, which keeps the times in order.
+        timed = ((one, _stored_at_us(session, one, record)) for one, record in index.packed_runs(session, middle, read))
+        location, stored_at_us = next((one for one in timed if one[1]), (None, 0))
+        if location is None:
+            high = middle
+        elif stored_at_us >= time_us:
+            high = max(low, min(middle, location.first_seq))
+        else:
+            low = location.first_seq + location.messages
+    return low
+
+
+def _stored_at_us(session: str, location: RecordLocation, record: bytes) -> int:
+    """Return the time of a run without decoding its bodies."""
+    unpacker = msgpack.Unpacker(max_buffer_size=HEAD_BYTES)
+    unpacker.feed(record[:HEAD_BYTES])
+    items = unpacker.read_array_header()
+    head = [unpacker.unpack() for _ in range(6)] if items >= 8 else []
+    if not head or (head[1], head[4]) != (session, location.first_seq):
+        raise DiskIndexDamaged(f"another record is where seq {location.first_seq} of session {session!r} should be")
+    return int(head[5])

@@ -1,0 +1,102 @@
+"""Selects the session names of a listing, and the ranges of the sorted names in which they can occur. Pure. Rules:
+
+1. A name is selected if it matches the pattern, starts with the prefix, and matches one of the `readable` patterns, if those
+   are given. Patterns are case-sensitive shell globs. The prefix is literal.
+2. Internal sessions (`HIDDEN`) are never selected, and lie outside all ranges, so a scan does not pass through them.
+3. Names are ordered by code point, which is also the order of their UTF-8 bytes.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable
+from fnmatch import translate
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+from trilogue.actors.protocol.errors import InvalidSession
+from trilogue.actors.protocol.ids import HIDDEN, SESSION_BYTES_MAX
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+
+ABOVE_ALL_NAMES: Final = chr(0x10FFFF) * 64
+PATTERN_BYTES_MAX: Final = 4 * SESSION_BYTES_MAX
+"""Enough for the longest name with every character escaped."""
+_LITERAL_START: Final = re.compile(r"(?:[^*?\[]|\[[^!]\])*")
+_ESCAPED: Final = re.compile(r"\[(.)\]", re.DOTALL)
+
+NameRange = tuple[str, str]
+"""The names from the first string up to, but excluding, the second."""
+
+
+class NameFilter(NamedTuple):
+    """The selection of one listing. `readable` is None for a caller that may read everything."""
+
+    pattern: str
+    prefix: str = ""
+    readable: tuple[str, ...] | None = None
+
+    def predicate(self) -> Callable[[str], object]:
+        """Return a function that tests whether a name from `ranges` is selected."""
+        matches = matcher((self.pattern,))
+        if self.readable is None:
+            return matches
+        may_read = matcher(self.readable)
+        return lambda name: matches(name) and may_read(name)
+
+    def ranges(self, start: str) -> list[NameRange]:
+        """Return disjoint, ascending ranges that contain all selected names from `start` on."""
+        own = (start, ABOVE_ALL_NAMES), _range_of(self.pattern), _starting_with(self.prefix)
+        low, high = max(one[0] for one in own), min(one[1] for one in own)
+        readable = [(low, high)] if self.readable is None else sorted(map(_range_of, self.readable))
+        found: list[NameRange] = []
+        for first, end in readable:
+            if (low := max(low, first)) < (end := min(end, high)):
+                found += _without_hidden(low, end)
+                low = end
+        return found
+
+
+@lru_cache(maxsize=DEFAULT_LIMITS.http_tokens_kept_max)
+def matcher(patterns: tuple[str, ...]) -> Callable[[str], object]:
+    """Return a function that tests whether a name matches any of the patterns."""
+    return re.compile("|".join(map(translate, patterns)) or "(?!)").match
+
+
+def just_after(name: str) -> str:
+    """Return the lowest string that sorts after `name`."""
+    return name + "\0"
+
+
+def check_listing(pattern: object, prefix: object, after: object) -> None:
+    """Raise `InvalidSession` unless these are a valid pattern, prefix and name to list after. The last two may be empty."""
+    for what, text in (("pattern", pattern), ("prefix", prefix), ("after", after)):
+        if not isinstance(text, str):
+            raise InvalidSession(f"{what} must be a str, not {type(text).__name__}")
+        try:
+            size, most = len(text.encode()), PATTERN_BYTES_MAX if what == "pattern" else SESSION_BYTES_MAX
+        except UnicodeEncodeError:
+            raise InvalidSession(f"{what} is not valid UTF-8: {text[:80]!r} holds a lone surrogate") from None
+        if size > most:
+            raise InvalidSession(f"{what} has {size} bytes in UTF-8: {most} at most")
+    if not pattern:
+        raise InvalidSession("the pattern is empty: use * for all sessions")
+
+
+def _starting_with(prefix: str) -> NameRange:
+    return prefix, prefix + ABOVE_ALL_NAMES
+
+
+def _range_of(pattern: str) -> NameRange:
+    start = _LITERAL_START.match(pattern)
+    assert start is not None
+    literal = _ESCAPED.sub(r"\1", start[0])
+    return (literal, just_after(literal)) if start[0] == pattern else _starting_with(literal)
+
+
+def _without_hidden(low: str, high: str) -> Iterable[NameRange]:
+    for first, end in map(_starting_with, sorted(HIDDEN)):
+        if low < min(first, high):
+            yield low, min(first, high)
+        low = max(low, end)
+    if low < high:
+        yield low, high

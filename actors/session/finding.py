@@ -1,0 +1,84 @@
+"""Serves LIST and SEEK, by asking a store about the frames that are committed when the request arrives. Rules:
+
+1. A restricted token's listing is filtered by the store with that token's patterns, whatever the request says.
+2. A store may end its scan at a name that the client must not see. That name stays here, and the client gets a random *ticket*
+   that stands for it. A ticket works once. If it is unknown, for example after a takeover, the scan resumes after the client's
+   last session, which costs time and changes no result.
+3. The time of a scan that ends this way is charged to the principal.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import Any, Final
+
+from trilogue.actors.net.connection import Connection
+from trilogue.actors.net.server import respond_later
+from trilogue.actors.protocol.errors import InvalidRange, ProtocolError, Unavailable, UsageError
+from trilogue.actors.protocol.format.wire_messages import SINCE, Code, MessageType
+from trilogue.actors.protocol.ids import check_session
+from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.name_filter import check_listing, just_after
+from trilogue.actors.replication.replicated_log import ReplicatedLog
+
+TICKETS_MAX: Final = 4_096
+
+
+class Finding:
+    """Serves one SessionActor's searches. `now_us` returns the log time."""
+
+    def __init__(self, log: ReplicatedLog, limits: Limits, now_us: Callable[[], int]) -> None:
+        self._log, self._limits, self._now_us = log, limits, now_us
+        self._tickets: OrderedDict[int, str] = OrderedDict()
+
+    def on_request(self, connection: Connection, message_type: int, request: int, arguments: list[Any]) -> None:
+        """Serve a request. Raises `ProtocolError` if it is malformed."""
+        match message_type, arguments:
+            case _, [int(partition), *_] if partition != self._log.partition:
+                connection.refuse(request, Code.NOT_HERE, f"partition {partition} is not here: look it up again")
+            case MessageType.LIST, [int(), str(pattern), str(prefix), None | [*_] as readable, str(after), int(ticket), int(n)]:
+                if not all(type(one) is str for one in readable or ()):
+                    raise ProtocolError("a pattern of a LIST request has an unknown shape")
+                selection = [pattern, prefix, readable if connection.rights is None else [*connection.rights.read]]
+                respond_later(connection, request, lambda: self._list(connection, selection, after, ticket, n))
+            case MessageType.SEEK, [int(), [*sessions], int(time_us), bool(is_age)]:
+                respond_later(connection, request, lambda: self._seek(sessions, time_us, is_age))
+            case _:
+                raise ProtocolError(f"request {message_type} to a SessionActor has an unknown shape")
+
+    async def _list(self, connection: Connection, selection: list[Any], after: str, ticket: int, count: int) -> list[Any]:
+        check_listing(selection[0], selection[1], after)
+        if count < 1:
+            raise InvalidRange(f"a LIST request must ask for 1 session or more, not {count}")
+        clock = asyncio.get_running_loop().time
+        began_s, start = clock(), max(just_after(after) if after else "", self._tickets.pop(ticket, ""))
+        found, start = await self._ask(MessageType.NAMES, *selection, start, count)
+        if start is None:
+            return [found, None]
+        if found and start == just_after(found[-1][0]):
+            return [found, 0]
+        if connection.principal is not None and connection.rights is not None:
+            connection.principal.budget.spend(connection.rights, clock(), work_s=clock() - began_s)
+        self._tickets[ticket := 1 + secrets.randbits(62)] = start
+        if len(self._tickets) > TICKETS_MAX:
+            self._tickets.popitem(last=False)
+        return [found, ticket]
+
+    async def _seek(self, sessions: list[Any], time_us: int, is_age: bool) -> list[Any]:
+        if not 0 < len(sessions) <= self._limits.subscribe_sessions_max or time_us < 0:
+            raise InvalidRange(f"SEEK needs 1 to {self._limits.subscribe_sessions_max} sessions, and a time of 0 or more")
+        names = [*map(check_session, sessions)]
+        time_us = max(0, self._now_us() - time_us) if is_age else time_us
+        return [time_us, await self._ask(MessageType.TIMES, names, time_us)]
+
+    async def _ask(self, message_type: MessageType, *items: Any) -> Any:
+        log = self._log
+        try:
+            return await log.ask(message_type, log.partition, log.committed, *items)
+        except Unavailable:
+            if 0 < log.stores_version < SINCE[message_type]:  # Refuse permanently, or a subscription would wait in silence.
+                raise UsageError("the stores are too old to list sessions or to find a time: upgrade trilogue there") from None
+            raise

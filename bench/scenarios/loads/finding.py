@@ -1,0 +1,103 @@
+"""The load of `bench finding`: many sessions and one long session, then listings, searches for times and plain sends."""
+
+import random
+import time
+from collections.abc import Awaitable, Iterable
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from typing import Final, TypeVar
+
+import numpy as np
+
+from trilogue.bench.load.checker import Verdict
+from trilogue.bench.load.driver import LoadTarget, Report
+from trilogue.bench.load.subprocesses import Parent
+from trilogue.bench.load.workload import Ints
+from trilogue.client import Client
+
+Result = TypeVar("Result")
+
+LONG: Final = "long"
+PAGE_SESSIONS: Final = 100
+PROBES: Final = 300
+BATCH_MESSAGES: Final = 4_096
+LONG_SENDERS: Final = 512
+"""The long session has many senders, so that its runs are short, as in a chat."""
+BODY: Final = bytes(64)
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FindingReport(Report):
+    """The latencies of listings and of searches for a time. The plain sends are in the fields of `Report`."""
+
+    pages_ns: Ints
+    seeks_ns: Ints
+
+
+def name_of(number: int) -> str:
+    """Return the name of a session. The names that differ only in their last two digits fill one page."""
+    return f"chat-{number:08}"
+
+
+async def grow(parent: Parent, target: LoadTarget, before: int, size: int, seed: int) -> None:
+    """Grow the system from `before` to `size` sessions, in random order, and the long session to as many messages."""
+    numbers = [*range(before, size)]
+    random.Random(seed).shuffle(numbers)
+    async with target.client() as client:
+        parent.enter(f"growing to {size:,} sessions and messages", len(numbers))
+        for first in range(0, len(numbers), BATCH_MESSAGES):
+            for k, number in enumerate(numbers[first : first + BATCH_MESSAGES]):
+                client.post(name_of(number), BODY)
+                client.post(LONG, BODY, sender=f"sender-{k % LONG_SENDERS}")
+                parent.done += 1
+            await client.flush()
+
+
+async def probe(parent: Parent, target: LoadTarget, size: int, seed: int) -> FindingReport:
+    """Alternate between a plain send, a page by a random prefix, and a read from a random time. Check every response."""
+    rng, verdict = random.Random(seed), Verdict()
+    sends, pages, seeks = (list[tuple[int, int]]() for _ in range(3))
+    async with target.client() as client:
+        await client.send("plain", BODY)
+        await client.sessions()
+        parent.enter(f"finding among {size:,}", PROBES)
+        for _ in range(PROBES):
+            await _timed(client.send("plain", BODY), sends)
+            await _list_page(client, rng.randrange(size // PAGE_SESSIONS) * PAGE_SESSIONS, pages, verdict)
+            await _find_time(client, rng.randrange(size) + 1, seeks, verdict)
+            parent.done += 1
+    submitted_ns, acked_ns = np.array(sends).T
+    return FindingReport(
+        messages=PROBES, seconds=float(_waits(sends).sum()) / 1e9, cpu_s={}, verdict=verdict, submitted_ns=submitted_ns,
+        acked_ns=acked_ns, pages_ns=_waits(pages), seeks_ns=_waits(seeks),
+    )  # fmt: skip
+
+
+async def _list_page(client: Client, first: int, times: list[tuple[int, int]], verdict: Verdict) -> None:
+    pattern = f"{name_of(first)[:-2]}*"
+    page = await _timed(client.sessions(pattern, limit=PAGE_SESSIONS), times)
+    if [one[:3] for one in page] != [(name_of(first + k), 1, 1) for k in range(PAGE_SESSIONS)]:
+        verdict.found("lost", f"{pattern} gave {len(page)} sessions, starting with {page[:2]}")
+    elif page[-1].last_stored_at_us != (await client.history(page[-1].session))[0].stored_at_us:
+        verdict.found("reordered", f"{page[-1]} has another time than its message")
+
+
+async def _find_time(client: Client, seq: int, times: list[tuple[int, int]], verdict: Verdict) -> None:
+    time_us = (await client.history(LONG, seq - 1, 1))[0].stored_at_us
+    found = await _timed(client.history(LONG, limit=1, since=_EPOCH + timedelta(microseconds=time_us)), times)
+    if not found or found[0].stored_at_us != time_us:
+        verdict.found("lost", f"the time of seq {seq} gave {found}")
+    elif found[0].seq > 1 and (await client.history(LONG, found[0].seq - 2, 1))[0].stored_at_us >= time_us:
+        verdict.found("lost", f"the time of seq {seq} gave seq {found[0].seq}, but the message before that is not older")
+
+
+async def _timed(call: Awaitable[Result], times: list[tuple[int, int]]) -> Result:
+    began_ns = time.monotonic_ns()
+    result = await call
+    times.append((began_ns, time.monotonic_ns()))
+    return result
+
+
+def _waits(times: Iterable[tuple[int, int]]) -> Ints:
+    return np.array([ended_ns - began_ns for began_ns, ended_ns in times])

@@ -1,0 +1,70 @@
+"""Lists sessions by merging the sorted listings of all partitions. Rules:
+
+1. Names are spread evenly over the partitions, so each partition is first asked for a little more than its share of the page.
+2. A partition is asked again until it has no more sessions, or until its next one would sort after the end of the page.
+3. Each response takes a store a bounded time, so a pattern that matches few of many names needs many requests.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.messages import SessionInfo
+from trilogue.actors.protocol.name_filter import NameFilter, check_listing
+from trilogue.client.connection.links import Links
+from trilogue.client.connection.queries import LIMIT_MAX, check_count, needs
+
+
+@dataclass(slots=True)
+class _PartitionScan:
+    """The position of a listing in one partition. `ticket` is None at the end."""
+
+    partition: int
+    after: str
+    ticket: int | None = 0
+
+
+async def list_sessions(
+    links: Links, wanted: NameFilter, after: str, limit: int, on_long_scan: Callable[[], None] = lambda: None
+) -> list[SessionInfo]:
+    """Implement `Client.sessions`. `on_long_scan` is called for each request that a store ended at its limit of work."""
+    check_listing(wanted.pattern, wanted.prefix, after)
+    check_count("limit", limit, 1, LIMIT_MAX)
+    scans = [_PartitionScan(partition, after) for partition in range(await links.partitions())]
+    share = limit / len(scans)
+    count = min(limit, math.ceil(share + 2 * math.sqrt(share)))
+    found: list[SessionInfo] = []
+    while scans := [one for one in scans if one.ticket is not None and (len(found) < limit or one.after < found[-1].session)]:
+        for page in await asyncio.gather(*(_next_page(links, wanted, scan, count) for scan in scans)):
+            found += page
+        found.sort()
+        del found[limit:]
+        for scan in scans:
+            if scan.ticket:
+                on_long_scan()
+    return found
+
+
+async def _next_page(links: Links, wanted: NameFilter, scan: _PartitionScan, count: int) -> list[SessionInfo]:
+    def read(response: Any) -> tuple[list[SessionInfo], int | None]:
+        items, ticket = response
+        page, previous = [*map(SessionInfo._make, items)], scan.after
+        for one in page:
+            if one.session <= previous:
+                raise ValueError("the sessions are out of order")
+            previous = one.session
+        if ticket == 0 and not page:
+            raise ValueError("the listing does not advance")
+        return page, ticket
+
+    request = scan.partition, *wanted, scan.after, scan.ticket, count
+    check = needs(MessageType.LIST, "listing sessions")
+    page, scan.ticket = await links.ask(scan.partition, read, MessageType.LIST, *request, check=check)
+    if page:
+        scan.after = page[-1].session
+    return page

@@ -1,0 +1,103 @@
+"""Listings and searches for times, compared with plain lists, wherever the index keeps its entries."""
+
+from __future__ import annotations
+
+import glob
+from fnmatch import fnmatchcase
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from indexed_log import FOR_EVER, SENDERS, Log
+from trilogue.actors.index.finding import find_times, list_sessions
+from trilogue.actors.protocol.format.records import GONE, RUN, SKIP, TRIM
+from trilogue.actors.protocol.name_filter import NameFilter
+
+NAMES = st.text("ab*[]\0ü\U0010ffff", min_size=1, max_size=3) | st.sampled_from(["$trilogue/a", "~read/a", "$", "~read0"])
+PATTERNS = st.text("ab*?[]!", min_size=1, max_size=5) | NAMES.map(glob.escape) | NAMES.map(lambda name: glob.escape(name) + "*")
+FILTERS = st.tuples(st.just("*") | PATTERNS, st.just("") | NAMES, st.none() | st.lists(PATTERNS, max_size=4).map(tuple))
+
+
+def log_of(runs, flushes=()):
+    """Index one frame for each (session, message count or 0 for a skip, time). Return the log, the index and all times."""
+    log, times, numbers = Log([]), {}, {}
+    keeper = log.keeper()
+    for k, (session, count, time_us) in enumerate(runs):
+        own, n = times.setdefault(session, []), numbers.get(session, 1)
+        run = RUN, session, SENDERS[0], n, len(own) + 1, time_us, [0] * count, [b"x" * 2000] * count
+        log.append([run if count else (SKIP, session, SENDERS[0], n, time_us)])
+        own += [time_us] * count
+        numbers[session] = n + max(count, 1)
+        if k in flushes:
+            log.index(keeper)
+            keeper._wrote_at = -FOR_EVER
+            keeper.tidy(FOR_EVER, rest=True)
+        elif k % 5 == 0:  # A listing in between must not hide the sessions that follow.
+            list_sessions(log.index(keeper), NameFilter("*"), "", 1, lambda _: True, log.read)
+    return log, log.index(keeper), times
+
+
+@pytest.mark.guarantee("G15")
+@settings(max_examples=20)
+@given(
+    st.lists(st.tuples(NAMES, st.integers(0, 2)), max_size=30), st.sets(st.integers(0, 30), max_size=4),
+    st.lists(FILTERS, min_size=5, max_size=5),
+    st.integers(1, 5),
+)  # fmt: skip
+def test_pages_of_any_size_add_up_to_the_selected_sessions(sent, flushes, filters, size):
+    log, index, times = log_of([(session, count, 10 + k) for k, (session, count) in enumerate(sent)], flushes)
+    for pattern, prefix, readable in filters:
+        found, start = [], ""
+        while start is not None:
+            page, start = list_sessions(index, NameFilter(pattern, prefix, readable), start, 3, size.__gt__, log.read)
+            found += page
+        assert found == [
+            [name, 1, len(own), own[-1]]
+            for name, own in sorted(times.items())
+            if own and fnmatchcase(name, pattern) and name.startswith(prefix) and not name.startswith(("$trilogue/", "~read/"))
+            if readable is None or any(fnmatchcase(name, one) for one in readable)
+        ]
+
+
+@pytest.mark.parametrize("flushes", [(), (899,), (300, 600)])
+def test_a_listing_examines_only_the_names_of_its_prefix_and_skips_internal_sessions(flushes):
+    names = [f"{start}{k:03}" for k in range(300) for start in ("$trilogue/", "a", "b")]
+    log, index, _ = log_of([(name, 1, 1) for name in names], flushes)
+    for wanted, first in ((NameFilter("*"), "a000"), (NameFilter("b2*"), "b200"), (NameFilter("*", "", ("b1*", "x")), "b100")):
+        page, _ = list_sessions(index, wanted, "", 100, lambda examined: examined < 102, log.read)
+        assert [one[0] for one in page] == [f"{first[:2]}{k:02}" for k in range(100)]
+    assert list_sessions(index, NameFilter("*z"), "a", 100, lambda examined: examined < 50, log.read) == [[], "a049\0"]
+
+
+@pytest.mark.guarantee("G15")
+@settings(max_examples=20)
+@given(
+    st.lists(st.tuples(st.integers(0, 3), st.integers(0, 1)), max_size=30), st.sets(st.integers(0, 30), max_size=3), st.data()
+)
+def test_a_time_is_found_at_the_first_available_message_that_is_not_older(runs, flushes, data):
+    log, index, times = log_of(
+        [("s", count, 2 + sum(step for _, step in runs[:k])) for k, (count, _) in enumerate(runs)], flushes
+    )
+    own = times.get("s", [])
+    first = data.draw(st.integers(1, len(own) + 1))
+    log.append([(TRIM, "s", first, 99)])
+    index.catch_up(len(log.frames), log.frame)
+    for time_us in range(max(own, default=0) + 2):
+        seq = next((seq for seq, at in enumerate(own, 1) if at >= time_us and seq >= first), len(own) + 1)
+        assert find_times(index, ["s", "t"], time_us, lambda _: True, log.read) == [[first, seq, len(own)], [1, 1, 0]]
+
+
+def test_a_search_reads_few_records_of_a_long_session():
+    log, index, _ = log_of([("s", 1, 1 + k) for k in range(1024)], [500])
+    reads = []
+    assert find_times(index, ["s"], 333, lambda _: True, lambda *at: reads.append(at) or log.read(*at)) == [[1, 333, 1024]]
+    assert len(reads) <= 11
+
+
+def test_a_lost_run_does_not_hide_the_messages_before_it():
+    log = Log([])
+    runs = [(RUN, "s", SENDERS[0], seq, seq, 10 * seq, [0], [b""]) for seq in range(1, 6)]
+    log.append([*runs[:2], (GONE, "s", SENDERS[0], 3, 3, 0, 1, []), *runs[3:]])
+    found = [find_times(log.index(), ["s"], time_us, lambda _: True, log.read)[0][1] for time_us in (10, 20, 21, 41, 51)]
+    assert found == [1, 2, 3, 5, 6]

@@ -74,6 +74,7 @@ nav:
   - Operating:
       - Operations: operations.md
       - Sizing: sizing.md
+      - Importing: importing.md
       - Monitoring: watching.md
       - Security: security.md
       - Benchmarks: benchmarks.md
@@ -82,7 +83,7 @@ nav:
       - SyncClient: reference/sync-client.md
       - App and Context: reference/app.md
       - Calls to actors: reference/calls.md
-      - launch and read_sessions: reference/cluster.md
+      - launch, datasets and imports: reference/cluster.md
       - Agent adapters: reference/agents.md
       - Gateway: reference/gateway.md
       - Testing: reference/testing.md

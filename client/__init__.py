@@ -23,7 +23,9 @@ from trilogue.actors.protocol.errors import (
     Forbidden,
     GivenUp,
     HistoryTrimmed,
+    ImportConflict,
     InvalidArguments,
+    InvalidImport,
     InvalidKey,
     InvalidRange,
     InvalidSender,
@@ -74,5 +76,5 @@ __all__ = [
     "GivenUp", "HistoryTrimmed", "NumberTooHigh", "SessionClosed", "SessionParked", "TerminalError",
     "NotAuthorized", "Forbidden", "VersionMismatch", "ProtocolError", "Overloaded", "Unavailable", "ProofOfLoss",
     "DataError", "DirectoryInUse", "WrongCluster", "NewerFormat", "DirectoryUnusable", "ServerUnusable", "Corrupt",
-    "LaunchError", "SettingsDiffer",
+    "LaunchError", "SettingsDiffer", "InvalidImport", "ImportConflict",
 ]  # fmt: skip

@@ -18,11 +18,12 @@ if TYPE_CHECKING:
     from trilogue.client.handlers.retries import DeadLetter, RetryPolicy
     from trilogue.cluster.app import App, Workers
     from trilogue.cluster.export.datasets import read_sessions
+    from trilogue.cluster.importing.job import ImportReport, import_messages
     from trilogue.cluster.on_ray.launcher import Cluster, launch
 
 __all__ = [
     "Cluster", "launch", "read_sessions", "App", "Workers", "Event", "Context", "RetryPolicy", "DeadLetter", "TerminalError",
-    "read_only", "retried", "RebuildReport",
+    "read_only", "retried", "RebuildReport", "import_messages", "ImportReport",
 ]  # fmt: skip
 _HOMES = {
     "Cluster": "cluster.on_ray.launcher",
@@ -38,6 +39,8 @@ _HOMES = {
     "retried": "client.handlers.classes.definition",
     "RebuildReport": "client.handlers.management.rebuilding",
     "TerminalError": "actors.protocol.errors",
+    "import_messages": "cluster.importing.job",
+    "ImportReport": "cluster.importing.job",
 }
 
 

@@ -14,9 +14,11 @@ because Ray carries errors between processes.
     │   ├── InvalidRange          `after`, `limit`, `last` or `credit` is out of range
     │   ├── NumberTooHigh         `write` would leave a gap; `expected` is the next number
     │   ├── MessageTooLarge       the body exceeds `body_bytes_max`
+    │   ├── InvalidImport         the input of an import has bad rows, or cannot be read
     │   └── InvalidSettings       invalid partitions, copies, stores or address
     ├── ConflictingKey            the idempotency key was already used in this session with a different body
     ├── ConflictingRetry          the number was already used with a different body, by another `write` or a copied outbox
+    ├── ImportConflict            a session has other messages at the seqs of an import, or is closed
     ├── OutboxInUse               another process holds the outbox file
     ├── OutboxUnusable            the file is not an outbox, is from a newer version, or its disk failed
     │   └── OutboxDiskFull        the disk is full: refused messages are not stored; sending resumes once space is freed
@@ -104,6 +106,10 @@ class MessageTooLarge(UsageError, ValueError):
     """The message body exceeds `Limits.body_bytes_max`."""
 
 
+class InvalidImport(UsageError, ValueError):
+    """The input of an import has bad rows, or cannot be read. The message names the lines. Nothing was stored."""
+
+
 class InvalidSettings(UsageError, ValueError):
     """The partitions, copies, stores or address are invalid. Nothing was started or changed."""
 
@@ -114,6 +120,10 @@ class ConflictingRetry(TrilogueError):
     After `write`, another client used the number first. After `send`, the outbox was copied or restored, and later messages
     continue under a new sender_id.
     """
+
+
+class ImportConflict(TrilogueError):
+    """A session has other messages at the seqs of an import, or is closed. The error names the sessions and the outcome."""
 
 
 class ConflictingKey(TrilogueError):

@@ -46,6 +46,7 @@ from trilogue.actors.protocol.register.voter_set import voter_set_from
 from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite
 from trilogue.actors.protocol.sequencing.message_cache import LEASE_WAIT_S, Tails
 from trilogue.actors.protocol.sequencing.mutations import Mutation, mutation_of
+from trilogue.actors.protocol.sequencing.placements import Placement, placement_of
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.actors.protocol.sequencing.sequencer_events import (
     AckedEffect,
@@ -418,6 +419,12 @@ class SessionActor:
         self._cut_soon()
         self._counts.lookups += 1
 
+    def _place(self, connection: Connection, request: int, placement: Placement) -> None:
+        if self._mutations.admit(connection, request, placement.session):
+            self._run_effects(self._sequencer.place((connection, request), placement, self._time.now_us()))
+            self._cut_soon()
+            self._counts.lookups += 1
+
     def _change(self, plan: list[Any]) -> None:
         match plan:
             case [[*stores], [*leaving], int(copies), int(min_copies), int(keep_s), int(keep_bytes)]:
@@ -462,6 +469,8 @@ class SessionActor:
             connection.refuse(request, Code.UNAVAILABLE, f"the partition is not open: {self._waiting_text}")
             return
         match message_type, arguments:
+            case MessageType.PLACE, [item]:
+                self._place(connection, request, placement_of(item, self._limits))
             case MessageType.DISMISS, [str(group), bool(alone)]:
                 self._feed(self._feeds.dismiss(group, connection if alone else None, self._now_ms()))
                 connection.reply(request, None)

@@ -51,20 +51,24 @@ class MutationRequests:
                 check_sender_id(mutation.sender_id)
         except UsageError as error:
             raise ProtocolError(str(error)) from None
-        if not self._owns(mutation.session):
-            connection.refuse(
-                request, Code.NOT_HERE, f"session {mutation.session!r} is not in this partition: look it up again"
-            )
-        elif self._log.stores_version < SINCE[MessageType.RELAY]:  # older stores cannot read mutation records
-            connection.refuse(request, Code.UNAVAILABLE, "the stores are down, or one is too old: upgrade all machines first")
-        else:
-            connection.owes(1)
+        if self.admit(connection, request, mutation.session):
             if mutation.action == REPLACE:
                 spawn(self._replace(connection, request, mutation), "an edit")
             elif mutation.action == DELETE and (wait_s := self._lease_left_s()) > 0:
                 asyncio.get_running_loop().call_later(wait_s, guarded(self._submit), connection, request, mutation)
             else:
                 self._submit(connection, request, mutation)
+
+    def admit(self, connection: Connection, request: int, session: str) -> bool:
+        """Return whether a mutation or placement of the session can be served here. If not, refuse the request."""
+        if not self._owns(session):
+            connection.refuse(request, Code.NOT_HERE, f"session {session!r} is not in this partition: look it up again")
+            return False
+        if self._log.stores_version < SINCE[MessageType.RELAY]:  # older stores cannot read mutation records
+            connection.refuse(request, Code.UNAVAILABLE, "the stores are down, or one is too old: upgrade all machines first")
+            return False
+        connection.owes(1)
+        return True
 
     async def _replace(self, connection: Connection, request: int, mutation: Mutation) -> None:
         """Edit or erase a message, after reading it to check its sender and that it still exists."""

@@ -28,7 +28,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from trilogue.actors.protocol.delivery.feeds import FeedOwnership, WorkerSlot
 from trilogue.actors.protocol.delivery.permits import HOST_PARTITION
-from trilogue.actors.protocol.errors import ClientClosed, TrilogueError, Unavailable
+from trilogue.actors.protocol.errors import ClientClosed, HistoryTrimmed, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.records import unpack_items
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import partition_of
@@ -363,9 +363,19 @@ class _PartitionWorker:
 
     async def _read(self, reads: list[ReadMessagesEffect]) -> int:
         found = await self._access.read([SeqRange(one.cell.session, one.after, one.upto) for one in reads])
-        for effect, runs in zip(reads, found, strict=False):
+        ranges = [one if runs else await self._to_end_of_trim(one) for one, runs in zip(reads, found, strict=False)]
+        for effect, runs in zip(ranges, found, strict=True):
             self._now().read(effect, runs)
         return len(found)
+
+    async def _to_end_of_trim(self, read: ReadMessagesEffect) -> ReadMessagesEffect:
+        """Extend a read that found only trimmed messages, so that millions of them are not passed one page at a time."""
+        try:
+            if read.upto < read.cell.head:
+                await self._access.history.page(read.cell.session, read.upto, 1)
+        except HistoryTrimmed as trimmed:
+            return read._replace(upto=max(read.upto, min(trimmed.first_available - 1, read.cell.head)))
+        return read
 
     async def _trim(self, trims: list[TrimSessionEffect]) -> int:
         await asyncio.gather(*(self._access.history.trim(*one) for one in trims), return_exceptions=True)

@@ -18,7 +18,7 @@ import typer
 
 from trilogue.actors.printable import printable_text
 from trilogue.actors.protocol.errors import TrilogueError, UsageError
-from trilogue.cluster.commands import actor_calls, data, deployment, lifecycle, monitoring, sessions
+from trilogue.cluster.commands import actor_calls, data, deployment, importing, lifecycle, monitoring, sessions
 from trilogue.cluster.commands.options import flag
 from trilogue.cluster.commands.output import FAILURE, SUCCESS, USAGE_ERROR
 from trilogue.cluster.config.quantities import UnitWarning
@@ -33,7 +33,7 @@ app = typer.Typer(
     pretty_exceptions_enable=False,
     rich_markup_mode=None,
 )
-for _group in (lifecycle, monitoring, deployment, sessions, actor_calls, data):
+for _group in (lifecycle, monitoring, deployment, sessions, actor_calls, data, importing):
     app.registered_commands += _group.app.registered_commands
 
 
@@ -103,7 +103,7 @@ def _unit_warnings_as_lines() -> Iterator[None]:
 def _add_plugins(arguments: list[str]) -> None:
     """Load only the command group that the arguments name, since groups are slow to import. Load all if none is named."""
     first = next((word for word in arguments if not word.startswith("-")), None)
-    if first is not None and first in {command.callback.__name__ for command in app.registered_commands if command.callback}:
+    if first in {command.name or command.callback.__name__ for command in app.registered_commands if command.callback}:
         return
     from importlib.metadata import entry_points
 

@@ -111,6 +111,8 @@ def test_cluster_exports_exactly_the_public_names() -> None:
         "TerminalError",
         "DeadLetter",
         "RebuildReport",
+        "import_messages",
+        "ImportReport",
         "read_only",
         "retried",
     }

@@ -12,8 +12,8 @@ numbers n = first_n + k and seq = first_seq + k. The kinds are:
     FLOOR [4, upto, stored_at_us]                       a low watermark: removes all messages in frames up to `upto`
     LEAPS [8, [[from_us, to_us] …], stored_at_us]       the log's current list of clock jumps (``log_clock``)
     GONE  [7, session, sender_id, first_n, first_seq, stored_at_us, count, [[k, key, digest] …]]   what remains of a trimmed
-                                                        run, with its unexpired keys; only in compacted frames
-                                                        (``compacted_frame``)
+                                                        run, with its unexpired keys (``compacted_frame``), or the seqs
+                                                        before an imported session's first message (``placements``)
     REVISED [9, session, Properties, stored_at_us]      the session's new properties (``mutations``)
     EDIT  [10, session, seq, revision, stored_at_us, body or None]   the message's new body; None erases it permanently
     EXPIRY [13, [[pattern, upto, kept] …], stored_at_us]   low watermarks by session name (`ExpiryRule`, ``watermarks``)

@@ -106,6 +106,8 @@ class MessageType(IntEnum):
     DISMISS = 93
     # [id, `Mutation`] -> `MutationResult`, both as arrays (``mutations``). Since version 5
     RELAY = 94
+    # [id, `Placement`] -> `MutationResult`, both as arrays: append imported messages (``placements``). Since version 7
+    PLACE = 130
 
     # ---------------------------------------------------------------- calls to durable actors. Since version 7
 
@@ -282,6 +284,7 @@ SINCE: Final = {
     MessageType.SEEK: 7,
     MessageType.NAMES: 7,
     MessageType.TIMES: 7,
+    MessageType.PLACE: 7,
 }
 """Requests that older peers do not support, with the wire version that introduced each."""
 

@@ -18,7 +18,7 @@ in memory. Rules, in the order in which they are applied:
 5. An ack is sent when the frame that contains the run is committed, never earlier (G1).
 6. Readers see a session up to its last committed seq (G7).
 7. Trims, low watermarks and clock jumps are records without a sender number. `RecordCommittedEffect` reports their commit.
-8. A closed session accepts no new runs. Mutations are decided by ``mutations``, after rule 0.
+8. A closed session accepts no new runs. Mutations are decided by ``mutations`` and imports by ``placements``, after rule 0.
 9. A commit updates the cache of recent messages (``message_cache``) before any of its effects is returned.
 
 `submit` and `committed` run for every frame, so they take plain arguments. Going through the events of `handle` would cost 4.4
@@ -37,6 +37,7 @@ from trilogue.actors.protocol.format.records import (
     ALIAS,
     EXPIRY,
     FLOOR,
+    GONE,
     JUMPS,
     KEYED,
     REVISED,
@@ -54,6 +55,7 @@ from trilogue.actors.protocol.limits import KIB, SMALL_BODY_BYTES_MAX, Limits
 from trilogue.actors.protocol.sequencing.duplicates import resolve_retry
 from trilogue.actors.protocol.sequencing.message_cache import Tails
 from trilogue.actors.protocol.sequencing.mutations import Mutation, MutationOutcome, MutationResult, decide
+from trilogue.actors.protocol.sequencing.placements import Placement, decide_placement
 from trilogue.actors.protocol.sequencing.refusals import gap_or_closed_refusal, invalid_names_refusal, too_large, unavailable
 from trilogue.actors.protocol.sequencing.sequencer_events import (
     AckedEffect,
@@ -322,15 +324,42 @@ class Sequencer:
             if sender_id not in state.last_n:
                 states.add_sender(session, sender_id)
             state.last_seq, state.last_n[sender_id], state.properties = answer.head, mutation.n, answer.properties
+        return self._log_decision(state, records, size, MutationDecidedEffect(source, mutation, answer))
+
+    def place(self, source: Source, placement: Placement, now_us: int) -> list[Effect]:
+        """Apply or refuse a validated placement. Its response is that of a mutation which only looks at the session."""
+        states, session, size = self._states, placement.session, placement.size_bytes
+        state = states.hot.get(session)
+        unknown = [one for one in placement.sender_ids if state is None or not (state.whole or one in state.last_n)]
+        if state is None or unknown or session in states.awaited:
+            states.park(session, "", source, placement, size)
+            states.awaited[session].senders.update(dict.fromkeys(unknown))
+            return [*states.ask()]
+        now_us = self._last_stored_at_us = max(now_us, self._last_stored_at_us)
+        decision = decide_placement(placement, state.last_seq, state.last_n, state.properties, self.body_bytes_max, now_us)
+        for sender_id, n in decision.last_n.items():
+            if sender_id not in state.last_n:
+                states.add_sender(session, sender_id)
+            state.last_n[sender_id] = n
+        state.last_seq, state.properties = decision.answer.head, decision.answer.properties
+        return self._log_decision(
+            state, decision.records, size, MutationDecidedEffect(source, Mutation(session), decision.answer)
+        )
+
+    def _log_decision(
+        self, state: SessionState, records: list[tuple[Any, ...]], size_bytes: int, response: MutationDecidedEffect
+    ) -> list[Effect]:
+        """Queue the records for one frame. Return the response now, or when all records of the session are committed."""
+        if records:
             self._waiting += records
             self._waiting_from += [_MUTATION] * len(records)
-            self._waiting_sizes += [0] * (len(records) - 1) + [size]  # A size of 0 prevents a split across frames.
-            self.waiting_bytes += size
+            self._waiting_sizes += [0] * (len(records) - 1) + [size_bytes]  # A size of 0 prevents a split across frames.
+            self.waiting_bytes += size_bytes
             state.last_record = self._cut_records + len(self._waiting)
-        states.hot.move_to_end(session)
+        self._states.hot.move_to_end(response.mutation.session)
         if state.last_record <= self._committed_records:
-            return [MutationDecidedEffect(source, mutation, answer)]
-        self._decided.append((state.last_record, MutationDecidedEffect(source, mutation, answer)))
+            return [response]
+        self._decided.append((state.last_record, response))
         return []
 
     def _put_keys(self, state: SessionState, keys: list[str | None]) -> int:
@@ -426,10 +455,11 @@ class Sequencer:
             parked, failed = states.lookup_failed(event.asked)
             effects += failed
             for source, kind, items in _group_parked(parked):
-                if kind is Mutation:
+                if kind in (Mutation, Placement):
+                    mutations = items if kind is Mutation else [Mutation(placement.session) for placement in items]
                     effects += [
                         MutationDecidedEffect(source, mutation, MutationResult(MutationOutcome.UNAVAILABLE))
-                        for mutation in items
+                        for mutation in mutations
                     ]
                     continue
                 refused = [
@@ -441,6 +471,8 @@ class Sequencer:
         for source, kind, items in _group_parked(parked):
             if kind is Mutation:
                 effects += [effect for mutation in items for effect in self.mutate(source, mutation, event.now_us)]
+            elif kind is Placement:
+                effects += [effect for placement in items for effect in self.place(source, placement, event.now_us)]
             else:
                 effects += (self.submit_any if kind is SubmittedEvent else self._give_up)(source, items, event.now_us)
         effects += states.loaded(ready)
@@ -453,6 +485,9 @@ class Sequencer:
         if crowded := states.crowded:
             uncommitted = [self._waiting, *(records for _, records, _ in self._in_frames)]
             busy = {(record[1], record[2]) for records in uncommitted for record in records if record[1] in crowded}
+            for session in crowded & states.awaited.keys():  # A placement may need several lookups to load all its senders.
+                parked = (item for _, item in states.awaited[session].parked if isinstance(item, Placement))
+                busy.update((session, sender_id) for placement in parked for sender_id in placement.sender_ids)
             states.drop_senders(busy, self._committed)
         if states.full_of_keys:
             over_us = ago(self._jumps, self._last_stored_at_us, self._key_honoured_us)
@@ -514,6 +549,8 @@ class Sequencer:
                     if record[0] == REVISED:  # Every edit and deletion has a REVISED record in its frame.
                         self._tails.drop(record[1])
                         effects.append(RevisionChangedEffect(record[1]))
+                    elif record[0] == GONE:  # An import has skipped the session's first seqs.
+                        self._tails.drop(record[1])
                     continue
                 elif record[0] == KEYED:
                     run = Run(RUN, *record[1:8])
@@ -597,7 +634,9 @@ def _group_parked(parked: list[tuple[Source, Any]]) -> Iterator[tuple[Source, ty
     """Group consecutive waiting items by source and by kind (run, abandoned number or mutation), preserving their order."""
 
     def kind_of(item: Any) -> type:
-        return Mutation if isinstance(item, Mutation) else SubmittedEvent if len(item) >= RUN_ITEMS else NumbersAbandonedEvent
+        if isinstance(item, Mutation | Placement):
+            return type(item)
+        return SubmittedEvent if len(item) >= RUN_ITEMS else NumbersAbandonedEvent
 
     for (source, kind), row in groupby(parked, key=lambda one: (one[0], kind_of(one[1]))):
         yield source, kind, [item for _, item in row]

@@ -1,0 +1,136 @@
+"""Placements (`Placement`): messages of several senders that an import appends to a session at given seqs. Pure.
+
+Each placement has a *marker*: a sender id that is derived from the session's input up to the placement's last message. The log
+keeps senders' numbers permanently, so a marker proves that this input was imported, even after its messages were trimmed.
+Rules, in the order in which they are applied:
+
+1. If the session has the marker, the outcome is DONE and nothing is logged. Otherwise a placement without messages, a *probe*,
+   gets MISSING.
+2. A placement is refused if the session is closed, or does not end at the seq `after`. No message ever gets another seq.
+3. The first placement of a session may start at any seq. One record accounts for all lower seqs, which count as trimmed.
+4. Each message gets its sender's next number. A message without a body is logged as erased.
+5. All records share one frame, and the response waits for its commit, as that of a mutation does.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
+
+from trilogue.actors.protocol.errors import ProtocolError, UsageError
+from trilogue.actors.protocol.format.records import EDIT, GONE, REVISED, RUN, SKIP, TRIM, Properties
+from trilogue.actors.protocol.ids import check_sender_id, check_writable, has_epochs
+from trilogue.actors.protocol.limits import TIME_END_US, Limits
+from trilogue.actors.protocol.sequencing.mutations import MutationOutcome, MutationResult
+
+PLACED_SEQ_MAX: Final = 2**53
+"""The highest seq that a placement may use. JSON readers cannot represent higher numbers exactly."""
+PLACED_RECORD_BYTES: Final = 704
+"""An upper bound on the size of a placement's record, with one timestamp and without a body."""
+
+
+class PlacedMessage(NamedTuple):
+    """One message of a placement."""
+
+    sender_id: str
+    sent_at_us: int
+    body: bytes | None  # None for an erased message
+
+    @property
+    def size_bytes(self) -> int:
+        """An upper bound on the size of the message's records in a frame."""
+        return 3 * PLACED_RECORD_BYTES if self.body is None else PLACED_RECORD_BYTES + len(self.body)
+
+
+class Placement(NamedTuple):
+    """Appends `messages` with the seqs from `first_seq` on, if the session's last seq is `after`."""
+
+    session: str
+    marker: str
+    after: int
+    first_seq: int
+    messages: list[PlacedMessage]
+
+    @property
+    def sender_ids(self) -> list[str]:
+        """The senders whose last numbers are needed to decide the placement."""
+        return [*dict.fromkeys([self.marker, *(message.sender_id for message in self.messages)])]
+
+    @property
+    def size_bytes(self) -> int:
+        """An upper bound on the size of the placement's records in a frame."""
+        return 2 * PLACED_RECORD_BYTES + sum(message.size_bytes for message in self.messages)
+
+
+_MESSAGE_SHAPES: Final = [[str, int, bytes], [str, int, type(None)]]
+
+
+def placement_of(item: Any, limits: Limits) -> Placement:
+    """Parse and validate a placement from an array. Raises `ProtocolError`."""
+    is_shaped = type(item) is list and [*map(type, item)] == [str, str, int, int, list]
+    if not is_shaped or not all(type(one) is list and [*map(type, one)] in _MESSAGE_SHAPES for one in item[4]):
+        raise ProtocolError("a placement has an unknown shape")
+    placement = Placement._make([*item[:4], [*map(PlacedMessage._make, item[4])]])
+    session, marker, after, first_seq, messages = placement
+    if not 0 <= after < first_seq <= PLACED_SEQ_MAX + 1 - len(messages) or (after and first_seq != after + 1):
+        raise ProtocolError("a placement has invalid seqs")
+    if any(one.sender_id == marker or not 0 <= one.sent_at_us < TIME_END_US for one in messages):
+        raise ProtocolError("a placement has an invalid message")
+    if sum(one.size_bytes for one in messages[:-1]) > limits.submit_bytes_max:
+        raise ProtocolError("a placement is too large")
+    try:
+        check_writable(session)
+        # The marker has the prefix of mutations, so that no submitted run is compared with all the seqs that it skipped.
+        if any(has_epochs(check_sender_id(sender_id)) != (sender_id == marker) for sender_id in placement.sender_ids):
+            raise ProtocolError("a placement has an invalid outbox id")
+    except UsageError as error:
+        raise ProtocolError(str(error)) from None
+    return placement
+
+
+class PlacementDecision(NamedTuple):
+    """The response to a placement, the records to log, and the new last numbers of its senders."""
+
+    answer: MutationResult
+    records: list[tuple[Any, ...]]
+    last_n: dict[str, int]
+
+
+def decide_placement(
+    placement: Placement, head: int, last_n: Mapping[str, int], properties: Properties, body_bytes_max: int, now_us: int
+) -> PlacementDecision:
+    """Apply a placement to a session's state."""
+    if (outcome := _outcome_without_change(placement, head, last_n, properties, body_bytes_max)) is not None:
+        return PlacementDecision(MutationResult(outcome, 0, head, 0, properties), [], {})
+    session, marker, _, first_seq, messages = placement
+    skipped = first_seq - 1 - head
+    numbers = {marker: skipped or 1}
+    records: list[tuple[Any, ...]] = [(SKIP, session, marker, 1, now_us)]
+    if skipped:
+        records = [(GONE, session, marker, 1, 1, now_us, skipped, []), (TRIM, session, first_seq, now_us)]
+    erasures: list[tuple[Any, ...]] = []
+    for seq, (sender_id, sent_at_us, body) in enumerate(messages, first_seq):
+        n = numbers[sender_id] = numbers.get(sender_id, last_n.get(sender_id, 0)) + 1
+        if records[-1][0] != RUN or records[-1][2] != sender_id:
+            records.append((RUN, session, sender_id, n, seq, now_us, [], []))
+        records[-1][6].append(sent_at_us)
+        records[-1][7].append(body or b"")
+        if body is None:
+            properties = properties._replace(revision=properties.revision + 1)
+            erasures += (EDIT, session, seq, properties.revision, now_us, None), (REVISED, session, properties, now_us)
+    answer = MutationResult(MutationOutcome.DONE, first_seq, first_seq + len(messages) - 1, 0, properties)
+    return PlacementDecision(answer, records + erasures, numbers)
+
+
+def _outcome_without_change(
+    placement: Placement, head: int, last_n: Mapping[str, int], properties: Properties, body_bytes_max: int
+) -> MutationOutcome | None:
+    if last_n.get(placement.marker):
+        return MutationOutcome.DONE
+    if not placement.messages:
+        return MutationOutcome.MISSING
+    if properties.closed:
+        return MutationOutcome.CLOSED
+    if head != placement.after:
+        return MutationOutcome.OVERTAKEN
+    return MutationOutcome.TOO_LARGE if any(len(one.body or b"") > body_bytes_max for one in placement.messages) else None

@@ -1,0 +1,1 @@
+"""`trilogue import`: loads an export, or a JSON Lines, Parquet or CSV file, into a running system."""

@@ -1,0 +1,151 @@
+"""The validated input of an import, grouped by session in a temporary SQLite file, so that memory stays bounded.
+
+The input is read once, so it may be a pipe, and it may change afterwards. SQLite removes the file even after a crash. Rules:
+
+1. If a session's rows have seqs, they are sorted by them. Otherwise they get the seqs 1, 2, 3, … in the order of the input.
+2. A missing seq between two rows gets a *filler*, which is imported as an erased message.
+3. A message's *fingerprint* is a hash of that message and all earlier ones in its session. Two inputs therefore have the same
+   fingerprint at a seq only if they agree up to it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import sqlite3
+from collections.abc import Callable, Iterable, Iterator
+from itertools import groupby
+from operator import itemgetter
+from typing import Any, Final, NamedTuple
+
+import msgpack
+
+from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, RELAYED
+from trilogue.cluster.importing.rows import Findings, Row
+
+IMPORT_SENDER: Final = "import"
+"""The sender of fillers, markers and edits."""
+FILLERS_PER_SESSION_MAX: Final = 100_000
+SESSIONS_PER_QUERY: Final = 1024
+_FINGERPRINT_BYTES: Final = (OUTBOX_ID_HEX_DIGITS - len(RELAYED)) // 2
+_TABLES: Final = """
+    PRAGMA journal_mode = OFF;
+    PRAGMA cache_size = -32768;
+    CREATE TABLE rows (file, number, session TEXT, seq, sender TEXT, is_written, sent_at_us, body);
+    CREATE TABLE messages (session TEXT, seq, fingerprint, row, PRIMARY KEY (session, seq)) WITHOUT ROWID;
+    CREATE TABLE sessions (name TEXT PRIMARY KEY, first_seq, last_seq, head) WITHOUT ROWID;
+    CREATE TABLE edits (session TEXT, seq, PRIMARY KEY (session, seq)) WITHOUT ROWID;
+"""
+_MESSAGES: Final = """
+    SELECT m.seq, fingerprint, sender, is_written, sent_at_us, body FROM messages m LEFT JOIN rows ON rows.rowid = m.row
+"""
+
+
+class StagedSession(NamedTuple):
+    """A session of the input. The system already has its messages up to the seq `head`."""
+
+    name: str
+    first_seq: int
+    last_seq: int
+    head: int
+
+
+class StagedMessage(NamedTuple):
+    """A message of the input, with its final seq."""
+
+    seq: int
+    fingerprint: bytes
+    sender: str | None  # None for a filler
+    is_written: bool
+    sent_at_us: int | None
+    body: bytes | None
+
+
+class Staging:
+    """The staged input of one import. Its methods raise `sqlite3.Error` if the temporary directory is full."""
+
+    def __init__(self, findings: Findings) -> None:
+        self._findings = findings
+        self._database = sqlite3.connect("", check_same_thread=False)  # `terminal.run` may use another thread.
+        self._database.executescript(_TABLES)
+        self._labels: list[str] = []
+        self.session_count = self.message_count = 0
+
+    def close(self) -> None:
+        """Remove the temporary file."""
+        self._database.close()
+
+    def add(self, label: str, rows: Iterable[tuple[int, Row]]) -> None:
+        """Add the (line or row number, row) pairs of one file."""
+        file = len(self._labels)
+        self._labels.append(label)
+        self._database.executemany("INSERT INTO rows VALUES (?, ?, ?, ?, ?, ?, ?, ?)", ((file, at, *row) for at, row in rows))
+
+    def arrange(self, on_message: Callable[[], object]) -> None:
+        """Give every row its seq and fingerprint. Conflicting seqs are reported to the findings."""
+        database = self._database
+        database.execute("CREATE INDEX in_order ON rows (session, seq)")
+        rows = database.execute("SELECT rowid, * FROM rows ORDER BY session, seq, rowid")
+        for session, own in groupby(rows, itemgetter(3)):
+            database.executemany("INSERT INTO messages VALUES (?, ?, ?, ?)", self._numbered(session, own, on_message))
+        database.execute("INSERT INTO sessions SELECT session, min(seq), max(seq), 0 FROM messages GROUP BY session")
+        [(self.session_count,)] = database.execute("SELECT count(*) FROM sessions")
+
+    def _numbered(self, session: str, rows: Iterable[Any], on_message: Callable[[], object]) -> Iterator[tuple[Any, ...]]:
+        # Markers in existing logs depend on this hash, so it must never change.
+        chain = hashlib.blake2b(digest_size=_FINGERPRINT_BYTES)
+        last_seq, fillers, previous, has_seqs = 0, 0, "", None
+        for rowid, file, number, _, given_seq, sender, _, sent_at_us, body in rows:
+            where, seq = f"{self._labels[file]} {number}", given_seq or last_seq + 1
+            missing = range(last_seq + 1 if last_seq else seq, seq)
+            fillers += len(missing)
+            problem = ""
+            if has_seqs is False and given_seq:
+                problem = f"this row of session {session!r} has a seq, but {previous} has none"
+            elif seq == last_seq:
+                problem = f"seq {seq} of session {session!r} is also in {previous}"
+            elif fillers > FILLERS_PER_SESSION_MAX:
+                problem = f"session {session!r} continues with seq {seq} after {last_seq}, but at most "
+                problem += f"{FILLERS_PER_SESSION_MAX:,} seqs may be missing between its rows: export into a new directory"
+            if problem:
+                self._findings.problem(where, problem)
+                return
+            if missing:
+                self._findings.note("missing seqs between a session's rows became erased messages", len(missing))
+            for filler in missing:
+                chain.update(msgpack.packb(filler))
+                yield session, filler, chain.digest(), None
+            chain.update(msgpack.packb((seq, sender, sent_at_us, body)))
+            yield session, seq, chain.digest(), rowid
+            last_seq, previous, has_seqs = seq, where, bool(given_seq)
+            self.message_count += 1
+            on_message()
+
+    def sessions(self) -> Iterator[StagedSession]:
+        """Yield the sessions in name order. `set_head` may be called meanwhile."""
+        query, above = "SELECT * FROM sessions WHERE name > ? ORDER BY name LIMIT ?", ""
+        while page := self._database.execute(query, (above, SESSIONS_PER_QUERY)).fetchall():
+            yield from map(StagedSession._make, page)
+            above = page[-1][0]
+
+    def set_head(self, session: str, head: int) -> None:
+        """Record that the system has the session's messages up to the seq `head`."""
+        self._database.execute("UPDATE sessions SET head = ? WHERE name = ?", (head, session))
+
+    def messages(self, session: str, after: int) -> Iterator[StagedMessage]:
+        """Yield the session's messages after the seq `after`, in order."""
+        query = f"{_MESSAGES} WHERE m.session = ? AND m.seq > ? ORDER BY m.seq"
+        return map(StagedMessage._make, self._database.execute(query, (session, after)))
+
+    def rows_upto(self, session: str, seq: int) -> int:
+        """Return how many rows of the input the session has up to this seq."""
+        [(rows,)] = self._database.execute("SELECT count(row) FROM messages WHERE session = ? AND seq <= ?", (session, seq))
+        return int(rows)
+
+    def add_edit(self, session: str, seq: int) -> None:
+        """Record that the system has an outdated body for this message."""
+        self._database.execute("INSERT INTO edits VALUES (?, ?)", (session, seq))
+
+    def edits(self, session: str) -> Iterator[StagedMessage]:
+        """Yield the session's messages for which `add_edit` was called."""
+        query = f"{_MESSAGES} WHERE m.session = ?1 AND m.seq IN (SELECT seq FROM edits WHERE session = ?1)"
+        return map(StagedMessage._make, self._database.execute(query, (session,)))

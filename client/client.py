@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import ClientClosed, GivenUp, TrilogueError, Unavailable, Unsent, UsageError
+from trilogue.actors.protocol.format.headers import Headers
 from trilogue.actors.protocol.ids import check_key, check_sender, check_session, check_writable, partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Ack, Edit, Message, SessionInfo
@@ -40,7 +41,7 @@ from trilogue.client.direct.read_positions import Positions
 from trilogue.client.direct.write_requests import Writes
 from trilogue.client.handlers.management.forgetting import forget
 from trilogue.client.outbox.deadlines import Deadlines, check_deadline
-from trilogue.client.outbox.outbox import Outbox, SenderQueue, Waiter, as_bytes, check_size
+from trilogue.client.outbox.outbox import Outbox, SenderQueue, Waiter, as_bytes, check_size, with_headers
 from trilogue.client.outbox.sqlite_file import OutboxOnDisk
 from trilogue.client.outbox.submit_pacing import Pacer
 from trilogue.client.ownership import CLOSED, NOT_OPEN, ClientOwner
@@ -111,7 +112,14 @@ class Client:
     # ------------------------------------------------------------------ sending
 
     def post(
-        self, session: str, body: bytes, *, sender: str | None = None, deadline_s: float | None = None, key: str | None = None
+        self,
+        session: str,
+        body: bytes,
+        *,
+        sender: str | None = None,
+        deadline_s: float | None = None,
+        key: str | None = None,
+        headers: Headers | None = None,
     ) -> asyncio.Future[Ack]:
         """Enqueue `body` for `session`, and immediately return a future for its `Ack`.
 
@@ -130,8 +138,12 @@ class Client:
         from any client or sender. Its `Ack` has the original's seq and `duplicate`. If its body differs, it fails with
         `ConflictingKey`.
 
-        Raises `InvalidSession`, `InvalidSender`, `InvalidRange`, `InvalidKey`, `MessageTooLarge`, `TypeError` (for a str body)
-        or `Overloaded` (the outbox is full: await `drain`). In all these cases nothing was enqueued.
+        `headers` maps text to text, and readers get it as `Message.headers`: at most 64 headers, with 8,192 bytes in all, which
+        count towards the body's size limit. Duplicates are recognized by their bodies alone, and keep the original's headers.
+        While a machine runs a release without headers, the future fails with `VersionMismatch`, and nothing is stored.
+
+        Raises `InvalidSession`, `InvalidSender`, `InvalidRange`, `InvalidKey`, `InvalidHeaders`, `MessageTooLarge`, `TypeError`
+        (for a str body) or `Overloaded` (the outbox is full: await `drain`). In all these cases nothing was enqueued.
         """
         owner = self._owner
         if not owner.is_open or owner.pid != ownership.pid or owner.thread != get_ident() or not self._loop.is_running():
@@ -141,13 +153,21 @@ class Client:
         if key is not None:
             check_key(key)
         future: asyncio.Future[Ack] = self._loop.create_future()
-        queue = self._outbox.enqueue(session, body, sender, future, time_ns() // 1000, key)
+        content = body if headers is None else with_headers(body, headers)
+        queue = self._outbox.enqueue(session, content, sender, future, time_ns() // 1000, key)
         if deadline_s is not None:
             self._watch(queue, future, deadline_s)
         return future
 
     async def send(
-        self, session: str, body: bytes, *, sender: str | None = None, deadline_s: float | None = None, key: str | None = None
+        self,
+        session: str,
+        body: bytes,
+        *,
+        sender: str | None = None,
+        deadline_s: float | None = None,
+        key: str | None = None,
+        headers: Headers | None = None,
     ) -> Ack:
         """Enqueue a message as `post` does, and wait for its `Ack`. If the call is cancelled, the message is still sent."""
         owner = self._owner
@@ -158,12 +178,15 @@ class Client:
         if key is not None:
             check_key(key)
         future: asyncio.Future[Ack] = self._loop.create_future()
-        queue = self._outbox.enqueue(session, body, sender, future, time_ns() // 1000, key, True)
+        content = body if headers is None else with_headers(body, headers)
+        queue = self._outbox.enqueue(session, content, sender, future, time_ns() // 1000, key, True)
         if deadline_s is not None:
             self._watch(queue, future, deadline_s)
         return await future
 
-    async def write(self, session: str, body: bytes, *, n: int, sender: str | None = None) -> Ack:
+    async def write(
+        self, session: str, body: bytes, *, n: int, sender: str | None = None, headers: Headers | None = None
+    ) -> Ack:
         """Store `body` as message number `n` of `sender` in this session, unless another `write` has taken that number.
 
         All clients that write under one sender name share its numbers 1, 2, 3, …, which readers see as `Message.n`. To compare
@@ -174,12 +197,12 @@ class Client:
         message cannot be compared and counts as a conflict, even if this call stored it and lost the response.
 
         The message bypasses the outbox. After `Unavailable` or a cancellation it may be stored; repeat the call to find out.
-        Invalid names and bodies raise the same errors as in `post`.
+        Invalid names, bodies and headers raise the same errors as in `post`.
         """
         self._owner.check_open()
-        body = self._outbox.check(session, body, sender)
-        check_size(len(body), self._limits)
-        return await self._writes.write(session, self._outbox.name(sender), check_count("n", n, 1, SEQ_MAX), body)
+        content = with_headers(self._outbox.check(session, body, sender), headers)
+        check_size(len(content), self._limits)
+        return await self._writes.write(session, self._outbox.name(sender), check_count("n", n, 1, SEQ_MAX), content)
 
     def cancel(self, future: asyncio.Future[Ack]) -> bool:
         """Give up the message of a future from `post`, if the message has not been sent yet.
@@ -298,9 +321,9 @@ class Client:
     async def table(self, session: str, after: int = 0, limit: int | None = None) -> pyarrow.Table:
         """Return up to `limit` messages after seq `after` as a `pyarrow.Table`, in order and without gaps.
 
-        Columns: session, seq, sender, sender_id, n, sent_at and stored_at (timestamps, µs, UTC), body (binary; null if erased).
-        Names are dictionary-encoded. The table ends at the session's last message at the time of the call. It is read in pages
-        of about 1 MiB, so it needs little memory beyond the table itself. Raises the same errors as `history`.
+        Columns: session, seq, sender, sender_id, n, sent_at and stored_at (timestamps, µs, UTC), body (binary; null if erased)
+        and headers (a map). Names are dictionary-encoded. The table ends at the session's last message at the time of the call.
+        It is read in pages of about 1 MiB, so it needs little memory beyond the table itself. Raises the errors of `history`.
         """
         return await tables_of(self).table(session, after, limit)
 
@@ -364,11 +387,11 @@ class Client:
     # ------------------------------------------------------------------ editing
 
     async def replace(self, session: str, seq: int, body: bytes, *, sender: str | None = None) -> None:
-        """Replace the body of a message. It keeps its seq, and `Message.edit` becomes "replaced". The old body stays on disk.
+        """Replace the body of a message. It keeps its seq and headers, and `Message.edit` becomes "replaced".
 
-        A restricted token may replace its own sender's messages, and any message of a session that it may trim. Raises
-        `SessionClosed`, or `InvalidRange` if the message is missing or erased. After `Unavailable` the edit may still take
-        effect.
+        The old body stays on disk. A restricted token may replace its own sender's messages, and any message of a session that
+        it may trim. Raises `SessionClosed`, or `InvalidRange` if the message is missing or erased. After `Unavailable` the edit
+        may still take effect.
         """
         self._owner.check_open()
         body = as_bytes(body)
@@ -378,7 +401,7 @@ class Client:
     async def erase(self, session: str, seq: int, *, sender: str | None = None) -> None:
         """Permanently empty a message and set `Message.edit` to "erased". Idempotent; rights and errors are as for `replace`.
 
-        The stores remove all versions of the body from their files within about `erase_every_ms`.
+        The stores remove the headers and all versions of the body from their files within about `erase_every_ms`.
         """
         self._owner.check_open()
         await self._edit(session, seq, None, sender)

@@ -26,6 +26,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from trilogue.actors.protocol.errors import ClientClosed, HistoryTrimmed, TrilogueError, UsageError
+from trilogue.actors.protocol.format.headers import Content, Headers
 from trilogue.actors.protocol.ids import check_key
 from trilogue.actors.protocol.limits import ABANDONED_OPENING_S, DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Ack, Edit, Message, SessionInfo
@@ -35,6 +36,7 @@ from trilogue.client.client import Client
 from trilogue.client.connection.queries import Since
 from trilogue.client.connection.state import ClientState
 from trilogue.client.outbox.deadlines import check_deadline
+from trilogue.client.outbox.outbox import with_headers
 from trilogue.client.ownership import CLOSED
 from trilogue.client.reading.subscriptions import MissedMessages, OnChange, Sessions, Subscription
 
@@ -100,13 +102,20 @@ class SyncClient:
         self._main: asyncio.Task[None] | None = None  # The main task of the client's thread.
         self._calls: set[Future[Any]] = set()  # Calls that wait for the client's thread.
         self._lock = threading.RLock()  # Reentrant, because a signal handler may call `post` during a `post`.
-        self._posts: list[tuple[str, bytes, str | None, Future[Ack], str | None, float | None, float]] = []
+        self._posts: list[tuple[str, Content, str | None, Future[Ack], str | None, float | None, float]] = []
         self._queued_bytes = 0
 
     # ------------------------------------------------------------------ sending
 
     def post(
-        self, session: str, body: bytes, *, sender: str | None = None, deadline_s: float | None = None, key: str | None = None
+        self,
+        session: str,
+        body: bytes,
+        *,
+        sender: str | None = None,
+        deadline_s: float | None = None,
+        key: str | None = None,
+        headers: Headers | None = None,
     ) -> Future[Ack]:
         """Enqueue a message and return a future for its `Ack` immediately. See `Client.post`."""
         loop = self._running()
@@ -115,30 +124,38 @@ class SyncClient:
         if key is not None:
             check_key(key)
         body = self._client._outbox.check(session, body, sender)
+        content = body if headers is None else with_headers(body, headers)
         future: Future[Ack] = Future()
         key_bytes = len(key.encode()) if key is not None else 0
         with self._lock:
             if self._closed:
                 raise ClientClosed(CLOSED)
-            self._client._outbox.check_room(len(self._posts), self._queued_bytes, len(body), key_bytes)
+            self._client._outbox.check_room(len(self._posts), self._queued_bytes, len(content), key_bytes)
             at = monotonic() if deadline_s is not None else 0.0
             if not self._posts:  # Schedule `_take` first; otherwise an interrupt after the append would strand the message.
                 loop.call_soon_threadsafe(self._take)
-            self._queued_bytes += len(body) + key_bytes
-            self._posts.append((session, body, sender, future, key, deadline_s, at))
+            self._queued_bytes += len(content) + key_bytes
+            self._posts.append((session, content, sender, future, key, deadline_s, at))
         return future
 
     def send(
-        self, session: str, body: bytes, *, sender: str | None = None, deadline_s: float | None = None, key: str | None = None
+        self,
+        session: str,
+        body: bytes,
+        *,
+        sender: str | None = None,
+        deadline_s: float | None = None,
+        key: str | None = None,
+        headers: Headers | None = None,
     ) -> Ack:
         """Send a message and wait for its `Ack`. An interrupt only stops the waiting. See `Client.send`."""
         if threading.current_thread() is self._thread:
             raise UsageError(OWN_THREAD)
-        return self.post(session, body, sender=sender, deadline_s=deadline_s, key=key).result()
+        return self.post(session, body, sender=sender, deadline_s=deadline_s, key=key, headers=headers).result()
 
-    def write(self, session: str, body: bytes, *, n: int, sender: str | None = None) -> Ack:
+    def write(self, session: str, body: bytes, *, n: int, sender: str | None = None, headers: Headers | None = None) -> Ack:
         """Store `body` as message number `n` of the sender, unless that number is taken. See `Client.write`."""
-        return self._call(lambda: self._client.write(session, body, n=n, sender=sender))
+        return self._call(lambda: self._client.write(session, body, n=n, sender=sender, headers=headers))
 
     def cancel(self, future: Future[Ack]) -> bool:
         """Give up a posted message if it has not been sent yet. See `Client.cancel`."""

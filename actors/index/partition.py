@@ -43,6 +43,7 @@ from trilogue.actors.protocol.format.records import (
     Unnumbered,
     edited,
     part_of,
+    run_of,
     unpack_record,
 )
 from trilogue.actors.protocol.format.watermarks import Watermarks
@@ -65,6 +66,8 @@ SEQ_END = 1 << 62
 KEY_ITEM_BYTES = 64
 KEYS_WHOLE = 64
 """If a session has at most this many idempotency keys, a response lists them all, so the writer knows that any other is new."""
+
+_RUN_SHAPES = (RUN, 8), (KEYED, 9), (RUN, 9), (KEYED, 10)  # (kind, items), without and with headers
 
 ReadFrame = Callable[[int], bytes]
 """Reads and verifies the frame with the given index."""
@@ -285,7 +288,7 @@ class PartitionIndex:
             if number >= PIECES_AT_LEAST and not may_continue(size):
                 break
             trimmed, floor = self._removed(session)
-            heads, gone = (_heads_of(session, RUN, 8), _heads_of(session, KEYED, 9)), _heads_of(session, GONE, 8)
+            heads, gone = tuple(_heads_of(session, *shape) for shape in _RUN_SHAPES), _heads_of(session, GONE, 8)
             last_edited = self._last_edited(session)
             for location in self._locations_from(session, after + 1):
                 if location.first_seq <= after and not inside:
@@ -305,7 +308,8 @@ class PartitionIndex:
                     edits := self._in_force(session, location.first_seq, location.messages)
                 ):
                     first, end = max(location.first_seq, after + 1), location.first_seq + location.messages
-                    run = part_of(Run(RUN, *msgpack.unpackb(record)[1:8]), first, end - first)
+                    item = msgpack.unpackb(record)
+                    run = part_of(run_of((RUN, *item[1:8], *item[8 + (item[0] == KEYED) :])), first, end - first)
                     runs, count, _ = self._edited(run, edits, DEFAULT_LIMITS.history_bytes_max - size - location.size, read)
                     record = b"".join(map(msgpack.packb, runs))
                     if first + count < end:
@@ -542,7 +546,10 @@ class PartitionIndex:
     def recall(
         self, session: str, sender_id: str, first_n: int, last_n: int, read: ReadRecord, bytes_max: float = inf
     ) -> list[Numbered]:
-        """Return the sender's records whose `n` is from `first_n` to `last_n`, stopping once their bodies reach `bytes_max`."""
+        """Return the sender's records whose `n` is from `first_n` to `last_n`, stopping once their bodies reach `bytes_max`.
+
+        Headers are left out, because a retry is compared by its body.
+        """
         segments = self._disk_index.segments_with(self.partition, session)
         locations = chain(
             self._disk_index.numbers(segments, session, sender_id, first_n, last_n),
@@ -558,7 +565,7 @@ class PartitionIndex:
                 if not isinstance(part, Run):
                     found.append(part)
                     continue
-                for run in edited(part, dict.fromkeys(self.erased([*part]))):
+                for run in edited(Run(*part[:8]), dict.fromkeys(self.erased([*part]))):
                     found.append(TrimmedRun(GONE, *run[1:6], 1, []) if run.kind == ERASED else run)
                     bytes_max -= sum(map(len, run.bodies))
                 if bytes_max <= 0:

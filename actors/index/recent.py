@@ -176,7 +176,7 @@ class Recent:
             if record.stored_at_us > self.last_stored_at_us:
                 self.last_stored_at_us = record.stored_at_us
             if isinstance(record, Run):
-                _, session, sender_id, first_n, first_seq, _, _, bodies = record
+                _, session, sender_id, first_n, first_seq, _, _, bodies = record if len(record) == 8 else record[:8]
                 messages = len(bodies)
             elif isinstance(record, Unnumbered):
                 size += self._take_unnumbered(record, (at + start, end - start, crc), trimmed_before)

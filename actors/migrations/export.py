@@ -6,13 +6,15 @@ Format number 1 was used for two layouts:
   `lock`, and unfinished files `….writing`. Its data files declare the column `body` as not null.
 - The *Parquet layout* is the layout of format 2.
 
+Neither has the column `headers`.
+
 Both have the fields of today's manifest, or a subset. A migration follows these rules:
 
 1. It writes and verifies everything else first, then the new manifest. It removes `manifest.json` after it has read the new
    manifest back, and the rest of the folder last. An interrupted migration is repeated, and skips the finished data files.
 2. While both manifests exist, `manifest.json` is valid if it names more files: an earlier release has continued the export.
-3. Each data file is rewritten under its name with a nullable `body`, because an erased body is null and readers take the schema
-   of a dataset from its first file. The copy replaces the original only after their rows have been compared.
+3. Each data file is rewritten under its name with a nullable `body` and an empty `headers`, because readers take the schema of
+   a dataset from one of its files. The copy replaces the original only after their rows have been compared.
 4. A missing or damaged file stays missing or damaged, and `verify --export` reports it.
 """
 
@@ -119,22 +121,34 @@ def _leave_json_layout(migration: Migration, manifest: Fields) -> Fields:
         note = f"{folder}/_{name}"
         if (ranges := read_file(location, file["ranges"])) is not None:
             _write_verified(location, note, ranges)
-        try:
-            _make_body_nullable(migration, file["path"], check_alone)
-        except _UnreadableFile as error:
-            logger.warning("%s in %s cannot be read, and is left as it is: %s", file["path"], location.name, error)
+        _update_columns(migration, file["path"], check_alone)
         moved.append({**file, "ranges": note})
     check_alone()
     return {**manifest, "files": moved}
 
 
-def _only_renumber(migration: Migration, manifest: Fields) -> Fields:
+def _add_headers(migration: Migration, manifest: Fields) -> Fields:
+    location, files = migration.location, manifest["files"]
+    before = location.read(migration.manifest_path)
+
+    def check_alone() -> None:
+        if location.read(migration.manifest_path) != before:
+            raise TrilogueError(f"another export writes to {location.name} now: this export stops; no data was lost")
+
+    _check_free_space(location, files)
+    for done, file in enumerate(files):
+        migration.progress(f"migrating the export: file {done + 1} of {len(files)}")
+        _update_columns(migration, file["path"], check_alone)
+        with contextlib.suppress(pa.ArrowInvalid):  # A damaged file stays damaged (rule 4).
+            if (ranges := location.read(file["ranges"])) is not None:  # Metadata files have the same columns.
+                _write_verified(location, file["ranges"], ranges)
+    check_alone()
     return manifest
 
 
 STEPS: Final[tuple[Step[Callable[[Migration, Fields], Fields]], ...]] = (
     Step(JSON_LAYOUT, 1, _leave_json_layout),
-    Step(1, 2, _only_renumber),
+    Step(1, 2, _add_headers),
 )
 
 
@@ -209,7 +223,14 @@ def _reading_original() -> Iterator[None]:
         raise _UnreadableFile(" ".join(str(error).split())) from error
 
 
-def _make_body_nullable(migration: Migration, path: str, check_alone: Callable[[], None]) -> None:
+def _update_columns(migration: Migration, path: str, check_alone: Callable[[], None]) -> None:
+    try:
+        _rewrite(migration, path, check_alone)
+    except _UnreadableFile as error:
+        logger.warning("%s in %s cannot be read, and is left as it is: %s", path, migration.location.name, error)
+
+
+def _rewrite(migration: Migration, path: str, check_alone: Callable[[], None]) -> None:
     """Rewrite one data file, one row group at a time (rule 3). Raises `_UnreadableFile`."""
     location, schema = migration.location, migration.schema
     if location.system.get_file_info(f"{location.root}/{path}").type == fs.FileType.NotFound:
@@ -218,12 +239,17 @@ def _make_body_nullable(migration: Migration, path: str, check_alone: Callable[[
         with _reading_original():
             original = pq.ParquetFile(source)
             stored_schema = original.schema_arrow
-        if not stored_schema.equals(schema.set(schema.get_field_index("body"), pa.field("body", pa.binary(), nullable=False))):
+        earlier = schema.remove(schema.get_field_index("headers"))
+        earliest = earlier.set(earlier.get_field_index("body"), pa.field("body", pa.binary(), nullable=False))
+        if not stored_schema.equals(earlier) and not stored_schema.equals(earliest):
             return  # The file is already migrated, or another program has rewritten it.
 
         def row_group(number: int) -> pa.Table:
             with _reading_original():
-                return pa.table(original.read_row_group(number).columns, schema=schema)
+                rows = original.read_row_group(number)
+            return pa.table(
+                [*rows.columns, pa.repeat(pa.scalar([], schema.field("headers").type), rows.num_rows)], schema=schema
+            )
 
         def verify(written: Any) -> None:
             copy, count = pq.ParquetFile(written), original.num_row_groups

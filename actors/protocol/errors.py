@@ -9,6 +9,7 @@ because Ray carries errors between processes.
     ├── UsageError                the call is invalid: nothing was stored, and repeating it fails again
     │   ├── InvalidSession        not a non-empty UTF-8 string of at most 255 bytes
     │   ├── InvalidSender         empty, too long, or contains control characters
+    │   ├── InvalidHeaders        the headers do not map text to text, or exceed their bounds
     │   ├── InvalidKey            the idempotency key is not a non-empty UTF-8 string of at most 255 bytes
     │   ├── InvalidArguments      the arguments of a call do not match the method's signature
     │   ├── InvalidRange          `after`, `limit`, `last` or `credit` is out of range
@@ -87,6 +88,10 @@ class InvalidKey(UsageError, ValueError):
     """The idempotency key is not a non-empty UTF-8 string of at most 255 bytes."""
 
 
+class InvalidHeaders(UsageError, ValueError):
+    """The headers do not map text to text, or exceed 64 headers, 255 bytes in a name or 8,192 bytes in all."""
+
+
 class InvalidRange(UsageError, ValueError):
     """`after`, `limit`, `last` or `credit` is out of range."""
 
@@ -103,7 +108,7 @@ class NumberTooHigh(UsageError, ValueError):
 
 
 class MessageTooLarge(UsageError, ValueError):
-    """The message body exceeds `Limits.body_bytes_max`."""
+    """The message body, together with its headers, exceeds `Limits.body_bytes_max`."""
 
 
 class InvalidImport(UsageError, ValueError):
@@ -184,7 +189,10 @@ class NotAuthorized(TrilogueError):
 
 
 class VersionMismatch(NotAuthorized):
-    """Two processes share no protocol version. The error text says which side to upgrade; a different token does not help."""
+    """Two processes share no protocol version, or a process is too old for the requested feature.
+
+    The error text says which side to upgrade; a different token does not help.
+    """
 
 
 class Forbidden(NotAuthorized):

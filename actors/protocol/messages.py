@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Any, NamedTuple, Self
+
+import msgpack
 
 
 class Message(NamedTuple):
@@ -27,6 +29,39 @@ class Message(NamedTuple):
     def unique_key(self) -> str:
         """The string `{session}_{seq}`, which is permanently unique across the system."""
         return f"{self.session}_{self.seq}"
+
+    @property
+    def headers(self) -> dict[str, str]:
+        """The headers that the message was sent with, as a new dict. An erased message has none."""
+        return {}
+
+
+class WithHeaders:
+    """Gives a named tuple the attribute `headers`. Only messages that have headers are of such a class, and pay for it."""
+
+    packed_headers = b""
+
+    @classmethod
+    def of(cls, fields: tuple[Any, ...], packed_headers: bytes) -> Self:
+        """Return the tuple `fields` with these packed headers (``format.headers``)."""
+        made: Self = tuple.__new__(cls, fields)  # type: ignore[type-var]
+        made.packed_headers = packed_headers
+        return made
+
+    @property
+    def headers(self) -> dict[str, str]:
+        """The headers, as a new dict."""
+        return msgpack.unpackb(self.packed_headers) if self.packed_headers else {}
+
+    def _replace(self, /, **changes: Any) -> Self:
+        return self.of(super()._replace(**changes), self.packed_headers)  # type: ignore[misc]
+
+    def __repr__(self) -> str:
+        return f"{super().__repr__()[:-1]}, headers={self.headers!r})"
+
+
+class MessageWithHeaders(WithHeaders, Message):
+    """A `Message` that has headers. Like any tuple, it is compared and hashed by its nine fields."""
 
 
 class Ack(NamedTuple):

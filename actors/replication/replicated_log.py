@@ -222,9 +222,13 @@ class ReplicatedLog:
 
     def allow_record(self, kind: int) -> bool:
         """Return whether this kind of record may be logged now. If so, stores that cannot read it are refused from now on."""
-        if self.stores_too_old_for(kind) or self.why_waiting():
+        return self.allow_version(KINDS_SINCE[kind])
+
+    def allow_version(self, version: int) -> bool:
+        """Like `allow_record`, for anything in a record that needs a store of this wire version."""
+        if self._links.older_than(version) or self.why_waiting():
             return False
-        self._links.require(KINDS_SINCE[kind])
+        self._links.require(version)
         return True
 
     def propose(self, payload: bytes, count: int) -> None:

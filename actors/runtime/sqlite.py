@@ -26,6 +26,7 @@ class FileKind(NamedTuple):
     schema: tuple[str, ...]
     keeps_journal_mode: bool = False
     from_previous: tuple[str, ...] = ()
+    extended_format: int = 0  # The format of a file with the same schema, while it has data that `format` does not allow.
 
 
 class OtherFile(Exception):
@@ -77,8 +78,8 @@ def _format_of(database: sqlite3.Connection, kind: FileKind, path: Path | str | 
         return 0
     if found[0] != kind.application_id:
         raise OtherFile("it is a database of another program")
-    if found[1] > kind.format:
-        raise NewerFormat(f"{path} has format {found[1]}; this program knows formats up to {kind.format}: upgrade it")
+    if found[1] > (newest := max(kind.format, kind.extended_format)):
+        raise NewerFormat(f"{path} has format {found[1]}; this program knows formats up to {newest}: upgrade it")
     if found[1] < kind.format - bool(kind.from_previous):
         raise OlderFormat(f"it has format {found[1]}, and this program reads {kind.format}: use the version that wrote it")
-    return int(found[1])
+    return min(int(found[1]), kind.format)

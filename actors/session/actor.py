@@ -31,6 +31,7 @@ from trilogue.actors.net.server import Server, listen_preferring, respond_later,
 from trilogue.actors.protocol.delivery.feeds import FeedResponse, Feeds, WorkerSlot
 from trilogue.actors.protocol.delivery.permits import Declaration, PermitTable, declaration_of
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
+from trilogue.actors.protocol.format.headers import HEADERS_SINCE
 from trilogue.actors.protocol.format.records import ClockJumps, Numbered, Run, Unnumbered, pack_records, unpack_record
 from trilogue.actors.protocol.format.wire_messages import (
     ACKED,
@@ -209,7 +210,7 @@ class SessionActor:
         clock_us = await self._time.begin(last_us, jumps)
         self._sequencer = Sequencer(
             self._partition, self._config.partitions, self._limits, upto, last_us, jumps,
-            lambda: 0 < self._log.stores_version < LARGE_BODIES_SINCE, self._tails,
+            lambda: 0 < self._log.stores_version < LARGE_BODIES_SINCE, self._tails, self._headers_refusal,
         )  # fmt: skip
         self._feeds = Feeds(self._partition, self._limits)
         self._permits.open(self._now_ms(), is_takeover=self._log.epoch > 1)
@@ -408,11 +409,20 @@ class SessionActor:
         return [item for item, text in checked if not text]
 
     def _write(self, connection: Connection, request: int, runs: list[Any]) -> None:
+        submit = self._sequencer.submit
         if check_runs(runs, self._limits):
-            raise ProtocolError("a WRITE must not have idempotency keys")
-        self._run_effects(self._sequencer.submit(PendingWrite(connection, request, runs), runs, self._time.now_us()))
+            if any(len(run) == 6 or (len(run) == 7 and any(run[5])) for run in runs):
+                raise ProtocolError("a WRITE must not have idempotency keys")
+            submit = self._sequencer.submit_any
+        self._run_effects(submit(PendingWrite(connection, request, runs), runs, self._time.now_us()))
         self._cut_soon()
         self._counts.lookups += len(runs)
+
+    def _headers_refusal(self) -> Code:
+        """Return `Code.OK` if headers may be logged now. Stores that cannot read them are then refused from now on."""
+        if self._log.allow_version(HEADERS_SINCE):
+            return Code.OK
+        return Code.UNAVAILABLE if self._log.why_waiting() else Code.TOO_OLD
 
     def _submit_mutation(self, connection: Connection, request: int, mutation: Mutation) -> None:
         self._run_effects(self._sequencer.mutate((connection, request), mutation, self._time.now_us()))

@@ -79,7 +79,7 @@ class MutationRequests:
             async with connection.turn():
                 [head] = await self._reads.load([mutation.session], lambda heads: heads)
                 page = await self._page(mutation.session, mutation.seq - 1, 1, 1) if 0 < mutation.seq <= head else []
-            run = Run(*page[0]) if isinstance(page, list) and page else None
+            run = Run(*page[0][:8]) if isinstance(page, list) and page else None
             if run is None and not mutation.erases_anything:
                 outcome = MutationOutcome.MISSING
             elif run is not None and not mutation.of_anyone and sender_of(run.sender_id) != sender_of(mutation.sender_id):

@@ -5,6 +5,7 @@
 2. The response to SUBSCRIBE is sent before the first delivery.
 3. Runs for many readers are serialized once.
 4. While a socket's send buffer is full, its subscriptions get no live deliveries. They catch up by pages once it drains.
+5. A client that is too old for headers gets the runs without them. The credit that they cost is refunded.
 """
 
 from __future__ import annotations
@@ -34,7 +35,8 @@ from trilogue.actors.protocol.delivery.fan_out import (
     SubscribedEvent,
 )
 from trilogue.actors.protocol.errors import InvalidRange, Unavailable
-from trilogue.actors.protocol.format.records import Run, unpack_record
+from trilogue.actors.protocol.format.headers import HEADERS_SINCE
+from trilogue.actors.protocol.format.records import Run, run_of, unpack_record, without_headers
 from trilogue.actors.protocol.format.wire_messages import DELIVER, SINCE, Code, MessageType
 from trilogue.actors.protocol.limits import LAGGING_PLACES_MAX, Limits
 from trilogue.actors.protocol.sequencing.message_cache import Tails
@@ -114,7 +116,7 @@ class Readers:
         for run in runs:
             session = run[1]  # `run` may be a plain tuple
             if subscriptions.follows(session):
-                followed.setdefault(session, []).append(Run._make(run))
+                followed.setdefault(session, []).append(run_of(run))
         for of_session in followed.values():
             self._run(subscriptions.handle(RunsCommittedEvent(of_session)))
 
@@ -131,11 +133,15 @@ class Readers:
 
     def _run(self, effects: Iterable[Effect]) -> None:
         packed_runs, packed = None, b""
+        refunds: list[CreditEvent] = []
         for effect in effects:
             if isinstance(effect, Deliver):
                 connection = effect.source
                 assert isinstance(connection, Connection)
-                if effect.runs is not packed_runs:
+                if connection.version < HEADERS_SINCE and (size := sum(sum(map(len, run.headers)) for run in effect.runs)):
+                    packed_runs, packed = None, pack_item(without_headers(effect.runs))
+                    refunds += [CreditEvent(connection, number, 0, size) for number in effect.subscriptions]
+                elif effect.runs is not packed_runs:
                     packed_runs, packed = effect.runs, pack_item(effect.runs)
                 connection.send_packed(pack_items(_DELIVER, pack_item(effect.subscriptions), packed))
                 self._counts.messages_out += len(effect.subscriptions) * sum([len(run[7]) for run in effect.runs])
@@ -148,6 +154,8 @@ class Readers:
             else:
                 reading = spawn(self._read_page(effect), "page for subscriptions")
                 self._charge(self._subscriptions.first_to_wait(effect.session, effect.after), reading)
+        for refund in refunds:
+            self._run(self._subscriptions.handle(refund))
 
     @staticmethod
     def _charge(asker: Any, reading: asyncio.Task[None]) -> None:

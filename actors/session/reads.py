@@ -18,11 +18,14 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
+import msgpack
+
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.framing import array_head, pack_item
 from trilogue.actors.net.server import respond_later
 from trilogue.actors.protocol.errors import InvalidRange, InvalidSession, ProtocolError, Unavailable, UsageError
-from trilogue.actors.protocol.format.records import TRIM, TrimRecord, Unnumbered
+from trilogue.actors.protocol.format.headers import HEADERS_SINCE
+from trilogue.actors.protocol.format.records import TRIM, TrimRecord, Unnumbered, without_headers
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.limits import Limits
@@ -72,13 +75,13 @@ class Reads:
             match message_type, arguments:
                 case MessageType.HISTORY, [session, after, limit]:
                     self._check_read(session, after, limit)
-                    respond_later(connection, request, lambda: self._history(session, after, limit))
+                    respond_later(connection, request, lambda: self._history(connection, session, after, limit))
                 case MessageType.HISTORY, [session, after, limit, int(size)] if size > 0:
                     self._check_read(session, after, limit)
-                    respond_later(connection, request, lambda: self._history(session, after, limit, size))
+                    respond_later(connection, request, lambda: self._history(connection, session, after, limit, size))
                 case MessageType.NEWEST, [session, last]:
                     self._check_read(session, 0, last)
-                    respond_later(connection, request, lambda: self._history(session, None, last))
+                    respond_later(connection, request, lambda: self._history(connection, session, None, last))
                 case MessageType.TRIM, [session, before]:
                     self._check_read(session, before, 1)
                     respond_later(connection, request, lambda: self._trim(session, before))
@@ -152,12 +155,14 @@ class Reads:
         if (hit := self._tails.read(session, after, limit, size, self._now_us())) is None:
             return False
         runs, messages, head = hit
+        if connection.version < HEADERS_SINCE:
+            runs = [*map(pack_item, without_headers(map(msgpack.unpackb, runs)))]
         self._counts.lookups += 1
         self._counts.messages_out += messages
         connection.reply_packed(request, array_head(2), array_head(len(runs)), *runs, pack_item(head))
         return True
 
-    async def _history(self, session: str, after: int | None, limit: int, size: int = 0) -> list[Any]:
+    async def _history(self, asker: Connection, session: str, after: int | None, limit: int, size: int = 0) -> list[Any]:
         """Return the response to HISTORY (the page after seq `after`). If `after` is None, return the response to NEWEST."""
 
         def admit(heads: list[int]) -> tuple[int, SessionTail | None]:
@@ -176,6 +181,8 @@ class Reads:
             self._counts.messages_out += sum([len(run[7]) for run in page])
             if tail is not None:
                 self._tails.fill(session, tail, page)
+            if asker.version < HEADERS_SINCE:
+                page = without_headers(page)
         return [page, head]
 
     async def _trim(self, session: str, before: int) -> int:

@@ -42,6 +42,7 @@ from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.net.server import Server, listen_preferring, respond_later, respond_with_logs
 from trilogue.actors.protocol.errors import Corrupt, DataError, DirectoryInUse, ProtocolError, ServerUnusable, Unavailable
+from trilogue.actors.protocol.format.headers import HEADERS_SINCE
 from trilogue.actors.protocol.format.wire_messages import APPEND, HEARTBEAT, Code, MessageType
 from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.protocol.storage.partition_state import Interval
@@ -65,7 +66,7 @@ from trilogue.actors.runtime.process import aligned_delay_s, end_process, guarde
 from trilogue.actors.store.acceptor import VOTES, Acceptor, set_aside
 from trilogue.actors.store.contents import StoreContents
 from trilogue.actors.store.opening import Watched, check_identity, lock_when_free, open_journal, watch_unusable_store
-from trilogue.actors.store.reader import READS, StoreReader
+from trilogue.actors.store.reader import READS, StoreReader, read_without_headers
 from trilogue.actors.store.scrubber import FramesOnDisk, Scrubber
 
 logger = logging.getLogger(__name__)
@@ -331,6 +332,8 @@ class StoreActor:
             connection.reply(request, self._held.state.lacks(arguments[0]))
         elif message_type in READS and (reader := self._reader) is not None:
             read = reader.reading(message_type, arguments)
+            if connection.version < HEADERS_SINCE:
+                read = partial(read_without_headers, read, message_type)
             if connection.principal is not None:
                 read = partial(self._read_for_principal, read, message_type, *arguments[:2])
             respond_later(

@@ -31,6 +31,8 @@ from itertools import count
 from time import monotonic
 from typing import Any
 
+import msgpack
+
 from trilogue.actors.index.disk_index import DiskIndexDamaged
 from trilogue.actors.index.entries import RecordLocation, sender_crc
 from trilogue.actors.index.finding import find_times, list_sessions
@@ -40,6 +42,7 @@ from trilogue.actors.journal.journal import Journal
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import find_record
+from trilogue.actors.protocol.format.records import headers_of, without_headers
 from trilogue.actors.protocol.format.wire_messages import HistoryRange, MessageType
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.name_filter import NameFilter
@@ -371,6 +374,18 @@ class StoreReader:
                 break
             frames.append(ahead.take(index) or self._frame(partition, index))
         return frames
+
+
+def read_without_headers(read: Callable[[], Any], message_type: int) -> Any:
+    """Serve a read for a peer that is too old for headers. Frames cannot be changed, and such a peer ignores the extra item."""
+    response = read()
+    if message_type == MessageType.RUNS and type(response) is list:
+        return without_headers(response)
+    if message_type == MessageType.RECORDS:
+        unpacker = msgpack.Unpacker(max_buffer_size=max(len(response[0]), 1))
+        unpacker.feed(response[0])
+        return [b"".join(msgpack.packb(item[:-1] if headers_of(item) else item) for item in unpacker), *response[1:]]
+    return response
 
 
 class ReadAhead:

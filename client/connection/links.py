@@ -27,7 +27,8 @@ from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.delivery.fan_out import cost_bytes
 from trilogue.actors.protocol.errors import ProtocolError, TrilogueError, Unavailable
-from trilogue.actors.protocol.format.records import EDITS, Run, messages_of
+from trilogue.actors.protocol.format.headers import HEADERS_SINCE
+from trilogue.actors.protocol.format.records import EDITS, Run, messages_of, run_of
 from trilogue.actors.protocol.format.wire_messages import ACKED, RETURNED, SUBMIT, MessageType, error_of, has_moved, is_final
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import Limits
@@ -59,7 +60,7 @@ class Delivery(NamedTuple):
 
 def runs_of(session: str, raw: Any) -> list[Run]:
     """Parse the runs of a response. Raises `ValueError` or `TypeError` if they are malformed or of another session."""
-    runs = [Run._make(item) for item in raw]
+    runs = [*map(run_of, raw)]
     for run in runs:
         shape = run.kind in EDITS and run.session == session and type(run.first_seq) is int and run.first_seq > 0
         if not shape or not run.bodies or len(run.bodies) != len(run.sent_at_us):
@@ -437,6 +438,7 @@ class PartitionLink:
             if self._route is None or epoch > self._route.epoch:  # Trust the epoch that the SessionActor itself reports.
                 self._route = Route(epoch, connection.peer)
                 self._routes.note(partition, self._route)
+            self.flow.takes_headers = connection.version >= HEADERS_SINCE
             self._routes.dialer.answered()
             self._set_trouble("")
             self._readable.set()

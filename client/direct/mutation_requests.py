@@ -14,7 +14,15 @@ from time import time_ns
 from typing import Any, Final
 
 from trilogue.actors.net.connection import Connection
-from trilogue.actors.protocol.errors import Forbidden, InvalidRange, MessageTooLarge, SessionClosed, Unavailable
+from trilogue.actors.protocol.errors import (
+    Forbidden,
+    InvalidRange,
+    MessageTooLarge,
+    SessionClosed,
+    Unavailable,
+    VersionMismatch,
+)
+from trilogue.actors.protocol.format.headers import HEADERS_NEED_UPGRADE, HEADERS_SINCE
 from trilogue.actors.protocol.format.records import Properties
 from trilogue.actors.protocol.format.wire_messages import LARGE_BODIES_SINCE, MessageType
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, RELAYED, producer_id_of, sender_id_of
@@ -103,13 +111,15 @@ class MutationSender:
             raise InvalidRange(f"session {session!r} has no message {seq}, or it was deleted: nothing was changed")
 
     async def _ask(self, mutation: Mutation) -> MutationResult:
-        seen, size_bytes, was_sent = self._links.heads.of(mutation.session), len(mutation.body or b""), False
+        seen, size_bytes, was_sent = self._links.heads.of(mutation.session), mutation.size_bytes, False
 
         def check_writer(connection: Connection) -> None:
             nonlocal was_sent
             if size_bytes > SMALL_BODY_BYTES_MAX and connection.version < LARGE_BODIES_SINCE:
                 # An earlier attempt at another SessionActor may have stored the body, so do not report a refusal (G8).
                 raise (Unavailable if was_sent else MessageTooLarge)(too_large_text(size_bytes, SMALL_BODY_BYTES_MAX))
+            if mutation.headers and connection.version < HEADERS_SINCE:
+                raise (Unavailable if was_sent else VersionMismatch)(HEADERS_NEED_UPGRADE)
             was_sent = True
 
         def read(item: Any) -> MutationResult:
@@ -118,7 +128,10 @@ class MutationSender:
                 check_head(mutation.session, head, seen)
             return MutationResult(outcome, seq, head, last_n, Properties._make(properties))
 
-        result = await self._links.ask(mutation.session, read, MessageType.RELAY, mutation, check=check_writer)
+        item = mutation if mutation.headers else mutation[:-1]
+        result = await self._links.ask(mutation.session, read, MessageType.RELAY, item, check=check_writer)
+        if result.outcome == MutationOutcome.TOO_OLD:
+            raise VersionMismatch(HEADERS_NEED_UPGRADE)
         if result.outcome == MutationOutcome.TOO_LARGE:
             raise MessageTooLarge(too_large_text(size_bytes, SMALL_BODY_BYTES_MAX))
         self._links.heads.note(mutation.session, result.head)

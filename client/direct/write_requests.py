@@ -3,6 +3,7 @@
 1. Runs that are posted for a partition in one event loop iteration are sent in order, and share a WRITE if they fit.
 2. Like any request, a WRITE is retried until its deadline. This is safe because each number is stored only once.
 3. If the original message was trimmed, the system reports a duplicate for any body. So `write` verifies the stored body.
+4. Runs with headers share a WRITE only with each other, because a SessionActor that is too old for them gets no such WRITE.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from functools import partial
 from time import time_ns
 from typing import Any
 
+from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import (
     ClientClosed,
     ConflictingRetry,
@@ -23,11 +25,12 @@ from trilogue.actors.protocol.errors import (
     TrilogueError,
     Unavailable,
 )
+from trilogue.actors.protocol.format.headers import HEADERS_NEED_UPGRADE, HEADERS_SINCE, Content, run_columns
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType, error_of, is_final
 from trilogue.actors.protocol.ids import partition_of, sender_id_of
 from trilogue.actors.protocol.messages import Ack
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID, Written
-from trilogue.actors.protocol.sequencing.sequencer import MESSAGE_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES
+from trilogue.actors.protocol.sequencing.sequencer import MESSAGE_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES, RUN_ITEMS
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.connection.queries import History
 from trilogue.client.ownership import CLOSED
@@ -48,13 +51,14 @@ class Writes:
         self._stored_on = 0, 0, 0  # The epoch, copies and machines of the response that is being dispatched.
         self._callers: set[asyncio.Future[Any]] = set()
 
-    async def write(self, session: str, sender: str, n: int, body: bytes, outbox_id: str = SHARED_ID) -> Ack:
+    async def write(self, session: str, sender: str, n: int, content: Content, outbox_id: str = SHARED_ID) -> Ack:
         """Implement `Client.write`. The caller has validated the arguments."""
         partition, sender_id = partition_of(session, await self._links.partitions()), sender_id_of(sender, outbox_id)
         done: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         self._callers.add(done)
         done.add_done_callback(self._callers.discard)
-        self.post(partition, session, sender_id, n, [body], partial(self._resolve, done))
+        body = content if isinstance(content, bytes) else content.body
+        self.post(partition, session, sender_id, n, [content], partial(self._resolve, done))
         written, (epoch, copies, machines) = await done
         what = f"number {n} of {sender!r} in session {session!r}"
         if isinstance(written, Forbidden):
@@ -63,6 +67,8 @@ class Writes:
             raise type(written)(f"{what} {UNKNOWN}: {written}")
         if written.code == Code.OUT_OF_ORDER:
             raise NumberTooHigh(f"{what} would leave a gap: nothing was stored, and {written.number} is next", written.number)
+        if written.code == Code.TOO_OLD:
+            raise error_of(written.code, f"{what} was not stored: {HEADERS_NEED_UPGRADE}")
         if written.code not in (Code.OK, Code.CONFLICTING_RETRY):
             raise error_of(written.code, f"{what} was refused: {Code(written.code).name}")
         if written.code or (written.duplicate and not await self._is_stored(session, written.number, body, what)):
@@ -70,9 +76,10 @@ class Writes:
         self._links.heads.note(session, written.number)
         return Ack(session, written.number, sender, sender_id, n, copies, epoch, written.duplicate, machines)
 
-    def post(self, partition: int, session: str, sender_id: str, first_n: int, bodies: list[bytes], notify: OnOutcome) -> None:
-        """Enqueue a message run for a session of this partition. Its size must not exceed `body_bytes_max`."""
-        self._waiting[partition].append(([session, sender_id, first_n, [time_ns() // 1000] * len(bodies), bodies], notify))
+    def post(self, partition: int, session: str, sender_id: str, first_n: int, bodies: list[Any], notify: OnOutcome) -> None:
+        """Enqueue a run, as a list of `Content`, for a session of this partition. Its size must not exceed `body_bytes_max`."""
+        run = [session, sender_id, first_n, [time_ns() // 1000] * len(bodies), *run_columns(bodies, [])]
+        self._waiting[partition].append((run, notify))
         if partition not in self._starting:
             self._start(partition)
 
@@ -106,8 +113,11 @@ class Writes:
         runs, callbacks = self._take(self._waiting[partition])
         self._start(partition)
         outcomes: list[Written | TrilogueError]
+        check = _HeadersCheck() if len(runs[0]) > RUN_ITEMS else None
         try:
-            self._stored_on, outcomes = await self._links.ask(partition, _read, MessageType.WRITE, runs)
+            self._stored_on, outcomes = await self._links.ask(partition, _read, MessageType.WRITE, runs, check=check)
+        except _TooOld:
+            outcomes = [Written(Code.TOO_OLD, 0, False)] * len(runs)
         except TrilogueError as error:
             outcomes = [error] * len(runs)
         self._in_flight[partition] -= 1
@@ -119,13 +129,31 @@ class Writes:
         """Dequeue the runs of the next WRITE, which holds at most one run per session and sender."""
         runs: dict[tuple[str, str], list[Any]] = {}
         callbacks: list[OnOutcome] = []
-        room = self._limits.submit_bytes_max
-        while waiting and room > 0 and (sender := (waiting[0][0][0], waiting[0][0][1])) not in runs:
+        room, items = self._limits.submit_bytes_max, len(waiting[0][0])
+        while waiting and room > 0 and len(run := waiting[0][0]) == items and (sender := (run[0], run[1])) not in runs:
             run, notify = waiting.popleft()
             runs[sender] = run
             callbacks.append(notify)
             room -= RECORD_OVERHEAD_BYTES + MESSAGE_OVERHEAD_BYTES * len(run[4]) + sum(map(len, run[4]))
+            if items > RUN_ITEMS:
+                room -= sum(map(len, run[-1]))
         return [*runs.values()], callbacks
+
+
+class _TooOld(Exception):
+    """The SessionActor cannot read a WRITE with headers."""
+
+
+class _HeadersCheck:
+    """Checks the SessionActor before each attempt of one WRITE with headers."""
+
+    was_sent = False
+
+    def __call__(self, connection: Connection) -> None:
+        if connection.version < HEADERS_SINCE:
+            # An earlier attempt at another SessionActor may have stored the runs, so do not report a refusal (G8).
+            raise Unavailable(HEADERS_NEED_UPGRADE) if self.was_sent else _TooOld
+        self.was_sent = True
 
 
 def _read(response: Any) -> tuple[tuple[int, int, int], list[Written | TrilogueError]]:

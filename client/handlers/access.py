@@ -16,7 +16,7 @@ from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.delivery.feeds import in_feed
 from trilogue.actors.protocol.errors import ConflictingRetry, NumberTooHigh, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import is_compacted, payload_of_records
-from trilogue.actors.protocol.format.records import KEYED, RUN, Run, unpack_items
+from trilogue.actors.protocol.format.records import KEYED, RUN, Run, size_of, unpack_items
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import sender_of
 from trilogue.client.connection.queries import History
@@ -65,7 +65,7 @@ class PartitionAccess:
             async for runs in pages:
                 for run in runs:
                     found[run.session].append(run)
-                    room -= sum(map(len, run.bodies))
+                    room -= size_of(run)
                 if room <= 0:
                     return [*found.values()][: [*found].index(runs[-1].session) + 1]
         return [*found.values()]

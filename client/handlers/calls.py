@@ -22,10 +22,11 @@ from itertools import islice
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from trilogue.actors.protocol.errors import InvalidRange, MessageTooLarge, UsageError
+from trilogue.actors.protocol.format.headers import Content, HeadedBody, Headers
 from trilogue.actors.protocol.ids import check_writable, sender_of
 from trilogue.actors.protocol.invariants import InvariantBroken, require
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.messages import Message
+from trilogue.actors.protocol.messages import Message, WithHeaders
 from trilogue.client.calls.call_messages import SEND
 from trilogue.client.calls.interface import ActorInterface
 from trilogue.client.calls.references import OneWayRef
@@ -36,7 +37,7 @@ from trilogue.client.handlers.patterns import covers
 from trilogue.client.handlers.retries import DEFAULT_RETRY, RetryPolicy, attempts_allowed_by
 from trilogue.client.handlers.states import StateCodec, check_state_class
 from trilogue.client.handlers.steps.attempt import StepLog, in_step
-from trilogue.client.outbox.outbox import as_bytes
+from trilogue.client.outbox.outbox import as_bytes, with_headers
 
 logger = logging.getLogger(__name__)
 A = TypeVar("A")
@@ -61,6 +62,15 @@ class Event(NamedTuple):
     own: bool
     timer: str
     at_us: int
+
+    @property
+    def headers(self) -> dict[str, str]:
+        """The message's headers, as a new dict. A timer has none. They are not a field, so the tuple keeps its length."""
+        return {}
+
+
+class EventWithHeaders(WithHeaders, Event):
+    """An `Event` for a message that has headers."""
 
 
 Function = Callable[[Event, "Context"], Awaitable[None] | None]
@@ -237,12 +247,17 @@ class Context:
         later = (run for run in reversed(cell.waiting) if run.first_seq + len(run.bodies) - 1 > seq)
         return any(sender_of(run.sender_id) != cell.sender for run in later)
 
-    def send(self, session: str, body: bytes) -> None:
-        """Send a message as "@GROUP/SESSION" when this event commits. It is stored exactly once, in call order per session."""
+    def send(self, session: str, body: bytes, *, headers: Headers | None = None) -> None:
+        """Send a message as "@GROUP/SESSION" when this event commits. It is stored exactly once, in call order per session.
+
+        `headers` is as in `Client.post`. The event's own headers are not passed on.
+        """
         self._check_committable("send")
-        call, body = self._call, as_bytes(body)
-        call.sends.append((check_writable(session), body))
-        call.sends_bytes += len(session.encode()) + len(body) + SEND_OVERHEAD_BYTES
+        call, content = self._call, as_bytes(body) if headers is None else with_headers(body, headers)
+        call.sends.append((check_writable(session), content))
+        call.sends_bytes += len(session.encode()) + len(content) + SEND_OVERHEAD_BYTES
+        if type(content) is HeadedBody:  # The commit names the target again, next to the headers.
+            call.sends_bytes += len(session.encode()) + SEND_OVERHEAD_BYTES
 
     def actor(self, cls: type[A], id: str) -> OneWayRef[A]:
         """Return a reference for one-way calls to a durable actor: ``ctx.actor(Account, "bob").deposit(amount)``.
@@ -338,7 +353,7 @@ class HandlerCall:
         self._effect, self.cell, self.host = effect, effect.cell, host
         self.cursor, self._done_state, self._done_timers = commit.cursor, commit.state, commit.timers
         self.timers: Timers = commit.timers
-        self.sends: list[tuple[str, bytes]] = []
+        self.sends: list[tuple[str, Content]] = []
         self.results: dict[int, bytes] = {}  # The outcomes of an actor's awaited calls. They count towards `sends_bytes`.
         self.sender_id = ""  # That of the current event, if it is a message.
         self.is_answered = False  # True if a failure of the current event is reported to its caller.
@@ -470,12 +485,14 @@ class HandlerCall:
         if timer:
             due_us, body = commit.timers[timer]
             yield Event(cell.session, 0, cell.sender, body, False, timer, due_us)
-        for first_seq, sender_id, stored_at_us, bodies, _ in runs:
+        for first_seq, sender_id, stored_at_us, bodies, _, headers in runs:
             sender, seq = sender_of(sender_id), self.cursor + 1
             own, self.sender_id = sender == cell.sender, sender_id
             require(first_seq <= seq < first_seq + len(bodies), "a call's messages follow each other")
             for body in bodies[seq - first_seq :]:
-                yield _new(Event, (cell.session, seq, sender, body, own, "", stored_at_us))
+                fields = cell.session, seq, sender, body, own, "", stored_at_us
+                packed = headers[seq - first_seq] if headers else b""
+                yield EventWithHeaders.of(fields, packed) if packed else _new(Event, fields)
                 seq += 1
 
     def _check_room(self, size_bytes: int) -> None:

@@ -26,6 +26,7 @@ import msgpack
 from trilogue.actors.protocol.delivery.feeds import ALARMS
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.format.handler_sessions import COMMITS, RESULTS, Results, name_in_partition, plain_name
+from trilogue.actors.protocol.format.headers import Content, HeadedBody, joined, split
 from trilogue.actors.protocol.ids import RESERVED, sender_id_of
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
 from trilogue.client.handlers.trails import with_skipped, with_timer
@@ -105,24 +106,43 @@ class HandlerCommit(NamedTuple):
     # (identity, n, is_due) of the last message to the results session. If it is due, it has `results` and is sent like `sends`.
     archive: Sequence[Any] = ()
     trail: Sequence[Any] | None = None  # A `Trail`, or None if there is no state or an earlier release has written it.
+    # [target, identity, first_n, [packed headers …]] for each run in `sends` or `parked.refused` that has headers. They are not
+    # a part of `Send`, so that a worker of an earlier release can still deliver the bodies.
+    headers: Sequence[Sequence[Any]] = ()
 
     @property
     def needs_operator(self) -> bool:
         """Whether the session waits for an operator: it is paused, or parked with no retry scheduled."""
         return self.parked is not None and not self.parked.retry_us
 
-    def sending(self, sends: Iterable[tuple[str, bytes]], number: int, targets_max: int) -> HandlerCommit:
+    def sending(self, sends: Iterable[tuple[str, Content]], number: int, targets_max: int) -> HandlerCommit:
         """Return a copy of this commit with `sends` as its outgoing messages. The copy will be stored as commit `number`.
 
         With more than `targets_max` target sessions, `next_n` is cleared, and later sends start at 1 under a new sender id.
         """
-        bodies: dict[str, list[bytes]] = {}
+        bodies: dict[str, list[Any]] = {}
+        has_headers = False
         for target, body in sends:
             bodies.setdefault(target, []).append(body)
+            has_headers = has_headers or type(body) is HeadedBody
         identity = self.identity if self.next_n else number
         runs = [(target, identity, self.next_n.get(target, 1), run) for target, run in bodies.items()]
         next_n = {**self.next_n, **{target: n + len(run) for target, _, n, run in runs}}
-        return self._replace(sends=runs, identity=identity, next_n=next_n if len(next_n) <= targets_max else {})
+        commit = self._replace(sends=runs, identity=identity, next_n=next_n if len(next_n) <= targets_max else {})
+        return commit._with_separate_headers() if has_headers or self.headers else commit
+
+    def _with_separate_headers(self) -> HandlerCommit:
+        """Move the headers of the new `sends` to `headers`, which also keeps those of refused sends."""
+        refused = [[*send[:3]] for send in self.parked.refused] if self.parked is not None else []
+        runs = [(send[:3], *split(send[3])) for send in self.sends]
+        kept = [one for one in self.headers if [*one[:3]] in refused]
+        new = [(*numbers, headers) for numbers, _, headers in runs if headers]
+        return self._replace(sends=[(*numbers, bodies) for numbers, bodies, _ in runs], headers=[*kept, *new])
+
+    def contents_of(self, sends: Iterable[Send]) -> list[list[Any]]:
+        """Return the messages of each of these runs of the commit, as a list of `Content`."""
+        headers = {(target, identity, first_n): column for target, identity, first_n, column in self.headers}
+        return [joined(bodies, headers.get((target, identity, first_n), ())) for target, identity, first_n, bodies in sends]
 
     def with_results(self, last: HandlerCommit, results: Results, number: int) -> HandlerCommit:
         """Return a copy with the new `results`, and those that `last` has not archived. It will be stored as commit
@@ -131,7 +151,7 @@ class HandlerCommit(NamedTuple):
         if not is_archived:
             results = {**last.results, **results}
         is_due = len(results) >= RESULTS_MAX or sum(map(len, results.values())) >= RESULTS_BYTES_MAX
-        return tuple.__new__(HandlerCommit, (*self[:-3], results, (identity, n + is_due, is_due), self.trail))
+        return tuple.__new__(HandlerCommit, (*self[:-4], results, (identity, n + is_due, is_due), *self[-2:]))
 
     def writes(self, names: GroupSessionNames, session: str) -> Sequence[Send]:
         """Return what must be written before the next commit: the sends, and the results if this commit archives them."""

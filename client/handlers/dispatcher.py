@@ -53,7 +53,8 @@ from itertools import takewhile
 from typing import Any, Final
 from zlib import crc32
 
-from trilogue.actors.protocol.format.records import REPLACED
+from trilogue.actors.protocol.format.headers import HEADERS_NEED_UPGRADE, Content
+from trilogue.actors.protocol.format.records import REPLACED, headers_of
 from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.protocol.ids import HIDDEN, OUTBOX_ID_HEX_DIGITS, sender_id_of, sender_of
 from trilogue.actors.protocol.invariants import require, violated
@@ -334,7 +335,10 @@ class Dispatcher:
         size = RUN_OVERHEAD_BYTES + MESSAGE_OVERHEAD_BYTES * len(bodies) + sum(map(len, bodies))
         # Somebody else may have written a replaced body, so it does not count as a handler's message.
         sender_id = run[2] if run[0] != REPLACED else sender_id_of(sender_of(run[2]), SHARED_ID)
-        waiting.append(PendingRun(run[4], sender_id, run[5], bodies, size))
+        headers = headers_of(run) if len(run) > 8 else ()
+        if headers:
+            size += sum(map(len, headers))
+        waiting.append(PendingRun(run[4], sender_id, run[5], bodies, size, headers))
         cell.waiting_bytes += size
 
     # ------------------------------------------------------------------ what a session does next
@@ -544,7 +548,7 @@ class Dispatcher:
         cell: HandledSession,
         commit: HandlerCommit,
         failure: Parked,
-        sends: Sequence[tuple[str, bytes]],
+        sends: Sequence[tuple[str, Content]],
         error: BaseException | None = None,
     ) -> None:
         """Answer the event's caller, and dead-letter the event. If neither is possible, park the session."""
@@ -611,7 +615,9 @@ class Dispatcher:
             parked = last.parked if cursor == last.cursor else None
             self._commit(cell, commit._replace(parked=parked, claim=claim), sends, waiter)
 
-    def _count_echo(self, cell: HandledSession, after: int, commit: HandlerCommit, sends: Sequence[tuple[str, bytes]]) -> None:
+    def _count_echo(
+        self, cell: HandledSession, after: int, commit: HandlerCommit, sends: Sequence[tuple[str, Content]]
+    ) -> None:
         """Warn about a handler that keeps causing its own next event, with no input from elsewhere."""
         feeds_itself = any(target == cell.session for target, _ in sends) or any(
             due_us <= self.now_us + DUE_AT_ONCE_US for due_us, _ in commit.timers.values()
@@ -635,7 +641,7 @@ class Dispatcher:
         return True
 
     def _commit(
-        self, cell: HandledSession, commit: HandlerCommit, sends: Sequence[tuple[str, bytes]] = (), waiter: Any = None
+        self, cell: HandledSession, commit: HandlerCommit, sends: Sequence[tuple[str, Content]] = (), waiter: Any = None
     ) -> None:
         """Write the next commit with `sends`. If needed, also schedule a timer wake-up or list the session as parked."""
         parked, due_us = commit.parked, None
@@ -660,8 +666,10 @@ class Dispatcher:
 
     def _send(self, cell: HandledSession) -> None:
         sends, cell.unsent, cell.refused = cell.unsent, (), False
-        for send in sends:
+        contents = cell.commit.contents_of(sends) if cell.commit is not None and cell.commit.headers else None
+        for k, send in enumerate(sends):
             target, identity, first_n, bodies = send
+            bodies = contents[k] if contents else bodies
             sender_id = sender_id_of(cell.sender, f"{identity:0{OUTBOX_ID_HEX_DIGITS}x}")
             self._await(cell, WriteRunEffect(target, sender_id, first_n, bodies, cell, send))
 
@@ -702,6 +710,8 @@ class Dispatcher:
             refused, cell.unsent, cell.refused = cell.unsent, (), False
             if not commit.needs_operator:
                 reason = f"session {refused[0][0]!r} refuses the handler's messages: is it closed, or was a backup restored?"
+                if outcome.code == Code.TOO_OLD:
+                    reason = f"session {write.session!r} refuses the handler's messages: {HEADERS_NEED_UPGRADE}"
                 parked = Parked(reason, self.now_us, commit.cursor, refused=refused)
                 self._commit(cell, commit._replace(parked=parked, next_n={}, claim=None))
         self._responded(cell)

@@ -7,6 +7,7 @@ from enum import Enum, auto
 from typing import Any, NamedTuple
 
 from trilogue.actors.protocol.format.handler_sessions import Results
+from trilogue.actors.protocol.format.headers import Content
 from trilogue.client.handlers.commits import Claim, HandlerCommit, Parked, Send, Timers
 
 
@@ -18,6 +19,7 @@ class PendingRun(NamedTuple):
     stored_at_us: int
     bodies: list[bytes]
     size_bytes: int
+    headers: Sequence[bytes] = ()  # The packed headers of each message, if any has some.
 
 
 class CallResult(NamedTuple):
@@ -28,7 +30,7 @@ class CallResult(NamedTuple):
     timers: Timers
     steps: Mapping[str, bytes]
     steps_timer: str
-    sends: Sequence[tuple[str, bytes]]
+    sends: Sequence[tuple[str, Content]]
     failure: Parked | None = None
     waiter: Any = None
     is_claim: bool = False  # True if the call only needs to claim the session.
@@ -147,7 +149,7 @@ class WriteRunEffect(NamedTuple):
     session: str
     sender_id: str
     first_n: int
-    bodies: list[bytes]
+    bodies: list[Any]  # Each is a `Content`.
     cell: HandledSession | None
     what: Any
     waiter: Any = None

@@ -31,7 +31,8 @@ QueueRow = tuple[str, str, str, int, int]  # session, sender, outbox_id, next_n,
 NumberRow = tuple[str, str, str, int]  # session, sender, outbox_id, n
 CursorRow = tuple[str, str, int]  # name, session, the last confirmed seq
 StoredRun = list[Any]
-"""[session, sender, outbox_id, first_n, [sent_at_us …], [body …]], followed by [key or None …] if any message has a key."""
+"""[session, sender, outbox_id, first_n, [sent_at_us …], [body …]], followed by [key or None …] if any message has a key or
+headers, and then by [packed headers …] if any has headers."""
 
 
 class OutboxCommit(NamedTuple):
@@ -258,7 +259,7 @@ class FileOutbox(Outbox):
         self.queues[(queue.session, queue.sender)] = queue
 
     def _restore_run(self, batch: FileBatch, run: StoredRun, numbers: dict[tuple[str, str, str], int]) -> None:
-        session, sender, outbox_id, first_n, times, bodies, *keys = run
+        session, sender, outbox_id, first_n, times, bodies, *more = run
         settled = numbers.get((session, sender, outbox_id), 1)
         last_n = first_n + len(bodies) - 1
         if last_n < settled:
@@ -271,7 +272,7 @@ class FileOutbox(Outbox):
         if first_n + known != queue.next_n:
             text = f"the outbox {self.path} lacks number {queue.next_n} of sender {sender!r} in session {session!r}"
             raise OutboxUnusable(f"{text}: restore the file, or use another one (this one is left as it is)")
-        size = queue.restore(times[known:], bodies[known:], keys[0][known:] if keys else ())
+        size = queue.restore(times[known:], bodies[known:], *(column[known:] for column in more))
         batch.add(queue, last_n, len(bodies) - known, size)
 
     # ------------------------------------------------------------------ commits
@@ -324,11 +325,9 @@ class FileOutbox(Outbox):
         runs: list[StoredRun] = []
         for queue, outbox_id, messages, _ in saving:
             first, end = queue.saved, queue.saved + messages
-            times, bodies = queue.times[first:end], queue.bodies[first:end]
-            run = [queue.session, queue.sender, outbox_id, queue.first_n + first, times, bodies]
-            if keys := queue.keys_of(first, end):
-                run.append(keys)
-            runs.append(run)
+            is_plain = not queue.keys and not queue.has_headers
+            columns = (queue.times[first:end], queue.bodies[first:end]) if is_plain else queue.columns(first, end)
+            runs.append([queue.session, queue.sender, outbox_id, queue.first_n + first, *columns])
         cursors, self._cursors = self._cursors, {}
         self._confirming, self._confirmers = self._confirmers, []
         commit = OutboxCommit(

@@ -30,7 +30,8 @@ An `Outbox` has all queues of a client, and a `PartitionFlow` those of one parti
    older epoch are ignored, including buffered ones.
 8. After a transient refusal, the queue waits for its next retry. A permanently refused message is *given up*: instead of
    resubmitting it, the client asks the SessionActor to skip its number, so that later messages can follow. If the message turns
-   out to be stored, that is its outcome. A refused session or sender name stops the queue.
+   out to be stored, that is its outcome. A refused session or sender name stops the queue. A message with headers
+   is also given up if the SessionActor is too old for them.
 9. If a SessionActor expects a number that is already settled, the system has lost messages, and the queue stops.
 """
 
@@ -55,6 +56,17 @@ from trilogue.actors.protocol.errors import (
     TrilogueError,
     Unsent,
     UsageError,
+    VersionMismatch,
+)
+from trilogue.actors.protocol.format.headers import (
+    HEADERS_NEED_UPGRADE,
+    Content,
+    HeadedBody,
+    Headers,
+    content_of,
+    joined,
+    pack_headers,
+    run_columns,
 )
 from trilogue.actors.protocol.format.wire_messages import REPEATED_KEY, Code, error_of, has_moved, is_final
 from trilogue.actors.protocol.ids import KEY_BYTES_MAX, check_sender, check_session, check_writable, partition_of, sender_id_of
@@ -132,9 +144,10 @@ class SenderQueue:
     """
 
     __slots__ = (
-        "back_to", "batches", "bodies", "conflicted", "dirty", "early", "first_n", "flow", "flushes", "futures", "held", "keys",
-        "outbox_id", "overhead_bytes", "queued", "refusals", "retried_n", "saved", "saved_bytes", "sender", "sender_id", "sent",
-        "sent_bytes", "session", "shift", "size_bytes", "stopped", "submitted_n", "times", "tried_at", "tries", "watched",
+        "back_to", "batches", "bodies", "conflicted", "dirty", "early", "first_n", "flow", "flushes", "futures", "has_headers",
+        "held", "keys", "outbox_id", "overhead_bytes", "queued", "refusals", "retried_n", "saved", "saved_bytes", "sender",
+        "sender_id", "sent", "sent_bytes", "session", "shift", "size_bytes", "stopped", "submitted_n", "times", "tried_at",
+        "tries", "watched",
     )  # fmt: skip
 
     def __init__(self, session: str, sender: str, outbox_id: str, first_n: int = 1) -> None:
@@ -147,7 +160,8 @@ class SenderQueue:
         self.shift = 0
         self.submitted_n = first_n - 1
         self.retried_n = 0  # Messages up to this number may have been submitted more than once.
-        self.bodies: list[bytes] = []
+        self.bodies: list[Content] = []
+        self.has_headers = False  # True once a message of this queue has had headers.
         self.times: list[int] = []
         self.futures: list[Waiter | None] = []
         self.keys: dict[int, str] = {}  # Idempotency keys by `n + shift`; most messages have none.
@@ -210,16 +224,24 @@ class SenderQueue:
         keys = [self.keys.get(place + k) for k in range(start, end)]
         return keys if any(key is not None for key in keys) else []
 
+    def columns(self, start: int, end: int) -> list[list[Any]]:
+        """Return the items of a run from its times onward, for the messages from index `start` to `end`."""
+        return [self.times[start:end], *run_columns(self.bodies[start:end], self.keys_of(start, end))]
+
     @property
     def key_bytes(self) -> int:
         """The total size of the queue's keys, which `size_bytes` does not include."""
         return sum(len(key.encode()) for key in self.keys.values())
 
-    def restore(self, times: Sequence[int], bodies: Sequence[bytes], keys: Sequence[str | None]) -> int:
+    def restore(
+        self, times: Sequence[int], bodies: list[bytes], keys: Sequence[str | None] = (), headers: Sequence[bytes] = ()
+    ) -> int:
         """Append messages that a previous process left in the file, and return their size without keys."""
         for place, key in enumerate(keys, self.next_n + self.shift):
             if key is not None:
                 self.keys[place] = key
+        bodies = joined(bodies, headers)
+        self.has_headers |= bool(headers)
         self.bodies += bodies
         self.times += times
         self.futures += [None] * len(bodies)
@@ -369,7 +391,7 @@ class Outbox:
     def enqueue(
         self,
         session: str,
-        body: bytes,
+        body: Content,
         sender: str | None,
         waiter: Waiter,
         now_us: int,
@@ -388,7 +410,10 @@ class Outbox:
         if queue is None:
             queue = self._queue_named(session, sender)
         if type(body) is not bytes:
-            body = as_bytes(body)
+            if type(body) is HeadedBody:
+                queue.has_headers = True
+            else:
+                body = as_bytes(body)
         size = len(body) + MESSAGE_OVERHEAD_BYTES
         taken = size if key is None else size + len(key.encode())
         if size > self._size_bytes_max or self.messages >= self._messages_max or self.bytes + taken > self._bytes_max:
@@ -657,7 +682,12 @@ def check_size(body_bytes: int, limits: Limits) -> None:
     """Raise `MessageTooLarge` if the body exceeds the size limit."""
     if body_bytes > limits.body_bytes_max:
         text = f"the body has {body_bytes} bytes, but may have {limits.body_bytes_max} at most"
-        raise MessageTooLarge(f"{text}; send it in parts or keep it elsewhere")
+        raise MessageTooLarge(f"{text} (any headers count too); send it in parts or keep it elsewhere")
+
+
+def with_headers(body: object, headers: Headers | None) -> Content:
+    """Validate a body and its headers, and return them as one item for a queue. Raises `TypeError` or `InvalidHeaders`."""
+    return content_of(as_bytes(body), pack_headers(headers))
 
 
 def as_bytes(body: object) -> bytes:
@@ -676,6 +706,7 @@ class PartitionFlow:
         self.partition = partition
         self.queues: dict[tuple[str, str], SenderQueue] = {}  # By (session, sender_id).
         self.is_open = False
+        self.takes_headers = True  # False while the SessionActor is too old for headers.
         self.epoch = 0  # The highest epoch seen.
         self.waiting: deque[SenderQueue] = deque()
         self.in_flight_messages = 0
@@ -752,6 +783,8 @@ class PartitionFlow:
             queue = waiting.popleft()
             queue.queued = False
             first, upto = queue.sent, queue.saved
+            if queue.has_headers and not self.takes_headers:
+                self._refuse_headers(queue)
             if queue.conflicted or queue.refusals or queue.stopped is not None or queue.held:
                 upto = self._submittable_upto(queue, given_up, min(messages_left, run_messages_max), now)
                 # Given-up numbers were just added, so the queue's other messages go in the next submission.
@@ -769,10 +802,12 @@ class PartitionFlow:
             if queue.keys and messages > limits.keyed_run_messages_max:
                 messages, size = queue.fit(first, upto, limits.keyed_run_messages_max, bytes_left)
             end = first + messages
-            run = [queue.session, queue.sender_id, queue.first_n + first, queue.times[first:end], queue.bodies[first:end]]
-            if queue.keys and (keys := queue.keys_of(first, end)):
-                run.append(keys)
-                bytes_left -= sum(len(key) for key in keys if key is not None)
+            run: list[Any]
+            if queue.keys or queue.has_headers:
+                run = [queue.session, queue.sender_id, queue.first_n + first, *queue.columns(first, end)]
+                bytes_left -= sum(len(key) for key in run[5] if key is not None) if len(run) > 5 else 0
+            else:
+                run = [queue.session, queue.sender_id, queue.first_n + first, queue.times[first:end], queue.bodies[first:end]]
             runs.append(run)
             self._mark_sent(queue, messages, size, now)
             messages_left -= messages
@@ -789,7 +824,7 @@ class PartitionFlow:
         """Return a run with the client's only message, or None to fall back to `take`. Serialize the run immediately."""
         if not self.is_open or queue.conflicted or queue.refusals or queue.held or queue.keys or queue.stopped is not None:
             return None
-        if not self.pacer.submits_alone(now):
+        if (queue.has_headers and not self.takes_headers) or not self.pacer.submits_alone(now):
             return None
         size = queue.size_bytes
         queue.saved = queue.sent = 1
@@ -803,7 +838,16 @@ class PartitionFlow:
         if not queue.watched:
             queue.watched = True
             self._watched.append(queue)
+        if queue.has_headers:
+            return [queue.session, queue.sender_id, n, *queue.columns(0, 1)]
         return [queue.session, queue.sender_id, n, queue.times, queue.bodies]
+
+    def _refuse_headers(self, queue: SenderQueue) -> None:
+        """Give up the queue's next messages with headers, which the SessionActor cannot read (rule 8)."""
+        contents = queue.bodies[queue.sent : min(queue.saved, queue.sent + self._limits.run_messages_max)]
+        for n, content in enumerate(contents, queue.first_n + queue.sent):
+            if type(content) is HeadedBody:
+                queue.refusals.setdefault(n, VersionMismatch(HEADERS_NEED_UPGRADE))
 
     def _mark_sent(self, queue: SenderQueue, messages: int, size: int, now: float) -> None:
         if queue.sent == 0:
@@ -941,7 +985,7 @@ class PartitionFlow:
             elif code == Code.CONFLICTING_RETRY:
                 queue.conflicted = True
                 self._take_outcome(queue, first_n, SubmitOutcome(messages, 0, False, 0, epoch, ConflictingRetry(text)))
-            elif code in (Code.MESSAGE_TOO_LARGE, Code.CONFLICTING_KEY, Code.CLOSED):
+            elif code in (Code.MESSAGE_TOO_LARGE, Code.CONFLICTING_KEY, Code.CLOSED, Code.TOO_OLD):
                 numbers = range(max(first_n, queue.first_n), min(first_n + messages, queue.submitted_n + 1))
                 self.give_up(queue, [n for n in numbers if n not in queue.refusals], error_of(code, text))
             else:

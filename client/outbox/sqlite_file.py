@@ -19,6 +19,8 @@ and executes the commits that ``durable`` prepares. Rules:
 9. A file in an earlier format is migrated when it is opened (``actors.migrations.outbox``).
 10. Settled messages leave the disk. Deleted batches are overwritten with zeros, and a *scrub* empties the WAL within `SCRUB_S`.
     A batch that still has pending messages loses its settled ones (``durable``, rule 8).
+11. The file has format 4 from its first message with headers until it is closed without messages. Otherwise it has format 3,
+    which an earlier release can open.
 
     outbox   one row: the outbox id for new sender queues
     lanes    (session, sender, outbox_id) -> next_n, retired
@@ -26,7 +28,7 @@ and executes the commits that ``durable`` prepares. Rules:
     given_up (session, sender, outbox_id, n): a number that no process may send again
     log_is_lost   rule 7: the existence of this table is the flag
     batches  id, payload: msgpack [[session, sender, outbox_id, first_n, [sent_at_us ...], [body ...]] ...], crc: its crc32
-             a run may have a seventh item: [key or None ...]
+             a run may have a seventh item: [key or None ...], and in format 4 an eighth: [packed headers ...]
 """
 
 from __future__ import annotations
@@ -88,7 +90,9 @@ _KIND = FileKind(
         " PRIMARY KEY (session, sender, outbox_id, n)) WITHOUT ROWID",
     ),
     keeps_journal_mode=True,  # rule 7
+    extended_format=4,  # rule 11
 )
+_HEADED_RUN_ITEMS = 8
 _SETTLE = "DELETE FROM given_up WHERE session = ? AND sender = ? AND outbox_id = ? AND n < ?"
 _NEXT_N = "SELECT next_n FROM lanes WHERE session = ? AND sender = ? AND outbox_id = ?"
 _CONFIRM = "INSERT INTO cursors VALUES (?, ?, ?) ON CONFLICT (name, session) DO UPDATE SET seq = max(seq, excluded.seq)"
@@ -141,6 +145,8 @@ class OutboxFile:
                 self._prune(number)
             if commit.batch_id:  # After the deletes, so that it reuses their pages and few zeros have to be written.
                 self._put_batch(commit.batch_id, commit.runs, "INSERT")
+                if _HEADED_RUN_ITEMS in map(len, commit.runs):
+                    execute(f"PRAGMA user_version = {_KIND.extended_format}")
             if commit.forget_retired:
                 execute("DELETE FROM lanes WHERE retired = 1")
                 execute("DROP TABLE IF EXISTS log_is_lost")
@@ -237,6 +243,8 @@ class OutboxFile:
         try:
             if _file_id_of(self.path) != self._file_id and not self._try_recreate():
                 return  # Closing the connection would remove the WAL of the file that now has this path.
+            with contextlib.suppress(sqlite3.DatabaseError):
+                self._leave_extended_format()
             with contextlib.suppress(sqlite3.OperationalError):
                 self._database.execute("PRAGMA journal_mode = DELETE")
             self._database.close()
@@ -244,6 +252,11 @@ class OutboxFile:
             raise _unusable(self.path, error) from error
         if _open_files.pop(self._file_id, None) is not None:
             ctypes.pythonapi.Py_DecRef(ctypes.py_object(self._database))
+
+    def _leave_extended_format(self) -> None:
+        execute = self._database.execute
+        if execute("PRAGMA user_version").fetchone() != (_KIND.format,) and not execute("SELECT 1 FROM batches").fetchall():
+            execute(f"PRAGMA user_version = {_KIND.format}")
 
     def _try_recreate(self) -> bool:
         """Recreate the removed file. If that fails, return False if the file held no messages, and raise otherwise."""
@@ -356,10 +369,10 @@ def _runs(path: str, number: int, payload: bytes, crc: int) -> list[StoredRun]:
         text = f"the outbox {path} is damaged: batch {number} fails its CRC"
         raise OutboxUnusable(f"{text}; restore the file, or use another one (this one is left as it is)")
     runs = msgpack.unpackb(payload, use_list=True, raw=False)
-    for session, sender, outbox_id, first_n, times, bodies, *keys in runs:
+    for session, sender, outbox_id, first_n, times, bodies, *more in runs:
         names = {type(session), type(sender), type(outbox_id)} == {str}
-        lengths = {len(one) for one in (times, bodies, *keys)}
-        if not names or type(first_n) is not int or len(lengths) > 1 or len(keys) > 1 or not bodies:
+        lengths = {len(one) for one in (times, bodies, *more)}
+        if not names or type(first_n) is not int or len(lengths) > 1 or len(more) > 2 or not bodies:
             raise ValueError(f"batch {number} has an unknown shape")
     return runs  # type: ignore[no-any-return]
 

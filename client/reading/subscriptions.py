@@ -34,7 +34,7 @@ from typing import Any
 
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.request_strategies import retry_until
-from trilogue.actors.protocol.delivery.fan_out import MESSAGE_COST_BYTES
+from trilogue.actors.protocol.delivery.fan_out import MESSAGE_COST_BYTES, cost_of_messages
 from trilogue.actors.protocol.errors import (
     ClientClosed,
     HistoryTrimmed,
@@ -272,7 +272,7 @@ class PartitionReader:
         messages = inbox.add(runs)
         if messages:
             self._links.heads.note(session, messages[-1].seq)
-            self._buffer.arrived(messages, sum(len(message.body) + MESSAGE_COST_BYTES for message in messages))
+            self._buffer.arrived(messages, cost_of_messages(messages))
         if inbox.missing is not None:
             self._gaps[session] = None
             self._work.set()
@@ -330,14 +330,14 @@ class Buffer:
             self.drop()
         else:
             taken = [waiting.popleft() for _ in range(messages_max)]
-            self._size_bytes -= sum([len(message.body) for message in taken]) + MESSAGE_COST_BYTES * len(taken)
+            self._size_bytes -= cost_of_messages(taken)
         self._top_up()
         return taken
 
     def take_one(self) -> Message:
         """Remove and return the next message, and grant new flow-control credit."""
         message = self._messages.popleft()
-        self._size_bytes -= len(message.body) + MESSAGE_COST_BYTES
+        self._size_bytes -= len(message.body) + MESSAGE_COST_BYTES if type(message) is Message else cost_of_messages([message])
         self._top_up()
         return message
 

@@ -1,18 +1,20 @@
 """Converts histories that ``bulk`` reads into Arrow tables. Imported on first use, because Arrow is slow to load.
 
 numpy expands the per-run fields (session, sender, first numbers), and the per-message fields (bodies, times) are passed to
-Arrow as whole lists. No step loops over messages in Python.
+Arrow as whole lists. No step loops over messages in Python, except over those with headers.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
-from trilogue.actors.protocol.format.records import ERASED, Run
+from trilogue.actors.protocol.format.headers import unpack_headers
+from trilogue.actors.protocol.format.records import ERASED, Run, size_of
 from trilogue.actors.protocol.ids import check_session, partition_of, sender_of
 from trilogue.client.connection.queries import SEQ_MAX, check_count
 from trilogue.client.reading.bulk import BulkReader, SeqRange, each
@@ -41,6 +43,7 @@ class Tables(BulkReader):
 
 _NAME: Final = pa.dictionary(pa.int32(), pa.string())
 _TIME: Final = pa.timestamp("us", tz="UTC")
+HEADERS: Final = pa.map_(pa.string(), pa.string())
 SCHEMA: Final = pa.schema(
     [
         pa.field("session", _NAME, nullable=False),
@@ -51,6 +54,7 @@ SCHEMA: Final = pa.schema(
         pa.field("sent_at", _TIME, nullable=False),
         pa.field("stored_at", _TIME, nullable=False),
         pa.field("body", pa.binary()),  # Null for an erased message.
+        pa.field("headers", HEADERS),  # Empty for a message without headers; never null.
     ]
 )
 """The columns of a table of messages."""
@@ -89,6 +93,7 @@ class RowChunk(NamedTuple):
     sent_at: pa.Array
     stored_at: pa.Array
     body: pa.Array
+    headers: pa.Array
 
 
 class Columns:
@@ -100,10 +105,11 @@ class Columns:
 
     def _begin(self) -> None:
         self.count = 0  # Number of collected rows.
-        self.size_bytes = 0  # Total size of their bodies.
+        self.size_bytes = 0  # Total size of their bodies and headers.
         self._heads: list[int] = []
         self._sent_at_us: list[int] = []
         self._bodies: list[bytes | None] = []
+        self._headers: dict[int, bytes] = {}  # The packed headers, by row.
 
     @property
     def names(self) -> int:
@@ -112,7 +118,7 @@ class Columns:
 
     def take(self, run: Run) -> None:
         """Add the messages of a run."""
-        kind, session, sender_id, first_n, first_seq, stored_at_us, sent_at_us, bodies = run
+        kind, session, sender_id, first_n, first_seq, stored_at_us, sent_at_us, bodies = run[:8]
         count = len(bodies)
         self._heads += (
             count, self._sessions.code(session), self._senders.code(sender_of(sender_id)), self._sender_ids.code(sender_id),
@@ -120,8 +126,10 @@ class Columns:
         )  # fmt: skip
         self._sent_at_us += sent_at_us
         self._bodies += [None] if kind == ERASED else bodies
+        if len(run) > 8:
+            self._headers.update(enumerate(run.headers, self.count))
         self.count += count
-        self.size_bytes += sum(map(len, bodies))
+        self.size_bytes += size_of(run)
 
     def cut(self) -> RowChunk:
         """Return the rows that were collected since the last call."""
@@ -140,6 +148,7 @@ class Columns:
             sent_at=pa.array(_as_int64(self._sent_at_us)).view(_TIME),
             stored_at=pa.array(each(6)).view(_TIME),
             body=pa.array(self._bodies, pa.binary()),
+            headers=headers_column(self.count, self._headers),
         )
         self._begin()
         return rows
@@ -152,6 +161,22 @@ class Columns:
             sender_id=pa.DictionaryArray.from_arrays(rows.sender_id, self._sender_ids.values),
         )
         return pa.RecordBatch.from_arrays(list(arrays), schema=SCHEMA)
+
+
+def headers_column(rows: int, packed: Mapping[int, bytes] | None = None) -> pa.Array:
+    """Return the column `headers` for this many rows. `packed` has the packed headers of some rows, in ascending order."""
+    ends, names, values = np.zeros(rows + 1, np.int32), list[str](), list[str]()
+    for row, one in (packed or {}).items():
+        headers = unpack_headers(one)
+        ends[row + 1] = len(headers)
+        names += headers
+        values += headers.values()
+    return pa.MapArray.from_arrays(ends.cumsum(dtype=np.int32), pa.array(names, pa.string()), pa.array(values, pa.string()))
+
+
+def with_headers_column(rows: pa.Table) -> pa.Table:
+    """Return the rows with an empty column `headers` if they lack it, as the exports of earlier releases do."""
+    return rows if "headers" in rows.column_names else rows.append_column("headers", headers_column(rows.num_rows))
 
 
 def _as_int64(values: list[int]) -> Ints:

@@ -1,6 +1,7 @@
 """Applies message edits to the files of earlier exports. Rules:
 
-1. A file with an edited message is rewritten under the same name, with the same rows. An erased body becomes null.
+1. A file with an edited message is rewritten under the same name, with the same rows. An erased body becomes null, and
+   its headers become empty.
 2. Only the edited bodies come from the stores, because the file may hold messages that the stores have since trimmed.
 3. Applying an edit is idempotent.
 """
@@ -13,7 +14,7 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from trilogue.client.reading.tables import SCHEMA
+from trilogue.client.reading.tables import HEADERS, SCHEMA, with_headers_column
 from trilogue.cluster.export.manifest import DataFile, rows_of
 from trilogue.cluster.export.target import ExportTarget
 
@@ -32,9 +33,12 @@ def edit_file(target: ExportTarget, file: DataFile, ranges: pa.Table, bodies: Bo
     with target.open_input(file.path) as old, target.writing(file.path) as new, writer_of(new) as writer:
         parquet, at = pq.ParquetFile(old), 0
         for part in map(parquet.read_row_group, range(parquet.num_row_groups)):
-            column = part["body"]
+            column, headers = part["body"], with_headers_column(part)["headers"]
             if any(at <= row < at + part.num_rows for row in by_row):
                 column = pa.array([by_row.get(row, body) for row, body in enumerate(column.to_pylist(), at)], pa.binary())
-            writer.write_table(pa.table([*part.columns[:-1], column], schema=SCHEMA), row_group_size=part.num_rows)
+                erased = {row - at for row, body in by_row.items() if body is None}
+                headers = pa.array([[] if row in erased else one for row, one in enumerate(headers.to_pylist())], HEADERS)
+            unchanged = part.columns[: SCHEMA.get_field_index("body")]
+            writer.write_table(pa.table([*unchanged, column, headers], schema=SCHEMA), row_group_size=part.num_rows)
             at += part.num_rows
     return len(by_row)

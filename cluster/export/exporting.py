@@ -294,7 +294,7 @@ class _FileWriter:
         rows, cut = self._columns.count, self._columns.cut()
         self._part.append(cut)
         self._part_rows += rows
-        self._part_bytes += cut.body.nbytes
+        self._part_bytes += cut.body.nbytes + cut.headers.values.nbytes
         self.rows += rows
         self.body_bytes += cut.body.nbytes
 

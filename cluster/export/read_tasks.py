@@ -1,7 +1,7 @@
 """One read task of `read_sessions`: read a partition's seq ranges from a store, and cut them into blocks.
 
-1. A block ends after `part_rows_max` messages, or with the message that brings its bodies to `part_bytes`. A retried task
-   therefore returns the same blocks, and Ray may keep those of the first attempt.
+1. A block ends after `part_rows_max` messages, or with the message that brings its bodies and headers to `part_bytes`. A
+   retried task therefore returns the same blocks, and Ray may keep those of the first attempt.
 2. Messages trimmed in the meantime are skipped. A retried task cannot know which blocks Ray has kept, so it fails if any
    message that it should read is gone.
 3. A task reads in an event loop on its own thread, so that connections stay open while Ray processes a block. Meanwhile one
@@ -21,7 +21,8 @@ from typing import Final, NamedTuple
 import pyarrow as pa
 
 from trilogue.actors.protocol.errors import HistoryTrimmed, TrilogueError
-from trilogue.actors.protocol.format.records import Run, part_of
+from trilogue.actors.protocol.format.headers import joined
+from trilogue.actors.protocol.format.records import Run, part_of, size_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.client import Client
 from trilogue.client.client import tables_of
@@ -87,10 +88,10 @@ class Cutter:
         """Add a run, and yield the blocks that it completes."""
         while True:
             columns, count = self._columns, len(run.bodies)
-            if columns.count + count < self._rows_max and columns.size_bytes + sum(map(len, run.bodies)) < self._bytes:
+            if columns.count + count < self._rows_max and columns.size_bytes + size_of(run) < self._bytes:
                 columns.take(run)
                 return
-            ends = enumerate(accumulate(map(len, run.bodies), initial=columns.size_bytes))
+            ends = enumerate(accumulate(map(len, joined(run.bodies, run.headers)), initial=columns.size_bytes))
             taken_count = min(next((k for k, size in ends if k and size >= self._bytes), count), self._rows_max - columns.count)
             columns.take(part_of(run, run.first_seq, taken_count))
             yield self._cut()

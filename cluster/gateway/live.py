@@ -17,7 +17,7 @@ from functools import partial
 from itertools import cycle
 
 from trilogue.actors.net.request_strategies import retry_until
-from trilogue.actors.protocol.delivery.fan_out import MESSAGE_COST_BYTES
+from trilogue.actors.protocol.delivery.fan_out import cost_of_messages
 from trilogue.actors.protocol.errors import HistoryTrimmed, TrilogueError
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Message
@@ -86,7 +86,7 @@ class FollowedSession:
         if self._bytes > self._bytes_max or (self._newest and self._newest[-1].seq + 1 != messages[0].seq):
             self.clear_cache()
         self._newest += [one for one in messages if one.seq > self._edited_upto]
-        self._bytes += sum([len(one.body) + MESSAGE_COST_BYTES for one in messages])
+        self._bytes += cost_of_messages(messages)
         self.merge(self.state._replace(head=messages[-1].seq))
 
     def clear_cache(self) -> None:

@@ -14,23 +14,33 @@ runs are sent *live*. Older runs are read from a store in pages (`ReadPage`, `Pa
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable, Iterator
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 from itertools import chain
 from typing import NamedTuple
 
-from trilogue.actors.protocol.format.records import Run, part_of
+from trilogue.actors.protocol.format.headers import joined
+from trilogue.actors.protocol.format.records import Run, part_of, size_of
 from trilogue.actors.protocol.invariants import require
+from trilogue.actors.protocol.messages import Message, MessageWithHeaders
 
 Source = Hashable
 
 PAGES_AT_ONCE = 4
 MESSAGE_COST_BYTES = 128
-"""The flow-control credit that a message costs in addition to its body. It approximates the reader's memory overhead."""
+"""The flow-control credit that a message costs in addition to its body and headers. It approximates its memory overhead."""
 
 
 def cost_bytes(run: Run) -> int:
     """Return the flow-control credit, in bytes, that a run consumes. The SessionActor and the client both use this formula."""
-    return sum(map(len, run.bodies)) + MESSAGE_COST_BYTES * len(run.bodies)
+    return size_of(run) + MESSAGE_COST_BYTES * len(run.bodies)
+
+
+def cost_of_messages(messages: Sequence[Message]) -> int:
+    """Return the flow-control credit, in bytes, that these messages have consumed."""
+    size = sum([len(message.body) for message in messages]) + MESSAGE_COST_BYTES * len(messages)
+    if MessageWithHeaders in map(type, messages):
+        size += sum([len(message.packed_headers) for message in messages if isinstance(message, MessageWithHeaders)])
+    return size
 
 
 class SubscribedEvent(NamedTuple):
@@ -373,7 +383,7 @@ def _fitting(runs: list[Run], messages: int, size_bytes: int) -> tuple[list[Run]
             cost += size
             continue
         fits = 0
-        for body in run.bodies[: messages - count]:
+        for body in joined(run.bodies[: messages - count], run.headers):
             if cost >= size_bytes or (cost and cost + len(body) + MESSAGE_COST_BYTES > size_bytes):
                 break
             cost += len(body) + MESSAGE_COST_BYTES

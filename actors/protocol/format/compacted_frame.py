@@ -29,8 +29,19 @@ from trilogue.actors.protocol.format.frames import (
     decode_header,
     encode_frame,
 )
+from trilogue.actors.protocol.format.headers import HEADERS_SINCE
 from trilogue.actors.protocol.format.idempotency_keys import digest_of
-from trilogue.actors.protocol.format.records import EDIT, GONE, KEYED, KINDS_SINCE, RUN, keys_of, pack_records, unpack_record
+from trilogue.actors.protocol.format.records import (
+    EDIT,
+    GONE,
+    KEYED,
+    KINDS_SINCE,
+    RUN,
+    headers_of,
+    keys_of,
+    pack_records,
+    unpack_record,
+)
 
 FLAG_COMPACTED: Final = 32
 NO_SENDER: Final = -1
@@ -101,7 +112,8 @@ def holds_messages(frame: bytes | memoryview) -> bool:
 
 def version_needed(frame: bytes | memoryview) -> int:
     """Return the lowest wire version of a store that can read an intact frame's records, or 0 if every store can."""
-    return max((KINDS_SINCE.get(item[0], 0) for item, _, _ in items_of(frame)), default=0)
+    items = (item for item, _, _ in items_of(frame))
+    return max((KINDS_SINCE.get(item[0], HEADERS_SINCE if headers_of(item) else 0) for item in items), default=0)
 
 
 def compact_frame(
@@ -125,6 +137,8 @@ def compact_frame(
                 left, erases = [*item], True
                 for k in some:
                     left[7][k] = digest_of(item[7][k]).hex() if keys and keys[k] is not None else ""
+                    if headers_of(item):
+                        left[-1][k] = b""
             if is_gone(item):
                 keyed = [[k, key, digest_of(item[7][k])] for k, key in enumerate(keys) if key is not None]
                 left = [GONE, *item[1:6], len(item[7]), keyed]

@@ -18,8 +18,12 @@ numbers n = first_n + k and seq = first_seq + k. The kinds are:
     EDIT  [10, session, seq, revision, stored_at_us, body or None]   the message's new body; None erases it permanently
     EXPIRY [13, [[pattern, upto, kept] …], stored_at_us]   low watermarks by session name (`ExpiryRule`, ``watermarks``)
 
+A RUN or KEYED in which a message has headers ends with one further item, [packed headers …] (``headers``). Headers have no
+kind of their own, because a worker of wire version 5 skips unknown kinds when it reads frames, but ignores additional items.
+
 Readers receive a KEYED as a RUN without the keys, and an edited message as a separate run of kind REPLACED or ERASED. In a
-compacted frame, a string replaces each removed body: its hex digest if its key is unexpired, and otherwise "".
+compacted frame, a string replaces each removed body: its hex digest if its key is unexpired, and otherwise "". The message's
+headers are removed with it.
 """
 
 from __future__ import annotations
@@ -32,7 +36,7 @@ import msgpack
 
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.ids import sender_of
-from trilogue.actors.protocol.messages import Edit, Message
+from trilogue.actors.protocol.messages import Edit, Message, MessageWithHeaders
 
 RUN = 1
 SKIP = 2
@@ -64,6 +68,28 @@ class Run(NamedTuple):
     stored_at_us: int
     sent_at_us: list[int]
     bodies: list[bytes]
+
+    @property
+    def headers(self) -> Sequence[bytes]:
+        """The packed headers of each message, or nothing if no message has any."""
+        return ()
+
+
+class HeadedRun(Run):
+    """A run with a ninth item: the packed headers of its messages. `part_of` keeps them, and `_replace` does not."""
+
+    __slots__ = ()
+
+    @property
+    def headers(self) -> Sequence[bytes]:
+        """The packed headers of each message."""
+        return self[-1]
+
+    def __repr__(self) -> str:
+        return f"HeadedRun{tuple(self)!r}"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return run_of, (tuple(self),)
 
 
 class Skip(NamedTuple):
@@ -180,6 +206,7 @@ _RUN_TYPES = [int, str, str, int, int, int, list, list]
 _SKIP_TYPES = [int, str, str, int, int]
 _ALIAS_TYPES = [int, str, str, int, int, int, bytes]
 _KEYED_TYPES = [*_RUN_TYPES, list]
+_HEADED_TYPES = [[*_RUN_TYPES, list], [*_KEYED_TYPES, list]]
 _TRIM_TYPES = [int, str, int, int]
 _FLOOR_TYPES = [int, int, int]
 _JUMPS_TYPES = _EXPIRY_TYPES = [int, list, int]
@@ -241,7 +268,14 @@ def unpack_record(item: Any) -> Record:
             return Revised(REVISED, item[1], Properties(*item[2]), item[3])
         elif types in _EDIT_TYPES and item[0] == EDIT and min(item[2:4]) > 0:
             return _new(Edit, item)
+        elif types in _HEADED_TYPES and _has_valid_headers(item):
+            return _new(HeadedRun, (*unpack_record(item[:-1]), item[-1]))
     raise ProtocolError(f"a record of unknown shape in a frame: kind {item[:1] if isinstance(item, list) else item!r}")
+
+
+def _has_valid_headers(item: list[Any]) -> bool:
+    is_run = item[0] in EDITS if len(item) == 9 else item[0] == KEYED
+    return is_run and len(item[-1]) == len(item[7]) and {*map(type, item[-1])} == {bytes}
 
 
 def _is_clock_jump(item: Any) -> bool:
@@ -257,8 +291,31 @@ def keys_of(item: list[Any]) -> list[str | None]:
     return item[8] if item[0] == KEYED else []
 
 
+def headers_of(item: Sequence[Any]) -> Sequence[bytes]:
+    """Return the packed headers in the array of a record or of a reader's run, or nothing if it has none."""
+    return item[-1] if len(item) > 8 + (item[0] == KEYED) else ()
+
+
+def run_of(item: Sequence[Any]) -> Run:
+    """Convert the array of a reader's run, without validating it. Raises `TypeError` if it has too many or too few items."""
+    return _new(HeadedRun, item) if len(item) == 9 else Run._make(item)
+
+
+def without_headers(runs: Iterable[Sequence[Any]]) -> list[Any]:
+    """Return readers' runs as a peer that is older than `HEADERS_SINCE` must receive them."""
+    return [run[:8] for run in runs]
+
+
+def size_of(run: Run) -> int:
+    """Return the total size of a run's bodies and headers, in bytes."""
+    return sum(map(len, run[7])) if len(run) == 8 else sum(map(len, run[7])) + sum(map(len, run.headers))
+
+
 def messages_of(run: Run) -> list[Message]:
     """Expand a run into individual messages for readers."""
+    if len(run) != 8:
+        plain = zip(messages_of(Run._make(run[:-1])), headers_of(run), strict=True)
+        return [MessageWithHeaders.of(message, packed) if packed else message for message, packed in plain]
     kind, session, sender_id, first_n, first_seq, stored_at_us, sent_at_us, bodies = run
     if len(sent_at_us) != len(bodies):
         raise ValueError("a run has different numbers of timestamps and bodies")
@@ -276,7 +333,8 @@ def messages_in(session: str, raw: Iterable[Any]) -> tuple[list[Message], bool]:
     next_seq, dense = 0, True
     known_id = sender = None
     for item in raw:
-        kind, name, sender_id, n, seq, stored_at_us, sent_at_us, bodies = item
+        is_plain = len(item) == 8
+        kind, name, sender_id, n, seq, stored_at_us, sent_at_us, bodies = item if is_plain else item[:-1]
         edit, size = EDITS.get(kind), len(bodies)
         is_numbered = type(seq) is int and seq > 0 and type(n) is int
         if edit is None or name != session or not is_numbered or not size or size != len(sent_at_us):
@@ -284,7 +342,7 @@ def messages_in(session: str, raw: Iterable[Any]) -> tuple[list[Message], bool]:
         if seq != next_seq and next_seq:
             dense = False
         next_seq = seq + size
-        if size > 1:
+        if size > 1 or not is_plain:
             messages += messages_of(item)
             continue
         if sender_id != known_id or sender is None:  # In a chat, most runs have one message and there are few senders.
@@ -298,12 +356,17 @@ def part_of(run: Run, first_seq: int, count: int) -> Run:
     skip = first_seq - run.first_seq
     if skip == 0 and count == len(run.bodies):
         return run
-    return run._replace(
+    part = Run(
+        kind=run.kind,
+        session=run.session,
+        sender_id=run.sender_id,
         first_n=run.first_n + skip,
         first_seq=first_seq,
+        stored_at_us=run.stored_at_us,
         sent_at_us=run.sent_at_us[skip : skip + count],
         bodies=run.bodies[skip : skip + count],
     )
+    return _new(HeadedRun, (*part, headers)) if len(run) > 8 and any(headers := run.headers[skip : skip + count]) else part
 
 
 def edited(run: Run, bodies: Mapping[int, bytes | None]) -> list[Run]:
@@ -312,6 +375,7 @@ def edited(run: Run, bodies: Mapping[int, bytes | None]) -> list[Run]:
     for seq, body in sorted(bodies.items()):
         if at < seq:
             runs.append(part_of(run, at, seq - at))
-        runs.append(part_of(run, seq, 1)._replace(kind=ERASED if body is None else REPLACED, bodies=[body or b""]))
+        one = part_of(run, seq, 1)  # A new body keeps the message's headers, and an erasure removes them.
+        runs.append(run_of((ERASED, *one[1:7], [b""]) if body is None else (REPLACED, *one[1:7], [body], *one[8:])))
         at = seq + 1
     return [*runs, part_of(run, at, end - at)] if at < end else runs

@@ -29,6 +29,7 @@ from trilogue.actors.protocol.errors import (
     SessionClosed,
     TrilogueError,
     Unavailable,
+    VersionMismatch,
 )
 
 
@@ -71,7 +72,8 @@ class MessageType(IntEnum):
 
     # ---------------------------------------------------------------- a client to a SessionActor
 
-    # [[session, sender_id, first_n, [sent_at_us …], [body …]] …]: runs. A run with keys has a sixth item, [key or None …]
+    # [[session, sender_id, first_n, [sent_at_us …], [body …]] …]: runs. A run with keys has a sixth item, [key or None …].
+    # Since version 7, a seventh may follow: [packed headers …] (``headers``)
     SUBMIT = 21
     # [[session, sender_id, n] …]: these numbers were abandoned. The log skips them, and each is ACKED with seq 0
     GIVE_UP = 22
@@ -322,6 +324,7 @@ class Code(IntEnum):
     TRIMMED = 29
     FORBIDDEN = 30
     CLOSED = 31
+    TOO_OLD = 32  # A store of an earlier release cannot hold the message.
 
     @property
     def final(self) -> bool:
@@ -342,6 +345,7 @@ _ERRORS: Final[dict[int, type[TrilogueError]]] = {
     Code.PROOF_OF_LOSS: ProofOfLoss,
     Code.FORBIDDEN: Forbidden,
     Code.CLOSED: SessionClosed,
+    Code.TOO_OLD: VersionMismatch,
 }
 
 

@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
-from trilogue.actors.protocol.format.records import Run, part_of
+from trilogue.actors.protocol.format.records import Run, part_of, run_of
 from trilogue.actors.protocol.invariants import violated
 
 TAILS_BYTES_MAX: Final = 16 * 1024 * 1024
@@ -142,7 +142,9 @@ class Tails:
                 continue
             if first_seq + count <= after or tail.size_bytes + size_bytes > self._session_bytes_max:
                 break
-            runs.append(_pack(run if first_seq + count == after + 1 else part_of(Run(*run), first_seq, after + 1 - first_seq)))
+            runs.append(
+                _pack(run if first_seq + count == after + 1 else part_of(run_of(run), first_seq, after + 1 - first_seq))
+            )
             bounds.append(after := first_seq - 1)
             size_bytes += len(runs[-1]) + RUN_OVERHEAD_BYTES
         tail.runs[:0], tail.bounds[:0] = runs[::-1], bounds[::-1]
@@ -165,7 +167,7 @@ class Tails:
             if count > tail.depth:
                 self.size_bytes -= tail.size_bytes
                 tail.runs, tail.bounds, tail.size_bytes = [], [head - tail.depth], 0
-                packed = _pack(part_of(Run(*run), head - tail.depth + 1, tail.depth))
+                packed = _pack(part_of(run_of(run), head - tail.depth + 1, tail.depth))
             else:
                 packed = _pack(run)
             tail.runs.append(packed)
@@ -209,7 +211,7 @@ def _count_within(runs: list[bytes], size_bytes: int) -> int:
 
 def _cut(packed: bytes, after: int, upto: int) -> bytes:
     """Return the part of an encoded run with the seqs in (`after`, `upto`]."""
-    run = Run(*msgpack.unpackb(packed))
+    run = run_of(msgpack.unpackb(packed))
     first_seq = max(run.first_seq, after + 1)
     part: bytes = _pack(part_of(run, first_seq, min(run.first_seq + len(run.bodies), upto + 1) - first_seq))
     return part

@@ -18,6 +18,7 @@ from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.actors.protocol.format.headers import check_packed
 from trilogue.actors.protocol.format.records import EDIT, REVISED, RUN, SKIP, TRIM, Alias, Numbered, Properties, Run, TrimmedRun
 from trilogue.actors.protocol.ids import EPOCH_NUMBERS, HIDDEN, follows, has_epochs
 from trilogue.actors.protocol.limits import CONTENT_TYPE_BYTES_MAX, TIME_END_US, Limits
@@ -43,6 +44,12 @@ class Mutation(NamedTuple):
     if_head: int = ANY
     seq: int = 0  # the message to replace
     of_anyone: bool = False  # True if the replaced message may belong to another sender.
+    headers: bytes = b""  # The packed headers of an appended message. This item is sent only if it is not empty.
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the body and its headers."""
+        return len(self.body or b"") + len(self.headers)
 
     @property
     def erases_anything(self) -> bool:
@@ -67,6 +74,7 @@ class MutationOutcome(IntEnum):
     NOT_OWN = 11  # The message to replace belongs to another sender.
     UNAVAILABLE = 12
     TOO_LARGE = 13  # Temporary: the writer or one of its stores is older than wire version 6.
+    TOO_OLD = 14  # A store cannot read headers.
 
 
 class MutationResult(NamedTuple):
@@ -94,19 +102,25 @@ def split_number(n: int) -> tuple[int, int]:
     return divmod(n - 1, EPOCH_NUMBERS)
 
 
-_SHAPES: Final = [[str, int, str, int, int, body, str, bool, int, int, int, bool] for body in (bytes, type(None))]
+_SHAPES: Final = [
+    [str, int, str, int, int, body, str, bool, int, int, int, bool, *headers]
+    for body in (bytes, type(None))
+    for headers in ((), (bytes,))
+]
 _N_MAX: Final = (EPOCH_MAX + 1) * EPOCH_NUMBERS
 
 
 def mutation_of(item: Any, limits: Limits) -> Mutation:
     """Parse a mutation from an array, without validating its names. Raises `ProtocolError`."""
     if type(item) is list and [*map(type, item)] in _SHAPES:
-        mutation = Mutation._make(item)
+        mutation = Mutation(*item)
+        if mutation.headers:
+            check_packed([mutation.headers])
         if mutation.action == LOOK:
             return Mutation(mutation.session)
         if (
             LOOK < mutation.action <= REPLACE and has_epochs(mutation.sender_id) and 0 < mutation.n <= _N_MAX
-            and 0 <= mutation.sent_at_us < TIME_END_US and len(mutation.body or b"") <= limits.body_bytes_max
+            and 0 <= mutation.sent_at_us < TIME_END_US and mutation.size_bytes <= limits.body_bytes_max
             and len(kind := mutation.content_type) <= CONTENT_TYPE_BYTES_MAX and kind.isascii() and kind.isprintable()
         ):  # fmt: skip
             return mutation
@@ -135,6 +149,8 @@ def decide(
         if body is not None:
             seq = head = head + 1
             records = [(RUN, session, sender_id, n, seq, now_us, [sent_at_us], [body])]
+            if mutation.headers:
+                records[0] += ([mutation.headers],)
         if action == CREATE or mutation.closes:
             content_type = mutation.content_type if action == CREATE else properties.content_type
             properties = properties._replace(content_type=content_type, closed=mutation.closes, revision=revision)

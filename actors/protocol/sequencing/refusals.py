@@ -9,6 +9,7 @@ from collections.abc import Callable
 from functools import lru_cache
 
 from trilogue.actors.protocol.errors import UsageError
+from trilogue.actors.protocol.format.headers import HEADERS_NEED_UPGRADE
 from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.protocol.ids import check_sender_id, check_session, partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, SMALL_BODY_BYTES_MAX
@@ -54,6 +55,12 @@ def too_large(
         text = f"number {first_n + at} was refused and must be given up first"
         refusals.append(RunRefusal(session, sender_id, first_n + at + 1, rest, Code.OUT_OF_ORDER, text, first_n + at))
     return at, refusals
+
+
+def headers_refused(session: str, sender_id: str, n: int, code: Code) -> RunRefusal:
+    """Refuse a message with headers: permanently if a store is too old, and temporarily if that is not known yet."""
+    text = HEADERS_NEED_UPGRADE if code.final else "the partition waits for a store: the request will be retried"
+    return RunRefusal(session, sender_id, n, 1, code, text, n)
 
 
 def unavailable(session: str, sender_id: str, n: int, count: int) -> RunRefusal:

@@ -20,6 +20,7 @@ in memory. Rules, in the order in which they are applied:
 7. Trims, low watermarks and clock jumps are records without a sender number. `RecordCommittedEffect` reports their commit.
 8. A closed session accepts no new runs. Mutations are decided by ``mutations`` and imports by ``placements``, after rule 0.
 9. A commit updates the cache of recent messages (``message_cache``) before any of its effects is returned.
+10. A new message with headers is refused unless every store can read them. Retries and keys compare only bodies (``headers``).
 
 `submit` and `committed` run for every frame, so they take plain arguments. Going through the events of `handle` would cost 4.4
 µs for a single message instead of 2.7.
@@ -32,6 +33,7 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate, groupby
 from typing import Any
 
+from trilogue.actors.protocol.format.headers import HeadedBody, joined, split
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey, digest_of, new_upto
 from trilogue.actors.protocol.format.records import (
     ALIAS,
@@ -47,6 +49,7 @@ from trilogue.actors.protocol.format.records import (
     ClockJumps,
     Run,
     Unnumbered,
+    run_of,
 )
 from trilogue.actors.protocol.format.wire_messages import REPEATED_KEY, Code
 from trilogue.actors.protocol.ids import has_epochs, partition_of
@@ -56,7 +59,13 @@ from trilogue.actors.protocol.sequencing.duplicates import resolve_retry
 from trilogue.actors.protocol.sequencing.message_cache import Tails
 from trilogue.actors.protocol.sequencing.mutations import Mutation, MutationOutcome, MutationResult, decide
 from trilogue.actors.protocol.sequencing.placements import Placement, decide_placement
-from trilogue.actors.protocol.sequencing.refusals import gap_or_closed_refusal, invalid_names_refusal, too_large, unavailable
+from trilogue.actors.protocol.sequencing.refusals import (
+    gap_or_closed_refusal,
+    headers_refused,
+    invalid_names_refusal,
+    too_large,
+    unavailable,
+)
 from trilogue.actors.protocol.sequencing.sequencer_events import (
     AckedEffect,
     Effect,
@@ -86,7 +95,7 @@ MESSAGE_OVERHEAD_BYTES = 16
 """Upper bounds on the bytes that names, numbers and timestamps take in a frame: per record, and per message."""
 
 RUN_ITEMS = 5
-"""The length of a submitted run without keys. A run with keys has more items, and an abandoned number has fewer."""
+"""The length of a submitted run without keys. A run with keys or headers has more items, and an abandoned number has fewer."""
 
 _MUTATION = object()  # the placeholder `Source` for the records of a mutation; these records get no acks
 _new = tuple.__new__
@@ -96,7 +105,8 @@ class Sequencer:
     """Sequences all sessions of one partition. Numbered records are queued here until `cut_frame` takes them.
 
     `committed`, `last_stored_at_us` and `jumps` are the last frame, last record time and clock jumps of earlier writers. Every
-    `now_us` is log time. While `has_old_stores()` is true, the small body limit applies.
+    `now_us` is log time. While `has_old_stores()` is true, the small body limit applies. `headers_refusal()` returns why
+    headers cannot be logged now, or `Code.OK`.
     """
 
     def __init__(
@@ -109,6 +119,7 @@ class Sequencer:
         jumps: Times = (),
         has_old_stores: Callable[[], bool] = bool,
         tails: Tails | None = None,
+        headers_refusal: Callable[[], Code] = lambda: Code.OK,
     ) -> None:
         self._tails = Tails() if tails is None else tails
         self._states = SessionStates(limits, committed)
@@ -116,7 +127,7 @@ class Sequencer:
         self._key_honoured_us = limits.key_honoured_ms * 1000
         self._run_bytes_max = limits.submit_bytes_max + limits.body_bytes_max + 64 * KIB
         self._small_body_bytes_max = min(limits.body_bytes_max, SMALL_BODY_BYTES_MAX)
-        self._has_old_stores = has_old_stores
+        self._has_old_stores, self._headers_refusal = has_old_stores, headers_refusal
         self._waiting: list[tuple[Any, ...]] = []
         self._waiting_from: list[Source] = []
         self._waiting_sizes: list[int] = []  # an upper bound on each record's size in a frame, in bytes
@@ -260,7 +271,7 @@ class Sequencer:
         return effects
 
     def submit_any(self, source: Source, runs: list[list[Any]], now_us: int) -> list[Effect]:
-        """Assign seqs to runs that may have idempotency keys. `submit` is the faster path for runs without keys."""
+        """Assign seqs to runs that may have idempotency keys or headers. `submit` is the faster path for runs without them."""
         effects: list[Effect] = []
         for keyed, row in groupby(runs, lambda run: len(run) > RUN_ITEMS):
             if not keyed:
@@ -271,7 +282,8 @@ class Sequencer:
         return effects
 
     def _submit_keyed(self, source: Source, run: list[Any], now_us: int) -> list[Effect]:
-        session, sender_id, first_n, sent_at_us, bodies, keys = run
+        session, sender_id, first_n, sent_at_us, bodies, keys = run[:6]
+        contents = joined(bodies, run[6]) if len(run) > 6 else bodies
         now_us = self._last_stored_at_us = max(now_us, self._last_stored_at_us)
         states, refusals = self._states, list[RunRefusal]()
         state = states.hot.get(session)
@@ -286,15 +298,22 @@ class Sequencer:
         if (known := min(len(bodies), last_n - first_n + 1)) > 0:
             effects += self._retry(Retry(source, session, sender_id, first_n, bodies[:known]))
             first_n, sent_at_us, bodies, keys = first_n + known, sent_at_us[known:], bodies[known:], keys[known:]
+            contents = contents[known:]
         expected, at, end = last_n + 1, 0, 0
         while at < len(bodies) and first_n + at == expected:
             known_keys = state.keys or {}
             end = new_upto(keys, at, known_keys, over_us)
+            if end > at and len(run) > 6 and not state.properties.closed and (code := self._headers_refusal()):
+                if type(contents[at]) is HeadedBody:
+                    refusals.append(headers_refused(session, sender_id, expected, code))
+                    at += 1
+                    break
+                end = next((k for k in range(at, end) if type(contents[k]) is HeadedBody), end)
             if end > at:
                 before = len(self._waiting)
-                new = [session, sender_id, expected, sent_at_us[at:end], bodies[at:end]]
+                new = [session, sender_id, expected, sent_at_us[at:end], contents[at:end]]
                 effects += self.submit(source, [new], now_us)
-                numbered = self._put_keys(state, keys[at:]) if len(self._waiting) > before else 0
+                numbered = self._finish_run(state, keys[at:]) if len(self._waiting) > before else 0
                 at, expected = (at + numbered if numbered == end - at else end), expected + numbered
                 continue
             original = known_keys[keys[at]]
@@ -312,14 +331,17 @@ class Sequencer:
     def mutate(self, source: Source, mutation: Mutation, now_us: int) -> list[Effect]:
         """Apply or refuse a mutation whose names have already been validated."""
         states, session, sender_id = self._states, mutation.session, mutation.sender_id
-        state, size = states.hot.get(session), len(mutation.body or b"") + 3 * RECORD_OVERHEAD_BYTES
+        state, size = states.hot.get(session), mutation.size_bytes + 3 * RECORD_OVERHEAD_BYTES
         if state is None or session in states.awaited or (sender_id and not state.whole and sender_id not in state.last_n):
             states.park(session, sender_id, source, mutation, size)
             return [*states.ask()]
         now_us = self._last_stored_at_us = max(now_us, self._last_stored_at_us)
         answer, records = decide(mutation, state.last_seq, state.last_n.get(sender_id, 0), state.properties, now_us)
-        if records and len(mutation.body or b"") > self.body_bytes_max:
+        if records and mutation.size_bytes > self.body_bytes_max:
             answer, records = MutationResult(MutationOutcome.TOO_LARGE, 0, state.last_seq, properties=state.properties), []
+        if records and mutation.headers and (code := self._headers_refusal()):
+            outcome = MutationOutcome.TOO_OLD if code.final else MutationOutcome.UNAVAILABLE
+            answer, records = MutationResult(outcome, 0, state.last_seq, properties=state.properties), []
         if records:
             if sender_id not in state.last_n:
                 states.add_sender(session, sender_id)
@@ -362,10 +384,12 @@ class Sequencer:
         self._decided.append((state.last_record, response))
         return []
 
-    def _put_keys(self, state: SessionState, keys: list[str | None]) -> int:
-        """Attach keys to the most recently numbered run, and return its message count."""
+    def _finish_run(self, state: SessionState, keys: list[str | None]) -> int:
+        """Give the most recently numbered run its items for keys and headers, and return its message count."""
         record = self._waiting[-1]
-        _, session, _, _, first_seq, stored_at_us, _, bodies = record
+        _, session, _, _, first_seq, stored_at_us, _, contents = record
+        bodies, headers = split(contents)
+        record = self._waiting[-1] = (*record[:7], bodies)
         keys = keys[: len(bodies)]
         if any(key is not None for key in keys):
             self._waiting[-1] = (KEYED, *record[1:], keys)
@@ -376,6 +400,8 @@ class Sequencer:
                 if key is not None:
                     known = KnownKey(first_seq + k, stored_at_us, digest_of(body), state.last_record)
                     self._states.note_key(session, state, key, known)
+        if headers:
+            self._waiting[-1] += (headers,)
         return len(bodies)
 
     def _number(self, source: Source, state: SessionState, record: tuple[Any, ...]) -> None:
@@ -418,7 +444,7 @@ class Sequencer:
                 states.add_sender(session, sender_id)
                 return state
         size = sum(map(len, item[4])) if len(item) >= RUN_ITEMS else 0
-        size += sum(len(key) for key in keys if key is not None)
+        size += sum(len(key) for key in keys if key is not None) + (sum(map(len, item[6])) if len(item) > 6 else 0)
         states.park(session, sender_id, source, item, size + MESSAGE_OVERHEAD_BYTES * count + RECORD_OVERHEAD_BYTES, keys)
         return None
 
@@ -538,7 +564,7 @@ class Sequencer:
             ack: tuple[str, str, int, int, int, int]
             for record, source in zip(records, sources, strict=True):
                 if record[0] == RUN:
-                    _, session, sender_id, first_n, first_seq, _, _, bodies = record
+                    _, session, sender_id, first_n, first_seq, _, _, bodies = record if len(record) == 8 else record[:8]
                     count = len(bodies)
                     sessions[session].committed_seq = first_seq + count - 1
                     ack = (session, sender_id, first_n, count, first_seq, False)
@@ -553,7 +579,7 @@ class Sequencer:
                         self._tails.drop(record[1])
                     continue
                 elif record[0] == KEYED:
-                    run = Run(RUN, *record[1:8])
+                    run = run_of((RUN, *record[1:8], *record[9:]))
                     last_seq = run.first_seq + len(run.bodies) - 1
                     sessions[run.session].committed_seq = last_seq
                     ack = (run.session, run.sender_id, run.first_n, len(run.bodies), run.first_seq, False)

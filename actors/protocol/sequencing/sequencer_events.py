@@ -6,6 +6,7 @@ from collections.abc import Hashable
 from typing import Any, NamedTuple
 
 from trilogue.actors.protocol.errors import InvalidKey, ProtocolError
+from trilogue.actors.protocol.format.headers import check_packed
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey
 from trilogue.actors.protocol.format.records import NO_PROPERTIES, Numbered, Properties, Run, Unnumbered
 from trilogue.actors.protocol.ids import check_key
@@ -204,10 +205,13 @@ _BYTES, _INTS = {bytes}, {int}
 
 
 def check_runs(runs: list[Any], limits: Limits) -> bool:
-    """Validate the shape of submitted runs, but not their names. Return whether any run has keys. Raises `ProtocolError`."""
+    """Validate the shape of submitted runs, but not their names. Return whether any has keys or headers.
+
+    Raises `ProtocolError`.
+    """
     run_messages_max, keyed = limits.run_messages_max, False
     for run in runs:
-        if type(run) is list and len(run) in (5, 6):
+        if type(run) is list and len(run) in (5, 6, 7):
             session, sender_id, first_n, sent_at_us, bodies = run if len(run) == 5 else run[:5]
             if (
                 type(session) is str and type(sender_id) is str and type(first_n) is int and first_n > 0
@@ -220,14 +224,19 @@ def check_runs(runs: list[Any], limits: Limits) -> bool:
                 if len(run) == 5:
                     continue
                 keyed = True
-                if type(run[5]) is list and len(run[5]) == len(bodies) <= limits.keyed_run_messages_max:
-                    _check_keys(run[5])
+                if all(type(column) is list and len(column) == len(bodies) for column in run[5:]):
+                    if len(run) == 6 or run[5].count(None) < len(bodies):
+                        _check_keys(run[5], limits)
+                    if len(run) == 7:
+                        check_packed(run[6])
                     continue
         raise ProtocolError("a submitted run has an unknown shape")
     return keyed
 
 
-def _check_keys(keys: list[Any]) -> None:
+def _check_keys(keys: list[Any], limits: Limits) -> None:
+    if len(keys) > limits.keyed_run_messages_max:
+        raise ProtocolError("a submitted run has an unknown shape")
     try:
         for key in keys:
             if key is not None:

@@ -77,6 +77,7 @@ class _Forgetting:
         if body is not None:
             commit = commit_of(body)
             sends = [*commit.writes(names, session), *(commit.parked.refused if commit.parked is not None else ())]
+            sends = [(*send[:3], contents) for send, contents in zip(sends, commit.contents_of(sends), strict=True)]
             await asyncio.gather(*(self._send(names.sender(session), send) for send in sends))
         head = (await access.heads([session]))[session]
         hold = HandlerCommit(head, parked=Parked(FORGETTING, wall_us(), head, is_paused=True))

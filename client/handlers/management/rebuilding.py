@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple, NoReturn
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.records import ERASED, Run
+from trilogue.actors.protocol.format.records import ERASED, Run, part_of
 from trilogue.actors.protocol.messages import Message
 from trilogue.client.client import Client
 from trilogue.client.handlers.access import PartitionAccess
@@ -178,8 +178,9 @@ class _Replay:
                 raise _Refusal(f"its message {seq} was trimmed")
             if run.kind == ERASED:
                 raise _Refusal(f"its message {seq} was erased")
-            body = run.bodies[seq - run.first_seq]
-            failure = await self._call("", run.stored_at_us, PendingRun(seq, run.sender_id, run.stored_at_us, [body], 0))
+            one = part_of(run, seq, 1)
+            pending = PendingRun(seq, run.sender_id, run.stored_at_us, one.bodies, 0, one.headers)
+            failure = await self._call("", run.stored_at_us, pending)
             if failure is not None:
                 if not trail.more_skipped or seq < trail.skipped[-1][1]:
                     raise _Refusal(f"its message {seq} fails now: {failure}")

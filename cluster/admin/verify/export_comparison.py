@@ -26,7 +26,7 @@ import pyarrow.parquet as pq
 from trilogue.actors.protocol.errors import UsageError, WrongCluster, counted
 from trilogue.client.client import tables_of
 from trilogue.client.reading.bulk import PartitionStores, SeqRange
-from trilogue.client.reading.tables import SCHEMA, Columns, Tables
+from trilogue.client.reading.tables import SCHEMA, Columns, Tables, headers_column
 from trilogue.cluster.admin.verify.log_checker import Findings
 from trilogue.cluster.export.exporting import read_ranges
 from trilogue.cluster.export.formats import read_manifest
@@ -244,10 +244,10 @@ async def _extended(ours: pa.Table, stored: Parts, bounds: dict[str, Bounds], co
 
 
 def _schema_problem(schema: pa.Schema) -> str:
-    """Describe what is wrong with a file's columns, or return "" if they match the export schema."""
-    if schema.names != SCHEMA.names:
+    """Describe what is wrong with a file's columns, or return "" if they match the export schema of any release."""
+    if schema.names not in (SCHEMA.names, SCHEMA.names[:-1]):
         return f"its columns are {', '.join(schema.names)}"
-    for name in SCHEMA.names:
+    for name in schema.names:
         found, wanted = schema.field(name).type, _plain(SCHEMA.field(name).type)
         if _plain(found) != wanted:
             return f"its column {name} is of type {found}, not {wanted}"
@@ -258,7 +258,7 @@ def _with_export_schema(batch: pa.RecordBatch) -> pa.Table:
     """Cast a validated batch to the column types of `SCHEMA`. Raises `pyarrow.lib.ArrowException` if it is damaged."""
     columns = []
     for field in SCHEMA:
-        column = batch.column(field.name)
+        column = batch.column(field.name) if field.name in batch.schema.names else headers_column(batch.num_rows)
         if pa.types.is_dictionary(field.type) and column.type != field.type:
             if pa.types.is_dictionary(column.type):
                 column = column.dictionary_decode()
@@ -296,7 +296,7 @@ def _difference(exported: pa.Table, stored: pa.Table) -> str:
     for name in SCHEMA.names:
         ours, theirs = _plain_array(exported[name].slice(0, count)), _plain_array(stored[name].slice(0, count))
         if not ours.equals(theirs):
-            at = pc.index(pc.coalesce(pc.equal(ours, theirs), pc.and_(ours.is_null(), theirs.is_null())), False).as_py()
+            at = _first_unequal(ours, theirs)
             if 0 <= at < first:
                 first, column = at, name
     if column:
@@ -308,12 +308,22 @@ def _difference(exported: pa.Table, stored: pa.Table) -> str:
     return ""
 
 
+def _first_unequal(ours: pa.Array, theirs: pa.Array) -> int:
+    """Return the first row in which two columns differ, or -1."""
+    if pa.types.is_map(ours.type):  # Arrow has no kernel that compares maps.
+        return next((k for k, (a, b) in enumerate(zip(ours.to_pylist(), theirs.to_pylist(), strict=True)) if a != b), -1)
+    at: int = pc.index(pc.coalesce(pc.equal(ours, theirs), pc.and_(ours.is_null(), theirs.is_null())), False).as_py()
+    return at
+
+
 def _plain(kind: Any) -> Any:
     """Return the value type without its encoding: dictionary and large types map to their plain equivalents."""
     if pa.types.is_dictionary(kind):
         kind = kind.value_type
     if pa.types.is_large_string(kind):
         return pa.string()
+    if pa.types.is_map(kind):
+        return pa.map_(_plain(kind.key_type), _plain(kind.item_type))
     return pa.binary() if pa.types.is_large_binary(kind) else kind
 
 

@@ -22,7 +22,7 @@ from trilogue.actors.protocol.delivery.fan_out import (
     SubscribedEvent,
 )
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey
-from trilogue.actors.protocol.format.records import TRIM, Run, TrimRecord, Unnumbered, unpack_record
+from trilogue.actors.protocol.format.records import TRIM, Run, TrimRecord, Unnumbered, run_of, unpack_record
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.replication.writer_events import FramesRefusedEvent, FramesStoredEvent
@@ -324,7 +324,7 @@ class Serving(Process):
                     followed: dict[str, list[Run]] = {}
                     for run in runs:
                         if self.subscriptions.follows(run[1]):
-                            followed.setdefault(run[1], []).append(Run._make(run))
+                            followed.setdefault(run[1], []).append(run_of(run))
                     for of_session in followed.values():
                         self._send_effects(self.subscriptions.handle(subscriptions.RunsCommittedEvent(of_session)))
                 case RefusedEffect(source, refusals):

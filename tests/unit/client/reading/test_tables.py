@@ -368,7 +368,7 @@ RUNS = st.lists(
 
 
 def row_of(message: Message) -> dict[str, Any]:
-    row = message._asdict()
+    row = {**message._asdict(), "headers": [*message.headers.items()]}
     for name in ("sent_at", "stored_at"):
         row[name] = EPOCH + timedelta(microseconds=row.pop(f"{name}_us"))
     return {name: row[name] for name in SCHEMA.names}

@@ -1,0 +1,115 @@
+"""A message's headers: a small map from text to text. Rules:
+
+1. A sender validates the map and *packs* it as msgpack. Everything between the sender and the reader handles only these bytes,
+   which are empty for a message without headers.
+2. The packed headers count towards every limit that the body counts towards.
+3. A run lists the packed headers in one further item, and only if a message has any. Other runs are unchanged.
+4. Headers are not a part of a message's identity: a retry or a repeated key is compared by its body alone.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+import msgpack
+
+from trilogue.actors.protocol.errors import InvalidHeaders, ProtocolError
+
+HEADERS_MAX: Final = 64
+HEADER_NAME_BYTES_MAX: Final = 255
+HEADERS_BYTES_MAX: Final = 8_192
+"""The maximum total size of one message's header names and values, in UTF-8."""
+
+HEADERS_SINCE: Final = 7
+"""The first wire version that has headers."""
+HEADERS_NEED_UPGRADE: Final = "a message with headers is refused until trilogue is upgraded on all machines"
+
+Headers = Mapping[str, str]
+
+
+class HeadedBody:
+    """A body with its packed headers, while the message is queued. Its length is the size of both (rule 2)."""
+
+    __slots__ = ("body", "headers")
+
+    def __init__(self, body: bytes, headers: bytes) -> None:
+        self.body, self.headers = body, headers
+
+    def __len__(self) -> int:
+        return len(self.body) + len(self.headers)
+
+
+Content = bytes | HeadedBody
+"""What a queue holds of a message: its body, together with its headers if it has any."""
+
+
+def pack_headers(headers: Headers | None) -> bytes:
+    """Validate and pack the headers of one message. Raises `InvalidHeaders`."""
+    if headers is None:
+        return b""
+    if not isinstance(headers, Mapping):
+        raise InvalidHeaders(f"headers must be a mapping from str to str, not {type(headers).__name__}")
+    if len(headers) > HEADERS_MAX:
+        raise InvalidHeaders(f"a message has {len(headers)} headers, but may have {HEADERS_MAX} at most")
+    size = 0
+    for name, value in headers.items():
+        name_bytes = _size_of(name, "a header's name")
+        if not 0 < name_bytes <= HEADER_NAME_BYTES_MAX:
+            raise InvalidHeaders(f"the header name {name!r:.40} has {name_bytes} bytes: use 1 to {HEADER_NAME_BYTES_MAX}")
+        size += name_bytes + _size_of(value, f"the value of the header {name!r}")
+    if size > HEADERS_BYTES_MAX:
+        text = f"the headers' names and values have {size} bytes, but may have {HEADERS_BYTES_MAX} at most"
+        raise InvalidHeaders(f"{text}: put large values into the body")
+    return msgpack.packb(dict(headers)) if headers else b""
+
+
+def _size_of(text: object, what: str) -> int:
+    if not isinstance(text, str):
+        raise InvalidHeaders(f"{what} must be a str, not {type(text).__name__}")
+    try:
+        return len(text.encode())
+    except UnicodeEncodeError:
+        raise InvalidHeaders(f"{what} is not valid UTF-8: it has a lone surrogate") from None
+
+
+def unpack_headers(packed: bytes) -> dict[str, str]:
+    """Return the headers that `pack_headers` has packed."""
+    return msgpack.unpackb(packed) if packed else {}
+
+
+def check_packed(column: list[Any]) -> None:
+    """Raise `ProtocolError` unless each item is what `pack_headers` returns, so that readers need not check them."""
+    if {*map(type, column)} != {bytes}:
+        raise ProtocolError("the headers of a submitted run are not packed")
+    try:
+        if any(pack_headers(unpack_headers(packed)) != packed for packed in {*column}):
+            raise ValueError("they are not in their shortest encoding")
+    except (ValueError, msgpack.exceptions.UnpackException) as error:
+        raise ProtocolError(f"a submitted run has invalid headers: {error}") from None
+
+
+def content_of(body: bytes, packed: bytes) -> Content:
+    """Return a body together with its packed headers, which may be empty."""
+    return HeadedBody(body, packed) if packed else body
+
+
+def joined(bodies: list[bytes], column: Sequence[bytes]) -> list[Any]:
+    """Return the `Content` of each message of a run. `column` has their packed headers, or is empty."""
+    return [*map(content_of, bodies, column)] if column else bodies
+
+
+def split(contents: list[Any]) -> tuple[list[bytes], list[bytes]]:
+    """Return the bodies and the packed headers of a list of `Content`. The latter list is empty if no message has headers."""
+    if HeadedBody not in map(type, contents):
+        return contents, []
+    bodies = [one.body if type(one) is HeadedBody else one for one in contents]
+    return bodies, [one.headers if type(one) is HeadedBody else b"" for one in contents]
+
+
+def run_columns(contents: list[Any], keys: list[str | None]) -> list[list[Any]]:
+    """Return the last items of a submitted run: the bodies, the keys if there are any keys or headers, and any headers."""
+    bodies, column = split(contents)
+    if column:
+        return [bodies, keys or [None] * len(bodies), column]
+    return [bodies, keys] if keys else [bodies]

@@ -1,0 +1,256 @@
+"""Headers from the sender to every kind of reader, through a real store and real SessionActors."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import copy
+import socket
+import sqlite3
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import pytest
+
+from in_process_system import TOKEN, System, in_system
+from trilogue.actors.net.handshake import Handshake
+from trilogue.client import DEFAULT_LIMITS, Client, InvalidHeaders, Message, MessageTooLarge, VersionMismatch
+from trilogue.cluster import App, Context, Event
+from trilogue.testing import TestSystem, at_every_crash_point
+
+SENT = [{"a": "1"}, {}, {"ü\n": "", "b": "'\"\r\n\x00é"}, {}, {}, {"a": "2"}]
+
+
+@pytest.fixture
+def memory_system() -> Iterator[TestSystem]:
+    with TestSystem() as system:
+        yield system
+
+
+def headers_in(messages: list[Any]) -> list[dict[str, str]]:
+    return [message.headers for message in messages]
+
+
+async def post_all(client: Client, session: str, *, keyed: bool = False) -> None:
+    keys = [f"key-{k}" if keyed and k % 2 else None for k in range(len(SENT))]
+    await asyncio.gather(*(client.post(session, b"%d" % k, key=keys[k], headers=one) for k, one in enumerate(SENT)))
+
+
+@contextlib.contextmanager
+def speaking_version_5() -> Iterator[None]:
+    """Make the connections that are opened inside the block agree on the previous release's wire version."""
+    original = Handshake.__init__
+
+    def older(self: Handshake, trust: Any, info: Any, *_: Any, **options: Any) -> None:
+        original(self, trust, info, **{**options, "newest": 5})
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Handshake, "__init__", older)
+        yield
+
+
+@pytest.mark.parametrize("keyed", [False, True])
+@in_system
+async def test_every_read_returns_the_headers(system: System, keyed: bool) -> None:
+    client = system.client
+    async with client.subscribe("s") as live:
+        await client.history("s")  # The session is now cached.
+        await post_all(client, "s", keyed=keyed)
+        assert headers_in([await anext(live) for _ in SENT]) == SENT
+    await post_all(client, "cold", keyed=keyed)
+    for session in ("s", "cold"):
+        for after, limit in ((2, 3), (0, 100), (3, 2), (5, 1)):
+            assert headers_in(await client.history(session, after, limit)) == SENT[after : after + limit]
+        assert headers_in(await client.history(session, last=4)) == SENT[2:]
+        assert headers_in([message async for message in client.sync({session: 1})]) == SENT[1:]
+        async with client.subscribe(session, after=2) as late:
+            assert headers_in([await anext(late) for _ in SENT[2:]]) == SENT[2:]
+
+
+def test_a_message_is_still_the_same_tuple(memory_system: TestSystem) -> None:
+    client = memory_system.client
+    client.send("s", b"x", headers={"a": "1"})
+    client.write("s", b"y", n=1, headers={"a": "2"})
+    client.send("s", b"z", headers={})
+    first, second, plain = client.history("s")
+    _, seq, _, _, _, body, _, _, _ = first
+    assert (seq, body, second.headers, type(plain)) == (1, b"x", {"a": "2"}, Message)
+    assert isinstance(first, Message)
+    assert first == Message(*first)
+    assert "headers={'a': '1'}" in repr(first)
+    first.headers["a"] = "changed"
+    assert headers_in([first, copy.deepcopy(first), first._replace(seq=7)]) == [{"a": "1"}] * 3
+
+
+@pytest.mark.parametrize(
+    ("headers", "cause"),
+    [
+        ([("a", "b")], "mapping"),
+        ({"a": 1}, "header 'a' must be a str, not int"),
+        ({b"a": "b"}, "name must be a str, not bytes"),
+        ({"": "b"}, "has 0 bytes"),
+        ({"é" * 128: ""}, "has 256 bytes"),
+        ({"a": "\ud800"}, "lone surrogate"),
+        ({"a": "é" * 4096}, "8193 bytes"),
+        ({str(k): "" for k in range(65)}, "65 headers"),
+    ],
+)
+@in_system
+async def test_invalid_headers_are_refused_with_the_cause(system: System, headers: Any, cause: str) -> None:
+    with pytest.raises(InvalidHeaders, match=cause):
+        system.client.post("s", b"x", headers=headers)
+    assert system.client.waiting == 0
+
+
+@in_system
+async def test_headers_may_fill_their_bounds_and_count_towards_the_size_limit(system: System) -> None:
+    full = {f"{k:064}": "v" * 64 for k in range(64)}
+    assert (await system.client.send("s", b"", headers=full)).seq == 1
+    with pytest.raises(MessageTooLarge):
+        await system.client.send("s", bytes(DEFAULT_LIMITS.body_bytes_max), headers={"a": "b"})
+    assert headers_in(await system.client.history("s")) == [full]
+
+
+@in_system
+async def test_a_repeated_key_or_number_with_other_headers_is_the_same_message(system: System) -> None:
+    client = system.client
+    for trace in ("first", "second"):
+        keyed = await client.send("s", b"x", key="k", headers={"trace": trace})
+        written = await client.write("s", b"y", n=1, headers={"trace": trace})
+        assert (keyed.seq, written.seq) == (1, 2)
+    assert all(ack.duplicate for ack in (keyed, written, await client.send("s", b"x", key="k")))
+    assert headers_in(await client.history("s")) == [{"trace": "first"}] * 2
+
+
+@in_system
+async def test_a_new_body_keeps_the_headers_and_an_erasure_removes_them(system: System) -> None:
+    await post_all(system.client, "s", keyed=True)
+    await system.client.replace("s", 1, b"new")
+    await system.client.erase("s", 3)
+    messages = await system.client.history("s")
+    assert (messages[0].body, headers_in(messages)) == (b"new", [*SENT[:2], {}, *SENT[3:]])
+
+
+@in_system
+async def test_a_reader_with_little_credit_gets_many_large_headers(system: System) -> None:
+    headers = {"a": "x" * 8000}
+    await asyncio.gather(*(system.client.post("s", b"", headers=headers) for _ in range(200)))
+    limits = replace(DEFAULT_LIMITS, credit_bytes_max=65_536)
+    async with system.new_client(limits) as client, client.subscribe("s") as messages:
+        received = 0
+        while received < 200:
+            batch = await messages.batch()
+            assert len(batch) <= 9
+            assert headers_in(batch) == [headers] * len(batch)
+            received += len(batch)
+
+
+@in_system
+async def test_an_outbox_file_keeps_headers_and_has_the_old_format_when_it_is_empty(
+    system: System, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    path = tmp_path_factory.mktemp("client") / "outbox.db"
+
+    def file_format() -> int:
+        with contextlib.closing(sqlite3.connect(path)) as database:
+            return database.execute("PRAGMA user_version").fetchone()[0]
+
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        address = f"127.0.0.1:{silent.getsockname()[1]}"
+        async with Client(
+            "alice", outbox=path, address=address, token=TOKEN, close_timeout_s=0, connect_timeout_s=0
+        ) as offline:
+            futures = [offline.post("s", b"x", key="k" if k == 2 else None, headers=one) for k, one in enumerate(SENT)]
+            await offline.saved()
+    await asyncio.gather(*futures, return_exceptions=True)
+    assert file_format() == 4
+    async with Client("alice", outbox=path, address=system.known.addresses[0], token=TOKEN) as client:
+        await client.flush()
+    assert (headers_in(await system.client.history("s")), file_format()) == (SENT, 3)
+
+
+@in_system
+async def test_an_older_client_gets_the_messages_without_their_headers(system: System) -> None:
+    await system.client.history("cached")
+    for session in ("cached", "cold"):
+        await post_all(system.client, session, keyed=True)
+    with speaking_version_5():
+        async with system.new_client() as old:
+            for session in ("cached", "cold"):
+                assert headers_in(await old.history(session)) == [{}] * len(SENT)
+                assert (await old.table(session)).select(["body", "headers"]).to_pylist()[0] == {"body": b"0", "headers": []}
+
+
+@in_system
+async def test_an_older_subscriber_does_not_lose_credit_for_headers_that_it_never_sees(system: System) -> None:
+    await system.client.heads(["s"])
+    with speaking_version_5():
+        async with system.new_client(replace(DEFAULT_LIMITS, credit_bytes_max=65_536)) as old, old.subscribe("s") as messages:
+            for seq in range(1, 41):
+                await system.client.send("s", b"", headers={"a": "x" * 8000})
+                message = await anext(messages)
+                assert (message.seq, message.headers) == (seq, {})
+
+
+@in_system
+async def test_an_older_session_actor_is_sent_no_headers(system: System) -> None:
+    with speaking_version_5():
+        async with system.new_client() as client:
+            await check_that_only_messages_with_headers_are_refused(client)
+
+
+@pytest.fixture
+def older_store(monkeypatch: pytest.MonkeyPatch) -> None:
+    original = Handshake.__init__
+
+    def older(self: Handshake, trust: Any, info: Any, **options: Any) -> None:
+        original(self, trust, info, **options, **({"newest": 5} if info and info["role"] == "store" else {}))
+
+    monkeypatch.setattr(Handshake, "__init__", older)
+
+
+@pytest.mark.usefixtures("older_store")
+@in_system
+async def test_an_older_store_is_sent_no_headers(system: System) -> None:
+    await check_that_only_messages_with_headers_are_refused(system.client)
+
+
+async def check_that_only_messages_with_headers_are_refused(client: Client) -> None:
+    outcomes = await asyncio.gather(
+        *(client.post("s", b"%d" % k, headers=one) for k, one in enumerate(SENT)), return_exceptions=True
+    )
+    assert [isinstance(one, VersionMismatch) for one in outcomes] == [bool(one) for one in SENT]
+    for call in (client.send("s", b"x", headers={"a": "b"}), client.write("s", b"x", n=1, headers={"a": "b"})):
+        with pytest.raises(VersionMismatch, match="upgraded on all machines"):
+            await call
+    assert [message.body for message in await client.history("s")] == [b"1", b"3", b"4"]
+
+
+@dataclass
+class Seen:
+    headers: list[dict[str, str]] = field(default_factory=list)
+
+
+def forwarding_app() -> App:
+    app = App("forward")
+
+    @app.on("in", state=Seen)
+    def forward(event: Event, ctx: Context) -> None:
+        _, _, _, body, _, _, _ = event
+        ctx.state.headers.append(event.headers)
+        ctx.send("out", body, headers=event.headers)
+
+    return app
+
+
+@at_every_crash_point
+def test_a_handler_gets_headers_and_sends_them_exactly_once(memory_system: TestSystem) -> None:
+    app, client = forwarding_app(), memory_system.client
+    for future in [client.post("in", b"x", key=f"k{k}" if k else None, headers=one) for k, one in enumerate(SENT)]:
+        future.result()
+    memory_system.start(app)
+    memory_system.settle()
+    client.send("in", b"live", headers={"c": "3"})
+    memory_system.settle()
+    assert headers_in(client.history("out")) == app.state(client, "in").headers == [*SENT, {"c": "3"}]

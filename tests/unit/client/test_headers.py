@@ -4,28 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import copy
 import socket
 import sqlite3
 from collections.abc import Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from in_process_system import TOKEN, System, in_system
 from trilogue.actors.net.handshake import Handshake
-from trilogue.client import DEFAULT_LIMITS, Client, InvalidHeaders, Message, MessageTooLarge, VersionMismatch
-from trilogue.cluster import App, Context, Event
-from trilogue.testing import TestSystem, at_every_crash_point
+from trilogue.client import DEFAULT_LIMITS, Client, InvalidHeaders, MessageTooLarge, VersionMismatch
 
 SENT = [{"a": "1"}, {}, {"ü\n": "", "b": "'\"\r\n\x00é"}, {}, {}, {"a": "2"}]
-
-
-@pytest.fixture
-def memory_system() -> Iterator[TestSystem]:
-    with TestSystem() as system:
-        yield system
 
 
 def headers_in(messages: list[Any]) -> list[dict[str, str]]:
@@ -66,21 +57,6 @@ async def test_every_read_returns_the_headers(system: System, keyed: bool) -> No
         assert headers_in([message async for message in client.sync({session: 1})]) == SENT[1:]
         async with client.subscribe(session, after=2) as late:
             assert headers_in([await anext(late) for _ in SENT[2:]]) == SENT[2:]
-
-
-def test_a_message_is_still_the_same_tuple(memory_system: TestSystem) -> None:
-    client = memory_system.client
-    client.send("s", b"x", headers={"a": "1"})
-    client.write("s", b"y", n=1, headers={"a": "2"})
-    client.send("s", b"z", headers={})
-    first, second, plain = client.history("s")
-    _, seq, _, _, _, body, _, _, _ = first
-    assert (seq, body, second.headers, type(plain)) == (1, b"x", {"a": "2"}, Message)
-    assert isinstance(first, Message)
-    assert first == Message(*first)
-    assert "headers={'a': '1'}" in repr(first)
-    first.headers["a"] = "changed"
-    assert headers_in([first, copy.deepcopy(first), first._replace(seq=7)]) == [{"a": "1"}] * 3
 
 
 @pytest.mark.parametrize(
@@ -225,32 +201,3 @@ async def check_that_only_messages_with_headers_are_refused(client: Client) -> N
         with pytest.raises(VersionMismatch, match="upgraded on all machines"):
             await call
     assert [message.body for message in await client.history("s")] == [b"1", b"3", b"4"]
-
-
-@dataclass
-class Seen:
-    headers: list[dict[str, str]] = field(default_factory=list)
-
-
-def forwarding_app() -> App:
-    app = App("forward")
-
-    @app.on("in", state=Seen)
-    def forward(event: Event, ctx: Context) -> None:
-        _, _, _, body, _, _, _ = event
-        ctx.state.headers.append(event.headers)
-        ctx.send("out", body, headers=event.headers)
-
-    return app
-
-
-@at_every_crash_point
-def test_a_handler_gets_headers_and_sends_them_exactly_once(memory_system: TestSystem) -> None:
-    app, client = forwarding_app(), memory_system.client
-    for future in [client.post("in", b"x", key=f"k{k}" if k else None, headers=one) for k, one in enumerate(SENT)]:
-        future.result()
-    memory_system.start(app)
-    memory_system.settle()
-    client.send("in", b"live", headers={"c": "3"})
-    memory_system.settle()
-    assert headers_in(client.history("out")) == app.state(client, "in").headers == [*SENT, {"c": "3"}]

@@ -62,6 +62,7 @@ nav:
   - Comparison: comparison.md
   - Programming:
       - Python client: guide.md
+      - Following a pattern: following.md
       - Durable actors: actors.md
       - Examples: examples.md
       - Handlers: handlers.md

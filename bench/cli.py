@@ -131,6 +131,9 @@ def throughput(
         str, typer.Option("--outbox", metavar="memory|FILE", help="Where the client keeps unacked messages.")
     ] = "memory",
     store: Stores = None,
+    follow: Annotated[
+        bool, typer.Option("--follow", help="Also run and verify a pattern reader of all sessions; report its lag and memory.")
+    ] = False,
 ) -> None:
     """Measure how many messages per second one client stores on three disks, with a future per message."""
 

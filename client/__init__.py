@@ -63,12 +63,14 @@ from trilogue.client.calls.methods import ActorMethod, CallHandle, SyncActorMeth
 from trilogue.client.calls.references import ActorRef, SyncActorRef
 from trilogue.client.client import Client
 from trilogue.client.connection.state import ClientState
+from trilogue.client.reading.following import PatternSubscription
 from trilogue.client.reading.subscriptions import Subscription
-from trilogue.client.sync import SyncClient, SyncSubscription
+from trilogue.client.sync import SyncClient, SyncPatternSubscription, SyncSubscription
 
 __all__ = [
     "Client", "SyncClient", "Ack", "Message", "Subscription", "SyncSubscription", "ClientState", "Limits", "DEFAULT_LIMITS",
     "Edit", "SessionInfo", "Rights", "new_token",
+    "PatternSubscription", "SyncPatternSubscription",
     "ActorRef", "SyncActorRef", "ActorMethod", "SyncActorMethod", "CallHandle", "SyncCallHandle",
     "CallFailed", "CallTimeout", "NoResult", "InvalidArguments",
     "TrilogueError",

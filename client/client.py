@@ -47,7 +47,9 @@ from trilogue.client.outbox.submit_pacing import Pacer
 from trilogue.client.ownership import CLOSED, NOT_OPEN, ClientOwner
 from trilogue.client.paths import absolute_data_path
 from trilogue.client.reading.bulk import BulkReader
+from trilogue.client.reading.following import OnTrimmed, PatternSubscription
 from trilogue.client.reading.listing import list_sessions
+from trilogue.client.reading.pattern_source import check_patterns
 from trilogue.client.reading.subscriptions import MissedMessages, OnChange, Sessions, Subscription, SubscriptionManager
 
 if TYPE_CHECKING:
@@ -371,6 +373,28 @@ class Client:
         self._owner.check_open()
         return self._subscriptions.subscribe(sessions, after, cursor, on_change, since)
 
+    def follow(
+        self, pattern: str | Iterable[str], cursor: str | None = None, *, live: bool = True, on_trimmed: OnTrimmed = None
+    ) -> PatternSubscription:
+        """Follow all sessions that match a shell pattern such as "chat-*", or any of several, including future sessions.
+
+        Use ``async with client.follow("chat-*") as messages: async for message in messages: …``. Each message arrives once and
+        in its session's order, also through failovers, with no order between sessions. Internal sessions, and sessions that the
+        token may not read, never match. Memory does not grow with the number of sessions, and a slow reader delays nobody.
+
+        `cursor` is None or "start" for all retained messages, "now" for new messages only, or an earlier subscription's
+        `cursor`. With `live=False`, the iteration ends after the messages that were stored when it started.
+
+        If messages are trimmed, expired or deleted before the reader gets to them, the iteration raises `HistoryTrimmed`, and
+        can then continue. With `on_trimmed`, that function gets the error instead. A reader from "start" is not told about
+        what had expired before it started, nor about trims and deletions of the messages that were stored by then.
+
+        Raises `InvalidSession` for a bad pattern, and `InvalidRange` for a bad cursor. Entering or iterating raises
+        `InvalidRange` for another system's cursor, `VersionMismatch` if the system is too old, and `Unavailable` if a partition
+        does not respond at the start. Once started, a live subscription waits through any outage.
+        """
+        return PatternSubscription(follow_parts_of(self), [check_patterns(pattern)], cursor, live=live, on_trimmed=on_trimmed)
+
     def sync(self, cursors: Mapping[str, int]) -> MissedMessages:
         """Iterate over the messages after each session's given seq, up to its last message at the time of the call.
 
@@ -653,6 +677,11 @@ def caller_of(client: Client) -> Caller:
 def parts_of(client: Client) -> tuple[History, MutationSender, Positions, BulkReader]:
     """Return the internal components of an open client that the HTTP gateway uses."""
     return client._open_history(), client._mutations, client._positions, client._bulk
+
+
+def follow_parts_of(client: Client) -> tuple[Links, BulkReader, Tasks, ClientOwner]:
+    """Return the internal components of an open client that a `PatternSubscription` uses."""
+    return client._open_history().links, client._bulk, client._tasks, client._owner
 
 
 def _fresh_id() -> str:

@@ -38,6 +38,7 @@ from trilogue.client.connection.state import ClientState
 from trilogue.client.outbox.deadlines import check_deadline
 from trilogue.client.outbox.outbox import with_headers
 from trilogue.client.ownership import CLOSED
+from trilogue.client.reading.following import OnTrimmed, PatternSubscription
 from trilogue.client.reading.subscriptions import MissedMessages, OnChange, Sessions, Subscription
 
 if TYPE_CHECKING:
@@ -284,6 +285,19 @@ class SyncClient:
         subscription = SyncSubscription(self, self._call(subscribe))
         subscription._notifier = notifier
         return subscription
+
+    def follow(
+        self, pattern: str | Iterable[str], cursor: str | None = None, *, live: bool = True, on_trimmed: OnTrimmed = None
+    ) -> SyncPatternSubscription:
+        """Follow all sessions that match a pattern. See `Client.follow`.
+
+        The starting point is fixed when this call returns. `on_trimmed` runs in the thread that iterates.
+        """
+
+        async def follow() -> PatternSubscription:
+            return await self._client.follow(pattern, cursor, live=live, on_trimmed=on_trimmed).__aenter__()
+
+        return SyncPatternSubscription(self, self._call(follow))
 
     def sync(self, cursors: Mapping[str, int]) -> Iterator[Message]:
         """Return a blocking iterator over the missed messages of several sessions. See `Client.sync`."""
@@ -606,6 +620,38 @@ class SyncSubscription(_Messages):
             await self._source.confirm(message)
 
         self._client._call(confirm)
+
+
+class SyncPatternSubscription(Iterator[Message]):
+    """A blocking `PatternSubscription`: an iterator and a context manager, for one thread at a time."""
+
+    def __init__(self, client: SyncClient, source: PatternSubscription) -> None:
+        self._client, self._source = client, source
+        self._pid = ownership.pid
+
+    @property
+    def cursor(self) -> str:
+        """The text from which `follow` resumes, exactly after the last message that was returned."""
+        return self._source.cursor
+
+    def __next__(self) -> Message:
+        source = self._source
+        while (source._steps and not source._is_closed and self._pid == ownership.pid) or self._client._call(source._fill):
+            if (message := source._take()) is not None:
+                return message
+        raise StopIteration
+
+    def __enter__(self) -> SyncPatternSubscription:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """End the subscription. Idempotent. Does nothing in a forked child, because the parent owns the subscription."""
+        if self._pid == ownership.pid:
+            with contextlib.suppress(ClientClosed):  # Closing the client has already stopped the subscription.
+                self._client._call(self._source.aclose)
 
 
 class _States(Iterator[ClientState]):

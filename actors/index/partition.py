@@ -253,10 +253,10 @@ class PartitionIndex:
         """
         found: list[Run] = []
         size, next_seq = 0, after + 1
-        trimmed, floor = self._removed(session)
+        trimmed, floor = self.removed(session)
         if next_seq < trimmed:
             return self.first_available(session)
-        last_edited = self._last_edited(session)
+        last_edited = self.last_edited(session)
         for location in self._locations_from(session, next_seq):
             if limit <= 0 or size >= bytes_max:
                 break
@@ -287,9 +287,9 @@ class PartitionIndex:
         for number, (session, after, last, inside) in enumerate(asked):
             if number >= PIECES_AT_LEAST and not may_continue(size):
                 break
-            trimmed, floor = self._removed(session)
+            trimmed, floor = self.removed(session)
             heads, gone = tuple(_heads_of(session, *shape) for shape in _RUN_SHAPES), _heads_of(session, GONE, 8)
-            last_edited = self._last_edited(session)
+            last_edited = self.last_edited(session)
             for location in self._locations_from(session, after + 1):
                 if location.first_seq <= after and not inside:
                     continue
@@ -349,7 +349,8 @@ class PartitionIndex:
                 found.append(entry)
         return max(found) if found else None
 
-    def _last_edited(self, session: str) -> int:
+    def last_edited(self, session: str) -> int:
+        """Return the highest seq of the session that was edited, or 0."""
         entry = self._edit_below(session, (SEQ_END, 0, 0))
         return entry.seq if entry is not None else 0
 
@@ -391,6 +392,10 @@ class PartitionIndex:
             if size > room:
                 break
         return edited(part_of(run, run.first_seq, count), bodies), count, size
+
+    def with_edits(self, run: Run, room: int, read: ReadRecord) -> list[Run]:
+        """Return a stored run with its edits applied. If they exceed `room` bytes, return only its first messages."""
+        return self._edited(run, self._in_force(run.session, run.first_seq, len(run.bodies)), room, read)[0]
 
     def edits_behind(self, after: tuple[str, int], above: int = 0, last: str = ABOVE_ALL_NAMES) -> list[tuple[str, EditEntry]]:
         """Return the next edits, in order, after the (session, revision) `after`. Frames up to `above` may be left out."""
@@ -480,10 +485,12 @@ class PartitionIndex:
         memory = (recent.trims.get(session, 0) for recent in (self.leaving, self.recent) if recent is not None)
         return max(self._disk_index.trimmed(self.partition, session), *memory)
 
-    def _removed(self, session: str) -> tuple[int, int]:
-        """Return (seq, frame): the session's messages below that seq are removed, and so are those up to that frame."""
-        before, floor = self.trimmed(session), self.watermarks.floor
-        for _, upto, kept in self.watermarks.rules_of(session) if self.watermarks.expiries else ():
+    def removed(self, session: str, watermarks: Watermarks | None = None) -> tuple[int, int]:
+        """Return (seq, frame): the session's messages below that seq are removed, and so are those up to that frame. Earlier
+        `watermarks` can take the place of the current ones."""
+        watermarks = watermarks or self.watermarks
+        before, floor = self.trimmed(session), watermarks.floor
+        for _, upto, kept in watermarks.rules_of(session) if watermarks.expiries else ():
             if kept:
                 before = max(before, self._first_after(session, upto) - kept)
             else:
@@ -492,7 +499,7 @@ class PartitionIndex:
 
     def first_available(self, session: str) -> int:
         """Return the session's lowest untrimmed seq, or its next seq if all messages are trimmed."""
-        before, floor = self._removed(session)
+        before, floor = self.removed(session)
         return max(before, self._first_after(session, floor) if floor else 1)
 
     def _first_after(self, session: str, floor: int) -> int:
@@ -511,7 +518,7 @@ class PartitionIndex:
     def gone(self) -> Callable[[int, list[Any]], bool]:
         """Return a function of (frame index, record array) that is True if all of the record's messages are trimmed. The
         function may miss trims that are indexed after this call."""
-        floor_of, removed = cache(self.watermarks.floor_of), cache(self._removed)
+        floor_of, removed = cache(self.watermarks.floor_of), cache(self.removed)
 
         def is_gone(frame_index: int, item: list[Any]) -> bool:
             session, first_seq, bodies = item[1], item[4], item[7]

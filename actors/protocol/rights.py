@@ -6,7 +6,8 @@ The system's own token may do everything. Any other token names a *principal* an
 2. Patterns are shell globs (`room-*`). `$trilogue/` sessions can never be written or trimmed, and are read only with a pattern
    that starts with their prefix. A user's read positions are accessible to any token that may send under that user's name,
    regardless of patterns. Closing or deleting a session, or editing another sender's message, requires the right to trim.
-3. A request that names several sessions needs the right for all of them. Submitted runs are checked individually.
+3. A request that names several sessions needs the right for all of them. Submitted runs are checked individually. A pattern
+   matches only the sessions that the principal may read.
 4. A result of a call to a durable actor, and a read-only call, need the right to read the actor's session.
 5. A principal that exceeds its rates is delayed, not refused.
 """
@@ -77,7 +78,7 @@ class Rights:
             case [MessageType.RELAY, _, item]:
                 mutation = mutation_of(item, DEFAULT_LIMITS)
                 return self.relay_refusal(mutation, sender_of(mutation.sender_id))
-            case [MessageType.HOLDERS, *_]:
+            case [MessageType.HOLDERS | MessageType.FOLLOW | MessageType.SCAN | MessageType.ORIGIN, *_]:
                 return "" if self.read else self._may_not("read", "--read")
             case [MessageType.SESSIONS, *_] | [MessageType.EDITS, _, _, _, _, _, int()]:
                 return "" if "*" in self.read else self._may_not("list all sessions", "--read '*'")

@@ -2,7 +2,7 @@
 
 It connects its components: ``protocol.sequencing.sequencer`` assigns seqs, ``replication.replicated_log`` replicates frames,
 ``reads`` serves read requests, ``readers`` serves subscriptions, and ``protocol.delivery.feeds`` serves handler workers.
-``call_results`` and ``read_only_calls`` serve the callers of durable actors. Rules:
+``call_results`` and ``read_only_calls`` serve the callers of durable actors, and ``followers`` serves pattern readers. Rules:
 
 1. If no frame is in flight, records are sent in a frame immediately. Otherwise they accumulate until the next commit or until
    they fill a frame. Frame size therefore adapts to the load without a timer.
@@ -73,6 +73,7 @@ from trilogue.actors.runtime.process import aligned_delay_s, guarded, settle_pro
 from trilogue.actors.runtime.tasks import Timer
 from trilogue.actors.session.call_results import CallResults
 from trilogue.actors.session.finding import Finding
+from trilogue.actors.session.followers import Followers
 from trilogue.actors.session.log_time import LogTime
 from trilogue.actors.session.lookups import Lookups
 from trilogue.actors.session.mutation_requests import MutationRequests
@@ -85,6 +86,7 @@ logger = logging.getLogger(__name__)
 
 SPARE = "it is a spare: it owns no partition"
 _PAGES = int(MessageType.NEWEST), int(MessageType.HISTORY)
+_REVISIONS = RecordCommittedEffect, RevisionChangedEffect
 _FEED_TYPES = [[int, int, above, str, str, int, int] for above in (int, type(None))]
 
 
@@ -129,6 +131,10 @@ class SessionActor:
         self._queries = ReadOnlyCalls(
             config.limits, config.partitions, self._reads, lambda session: self._sequencer.owns(session),
             lambda: self._log.confirm_epoch(), lambda group: self._feeds.owner(group),
+        )  # fmt: skip
+        self._followers = Followers(
+            config.limits, self._log, lambda: self._feeds, lambda: self._sequencer.last_cut,
+            lambda: self._tails.has_lease(self._time.now_us()),
         )  # fmt: skip
         self._loop = asyncio.get_running_loop()
         self._changes, self._supervisor = 0, ""  # the last `PLAN` message's version, and the Supervisor's address
@@ -249,10 +255,13 @@ class SessionActor:
         """Handle a commit: send acks, deliver to readers, and propose the next frames."""
         sequencer = self._sequencer
         effects = sequencer.committed(upto)
-        if self._feeds.groups:
+        if self._feeds.is_kept:
             effects.sort(key=lambda effect: not isinstance(effect, ReadableEffect))  # subscribers before handler workers
             runs = effects[0].runs if effects and isinstance(effects[0], ReadableEffect) else ()
             self._feed(self._feeds.committed(upto, runs, self._now_ms()))
+            if any(isinstance(effect, _REVISIONS) for effect in effects):
+                self._feeds.revised(upto)
+            self._followers.wake()
         self._run_effects(effects)
         if sequencer.waiting_bytes:
             self._schedule_cut()
@@ -481,6 +490,8 @@ class SessionActor:
         match message_type, arguments:
             case MessageType.PLACE, [item]:
                 self._place(connection, request, placement_of(item, self._limits))
+            case MessageType.FOLLOW, [query]:
+                self._followers.serve(connection, request, query)
             case MessageType.DISMISS, [str(group), bool(alone)]:
                 self._feed(self._feeds.dismiss(group, connection if alone else None, self._now_ms()))
                 connection.reply(request, None)
@@ -492,7 +503,7 @@ class SessionActor:
     def _feed(self, answers: list[FeedResponse]) -> None:
         for connection, request, *answer in answers:
             connection.reply(request, answer)
-        if self._feeds.groups and not self._feed_timer.is_set:
+        if self._feeds.is_kept and not self._feed_timer.is_set:
             self._feed_timer.after(aligned_delay_s(self._limits.feed_tick_ms / 1000))
 
     def _declare_permits(self, connection: Connection, declared: Declaration) -> None:

@@ -331,14 +331,13 @@ class StoreActor:
         elif message_type == MessageType.LACKS and len(arguments) == 1 and arguments[0] in range(self._partitions):
             connection.reply(request, self._held.state.lacks(arguments[0]))
         elif message_type in READS and (reader := self._reader) is not None:
-            read = reader.reading(message_type, arguments)
+            read = reader.reading(message_type, arguments, connection.rights.read if connection.rights is not None else None)
             if connection.version < HEADERS_SINCE:
                 read = partial(read_without_headers, read, message_type)
             if connection.principal is not None:
                 read = partial(self._read_for_principal, read, message_type, *arguments[:2])
-            respond_later(
-                connection, request, lambda: reader.answer(read, connection if message_type == MessageType.RECORDS else None)
-            )
+            is_bulk = message_type in (MessageType.RECORDS, MessageType.SCAN)
+            respond_later(connection, request, lambda: reader.answer(read, connection if is_bulk else None))
         else:
             raise ProtocolError(f"a store knows no request {message_type} of this shape")
 

@@ -24,7 +24,7 @@ import asyncio
 import contextlib
 import logging
 import sqlite3
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import count
@@ -40,6 +40,7 @@ from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.index.partition import SEQ_END, PartitionIndex, ReadRecord
 from trilogue.actors.journal.journal import Journal
 from trilogue.actors.net.connection import Connection
+from trilogue.actors.protocol.delivery.pattern_pages import PageQuery
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import find_record
 from trilogue.actors.protocol.format.records import headers_of, without_headers
@@ -52,6 +53,7 @@ from trilogue.actors.store.compactor import Compactor
 from trilogue.actors.store.contents import StoreContents
 from trilogue.actors.store.frame_positions import FramePositions
 from trilogue.actors.store.pacing import Pacing, Slice
+from trilogue.actors.store.pattern_scan import PatternScan, origin_of
 from trilogue.actors.store.retention_search import RetentionSearch
 
 logger = logging.getLogger(__name__)
@@ -68,6 +70,8 @@ READS = (
     MessageType.EDITS,
     MessageType.NAMES,
     MessageType.TIMES,
+    MessageType.SCAN,
+    MessageType.ORIGIN,
 )
 SLICE_S = 0.002
 """The maximum duration of one step of background work. A read that arrives during the step waits for it to end."""
@@ -130,8 +134,11 @@ class StoreReader:
                     return await loop.run_in_executor(self._thread, read)
         return await loop.run_in_executor(self._thread, read)
 
-    def reading(self, message_type: int, arguments: list[Any]) -> Callable[[], Any]:
-        """Return the function that serves a read request. Raises `ProtocolError` if the request is malformed."""
+    def reading(self, message_type: int, arguments: list[Any], readable: Sequence[str] | None = None) -> Callable[[], Any]:
+        """Return the function that serves a read request. `readable` has the patterns that a restricted token may read.
+
+        Raises `ProtocolError` if the request is malformed.
+        """
         match message_type, arguments:
             case MessageType.FRAMES, [int(partition), int(first), int(last)]:
                 return lambda: self._frames(partition, first, last)
@@ -174,6 +181,12 @@ class StoreReader:
                 return lambda: self._ask(
                     partition, upto, lambda index, read: index.recall(session, sender_id, first_n, last_n, read, page_bytes)
                 )
+            case MessageType.ORIGIN, [int(partition), int(upto)]:
+                return lambda: self._ask(partition, upto, lambda index, _: origin_of(index))
+            case MessageType.SCAN, [int(partition), int(upto), item, int(last), list(baseline)]:
+                if {*map(type, baseline)} <= {int} and all(0 <= number < SEQ_END for number in baseline):
+                    query = PageQuery.of(item).bounded(self._limits.history_bytes_max, readable)
+                    return lambda: self._ask(partition, upto, partial(self._scan, query, min(last, upto), baseline))
         return self._finding(message_type, arguments)
 
     def _finding(self, message_type: int, arguments: list[Any]) -> Callable[[], Any]:
@@ -326,6 +339,15 @@ class StoreReader:
         if record is None:
             raise DiskIndexDamaged(f"frame {place.frame_index} does not match the index entry of session {session!r}")
         return record
+
+    def _scan(self, query: PageQuery, last: int, baseline: list[int], index: PartitionIndex, read: ReadRecord) -> list[Any]:
+        """Build the SCAN response."""
+        partition, deadline = index.partition, monotonic() + STATES_SLICE_S
+        if partition not in self._places:
+            return [[], query.position]
+        ahead = ReadAhead(self._journal, self._places[partition], last)
+        scan = PatternScan(index, read, query, baseline, lambda: monotonic() < deadline)
+        return scan.page(last, lambda number: ahead.take(number) or self._frame(partition, number))
 
     def _old(self, index: PartitionIndex, upto: int, before_us: int, bytes_max: int, pattern: str) -> int:
         """Build the OLD response. Without a pattern, the writer will log a FLOOR, which would also remove handlers' states."""

@@ -3,21 +3,26 @@
 import contextlib
 import os
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.bench import limits
-from trilogue.bench.harness.measure import Bench, warm_up_count
+from trilogue.bench.harness.measure import Bench, Work, warm_up_count
 from trilogue.bench.limits import BODY_BYTES
-from trilogue.bench.load.driver import send_all
+from trilogue.bench.load.driver import Report, send_all
 from trilogue.bench.load.workload import at_random
 from trilogue.bench.output import plots
-from trilogue.bench.output.report import BenchOutcome
+from trilogue.bench.output.report import BenchOutcome, Latency, Row
+from trilogue.bench.scenarios.loads.following import FollowedReport, send_followed
 from trilogue.client.paths import absolute_data_path
 
 
-def throughput(bench: Bench, *, messages: int, sessions: int, body_bytes: int, outbox: str = "memory") -> BenchOutcome:
-    """Measure the maximum send rate of one client, with a future per message."""
+def throughput(
+    bench: Bench, *, messages: int, sessions: int, body_bytes: int, outbox: str = "memory", follow: bool = False
+) -> BenchOutcome:
+    """Measure the maximum send rate of one client, with a future per message. With `follow`, a pattern reader runs too."""
     warm_up = warm_up_count(messages)
     settings = {
         "sessions": sessions, "body_bytes": body_bytes, "outbox": "memory" if outbox == "memory" else "file",
@@ -25,10 +30,28 @@ def throughput(bench: Bench, *, messages: int, sessions: int, body_bytes: int, o
     }  # fmt: skip
     with _new_outbox(outbox) as file, bench.system() as system:
         workload = at_random(warm_up + messages, sessions, body_bytes, bench.seed, system.prefix)
-        run = bench.measure(system, settings, send_all, workload, warm_up=warm_up, outbox=file)
-    result = run.result("throughput")
+        work: Work[Report] = partial(send_followed, prefix=system.prefix) if follow else send_all
+        run = bench.measure(system, settings, work, workload, warm_up=warm_up, outbox=file)
+    own, rows = _follower_figures(run.report) if isinstance(run.report, FollowedReport) else ({}, [])
+    result = run.result("throughput", **own)
     curves = plots.percentiles({"full load": run.report.waits_ns, "floor, one frame": run.floor_ns})
-    return run.outcome(result, result.rate_summary, panels=[plots.over_time(result, run.report), curves], widths=(1, 1))
+    panels = [plots.over_time(result, run.report), curves]
+    return run.outcome(result, result.rate_summary, rows=rows, panels=panels, widths=(1, 1))
+
+
+def _follower_figures(report: FollowedReport) -> tuple[dict[str, Any], list[Row]]:
+    """Return the pattern reader's keys of the result, and its rows."""
+    reader, lag = report.follower, Latency.of(report.follower.lags_ns)
+    start_mb, max_mb = round(reader.rss_start_bytes / 1e6, 1), round(reader.rss_max_bytes / 1e6, 1)
+    figures = {
+        "lag_ms": lag, "late_s": round(report.late_s, 4), "rss_start_mb": start_mb, "rss_max_mb": max_mb,
+        "cursor_characters": reader.cursor_characters,
+    }  # fmt: skip
+    return {"follower": figures}, [
+        ("reader's lag", f"{lag.p50:.1f} ms p50", f"p99 {lag.p99:.1f}, longest {lag.max:.1f}; from send to the reader's code"),
+        ("reader's end", f"{report.late_s * 1000:.0f} ms", "after the last ack; every message compared"),
+        ("reader's memory", f"{max_mb:.0f} MB", f"{start_mb:.0f} MB at its start; cursor of {reader.cursor_characters} bytes"),
+    ]
 
 
 def latency(bench: Bench, *, messages: int) -> BenchOutcome:

@@ -239,14 +239,14 @@ class PartitionLink:
             raise Unavailable(why) from None
 
     async def poll(self, wait_ms: int, message_type: MessageType, *items: Any) -> Any:
-        """Send a long poll that may take `wait_ms`. A slow response triggers no route look-up. Raises `Unavailable`."""
+        """Send a long poll that may take `wait_ms`. A slow response triggers no route look-up. Raises like `ask`."""
         connection = await self.readable(self._loop.time() + self._limits.answer_s)
         self._polls += 1
         try:
             self._watch()
             response = await connection.request(message_type, *items, timeout_ms=wait_ms + self._limits.request_timeout_ms)
         except Refused as refused:
-            raise Unavailable(refused.text) from None
+            raise error_of(refused.code, refused.text) if is_final(refused.code) else Unavailable(refused.text) from None
         finally:
             self._polls -= 1
         self._heard_at, self._proven = self._loop.time(), True

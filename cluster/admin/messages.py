@@ -8,17 +8,31 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import getpass
+import glob
 import sys
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from trilogue.actors.protocol.errors import TrilogueError, Unavailable, Unsent, UsageError
-from trilogue.actors.protocol.ids import check_session, partition_of
+from trilogue.actors.protocol.errors import (
+    Forbidden,
+    HistoryTrimmed,
+    InvalidSession,
+    TrilogueError,
+    Unavailable,
+    Unsent,
+    UsageError,
+)
+from trilogue.actors.protocol.ids import HIDDEN, check_session, partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import Ack, Message, SessionInfo
 from trilogue.actors.protocol.name_filter import check_listing
-from trilogue.client.connection.queries import LIMIT_MAX, SEQ_MAX, Since
+from trilogue.client import PatternSubscription
+from trilogue.client.client import follow_parts_of
+from trilogue.client.connection.queries import LIMIT_MAX, SEQ_MAX, Since, check_since
+from trilogue.client.reading.pattern_search import cursor_before, newest_matches
+from trilogue.client.reading.pattern_source import check_patterns
 from trilogue.cluster.locate import LocatedSystem, check_system_responds, client_of
 from trilogue.cluster.status import gather
 from trilogue.cluster.terminal import shell_command_line
@@ -145,6 +159,61 @@ async def tail(
                     on_page([message])
                     if not (left := left - 1):
                         return
+
+
+async def is_pattern(system: LocatedSystem, text: str) -> bool:
+    """Return whether `text` has wildcards and is not the name of a session that has ever had a message."""
+    if glob.escape(text) == text or text.startswith(HIDDEN):
+        return False
+    async with client_of(system) as client:
+        try:
+            return not (await client.heads([text]))[text]
+        except (Forbidden, InvalidSession):
+            return True
+
+
+class PatternTail:
+    """Passes matching messages to `on_message`, each with the cursor after it, or None for the newest stored messages."""
+
+    def __init__(self, on_message: Callable[[Message, str | None], None], on_trimmed: Callable[[HistoryTrimmed], None]) -> None:
+        self._on_message, self._on_trimmed = on_message, on_trimmed
+        self.cursor = ""  # Resumes after the messages that were passed on so far. It is empty until it is known.
+
+    async def run(
+        self, system: LocatedSystem, pattern: str, cursor: str | None, limit: int | None, *, follow: bool, since: Since | None
+    ) -> None:
+        """Read up to `limit` messages: those after `cursor` and from `since` on, or else the newest."""
+        patterns = check_patterns(pattern)
+        if "[" in pattern:  # Such a text does not match itself, and a session of this name may still be created.
+            patterns += check_patterns(glob.escape(pattern))
+        since_us, is_age = (0, False) if since is None else check_since(since)
+        since_us = time.time_ns() // 1000 - since_us if is_age else since_us
+        if cursor is None and since is None and limit is not None and limit > LIMIT_MAX:
+            raise UsageError(f"--limit {limit}: must be at most {LIMIT_MAX:,} messages, unless you pass --cursor")
+        left = sys.maxsize if limit is None else limit
+        async with client_of(system) as client:
+            if cursor is None and since is not None:
+                cursor = await cursor_before(*follow_parts_of(client)[:2], patterns, since_us)
+            elif cursor is None:
+                newest, cursor = await newest_matches(*follow_parts_of(client)[:2], patterns, limit or LAST_DEFAULT)
+                for message in newest:
+                    self._on_message(message, None)
+                self.cursor, left = cursor, left - len(newest) if follow else 0
+            if left:
+                async with client.follow(patterns, cursor, live=follow, on_trimmed=self._on_trimmed) as messages:
+                    await self._read(messages, left, since_us)
+
+    async def _read(self, messages: PatternSubscription, left: int, since_us: int) -> None:
+        self.cursor = messages.cursor
+        async for message in messages:
+            if message.stored_at_us < since_us:
+                continue
+            cursor = messages.cursor
+            self._on_message(message, cursor)
+            self.cursor, left = cursor, left - 1
+            if not left:
+                break
+        self.cursor = messages.cursor
 
 
 async def trim(system: LocatedSystem, session: str, before: int) -> int:

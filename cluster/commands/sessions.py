@@ -5,13 +5,14 @@ from __future__ import annotations
 import base64
 import sys
 import time
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
 from trilogue.actors.printable import printable_text
-from trilogue.actors.protocol.errors import counted
+from trilogue.actors.protocol.errors import HistoryTrimmed, UsageError, counted
 from trilogue.actors.protocol.messages import Message, SessionInfo
 from trilogue.cluster.admin import messages
 from trilogue.cluster.commands.options import (
@@ -82,9 +83,9 @@ def sessions(
         print("trilogue: no session matches", file=sys.stderr)
 
 
-@app.command(help="Print a session's messages: seq, time, sender, text.")
+@app.command(help="Print a session's messages: seq, time, sender, text. For a pattern, each line begins with the session.")
 def tail(
-    session: Session,
+    session: Annotated[str, typer.Argument(metavar="SESSION", help="The session's id, or a pattern such as 'chat-*'.")],
     after: Annotated[int | None, option("SEQ", "Start after this seq. Default: print the newest messages.")] = None,
     limit: Annotated[
         int | None, option("N", "Print at most N messages. Default: 10, or all with --after or --since.", min=1)
@@ -94,7 +95,14 @@ def tail(
     address: Address = None,
     data: Data = None,
     since: Annotated[Any, time_option("Start at this age, such as 10m, or at this ISO 8601 time (local by default).")] = None,
+    cursor: Annotated[str | None, option("CURSOR", "For a pattern: begin at start, now, or a cursor.", "--cursor")] = None,
+    pattern: Annotated[
+        bool | None,
+        flag("How to take SESSION. Default: as a pattern if it has wildcards and is no session's id.", "--pattern/--literal"),
+    ] = None,
 ) -> None:
+    if (pattern or cursor is not None) and (pattern is False or after is not None):
+        raise UsageError("--pattern and --cursor are for many sessions, and --literal and --after for one: choose one kind")
 
     def print_page(page: list[Message]) -> None:
         for message in page:
@@ -105,7 +113,35 @@ def tail(
         print(f"trilogue: {describe_trim(session, first)}", file=sys.stderr)
 
     with reporting_interruption(f"waiting for messages of {printable(session.encode('utf-8', 'surrogateescape'))}"):
-        run(messages.tail(locate(address, data), session, after, limit, print_page, print_trim, follow=follow, since=since))
+        system = locate(address, data)
+        if pattern is None:
+            pattern = cursor is not None or (after is None and run(messages.is_pattern(system, session)))
+        if not pattern:
+            run(messages.tail(system, session, after, limit, print_page, print_trim, follow=follow, since=since))
+            return
+    reader = messages.PatternTail(partial(_print_match, json=json), _print_gap)
+
+    def advice() -> str:
+        return reader.cursor and f"continue with --cursor {reader.cursor}"
+
+    with reporting_interruption(f"waiting for messages of {printable_text(session)}", advice):
+        run(reader.run(system, session, cursor, limit, follow=follow, since=since))
+    if cursor is not None or since is not None:
+        print(f"trilogue: {advice()}", file=sys.stderr)
+
+
+def _print_match(message: Message, cursor: str | None, *, json: bool) -> None:
+    if json:
+        print_json(message, cursor=cursor)
+    else:
+        print(printable_text(message.session), end="  ")
+        print_line(message)
+    sys.stdout.flush()
+
+
+def _print_gap(error: HistoryTrimmed) -> None:
+    for session, first in error.gone.items():
+        print(f"trilogue: {describe_trim(session, first)}", file=sys.stderr)
 
 
 @app.command(help="Permanently delete a session's older messages; seqs are not reused. Exit code 1: it may still have run.")
@@ -167,7 +203,7 @@ def print_line(message: Message) -> None:
     print(f"{message.seq:>6}  {when}  {printable(message.sender.encode())}  {mark}{printable(message.body)}")
 
 
-def print_json(message: Message) -> None:
+def print_json(message: Message, **more: object) -> None:
     """Print the message as one line of JSON. A body that is not UTF-8 goes in `body_base64` instead of `text`."""
     value: dict[str, Any] = message._asdict()
     body = value.pop("body")
@@ -175,7 +211,7 @@ def print_json(message: Message) -> None:
         value["text"] = body.decode()
     except UnicodeDecodeError:
         value["body_base64"] = base64.b64encode(body).decode()
-    print(json_text(value))
+    print(json_text(value | more))
 
 
 def printable(body: bytes) -> str:

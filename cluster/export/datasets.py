@@ -3,6 +3,8 @@
 1. One task reads each partition, so a session's messages arrive in order, each once. The task runs on a node with a store of
    the partition if one is available, and partitions are balanced over those nodes.
 2. The dataset has every message acked before it was created, and no later one.
+3. Its cursor separates the same messages from the later ones. Without `after`, the sessions are listed, which may show later
+   messages too, so the seq ranges are then cut back to the cursor. With `after`, the tasks read the frames since that cursor.
 
 This module does not import Ray; ``datasource`` does.
 """
@@ -11,21 +13,25 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
+from itertools import groupby
 from typing import TYPE_CHECKING, Any, Final
 
 import pyarrow as pa
 
-from trilogue.actors.protocol.errors import HistoryTrimmed, UsageError
+from trilogue.actors.protocol.delivery.pattern_pages import LogPosition
+from trilogue.actors.protocol.errors import HistoryTrimmed, UsageError, VersionMismatch
 from trilogue.actors.protocol.ids import check_session, partition_of
 from trilogue.client import Client
 from trilogue.client.client import tables_of
 from trilogue.client.connection.discovery import find
 from trilogue.client.extras import install_advice
 from trilogue.client.reading.bulk import SessionBounds
+from trilogue.client.reading.cursors import NOW, START, Cursor, cursor_text, parse_cursor
 from trilogue.cluster.config.placement import machine_name, machine_of
-from trilogue.cluster.export.manifest import RANGES
-from trilogue.cluster.export.read_tasks import PLAIN, Part
+from trilogue.cluster.export.manifest import RANGES, rows_of
+from trilogue.cluster.export.read_tasks import PLAIN, AnyPart, Part, SpanPart, source_of
 from trilogue.cluster.terminal import run
 
 if TYPE_CHECKING:
@@ -35,7 +41,13 @@ HEADS_AT_ONCE: Final = 64
 """The maximum number of concurrent requests for a session's first seq."""
 
 
-def read_sessions(sessions: Iterable[str] | None = None, columns: Iterable[str] | None = None) -> ray.data.Dataset:
+def read_sessions(
+    sessions: Iterable[str] | None = None,
+    columns: Iterable[str] | None = None,
+    *,
+    after: str | None = None,
+    skip_trimmed: bool = False,
+) -> ray.data.Dataset:
     """Return the given sessions, or all sessions, as a Ray dataset with each message once, in order within its session.
 
     The columns are those of `Client.table`, with names as plain strings; `columns` selects a subset. The system is located in
@@ -43,7 +55,11 @@ def read_sessions(sessions: Iterable[str] | None = None, columns: Iterable[str] 
     reads each partition, preferably on a node with one of its stores. Ray keeps each task's rows in order, and its
     `preserve_order` execution option also orders the tasks.
 
-    Raises `UsageError`, `InvalidSession`, or `Unavailable` if the system is not found.
+    The returned dataset has the attribute `cursor`, a short text. Pass it as `after`, with the same `sessions`, to get exactly
+    the messages stored since. If some of those were trimmed, expired or deleted, executing the dataset fails unless you pass
+    `skip_trimmed`. `cursor` is None while a part of the system is too old to support it.
+
+    Raises `UsageError`, `InvalidSession`, `InvalidRange` for a bad cursor, or `Unavailable` if the system is not found.
     """
     if isinstance(sessions, str) or isinstance(columns, str):
         raise UsageError("read_sessions takes lists: write read_sessions(sessions=[…], columns=[…])")
@@ -51,6 +67,7 @@ def read_sessions(sessions: Iterable[str] | None = None, columns: Iterable[str] 
     if not named or not set(named) <= set(PLAIN.names):
         raise UsageError(f"columns={named}: must be one or more of {', '.join(PLAIN.names)}")
     wanted = None if sessions is None else list(dict.fromkeys(check_session(session) for session in sessions))
+    start = None if after in (None, START) else NOW if after == NOW else parse_cursor(after)
     try:
         import ray
         import ray.data  # This fails without pandas.
@@ -58,9 +75,74 @@ def read_sessions(sessions: Iterable[str] | None = None, columns: Iterable[str] 
         raise UsageError(f"Ray Data is not installed here ({error}): {install_advice('data')}") from None
     from trilogue.cluster.export.datasource import dataset
 
-    parts, hosts = run(plan(wanted))
+    parts, hosts, cursor = run(plan_after(wanted, start, skips_trimmed=skip_trimmed))
     nodes = nodes_of(ray.nodes()) if ray.is_initialized() else {}  # type: ignore[no-untyped-call]
-    return dataset([(nodes.get(host, ""), mine) for host, mine in assign(parts, hosts, nodes).items()], named)
+    result = dataset([(nodes.get(host, ""), mine) for host, mine in assign(parts, hosts, nodes).items()], named)
+    result.cursor = cursor  # type: ignore[attr-defined]
+    return result
+
+
+async def plan_after(
+    sessions: list[str] | None,
+    start: Cursor | str | None,
+    address: str | None = None,
+    token: str | None = None,
+    *,
+    skips_trimmed: bool = False,
+) -> tuple[Sequence[AnyPart], dict[int, list[str]], str | None]:
+    """Like `plan`, for the messages after `start` (a cursor or `NOW`) or for all if it is None. Also return the next cursor."""
+    found = await find(address, token)
+    address = ",".join(found.addresses)
+    async with Client(address=address, token=found.token, tls=found.tls) as client:
+        tables = tables_of(client)
+        count = await tables.partitions()
+        positions = start.positions_in(tables.cluster, count) if isinstance(start, Cursor) else [LogPosition()] * count
+        names = _by_partition(sessions, count)
+        try:
+            starts = (source_of(client, p).span(positions[p] if isinstance(start, Cursor) else NOW) for p in names)
+            spans = dict(zip(names, await asyncio.gather(*starts), strict=True))
+        except VersionMismatch:
+            if start is not None:
+                raise
+            return *await plan(sessions, address, token), None
+        ends = [max(one, LogPosition(spans[p].last)) if p in spans else one for p, one in enumerate(positions)]
+        cursor = cursor_text(tables.cluster, ends)
+        if start is None:
+            listed, hosts = await plan(sessions, address, token)
+            return await asyncio.gather(*(_cut_back(client, one, ends[one.partition]) for one in listed)), hosts, cursor
+        parts = [
+            SpanPart(address, found.token, p, span, names[p], skips_trimmed, tls=found.tls)
+            for p, span in spans.items()
+            if span.start.frame < span.last
+        ]
+        stores = {part.partition: await tables.stores_of(part.partition).addresses() for part in parts}
+        return parts, {p: [*map(machine_of, addresses)] for p, addresses in stores.items()}, cursor
+
+
+def _by_partition(sessions: list[str] | None, partitions: int) -> dict[int, frozenset[str] | None]:
+    """Return the partitions to read, each with its sessions or with None for all."""
+    if sessions is None:
+        return dict.fromkeys(range(partitions))
+    key = partial(partition_of, partitions=partitions)
+    return {partition: frozenset(names) for partition, names in groupby(sorted(sessions, key=key), key)}
+
+
+async def _cut_back(client: Client, part: Part, end: LogPosition) -> Part:
+    """Remove the messages after the position `end` from the part's seq ranges (rule 3)."""
+    source, later = source_of(client, part.partition), dict[str, int]()
+    async for page in source.stored(await source.span(end)):
+        for *_, entry in page.entries:
+            later.setdefault(entry.session, entry.first_seq)
+    if not later:
+        return part
+    ranges = (
+        SessionBounds(name, first, min(last, later.get(name, last + 1) - 1)) for name, first, last in rows_of(part.ranges)
+    )
+    return part._replace(ranges=_table_of([one for one in ranges if one.first_seq <= one.last_seq]))
+
+
+def _table_of(ranges: list[SessionBounds]) -> pa.Table:
+    return pa.Table.from_arrays([pa.array(column) for column in zip(*ranges, strict=True)] or [[], [], []], schema=RANGES)
 
 
 async def plan(
@@ -79,11 +161,8 @@ async def plan(
                 ranges = [one async for one in tables.sessions(stores)]
             else:
                 ranges = await _ranges_of(client, [s for s in sessions if partition_of(s, partitions) == partition])
-            table = pa.Table.from_arrays(
-                [pa.array(column) for column in zip(*ranges, strict=True)] or [[], [], []], schema=RANGES
-            )
             hosts = [machine_of(one) for one in await stores.addresses()]
-            return Part(address, found.token, partition, table, tls=found.tls), hosts
+            return Part(address, found.token, partition, _table_of(ranges), tls=found.tls), hosts
 
         named = None if sessions is None else {partition_of(session, partitions) for session in sessions}
         plans = await asyncio.gather(*(planned(p) for p in range(partitions) if named is None or p in named))
@@ -107,10 +186,10 @@ async def _ranges_of(client: Client, sessions: list[str]) -> list[SessionBounds]
     return [SessionBounds(name, at, heads[name]) for name, at in zip(names, firsts, strict=True) if at <= heads[name]]
 
 
-def assign(parts: list[Part], hosts: Mapping[int, list[str]], nodes: Mapping[str, str]) -> dict[str, list[Part]]:
+def assign(parts: Sequence[AnyPart], hosts: Mapping[int, list[str]], nodes: Mapping[str, str]) -> dict[str, list[AnyPart]]:
     """Assign each `Part` to the least loaded Ray host that stores its partition, or else to "" (any host). Group by host."""
     load: Counter[str] = Counter()
-    assigned: dict[str, list[Part]] = {}
+    assigned: dict[str, list[AnyPart]] = {}
     for part in parts:
         possible = [host for host in dict.fromkeys(hosts.get(part.partition, ())) if host in nodes]
         host = min(possible, key=lambda one: load[one]) if possible else ""

@@ -14,16 +14,16 @@ from ray.data.block import BlockMetadata
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
-from trilogue.cluster.export.read_tasks import PLAIN, Part, read
+from trilogue.cluster.export.read_tasks import PLAIN, AnyPart, read
 
 CPUS_EACH: Final = 0.5
 """CPUs reserved per read task, which spends about half its time waiting for a store."""
 
 
 class SessionsDatasource(Datasource):
-    """A Ray Data source with one read task per `Part`."""
+    """A Ray Data source with one read task per partition."""
 
-    def __init__(self, parts: list[Part], columns: list[str]) -> None:
+    def __init__(self, parts: list[AnyPart], columns: list[str]) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self._parts, self._columns = parts, columns
 
@@ -36,12 +36,12 @@ class SessionsDatasource(Datasource):
         return None
 
     def get_read_tasks(self, parallelism: int, *_: Any, **__: Any) -> list[ReadTask]:
-        """Return one task per `Part` and ignore `parallelism`, because a single task must read each session in order."""
+        """Return one task per partition and ignore `parallelism`, because a single task must read each session in order."""
         unknown = partial(BlockMetadata, num_rows=None, size_bytes=None, exec_stats=None, input_files=None)
         return [ReadTask(partial(read_in_task, part, self._columns), unknown()) for part in self._parts]
 
 
-def dataset(assigned: list[tuple[str, list[Part]]], columns: list[str]) -> ray.data.Dataset:
+def dataset(assigned: list[tuple[str, list[AnyPart]]], columns: list[str]) -> ray.data.Dataset:
     """Return the dataset. `assigned` pairs a preferred node id ("" for any) with the read tasks' inputs for that node."""
     datasets: list[ray.data.Dataset] = [
         ray.data.read_datasource(
@@ -64,7 +64,7 @@ def _on(node: str) -> dict[str, Any]:
     return {"ray_remote_args": {"scheduling_strategy": NodeAffinitySchedulingStrategy(node, soft=True)}}
 
 
-def read_in_task(part: Part, columns: list[str], limits: Limits = DEFAULT_LIMITS) -> Iterator[pa.Table]:
+def read_in_task(part: AnyPart, columns: list[str], limits: Limits = DEFAULT_LIMITS) -> Iterator[pa.Table]:
     core: Any = ray._private.worker.global_worker.core_worker  # type: ignore[attr-defined]
     # The number of earlier attempts at this task. Some Ray versions do not expose it.
     attempt: Callable[[], int] | None = getattr(core, "get_current_task_attempt_number", None)

@@ -1,9 +1,9 @@
-"""One read task of `read_sessions`: read a partition's seq ranges from a store, and cut them into blocks.
+"""One read task of `read_sessions`: read a partition's seq ranges or newest frames from a store, and cut them into blocks.
 
 1. A block ends after `part_rows_max` messages, or with the message that brings its bodies and headers to `part_bytes`. A
    retried task therefore returns the same blocks, and Ray may keep those of the first attempt.
-2. Messages trimmed in the meantime are skipped. A retried task cannot know which blocks Ray has kept, so it fails if any
-   message that it should read is gone.
+2. Messages trimmed in the meantime are skipped, or after a cursor only with `skips_trimmed`. A retried task cannot know which
+   blocks Ray has kept, so it fails if any message that it should read is gone.
 3. A task reads in an event loop on its own thread, so that connections stay open while Ray processes a block. Meanwhile one
    finished block is buffered and the next is being read.
 """
@@ -20,13 +20,15 @@ from typing import Final, NamedTuple
 
 import pyarrow as pa
 
+from trilogue.actors.protocol.delivery.pattern_pages import Gap
 from trilogue.actors.protocol.errors import HistoryTrimmed, TrilogueError
 from trilogue.actors.protocol.format.headers import joined
 from trilogue.actors.protocol.format.records import Run, part_of, size_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.client import Client
-from trilogue.client.client import tables_of
+from trilogue.client.client import follow_parts_of, tables_of
 from trilogue.client.reading.bulk import SeqRange
+from trilogue.client.reading.pattern_source import LogSpan, PatternSource
 from trilogue.client.reading.tables import SCHEMA, Columns
 from trilogue.cluster.export.manifest import rows_of
 
@@ -48,23 +50,34 @@ class Part(NamedTuple):
 Part.__module__ = "trilogue.cluster.export.datasets"  # Pickles use this name, so it must not change between versions.
 
 
-def read(part: Part, columns: list[str], *, is_retry: bool, limits: Limits = DEFAULT_LIMITS) -> Iterator[pa.Table]:
+class SpanPart(NamedTuple):
+    """The input of a read task after a cursor: a span of one partition's log, and the `sessions` to keep (None for all)."""
+
+    address: str
+    token: str
+    partition: int
+    span: LogSpan
+    sessions: frozenset[str] | None
+    skips_trimmed: bool
+    host: str = ""
+    tls: str = ""
+
+
+AnyPart = Part | SpanPart
+
+
+def read(part: AnyPart, columns: list[str], *, is_retry: bool, limits: Limits = DEFAULT_LIMITS) -> Iterator[pa.Table]:
     """Yield the Ray Data blocks of one read task. `is_retry` is true if the task may be a retry."""
     for block in _prefetched(lambda: _blocks(part, is_retry, limits)):
         yield block.select(columns)
 
 
-async def _blocks(part: Part, is_retry: bool, limits: Limits) -> AsyncGenerator[pa.Table, None]:
-    async def spans() -> AsyncIterator[SeqRange]:
-        for session, first_seq, last_seq in rows_of(part.ranges):
-            yield SeqRange(session, first_seq - 1, last_seq)
-
+async def _blocks(part: AnyPart, is_retry: bool, limits: Limits) -> AsyncGenerator[pa.Table, None]:
     cutter = Cutter(limits)
     async with Client(address=part.address, token=part.token, tls=part.tls) as client:
-        tables = tables_of(client)
-        stores = tables.stores_of(part.partition, part.host or None)
+        pages = _ranges(client, part, is_retry) if isinstance(part, Part) else _span(client, part, is_retry)
         try:
-            async for runs in tables.runs(stores, spans(), passes_over_gone=not is_retry):
+            async for runs in pages:
                 for one in runs:
                     for block in cutter.take(one):
                         yield block
@@ -75,6 +88,35 @@ async def _blocks(part: Part, is_retry: bool, limits: Limits) -> AsyncGenerator[
             ) from None
     if (rest := cutter.rest()) is not None:
         yield rest
+
+
+def _ranges(client: Client, part: Part, is_retry: bool) -> AsyncIterator[list[Run]]:
+    async def spans() -> AsyncIterator[SeqRange]:
+        for session, first_seq, last_seq in rows_of(part.ranges):
+            yield SeqRange(session, first_seq - 1, last_seq)
+
+    tables = tables_of(client)
+    return tables.runs(tables.stores_of(part.partition, part.host or None), spans(), passes_over_gone=not is_retry)
+
+
+async def _span(client: Client, part: SpanPart, is_retry: bool) -> AsyncIterator[list[Run]]:
+    async for page in source_of(client, part.partition, part.host or None).stored(part.span):
+        entries = [one for *_, one in page.entries if part.sessions is None or one.session in part.sessions]
+        if (gap := next((one for one in entries if isinstance(one, Gap)), None)) is not None:
+            if not part.skips_trimmed:
+                raise TrilogueError(
+                    f"messages of session {gap.session!r} were removed since the cursor, from seq {gap.first_seq} onward: "
+                    "pass skip_trimmed=True to read what remains"
+                )
+            if is_retry:
+                raise HistoryTrimmed(gap.session, gap.first_seq, gap.first_available)
+        yield [one for one in entries if not isinstance(one, Gap)]
+
+
+def source_of(client: Client, partition: int, host: str | None = None) -> PatternSource:
+    """Return a reader of all sessions of the partition, in log order."""
+    links, bulk, *_ = follow_parts_of(client)
+    return PatternSource(links, bulk, partition, [["*"]], links.limits.history_bytes_max, host)
 
 
 class Cutter:

@@ -130,19 +130,27 @@ class Live:
 
     @contextlib.contextmanager
     def reading(self, session: str, state: MutationResult, reader: LiveReader) -> Iterator[FollowedSession]:
-        """Register `reader` for the duration of the block. Any change to the session after `state` wakes the reader."""
+        """Wake `reader` for any change to the session after `state`, for the duration of the block."""
         if session not in self._sessions or self._sessions[session][1].done():
             followed = FollowedSession(state, self._limits.live_bytes_max)
             self._sessions[session] = followed, self._tasks.spawn(self._follow(session, followed), "a followed session")
-        followed, batch = self._sessions[session][0], next(self._next_batch)
+        followed = self._sessions[session][0]
         followed.merge(state)
         followed.readers.add(reader)
-        batch.add(reader)
         try:
             yield followed
         finally:
             followed.readers.discard(reader)
             followed.was_used = True
+
+    @contextlib.contextmanager
+    def registered(self, reader: LiveReader) -> Iterator[None]:
+        """Count `reader`, wake it for keep-alives and end it at shutdown, for the duration of the block."""
+        batch = next(self._next_batch)
+        batch.add(reader)
+        try:
+            yield
+        finally:
             batch.discard(reader)
 
     def end_readers(self) -> None:

@@ -38,6 +38,7 @@ from trilogue.actors.protocol.errors import (
     Unavailable,
     Unsent,
     UsageError,
+    VersionMismatch,
 )
 from trilogue.actors.protocol.format.records import messages_of
 from trilogue.actors.protocol.ids import POSITIONS, partition_of
@@ -51,6 +52,7 @@ from trilogue.client.reading.listing import list_sessions
 from trilogue.cluster.config.settings import LOOPBACK
 from trilogue.cluster.gateway import finding, responses, streams
 from trilogue.cluster.gateway.actor_calls import ActorRoutes
+from trilogue.cluster.gateway.following import PatternResponse, follow_query_of
 from trilogue.cluster.gateway.live import FollowedSession, Live, LiveReader
 from trilogue.cluster.gateway.members import Admission, AdmittedRequest, Members, TokenPolicy, check_member_may
 from trilogue.cluster.gateway.responses import (
@@ -132,6 +134,7 @@ class Gateway:
             "stream/": {"GET": self._get, "HEAD": self._get, **changes},
             "message/": {"PUT": self._edit, "DELETE": self._edit},
             "sessions": {"GET": self._sessions},
+            "follow": {"GET": self._follow},
             "unread": {"GET": self._unread},
             "read": {"POST": self._read},
             "me": {"GET": self._me},
@@ -470,23 +473,24 @@ class Gateway:
         return StreamPage(state, after + len(messages), messages)
 
     @contextlib.contextmanager
-    def _live_reader(
-        self, call: AdmittedRequest, state: MutationResult, seconds: float
-    ) -> Iterator[tuple[LiveReader, FollowedSession]]:
+    def _live_reader(self, call: AdmittedRequest, seconds: float) -> Iterator[LiveReader]:
         """Register a live reader that ends after `seconds`, when its token expires, or when its connection closes."""
         reader = LiveReader()
         disconnect = asyncio.ensure_future(call.receive())  # After the body, the only event is the disconnect.
         disconnect.add_done_callback(reader.end)
         timer = self._loop.call_later(min(seconds, call.rights.expires_s - time.time()), reader.end)
         try:
-            with self._live.reading(call.request.name, state, reader) as followed:
-                yield reader, followed
+            with self._live.registered(reader):
+                yield reader
         finally:
             disconnect.cancel()
             timer.cancel()
 
     async def _poll(self, call: AdmittedRequest, query: StreamReadQuery, page: StreamPage) -> StreamPage:
-        with self._live_reader(call, page.state, self._limits.long_poll_ms / 1000) as (reader, followed):
+        with (
+            self._live_reader(call, self._limits.long_poll_ms / 1000) as reader,
+            self._live.reading(call.request.name, page.state, reader) as followed,
+        ):
             while not reader.is_over and not followed.has_news(page):
                 await reader.wait()
             return await self._page(call.request.name, followed.state, page.upto, query.limit, followed)
@@ -498,7 +502,8 @@ class Gateway:
         headers = [*streams.events_headers(page.state, query.view), *self._added_headers(call.request.headers)]
         await send({"type": "http.response.start", "status": 200, "headers": headers})
         with (
-            self._live_reader(call, page.state, self._limits.sse_ms / 1000) as (reader, followed),
+            self._live_reader(call, self._limits.sse_ms / 1000) as reader,
+            self._live.reading(call.request.name, page.state, reader) as followed,
             contextlib.suppress(TrilogueError),
         ):
             while (page.state.properties.life, page.state.properties.content_type) == (first.life, first.content_type):
@@ -515,6 +520,25 @@ class Gateway:
                     break
                 page = await self._page(call.request.name, followed.state, page.upto, query.limit, followed)
         await send({"type": "http.response.body", "body": b""})
+
+    async def _follow(self, call: AdmittedRequest) -> HttpResponse | None:
+        query, budget = follow_query_of(call.request, self._limits), call.account.budget
+        response = PatternResponse(self._client, query, call.rights, self._limits)
+
+        async def send(event: bytes) -> None:
+            await call.send({"type": "http.response.body", "body": event, "more_body": True})
+            budget.spend(call.rights, self._loop.time(), size_bytes=len(event))
+            await reader.pause(budget.wait_s(self._loop.time()))
+
+        async with response.subscription:
+            if not query.is_live:
+                return await response.page()
+            headers = [*streams.EVENTS_HEADERS, *self._added_headers(call.request.headers)]
+            await call.send({"type": "http.response.start", "status": 200, "headers": headers})
+            with self._live_reader(call, self._limits.sse_ms / 1000) as reader:
+                await response.send_events(reader, send)
+        await call.send({"type": "http.response.body", "body": b""})
+        return None
 
 
 def _listed(values: Sequence[str]) -> list[str]:
@@ -549,6 +573,9 @@ def _error_response(error: TrilogueError) -> HttpResponse:
         return problem(413, str(error))
     if isinstance(error, UsageError | SessionClosed):
         return problem(400, str(error))
+    if isinstance(error, VersionMismatch):
+        logger.warning("a request is refused: %s", error)
+        return problem(501, "a part of the system is too old for this request: finish its upgrade first")
     logger.warning("a request has failed: %s", error)  # The error may contain internal addresses, so it is only logged.
     return problem(503, "the system does not answer. A message may be stored: send it again, with the same number", RETRY_SOON)
 

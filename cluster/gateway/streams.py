@@ -55,6 +55,7 @@ BYTES: Final = "application/octet-stream"
 FIRST, NOW = -1, -2
 """Special offsets: the oldest retained message, and the session's current end."""
 CURSOR_BEGIN_S, CURSOR_STEP_S, CURSOR_JUMP_MAX = 1_728_432_000, 20, 180  # from section 8.1 of the protocol
+EVENTS_HEADERS: Final = (b"content-type", b"text/event-stream"), (b"cache-control", b"no-cache"), (b"x-accel-buffering", b"no")
 UP_TO_DATE: Final = b"stream-up-to-date", b"true"
 CLOSED: Final = b"stream-closed", b"true"
 MISSING: Final = problem(404, "there is no such session: PUT creates it")
@@ -377,8 +378,7 @@ def edits_read(state: MutationResult, edits: list[Edit], upto: int | None) -> Ht
 
 def events_headers(state: MutationResult, view: str) -> list[Header]:
     """Return the response headers for a stream of server-sent events."""
-    headers = [(b"content-type", b"text/event-stream"), (b"cache-control", b"no-cache"), (b"x-accel-buffering", b"no")]
-    return headers if _is_text(_kind(state, view)) else [*headers, (b"stream-sse-data-encoding", b"base64")]
+    return [*EVENTS_HEADERS] if _is_text(_kind(state, view)) else [*EVENTS_HEADERS, (b"stream-sse-data-encoding", b"base64")]
 
 
 def data_event(page: StreamPage, view: str) -> bytes:

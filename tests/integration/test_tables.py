@@ -99,6 +99,7 @@ def test_ray_dataset_has_every_message_once_in_order_within_its_session(system: 
     rows = read_sessions(sessions=[*NAMES[:2], "nobody was here"]).take_all()
     assert sorted((row["session"], row["seq"]) for row in rows) == [(name, seq) for name in NAMES[:2] for seq in range(1, 41)]
     assert [*rows[0]] == ["session", "seq", "sender", "sender_id", "n", "sent_at", "stored_at", "body", "headers"]
+    assert read_sessions(after=dataset.cursor).count() == 0
     assert read_sessions(sessions=[]).schema().names == [*rows[0]]
     for wrong in ({"columns": ["text"]}, {"columns": []}, {"sessions": "a"}):
         with pytest.raises(UsageError):

@@ -39,6 +39,7 @@ class System:
         actors = InProcessActors(PARTITIONS, TOKEN, cluster="c", host="127.0.0.1", directory=root)
         await actors.start()
         self.store_address, self.known = actors.store_address, LocatedSystem(actors.addresses, TOKEN, None)
+        self.session_actors = actors._actors[1:]
 
     def new_client(self, limits: Limits = DEFAULT_LIMITS) -> Client:
         return Client("alice", address=",".join(self.known.addresses), token=TOKEN, limits=limits)

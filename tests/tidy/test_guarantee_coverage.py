@@ -55,8 +55,9 @@ def marked() -> list[tuple[Path, MarkedTest]]:
     return [(path, test) for path, text in texts.items() if "mark.guarantee" in text for test in marked_tests(ast.parse(text))]
 
 
-def test_there_are_sixteen_guarantees() -> None:
-    assert len(set(GUARANTEES)) == 16
+def test_the_guarantees_are_numbered_without_gaps() -> None:
+    assert len(GUARANTEES) >= 17
+    assert [*GUARANTEES] == [f"G{number}" for number in range(1, len(GUARANTEES) + 1)]
 
 
 def test_markers_name_only_documented_guarantees(marked: list[tuple[Path, MarkedTest]]) -> None:

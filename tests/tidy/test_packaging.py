@@ -32,6 +32,8 @@ CLIENT_NAMES = {
     "SyncClient",
     "Subscription",
     "SyncSubscription",
+    "PatternSubscription",
+    "SyncPatternSubscription",
     "ClientState",
     "Ack",
     "Edit",

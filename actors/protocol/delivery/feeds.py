@@ -1,4 +1,4 @@
-"""A partition's *feed*: its newly committed runs, delivered to one worker of each handler group.
+"""A partition's *feed*: its newly committed runs, delivered to one worker of each handler group, and to pattern readers.
 
 Pure. Ownership only decides which worker does the work: two simultaneous owners duplicate work but cause no harm. Rules:
 
@@ -10,6 +10,8 @@ Pure. Ownership only decides which worker does the work: two simultaneous owners
 4. The newest `feed_bytes_max` stay in memory while any worker is connected. A worker reads older frames, and frames from before
    it connected, from the stores.
 5. Internal `$trilogue/` sessions are left out of the feed, except those that schedule handler timers (`ALARMS`).
+6. The feed is also kept for twice `feed_wait_ms` after a pattern reader's request. Such a reader gets each message once and in
+   its current form, so it must ask a store for part of a commit, and for the runs that precede a trim, an edit or a deletion.
 """
 
 from __future__ import annotations
@@ -18,15 +20,18 @@ from collections import deque
 from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
-from itertools import takewhile
+from itertools import islice, takewhile
 from typing import Any, Final, NamedTuple, TypeVar
 
-from trilogue.actors.protocol.format.records import pack_records
+from trilogue.actors.protocol.delivery.pattern_pages import PageBuilder
+from trilogue.actors.protocol.format.records import pack_records, run_of, unpack_items
 from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.protocol.limits import Limits
 
 ALARMS: Final = f"{RESERVED}alarms/"
 PAGE_OVERHEAD_BYTES: Final = 128
+COMMITS_BEHIND_MAX: Final = 4096
+"""A pattern reader that is behind by more commits than this asks a store."""
 Record = TypeVar("Record", bound=Sequence[Any])
 
 
@@ -81,30 +86,33 @@ class Feeds:
     def __init__(self, partition: int, limits: Limits) -> None:
         self.groups: dict[str, dict[Hashable, _Follower]] = {}
         self._partition, self._limits = partition, limits
-        self._pages: deque[tuple[int, bytes]] = deque()  # (last frame, packed runs)
+        self.is_kept = False  # whether any worker or pattern reader uses the feed
+        self._pages: deque[tuple[int, bytes, int]] = deque()  # (last frame, packed runs, the frame before the first)
         self._bytes = 0
         self._dropped = self._committed = 0  # the last frame evicted from memory, and the last committed frame
+        self._revised = 0  # the last frame that may have trimmed, edited or deleted a message
+        self._followed_until_ms = 0
 
     def ask(
         self, source: Hashable, request: int, slot: WorkerSlot, above: int | None, committed: int, now_ms: int
     ) -> list[FeedResponse]:
         """Handle a worker's request for the runs after frame `above`. If `above` is None, the worker only awaits ownership."""
-        self._committed = committed
+        self._keep(committed)
         followers = self.groups.setdefault(slot.group, {})
         one = followers.get(source) or followers.setdefault(source, _Follower(source, slot, committed))
         one.request, one.above, one.since_ms = request, above, now_ms
         return self._answers(followers, now_ms)
 
     def committed(self, upto: int, runs: Iterable[Sequence[Any]], now_ms: int) -> list[FeedResponse]:
-        """Add newly committed runs from the frames up to `upto`. Call this only while `groups` is not empty."""
-        self._committed = upto
+        """Add newly committed runs from the frames up to `upto`. Call this only while `is_kept`."""
+        after, self._committed = self._committed, upto
         if not (new_runs := in_feed(runs)):
             return []
         page = pack_records(new_runs)
-        self._pages.append((upto, page))
+        self._pages.append((upto, page, after))
         self._bytes += len(page) + PAGE_OVERHEAD_BYTES
         while self._bytes > self._limits.feed_bytes_max:
-            self._dropped, page = self._pages.popleft()
+            self._dropped, page, _ = self._pages.popleft()
             self._bytes -= len(page) + PAGE_OVERHEAD_BYTES
         return self.tick(now_ms)
 
@@ -113,10 +121,32 @@ class Feeds:
         for followers in self.groups.values():
             followers.pop(source, None)
         self.groups = {group: followers for group, followers in self.groups.items() if followers}
-        if not self.groups:
-            self._pages.clear()
-            self._bytes = 0
         return self.tick(now_ms)
+
+    def revised(self, upto: int) -> None:
+        """Note that a frame up to `upto` may have trimmed, edited or deleted messages (rule 6)."""
+        self._revised = upto
+
+    def fill(self, builder: PageBuilder, committed: int, now_ms: int, *, may_serve: bool) -> bool:
+        """Add the runs after a pattern reader's position to its page. Return False if they must be read from a store.
+
+        Without `may_serve`, the position advances only if no runs follow it.
+        """
+        self._keep(committed)
+        self._followed_until_ms = now_ms + 2 * self._limits.feed_wait_ms
+        above, room = builder.position.frame, self._limits.history_bytes_max
+        pages = [*islice(takewhile(lambda item: item[0] > above, reversed(self._pages)), COMMITS_BEHIND_MAX + 1)]
+        if above < self._dropped or len(pages) > COMMITS_BEHIND_MAX:
+            return False
+        if pages and (not may_serve or pages[-1][0] <= self._revised or pages[-1][2] < above):
+            return False
+        for upto, page, after in reversed(pages):
+            builder.pass_over(after)
+            room -= len(page)
+            if not builder.add(upto, map(run_of, unpack_items(page))) or room <= 0:
+                return True
+        builder.pass_over(committed)
+        return True
 
     def dismiss(self, group: str, only: Hashable | None, now_ms: int) -> list[FeedResponse]:
         """Instruct the group's current workers to exit, or just the worker `only` if it is given."""
@@ -125,7 +155,10 @@ class Feeds:
         return self.tick(now_ms)
 
     def tick(self, now_ms: int) -> list[FeedResponse]:
-        """Return the responses that are due at `now_ms`."""
+        """Return the responses that are due at `now_ms`, and release the feed if nobody uses it any more."""
+        if not self.groups and now_ms >= self._followed_until_ms:
+            self.is_kept, self._bytes = False, 0
+            self._pages.clear()
         return [fed for followers in self.groups.values() for fed in self._answers(followers, now_ms)]
 
     def owner(self, group: str) -> Hashable | None:
@@ -139,6 +172,11 @@ class Feeds:
             group: {one.slot.worker: one.is_on and not one.has_lost for one in followers.values()}
             for group, followers in self.groups.items()
         }
+
+    def _keep(self, committed: int) -> None:
+        if not self.is_kept:
+            self.is_kept, self._dropped = True, committed
+        self._committed = committed
 
     def _answers(self, followers: dict[Hashable, _Follower], now_ms: int) -> list[FeedResponse]:
         first = self._first([*followers.values()], now_ms)
@@ -178,7 +216,7 @@ class Feeds:
             return begin, None
         pages: list[bytes] = []
         room, last = self._limits.history_bytes_max, above
-        for upto, page in reversed([*takewhile(lambda item: item[0] > above, reversed(self._pages))]):
+        for upto, page, _ in reversed([*takewhile(lambda item: item[0] > above, reversed(self._pages))]):
             room -= len(page) + PAGE_OVERHEAD_BYTES
             if room < 0:
                 return (last, pages) if pages else (upto, None)

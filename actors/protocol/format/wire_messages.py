@@ -145,6 +145,16 @@ class MessageType(IntEnum):
     # the first available message that was stored at or after the time, or last_seq + 1
     TIMES = 116
 
+    # ---------------------------------------------------------------- following a pattern. Since version 7
+
+    # [id, `PageQuery`] -> [the last committed frame with records, page or None]: a long poll to a SessionActor. A page is
+    # [[[frame, passed, Run or Gap] …], [frame, passed]] (``pattern_pages``). None means that the client must ask a store
+    FOLLOW = 118
+    # [id, partition, upto, `PageQuery`, last, baseline] -> page: a store's page from the frames up to `last` (``pattern_scan``)
+    SCAN = 119
+    # [id, partition, upto] -> [frame, baseline]: a store's starting point for a reader of all retained messages
+    ORIGIN = 120
+
     # ---------------------------------------------------------------- a SessionActor to a store: writing
 
     # [id, partition] -> a StoreView as an array
@@ -287,6 +297,9 @@ SINCE: Final = {
     MessageType.NAMES: 7,
     MessageType.TIMES: 7,
     MessageType.PLACE: 7,
+    MessageType.FOLLOW: 7,
+    MessageType.SCAN: 7,
+    MessageType.ORIGIN: 7,
 }
 """Requests that older peers do not support, with the wire version that introduced each."""
 
@@ -324,7 +337,7 @@ class Code(IntEnum):
     TRIMMED = 29
     FORBIDDEN = 30
     CLOSED = 31
-    TOO_OLD = 32  # A store of an earlier release cannot hold the message.
+    TOO_OLD = 32  # A store of an earlier release cannot hold the message, or serve the request.
 
     @property
     def final(self) -> bool:

@@ -84,6 +84,10 @@ class Tails:
     def __len__(self) -> int:
         return len(self._tails)
 
+    def has_lease(self, now_us: int) -> bool:
+        """Return whether messages may be served from memory at this log time (rule 5)."""
+        return now_us - self._confirmed_us <= LEASE_US
+
     def read(self, session: str, after: int | None, limit: int, size_bytes: int, now_us: int) -> Hit | None:
         """Return up to `limit` messages after seq `after` (the newest if `after` is None), or None if the first is not cached.
 

@@ -572,7 +572,8 @@ class Sequencer:
                     if source is _MUTATION:
                         continue
                 elif source is _MUTATION:
-                    if record[0] == REVISED:  # Every edit and deletion has a REVISED record in its frame.
+                    # Every edit and deletion has a REVISED record in its frame. A GONE has the seqs that an import skips.
+                    if record[0] in (REVISED, GONE):
                         self._tails.drop(record[1])
                         effects.append(RevisionChangedEffect(record[1]))
                     elif record[0] == GONE:  # An import has skipped the session's first seqs.

@@ -1,0 +1,146 @@
+"""Builds the pages of a reader that follows a pattern, from a partition's feed (``feeds``) or from a store's frames. Pure.
+
+1. A `LogPosition` counts messages, not records or bytes. A trimmed run keeps its count (``compacted_frame``), so a position
+   means the same before and after compaction, and in the feed as in a store.
+2. It counts the messages of all sessions except the internal ones, so it does not depend on the pattern or on rights.
+3. A page has only the sessions that match each of the request's filters, and never an internal session.
+4. Removed messages appear in a page as a `Gap`, in their place in the log.
+5. A page ends between two runs, or inside a run whose edits do not fit. It always advances, unless nothing follows.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Sequence
+from fnmatch import translate
+from functools import lru_cache
+from typing import Any, Final, NamedTuple
+
+from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.actors.protocol.format.records import GONE, Run, TrimmedRun, part_of, size_of
+from trilogue.actors.protocol.ids import HIDDEN
+
+FILTERS_MAX: Final = 2
+PATTERNS_MAX: Final = 256
+"""The maximum number of patterns in one filter."""
+FILTER_CHARACTERS_MAX: Final = 8192
+"""The maximum total length of one filter's patterns, which a server compiles in one step."""
+MESSAGE_OVERHEAD_BYTES: Final = 128
+"""A message counts toward the size of a page with its body, its headers and this amount, and a gap with this amount alone."""
+NUMBER_END: Final = 1 << 62
+
+Filters = Sequence[Sequence[str]]
+"""Lists of shell patterns. A session passes if it matches some pattern of every list."""
+
+
+class LogPosition(NamedTuple):
+    """A place in a partition's log: after all frames up to `frame`, and after the `passed` messages that follow them."""
+
+    frame: int = 0
+    passed: int = 0
+
+
+class Gap(NamedTuple):
+    """Stands for `messages` removed messages from `first_seq` onward. The session now begins at `first_available`."""
+
+    kind: int
+    session: str
+    first_seq: int
+    messages: int
+    first_available: int
+
+
+class PageQuery(NamedTuple):
+    """A request for about `size_bytes` of the messages after `position` in the sessions that pass `filters`."""
+
+    position: LogPosition
+    filters: Filters
+    size_bytes: int
+
+    @classmethod
+    def of(cls, item: Any) -> PageQuery:
+        """Parse a query from an array. Raises `ProtocolError` for an unknown shape."""
+        match item:
+            case [[int(frame), int(passed)], list(filters), int(size)] if 0 < len(filters) <= FILTERS_MAX:
+                if all(0 <= number < NUMBER_END for number in (frame, passed, size)) and all(map(_is_filter, filters)):
+                    return cls(LogPosition(frame, passed), filters, size)
+        raise ProtocolError("a request to follow a pattern has an unknown shape")
+
+    def bounded(self, bytes_max: int, readable: Sequence[str] | None) -> PageQuery:
+        """Return the query with a page size of at most `bytes_max`, and limited to the `readable` patterns if there are any."""
+        filters = self.filters if readable is None else [readable, *self.filters]
+        return PageQuery(self.position, filters, min(self.size_bytes, bytes_max))
+
+
+Current = Callable[[Run | TrimmedRun, int], Iterable[Run | Gap | int]]
+"""Takes a stored run and the number of its messages to skip. Returns the current form of the rest, or of a first part of the
+rest. An int stands for that many messages that the page omits."""
+
+
+def _is_filter(item: Any) -> bool:
+    is_list = type(item) is list and len(item) <= PATTERNS_MAX and {*map(type, item)} <= {str}
+    return is_list and sum(map(len, item)) <= FILTER_CHARACTERS_MAX
+
+
+@lru_cache(maxsize=256)
+def _matcher(filters: tuple[tuple[str, ...], ...]) -> Callable[[str], object]:
+    return re.compile("".join(f"(?={'|'.join(map(translate, patterns)) or '(?!)'})" for patterns in filters)).match
+
+
+def gap_of(session: str, first_seq: int, messages: int, first_available: int) -> Gap:
+    """Return the gap of these messages. It never names a first available seq inside itself."""
+    return Gap(GONE, session, first_seq, messages, max(first_available, first_seq + messages))
+
+
+def _unchanged(run: Run | TrimmedRun, skip: int) -> tuple[Run]:
+    assert isinstance(run, Run)
+    return (part_of(run, run.first_seq + skip, len(run.bodies) - skip) if skip else run,)
+
+
+class PageBuilder:
+    """Collects one page. `entries` has (frame, passed, run or gap), where the numbers are the position before the entry."""
+
+    def __init__(self, query: PageQuery, has_time: Callable[[], bool]) -> None:
+        """The page ends early once `has_time` returns False."""
+        self.position, self.has_time = query.position, has_time
+        self.entries: list[tuple[int, int, Run | Gap]] = []
+        self.size_bytes = 0
+        self._bytes_max, self._matches = query.size_bytes, _matcher((*map(tuple, query.filters),))
+
+    def add(self, upto: int, runs: Iterable[Run | TrimmedRun], current: Current = _unchanged) -> bool:
+        """Add the runs of the frames after the position's frame, up to frame `upto`. Return False if the page has ended."""
+        (frame, skip), counted = self.position, 0
+        matches, entries = self._matches, self.entries
+        for run in runs:
+            if run.session.startswith(HIDDEN):
+                continue
+            start = counted
+            counted += run.messages if isinstance(run, TrimmedRun) else len(run.bodies)
+            if counted <= skip:
+                continue
+            at = max(start, skip) if matches(run.session) else counted
+            for part in current(run, at - start) if at < counted else ():
+                if isinstance(part, int):
+                    at += part
+                    continue
+                entries.append((frame, at, part))
+                if isinstance(part, Gap):
+                    at += part.messages
+                    self.size_bytes += MESSAGE_OVERHEAD_BYTES
+                else:
+                    at += len(part.bodies)
+                    self.size_bytes += size_of(part) + MESSAGE_OVERHEAD_BYTES * len(part.bodies)
+            if at < counted or (entries and self.size_bytes >= self._bytes_max) or not self.has_time():
+                self.position = LogPosition(frame, at)
+                return False
+        self.position = LogPosition(upto, max(0, skip - counted))
+        return True
+
+    def pass_over(self, upto: int) -> None:
+        """Advance to frame `upto`, given that the frames in between have no messages."""
+        self.position = LogPosition(max(upto, self.position.frame), self.position.passed)
+
+    @property
+    def page(self) -> list[Any]:
+        """The page as it is sent: the entries, and the position after them."""
+        return [self.entries, self.position]

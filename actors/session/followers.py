@@ -1,0 +1,108 @@
+"""Serves FOLLOW: long polls for the new messages of all sessions that match a pattern, from the partition's feed. Rules:
+
+1. A request carries the reader's position, so nothing is queued for a reader. One that is behind the feed reads from a store.
+2. A request waits until a commit has a matching message. Its position advances over the other commits meanwhile.
+3. The feed's messages are served only while the cache of messages may be used (rule 5 of ``message_cache``).
+4. A restricted token gets only the sessions that it may read, and is charged for the time that its pages take to build.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import Counter
+from collections.abc import Callable
+from time import perf_counter
+from typing import Any
+
+from trilogue.actors.net.connection import Connection
+from trilogue.actors.protocol.delivery.feeds import Feeds
+from trilogue.actors.protocol.delivery.pattern_pages import PageBuilder, PageQuery
+from trilogue.actors.protocol.errors import InvalidRange, Unavailable
+from trilogue.actors.protocol.format.wire_messages import SINCE, Code, MessageType
+from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.replication.replicated_log import ReplicatedLog
+from trilogue.actors.runtime.process import spawn
+
+SLICE_S = 0.02
+"""A page ends after it has taken this long to build, because acks wait meanwhile."""
+
+
+class Followers:
+    """Serves the pattern readers of one partition. `last_cut` returns the last frame that has records."""
+
+    def __init__(
+        self,
+        limits: Limits,
+        log: ReplicatedLog,
+        feeds: Callable[[], Feeds],
+        last_cut: Callable[[], int],
+        has_lease: Callable[[], bool],
+    ) -> None:
+        self._limits, self._log, self._feeds, self._last_cut, self._has_lease = limits, log, feeds, last_cut, has_lease
+        self._loop = asyncio.get_running_loop()
+        self._commit = asyncio.Event()
+        self._requests = Counter[object]()  # by the token's name, or by connection for the system's own token
+
+    def serve(self, connection: Connection, request: int, item: Any) -> None:
+        """Serve a FOLLOW request. Raises `ProtocolError` if it is malformed."""
+        rights = connection.rights
+        asker = rights.name if rights is not None else connection
+        query = PageQuery.of(item).bounded(self._limits.history_bytes_max, rights.read if rights is not None else None)
+        most = rights.subscriptions_max if rights is not None else self._limits.subscriptions_per_connection_max
+        if 0 < self._log.stores_version < SINCE[MessageType.SCAN]:
+            connection.refuse(request, Code.TOO_OLD, "a store is too old to follow a pattern: upgrade trilogue on all machines")
+        elif self._requests[asker] >= most:
+            connection.refuse(request, Code.OVERLOADED, f"{most} pattern readers wait already: close some of them")
+        else:
+            self._requests[asker] += 1
+            spawn(self._respond(connection, request, query, asker), "a pattern reader")
+
+    def wake(self) -> None:
+        """Let the waiting requests check the feed."""
+        self._commit.set()
+        self._commit.clear()
+
+    async def _respond(self, connection: Connection, request: int, query: PageQuery, asker: object) -> None:
+        try:
+            await self._check(query)
+            page = await self._next_page(connection, query) if query.size_bytes else None
+            connection.reply(request, [min(self._log.committed, self._last_cut()), page])
+        except InvalidRange as error:
+            connection.refuse(request, Code.INVALID_RANGE, str(error))
+        except Unavailable as error:
+            connection.refuse(request, Code.UNAVAILABLE, str(error))
+        self._requests[asker] -= 1
+        if not self._requests[asker]:
+            del self._requests[asker]
+
+    async def _check(self, query: PageQuery) -> None:
+        """Refuse a position after the end of the log, unless a newer writer may have issued it."""
+        if query.position.frame > self._log.committed:
+            await self._log.confirm_epoch()
+            raise InvalidRange(
+                f"the cursor is ahead of partition {self._log.partition}, as after a restore from a backup: "
+                'follow again from "start" or from "now"'
+            )
+
+    async def _next_page(self, connection: Connection, query: PageQuery) -> list[Any] | None:
+        """Wait for a page with entries, for at most `feed_wait_ms`. Return None if the reader must ask a store."""
+        await connection.drained()
+        deadline, began_s = self._loop.time() + self._limits.feed_wait_ms / 1000, perf_counter()
+        builder = PageBuilder(query, lambda: perf_counter() < began_s + SLICE_S)
+        while True:
+            if builder.position.frame >= self._last_cut():
+                builder.pass_over(self._log.committed)
+            now_ms = int(self._loop.time() * 1000)
+            is_served = self._feeds().fill(builder, self._log.committed, now_ms, may_serve=self._has_lease())
+            connection.spend(0, perf_counter() - began_s)
+            if not is_served:
+                return builder.page if builder.position != query.position else None
+            is_behind = builder.position.frame < self._log.committed
+            if builder.entries or is_behind or connection.closed or self._loop.time() >= deadline:
+                return builder.page
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout_at(deadline):
+                    await self._commit.wait()
+            await connection.drained()
+            began_s = perf_counter()

@@ -1,0 +1,81 @@
+"""Reads a partition's frames in order for a reader that follows a pattern (``protocol.delivery.pattern_pages``). Rules:
+
+1. Every message is checked against the index, so it is returned in its current form whatever its frame still contains.
+2. A reader that starts at the beginning first gets a *baseline*: the last indexed frame, and the watermarks at that time. Its
+   pages omit the messages up to that frame that those watermarks, a trim or a deletion have removed. Any other removed message
+   is a gap.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from functools import cache, partial
+from typing import Any
+
+from trilogue.actors.index.partition import PartitionIndex, ReadRecord
+from trilogue.actors.protocol.delivery.pattern_pages import Gap, PageBuilder, PageQuery, gap_of
+from trilogue.actors.protocol.format.compacted_frame import payload_of_records
+from trilogue.actors.protocol.format.records import Run, TrimmedRun, part_of, unpack_records
+from trilogue.actors.protocol.format.watermarks import Watermarks
+from trilogue.actors.protocol.ids import HIDDEN
+
+
+def origin_of(index: PartitionIndex) -> list[Any]:
+    """Build the ORIGIN response: the frame up to which retention has removed all messages, and the baseline."""
+    marks = index.watermarks
+    expired = [
+        min(0 if rule.kept else rule.upto for rule in rules if not rule.pattern.startswith(HIDDEN))
+        for rules in marks.expiries
+        if any(rule.pattern == "*" for rule in rules)
+    ]
+    return [max([marks.floor, *expired]), [index.upto, marks.floor, *(rule.upto for rules in marks.expiries for rule in rules)]]
+
+
+def _watermarks_at(baseline: Sequence[int], now: Watermarks) -> Watermarks:
+    """Rebuild the watermarks of a baseline. Lists of rules keep their order, and those added since had removed nothing."""
+    frames = iter(baseline[1:])
+    floor = next(frames, 0)
+    return Watermarks(floor, tuple(tuple(rule._replace(upto=next(frames, 0)) for rule in rules) for rules in now.expiries))
+
+
+class PatternScan:
+    """Serves one SCAN request. `baseline` is empty unless the reader started at the beginning."""
+
+    def __init__(
+        self, index: PartitionIndex, read: ReadRecord, query: PageQuery, baseline: Sequence[int], has_time: Callable[[], bool]
+    ) -> None:
+        self._index, self._read, self._query = index, read, query
+        self._builder = PageBuilder(query, has_time)
+        self._baseline_frame = baseline[0] if baseline else 0
+        self._removed, self._first_available = cache(index.removed), cache(index.first_available)
+        self._removed_at_baseline = cache(partial(index.removed, watermarks=_watermarks_at(baseline, index.watermarks)))
+        self._last_edited = cache(index.last_edited)
+
+    def page(self, last: int, read_frame: Callable[[int], bytes]) -> list[Any]:
+        """Return the page that follows the query's position, from the frames up to `last`."""
+        builder = self._builder
+        for number in range(builder.position.frame + 1, last + 1):
+            runs = (one for one in unpack_records(payload_of_records(read_frame(number))) if isinstance(one, Run | TrimmedRun))
+            if not builder.add(number, runs, partial(self._current, number)) or not builder.has_time():
+                break
+        return builder.page
+
+    def _current(self, frame: int, run: Run | TrimmedRun, skip: int) -> Iterable[Run | Gap | int]:
+        session, first = run.session, run.first_seq + skip
+        end = run.first_seq + (run.messages if isinstance(run, TrimmedRun) else len(run.bodies))
+
+        def first_kept(before: int, floor: int) -> int:
+            return end if frame <= floor else min(end, max(first, before))
+
+        kept = end if isinstance(run, TrimmedRun) else first_kept(*self._removed(session))
+        if kept > first:
+            omitted = min(kept, first_kept(*self._removed_at_baseline(session))) if frame <= self._baseline_frame else first
+            yield omitted - first
+            if omitted < kept:
+                yield gap_of(session, omitted, kept - omitted, self._first_available(session))
+        if isinstance(run, Run) and kept < end:
+            rest = part_of(run, kept, end - kept)
+            if kept <= self._last_edited(session):
+                yield from self._index.with_edits(rest, self._query.size_bytes - self._builder.size_bytes, self._read)
+            else:
+                yield rest

@@ -1,0 +1,230 @@
+"""`PatternSubscription`: the messages of all sessions that match a pattern, with one cursor. Rules:
+
+1. One task per partition requests pages (``pattern_source``). It requests the next page only when the program has started on
+   the previous one, so a slow program holds a bounded number of pages and the system holds nothing for it.
+2. Each request names the position after the previous page. A repeated request, also to another writer, therefore neither
+   repeats nor skips a message.
+3. The cursor advances in the same step in which the program gets a message or the report of a gap.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import deque
+from collections.abc import Callable, Coroutine
+from functools import partial
+from itertools import count, repeat
+from types import TracebackType
+from typing import Any
+
+from trilogue.actors.net.request_strategies import retry_until
+from trilogue.actors.protocol.delivery.pattern_pages import Filters, Gap
+from trilogue.actors.protocol.errors import ClientClosed, HistoryTrimmed, TrilogueError, UsageError
+from trilogue.actors.protocol.format.records import messages_of
+from trilogue.actors.protocol.messages import Message
+from trilogue.actors.runtime.tasks import Tasks
+from trilogue.client.connection.links import Links
+from trilogue.client.ownership import CLOSED, ClientOwner
+from trilogue.client.reading.bulk import BulkReader
+from trilogue.client.reading.cursors import NOW, START, Position, cursor_text, parse_cursor
+from trilogue.client.reading.pattern_source import LogSpan, PatternPage, PatternSource, open_sources
+
+OnTrimmed = Callable[[HistoryTrimmed], object] | None
+
+Step = tuple[int, Position, Message | HistoryTrimmed | None]
+"""A partition, its position after this step, and what the program gets. With None, only the position advances."""
+
+
+def steps_of(partition: int, page: PatternPage) -> list[Step]:
+    """Expand a page into steps. Consecutive gaps become one error."""
+    steps: list[Step] = []
+    for frame, passed, entry in page.entries:
+        if isinstance(entry, Gap):
+            if steps and isinstance(error := steps[-1][2], HistoryTrimmed):
+                error.gone[entry.session] = entry.first_available
+                steps.pop()
+            else:
+                error = HistoryTrimmed(entry.session, entry.first_seq, entry.first_available)
+            steps.append((partition, (frame, passed + entry.messages), error))
+        else:
+            steps += zip(repeat(partition), zip(repeat(frame), count(passed + 1)), messages_of(entry))
+    steps.append((partition, page.end, steps.pop()[2] if steps else None))
+    return steps
+
+
+class PatternSubscription:
+    """The messages of all sessions that match a pattern: an async iterator and a context manager. See `Client.follow`.
+
+    A cancelled wait consumes no message. After `HistoryTrimmed`, the iteration can continue behind the removed messages. Any
+    other error ends the subscription, and a new one can resume from `cursor`.
+    """
+
+    def __init__(
+        self,
+        parts: tuple[Links, BulkReader, Tasks, ClientOwner],
+        filters: Filters,
+        cursor: str | None,
+        *,
+        live: bool = True,
+        on_trimmed: OnTrimmed = None,
+        size_bytes: int = 0,
+    ) -> None:
+        if on_trimmed is not None and (not callable(on_trimmed) or asyncio.iscoroutinefunction(on_trimmed)):
+            raise UsageError(f"on_trimmed={on_trimmed!r}: pass a plain function that takes a HistoryTrimmed")
+        self._links, self._bulk, self._tasks, self._owner = parts
+        self._first_cursor = START if cursor is None else cursor
+        self._start = self._first_cursor if self._first_cursor in (START, NOW) else parse_cursor(cursor)
+        self._is_live, self._on_trimmed = live, on_trimmed
+        self._positions: list[Position] = []
+        self._steps: deque[Step] = deque()  # The rest of the page that the program is reading.
+        self._pages: deque[tuple[int, PatternPage, asyncio.Event]] = deque()  # At most one for each partition.
+        self._running: set[asyncio.Task[None]] = set()
+        self._changed = asyncio.Event()
+        self._error: BaseException | None = None
+        self._is_closed = False
+        self._spawn(self._begin(filters, size_bytes or self._links.limits.credit_bytes_max))
+
+    @property
+    def cursor(self) -> str:
+        """A short text from which `Client.follow` resumes, exactly after the last message that this subscription returned.
+
+        Raises `UsageError` if the subscription starts from "now" and has not been entered or read yet.
+        """
+        if self._positions:
+            return cursor_text(self._bulk.cluster, self._positions)
+        if self._start == NOW:
+            raise UsageError("this subscription has not started yet: enter it with `async with` before you read its cursor")
+        return self._first_cursor
+
+    def __aiter__(self) -> PatternSubscription:
+        return self
+
+    async def __anext__(self) -> Message:
+        while (self._steps and not self._is_closed) or await self._fill():
+            if (message := self._take()) is not None:
+                return message
+        raise StopAsyncIteration
+
+    async def batch(self) -> list[Message]:
+        """Wait for a message, and return it with those that have arrived with it. Raises `StopAsyncIteration` at the end."""
+        messages, steps = [await self.__anext__()], self._steps
+        while steps and isinstance(message := steps[0][2], Message):
+            partition, position, _ = steps.popleft()
+            self._positions[partition] = position
+            messages.append(message)
+        return messages
+
+    async def __aenter__(self) -> PatternSubscription:
+        """Wait until the starting point is fixed in every partition."""
+        self._owner.check_open()
+        try:
+            while not self._positions and self._running:
+                await self._wait()
+            if not self._positions and self._error is not None:
+                raise self._error
+        except BaseException:
+            await self.aclose()
+            raise
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self.aclose()
+
+    async def aclose(self) -> None:
+        """End the subscription. Idempotent. `cursor` stays readable."""
+        self._owner.check_process()
+        self._is_closed = True
+        self._pages.clear()
+        self._stop()
+
+    def _take(self) -> Message | None:
+        """Perform the next step. No call follows the change of the position, so a signal cannot lose the message."""
+        partition, position, item = self._steps[0]
+        if isinstance(item, HistoryTrimmed):
+            if self._on_trimmed is not None:
+                self._on_trimmed(item)
+            self._positions[partition] = position
+            del self._steps[0]
+            if self._on_trimmed is None:
+                raise item
+            return None
+        self._positions[partition] = position
+        del self._steps[0]
+        return item
+
+    async def _fill(self) -> bool:
+        """Wait until there are steps, and return False at the end of the iteration."""
+        while not self._is_closed:
+            self._owner.check_open()
+            if self._steps:
+                return True
+            if self._pages:
+                partition, page, started = self._pages.popleft()
+                self._steps.extend(steps_of(partition, page))
+                started.set()
+                await asyncio.sleep(0)  # Request the next page before the program works on this one.
+            elif self._error is not None:
+                raise self._error
+            elif self._running:
+                await self._wait()
+            else:
+                break
+        return False
+
+    async def _wait(self) -> None:
+        self._changed.clear()
+        await self._changed.wait()
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        async def run() -> None:
+            try:
+                await work
+            except TrilogueError as error:
+                self._fail(error)
+
+        def ended(task: asyncio.Task[None]) -> None:
+            work.close()  # The task may have been cancelled before it started.
+            self._running.discard(task)
+            self._changed.set()
+            if task.cancelled():
+                self._fail(ClientClosed(CLOSED))
+            elif (error := task.exception()) is not None:
+                self._fail(error)
+
+        task = self._tasks.spawn(run(), "trilogue-follow")
+        self._running.add(task)
+        task.add_done_callback(ended)
+
+    def _fail(self, error: BaseException) -> None:
+        self._error = self._error or error
+        self._stop()
+
+    def _stop(self) -> None:
+        for task in self._running:
+            task.cancel()
+
+    async def _begin(self, filters: Filters, size_bytes: int) -> None:
+        opened = await open_sources(self._links, self._bulk, filters, self._start, size_bytes)
+        self._positions = [span.start for _, span in opened]
+        for partition, (source, span) in enumerate(opened):
+            self._spawn((self._read_live if self._is_live else self._read_stored)(partition, source, span))
+
+    async def _read_stored(self, partition: int, source: PatternSource, span: LogSpan) -> None:
+        async for page in source.stored(span):
+            await self._offer(partition, page)
+
+    async def _read_live(self, partition: int, source: PatternSource, span: LogSpan) -> None:
+        position = span.start
+        while True:
+            page = await retry_until(math.inf, partial(source.next, position, span.baseline))
+            position = page.end
+            await self._offer(partition, page)
+
+    async def _offer(self, partition: int, page: PatternPage) -> None:
+        started = asyncio.Event()
+        self._pages.append((partition, page, started))
+        self._changed.set()
+        await started.wait()

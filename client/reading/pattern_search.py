@@ -1,0 +1,66 @@
+"""Finds where to start reading a pattern, by searching each partition's frames."""
+
+from __future__ import annotations
+
+from collections import deque
+from contextlib import aclosing
+from heapq import merge
+from typing import Final
+
+from trilogue.actors.protocol.delivery.pattern_pages import Gap, LogPosition
+from trilogue.actors.protocol.format.records import messages_of
+from trilogue.actors.protocol.messages import Message
+from trilogue.client.connection.links import Links
+from trilogue.client.reading.bulk import BulkReader
+from trilogue.client.reading.cursors import NOW, cursor_text
+from trilogue.client.reading.pattern_source import LogSpan, PatternSource, open_sources
+
+FIRST_WINDOW_FRAMES: Final = 8
+WINDOW_FRAMES_MAX: Final = 4096
+PROBE_BYTES: Final = 16 * 1024
+"""The page size for one step of the search for a time."""
+
+
+async def newest_matches(links: Links, bulk: BulkReader, patterns: list[str], count: int) -> tuple[list[Message], str]:
+    """Return the `count` newest matching messages by the time they were stored, and the cursor after them."""
+    opened = await open_sources(links, bulk, [patterns], NOW, links.limits.credit_bytes_max)
+    newest = deque[Message]()
+    for source, span in opened:
+        found = await _last_messages(source, span.last, count)
+        newest = deque(merge(newest, found, key=lambda message: message.stored_at_us), count)
+    return [*newest], cursor_text(bulk.cluster, [span.start for _, span in opened])
+
+
+async def _last_messages(source: PatternSource, last: int, count: int) -> list[Message]:
+    """Search a partition backwards from frame `last` for its last `count` messages, in growing windows of frames."""
+    found, frames = list[Message](), FIRST_WINDOW_FRAMES
+    expired = (await source.origin())[0]
+    while last > expired and len(found) < count:
+        window, above = deque[Message](maxlen=count - len(found)), max(expired, last - frames)
+        async for page in source.stored(LogSpan(LogPosition(above), last)):
+            window.extend(message for *_, run in page.entries if not isinstance(run, Gap) for message in messages_of(run))
+        found, last, frames = [*window, *found], above, min(2 * frames, WINDOW_FRAMES_MAX)
+    return found
+
+
+async def cursor_before(links: Links, bulk: BulkReader, patterns: list[str], time_us: int) -> str:
+    """Return a cursor before all matching messages stored at or after `time_us`. A few older ones may follow it too."""
+    positions = list[LogPosition]()
+    for source, span in await open_sources(links, bulk, [patterns], NOW, PROBE_BYTES * await bulk.partitions()):
+        low, high = (await source.origin())[0], span.last  # The matching messages in frames up to `low` are older.
+        while high - low > 1:
+            middle = (low + high) // 2
+            frame, stored_at_us = await _first_match(source, middle, high) or (middle, time_us)
+            low, high = (frame, high) if stored_at_us < time_us else (low, middle)
+        positions.append(LogPosition(low))
+    return cursor_text(bulk.cluster, positions)
+
+
+async def _first_match(source: PatternSource, above: int, last: int) -> tuple[int, int] | None:
+    """Return the frame before the first matching message in the frames from `above` + 1 to `last`, and that message's time."""
+    async with aclosing(source.stored(LogSpan(LogPosition(above), last))) as pages:
+        async for page in pages:
+            for frame, _, run in page.entries:
+                if not isinstance(run, Gap):
+                    return frame, run.stored_at_us
+    return None

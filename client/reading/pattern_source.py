@@ -1,0 +1,131 @@
+"""Requests the pages of a pattern from one partition: new ones from its SessionActor's feed, and older ones from a store."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Iterable, Sequence
+from typing import Any, NamedTuple
+
+from trilogue.actors.net.connection import Connection
+from trilogue.actors.protocol.delivery.pattern_pages import (
+    FILTER_CHARACTERS_MAX,
+    PATTERNS_MAX,
+    Filters,
+    Gap,
+    LogPosition,
+    PageQuery,
+)
+from trilogue.actors.protocol.errors import InvalidSession, ProtocolError, VersionMismatch
+from trilogue.actors.protocol.format.records import GONE, Run, unpack_record
+from trilogue.actors.protocol.format.wire_messages import SINCE, MessageType
+from trilogue.actors.protocol.ids import HIDDEN
+from trilogue.client.connection.links import Links
+from trilogue.client.reading.bulk import BulkReader
+from trilogue.client.reading.cursors import NOW, START, Cursor
+
+
+class PatternPage(NamedTuple):
+    """Runs and gaps in log order, each after the two numbers of the position before it. `end` follows all of them."""
+
+    entries: list[tuple[int, int, Run | Gap]]
+    end: LogPosition
+
+
+class LogSpan(NamedTuple):
+    """Where a reader starts in a partition, and the last frame with records at that time. See ``store.pattern_scan``."""
+
+    start: LogPosition
+    last: int
+    baseline: Sequence[int] = ()
+
+
+def check_patterns(patterns: object) -> list[str]:
+    """Return one pattern or several as a list. Raises `InvalidSession` unless all are valid."""
+    listed = [*patterns] if isinstance(patterns, Iterable) and not isinstance(patterns, str | bytes) else [patterns]
+    if not 0 < len(listed) <= PATTERNS_MAX:
+        raise InvalidSession(f"pass 1 to {PATTERNS_MAX} patterns, not {len(listed)}")
+    for pattern in listed:
+        is_text = isinstance(pattern, str) and pattern.encode(errors="replace").decode() == pattern
+        if not is_text or not pattern:
+            raise InvalidSession(f"{pattern!r:.60} is not a pattern: pass a text such as 'chat-*'")
+        if pattern.startswith(HIDDEN):
+            raise InvalidSession(f"the pattern {pattern!r} names internal sessions: subscribe to them by name instead")
+    if sum(map(len, listed)) > FILTER_CHARACTERS_MAX:
+        raise InvalidSession(f"patterns may have {FILTER_CHARACTERS_MAX} characters in total: use fewer or shorter ones")
+    return listed
+
+
+def _page_of(response: Any) -> PatternPage:
+    try:
+        entries, end = response
+        parsed = [(frame, passed, Gap(*item) if item[0] == GONE else unpack_record(item)) for frame, passed, item in entries]
+        return PatternPage(parsed, LogPosition(*end))  # type: ignore[arg-type]
+    except (ValueError, TypeError, IndexError) as error:
+        raise ProtocolError(f"a page of a pattern is malformed: {error}") from None
+
+
+def _check_version(connection: Connection) -> None:
+    if connection.version < SINCE[MessageType.FOLLOW]:
+        raise VersionMismatch(f"the SessionActor at {connection.peer} is too old to follow a pattern: upgrade trilogue there")
+
+
+class PatternSource:
+    """Reads one partition in pages of about `size_bytes`. Its calls raise `Unavailable` if the partition does not respond."""
+
+    def __init__(
+        self, links: Links, bulk: BulkReader, partition: int, filters: Filters, size_bytes: int, host: str | None = None
+    ) -> None:
+        self._links, self._bulk, self._partition, self._host = links, bulk, partition, host
+        self._filters, self._size_bytes = filters, size_bytes
+
+    async def span(self, start: LogPosition | str) -> LogSpan:
+        """Resolve `START` or `NOW`, or check a position. Raises `InvalidRange`, `Forbidden` or `VersionMismatch`."""
+        position = start if isinstance(start, LogPosition) else LogPosition()
+        query = PageQuery(position, self._filters, 0)
+        last: int = await self._links.ask(
+            self._partition, lambda response: int(response[0]), MessageType.FOLLOW, query, check=_check_version
+        )
+        if start == START:
+            expired, baseline = await self.origin()
+            return LogSpan(LogPosition(expired), last, baseline)
+        return LogSpan(LogPosition(last) if start == NOW else position, last)
+
+    async def origin(self) -> tuple[int, list[int]]:
+        """Return the frame up to which retention has removed all messages, and the current baseline."""
+        stores = self._bulk.stores_of(self._partition, self._host)
+        return await stores.ask(lambda response: (response[0], response[1]), MessageType.ORIGIN)
+
+    async def stored(self, span: LogSpan) -> AsyncGenerator[PatternPage, None]:
+        """Yield the pages of the span, from a store."""
+        position = span.start
+        while position.frame < span.last:
+            page = await self._scan(position, span.last, span.baseline)
+            position = page.end
+            yield page
+
+    async def next(self, position: LogPosition, baseline: Sequence[int]) -> PatternPage:
+        """Return the page after `position`. If nothing follows it yet, wait for at most `feed_wait_ms`."""
+        link, query = self._links.link(self._partition), PageQuery(position, self._filters, self._size_bytes)
+        _check_version(await link.readable(self._links.deadline()))
+        last, page = await link.poll(self._links.limits.feed_wait_ms, MessageType.FOLLOW, query)
+        return _page_of(page) if page is not None else await self._scan(position, last, baseline)
+
+    async def _scan(self, position: LogPosition, last: int, baseline: Sequence[int]) -> PatternPage:
+        # The stores are looked up for each page, so that the page reflects every edit and trim committed until now.
+        stores, query = self._bulk.stores_of(self._partition, self._host), PageQuery(position, self._filters, self._size_bytes)
+        return await stores.ask(_page_of, MessageType.SCAN, query, last, baseline)
+
+
+async def open_sources(
+    links: Links, bulk: BulkReader, filters: Filters, start: Cursor | str, size_bytes: int
+) -> list[tuple[PatternSource, LogSpan]]:
+    """Return each partition's source and span. `start` is a cursor, `START` or `NOW`. The sources share `size_bytes`."""
+    partitions = await bulk.partitions()
+    starts = start.positions_in(bulk.cluster, partitions) if isinstance(start, Cursor) else [start] * partitions
+    sources = [PatternSource(links, bulk, partition, filters, -(-size_bytes // partitions)) for partition in range(partitions)]
+    requests = [asyncio.ensure_future(source.span(one)) for source, one in zip(sources, starts, strict=True)]
+    try:
+        return [*zip(sources, await asyncio.gather(*requests), strict=True)]
+    finally:
+        for request in requests:
+            request.cancel()

@@ -1,0 +1,282 @@
+"""Following a pattern, on a whole system in one event loop."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterable
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from in_process_system import TOKEN, System, in_system
+from trilogue.actors.protocol.delivery.pattern_pages import LogPosition
+from trilogue.actors.protocol.format.records import EXPIRY, Expiry
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.ids import RELAYED, sender_id_of
+from trilogue.actors.replication.replicated_log import ReplicatedLog
+from trilogue.actors.session import retention
+from trilogue.client import (
+    Client,
+    ClientClosed,
+    Forbidden,
+    HistoryTrimmed,
+    InvalidRange,
+    InvalidSession,
+    Limits,
+    Message,
+    PatternSubscription,
+    Rights,
+    UsageError,
+    VersionMismatch,
+    new_token,
+)
+from trilogue.client.client import follow_parts_of
+from trilogue.client.reading import pattern_source
+from trilogue.client.reading.cursors import cursor_text
+from trilogue.testing import TestSystem
+
+pytestmark = pytest.mark.guarantee("G17")
+CHATS = [f"chat-{k}" for k in range(6)]
+
+
+async def fill(client: Client, rounds: int, each: int = 3) -> None:
+    """Store runs of `each` messages in all chats and in another session. A body names its session."""
+    for _ in range(rounds):
+        await asyncio.gather(*(client.post(name, name.encode()) for name in (*CHATS, "other") for _ in range(each)))
+
+
+async def all_of(messages: AsyncIterable[Message]) -> list[Message]:
+    return [message async for message in messages]
+
+
+async def take(messages: PatternSubscription, count: int) -> list[Message]:
+    return [await anext(messages) for _ in range(count)]
+
+
+def seqs_of(messages: list[Message]) -> dict[str, list[int]]:
+    return {name: [one.seq for one in messages if one.session == name] for name in {one.session for one in messages}}
+
+
+async def now(client: Client) -> str:
+    async with client.follow("*", "now") as messages:
+        return messages.cursor
+
+
+async def expire_everything(system: System) -> None:
+    for actor in system.session_actors:
+        await actor._note(Expiry(EXPIRY, retention.expiry_rules(actor._log.committed, 0), actor._time.now_us()))
+
+
+@pytest.fixture
+def scans(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
+    """The arguments of every request for a page from a store."""
+    seen, scan = list[Any](), pattern_source.PatternSource._scan
+    monkeypatch.setattr(pattern_source.PatternSource, "_scan", lambda *all: seen.append(all) or scan(*all))
+    return seen
+
+
+@pytest.fixture
+def responses(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
+    """Every page that a client has received."""
+    seen, page_of = list[Any](), pattern_source._page_of
+    monkeypatch.setattr(pattern_source, "_page_of", lambda response: seen.append(response) or page_of(response))
+    return seen
+
+
+@in_system
+async def test_old_and_new_sessions_arrive_once_and_in_order_and_new_messages_come_from_the_feed(
+    system: System, scans: list[Any]
+) -> None:
+    await fill(system.client, 2)
+    async with system.client.follow(["chat-*", "late"]) as messages:
+        got = await take(messages, 36)
+        await asyncio.sleep(1)
+        scans.clear()
+        await fill(system.client, 2)
+        await system.client.send("late", b"late")
+        got += await take(messages, 37)
+    assert seqs_of(got) == {**{name: [*range(1, 13)] for name in CHATS}, "late": [1]}
+    assert all(one.body == one.session.encode() for one in got)
+    assert scans == []
+
+
+@in_system
+async def test_a_cursor_is_exact_after_every_message_from_the_feed_and_from_a_store(system: System) -> None:
+    client, got, cursors = system.client, list[Message](), list[str]()
+    await fill(client, 1)
+    async with client.follow("chat-*") as messages:
+        await asyncio.sleep(1)
+        await fill(client, 1)
+        for _ in range(36):
+            got.append(await anext(messages))
+            cursors.append(messages.cursor)
+    assert max(map(len, cursors)) < 40
+    for k, cursor in enumerate(cursors, 1):
+        assert sorted(await all_of(client.follow("chat-*", cursor, live=False))) == sorted(got[k:])
+        async with client.follow("chat-*", cursor) as messages:
+            assert sorted(await take(messages, 36 - k)) == sorted(got[k:])
+
+
+@in_system
+async def test_now_skips_the_stored_messages_and_a_cancelled_wait_loses_none(system: System) -> None:
+    await fill(system.client, 1)
+    messages = system.client.follow("chat-0", "now")
+    with pytest.raises(UsageError, match="has not started"):
+        _ = messages.cursor
+    async with messages:
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(anext(messages), 20)
+        await fill(system.client, 1)
+        assert [one.seq for one in await messages.batch()] == [4, 5, 6]
+    assert await all_of(messages) == []
+
+
+@in_system
+async def test_edited_messages_are_served_in_their_current_form_although_the_feed_has_the_old_one(system: System) -> None:
+    client = system.client
+    async with client.follow("nothing"):  # This reader makes the SessionActors keep their feeds.
+        cursor = await now(client)
+        await fill(client, 1)
+        await client.replace("chat-0", 1, b"new")
+        await client.erase("chat-0", 2)
+        await client.send("chat-0", b"last")
+        async with client.follow("chat-0", cursor) as messages:
+            got = [(one.body, one.edit) for one in await take(messages, 4)]
+    assert got == [(b"new", "replaced"), (b"", "erased"), (b"chat-0", ""), (b"last", "")]
+
+
+@in_system
+async def test_a_reader_is_told_about_trimmed_and_forgotten_messages_and_can_continue(system: System) -> None:
+    client = system.client
+    async with client.follow("nothing"):
+        cursor = await now(client)
+        await fill(client, 1)
+        await client.trim("chat-0", before=3)
+        await client.forget("chat-1")
+        async with client.follow("chat-0", cursor) as messages:
+            with pytest.raises(HistoryTrimmed) as error:
+                await anext(messages)
+            assert (error.value.session, error.value.first_gone, error.value.first_available) == ("chat-0", 1, 3)
+            assert [one.seq for one in await all_of(client.follow("chat-0", messages.cursor, live=False))] == [3]
+            assert (await anext(messages)).seq == 3
+    gone = dict[str, int]()
+    got = await all_of(client.follow("chat-[012]", cursor, live=False, on_trimmed=lambda error: gone.update(error.gone)))
+    assert (gone, seqs_of(got)) == ({"chat-0": 3, "chat-1": 4}, {"chat-0": [3], "chat-2": [1, 2, 3]})
+    assert await all_of(client.follow("chat-[012]", live=False)) == got
+
+
+@in_system
+async def test_a_reader_from_the_start_is_told_only_about_what_expires_after_it_has_started(system: System) -> None:
+    client, errors = system.client, list[HistoryTrimmed]()
+    await fill(client, 2)
+    await expire_everything(system)
+    await fill(client, 5)
+    slow = PatternSubscription(follow_parts_of(client), [["chat-0"]], None, live=False, on_trimmed=errors.append, size_bytes=1)
+    async with slow:
+        assert (await anext(slow)).seq == 7
+        await asyncio.sleep(1)
+        await expire_everything(system)
+        got = await all_of(slow)
+    assert [one.seq for one in got] == [*range(8, errors[0].first_gone)]
+    assert errors[-1].gone == {"chat-0": 22}
+
+
+@in_system
+async def test_the_seqs_that_an_import_skips_count_alike_in_the_feed_and_in_a_store(system: System) -> None:
+    client, errors = system.client, list[HistoryTrimmed]()
+    placed = [[sender_id_of("ann", "a" * 32), 0, b"x"]] * 2
+    async with client.follow("*", "now", on_trimmed=errors.append) as messages:
+        await asyncio.sleep(1)
+        placement = ["old", sender_id_of("import", RELAYED.ljust(32, "0")), 0, 8, placed]
+        await follow_parts_of(client)[0].ask("old", list, MessageType.PLACE, placement)
+        assert ((await anext(messages)).seq, errors[0].gone) == (8, {"old": 8})
+    assert [one.seq for one in await all_of(client.follow("*", messages.cursor, live=False))] == [9]
+
+
+@in_system
+async def test_headers_arrive_from_the_feed_and_from_a_store(system: System) -> None:
+    client = system.client
+    async with client.follow("*", "now") as messages:
+        await asyncio.sleep(1)
+        await asyncio.gather(*(client.post("chat", b"", headers={"k": text}, key=text) for text in "ab"))
+        first, cursor = await anext(messages), messages.cursor
+    await client.replace("chat", 2, b"new")
+    [second] = await all_of(client.follow("*", cursor, live=False))
+    assert (first.headers, second.headers, second.body) == ({"k": "a"}, {"k": "b"}, b"new")
+
+
+@in_system
+async def test_a_slow_reader_holds_few_pages_and_misses_nothing(system: System) -> None:
+    async with system.new_client(Limits(credit_bytes_max=64 * 1024)) as reader, reader.follow("chat-*") as messages:
+        for _ in range(30):
+            await asyncio.gather(*(system.client.post(name, bytes(20_000)) for name in CHATS))
+        held = sum(len(run.bodies) for _, page, _ in messages._pages for *_, run in page.entries)
+        assert 0 < held <= 4
+        assert seqs_of(await take(messages, 180)) == {name: [*range(1, 31)] for name in CHATS}
+
+
+@in_system
+async def test_a_restricted_token_receives_nothing_of_other_sessions(system: System, responses: list[Any]) -> None:
+    address, cursor = ",".join(system.known.addresses), await now(system.client)
+    await fill(system.client, 1)
+    await system.client.trim("chat-5", before=3)
+    await system.client.read("chat-0", 1)
+    token = new_token(TOKEN, Rights("bob", read=["chat-[01]"]))
+    async with Client(address=address, token=token) as bob, bob.follow("*", cursor) as messages:
+        got = await take(messages, 6)
+        await asyncio.sleep(1)
+        await fill(system.client, 1)
+        got += await take(messages, 6)
+    assert seqs_of(got) == {name: [*range(1, 7)] for name in CHATS[:2]}
+    assert not any(name in repr(responses) for name in (*CHATS[2:], "other", "~read"))
+    assert {one.session for one in await all_of(system.client.follow("*", live=False))} == {*CHATS, "other"}
+    async with Client(address=address, token=new_token(TOKEN, Rights("eve", write=["*"]))) as eve:
+        with pytest.raises(Forbidden, match="may not read"):
+            await anext(eve.follow("*"))
+
+
+@in_system
+async def test_bad_patterns_and_cursors_are_refused_with_their_cause(system: System) -> None:
+    client, cursor = system.client, await now(system.client)
+    for pattern in ("", b"chat-*", [], None, "$trilogue/*", "\ud800", "*" * 10_000):
+        with pytest.raises(InvalidSession):
+            client.follow(pattern)
+    for wrong in ("", "inbox", "c1", "c1é", cursor[:-2], cursor[:9] + cursor[10:], 17):
+        with pytest.raises(InvalidRange, match="is not a cursor"):
+            client.follow("*", wrong)
+    for cluster, frame, cause in (("another", 0, "another system"), ("c", 99, "ahead of partition")):
+        with pytest.raises(InvalidRange, match=cause):
+            await anext(client.follow("*", cursor_text(cluster, [LogPosition(frame)] * 2)))
+    assert await all_of(client.follow("*", f" {cursor}\n", live=False)) == []
+
+
+@in_system
+async def test_following_is_refused_while_a_store_is_too_old(system: System) -> None:
+    with mock.patch.object(ReplicatedLog, "stores_version", 5), pytest.raises(VersionMismatch, match="a store is too old"):
+        await anext(system.client.follow("*"))
+
+
+@in_system
+async def test_closing_the_client_ends_a_waiting_reader(system: System) -> None:
+    async with system.new_client() as client:
+        waiting = asyncio.ensure_future(anext(client.follow("*")))
+        await asyncio.sleep(1)
+    with pytest.raises(ClientClosed):
+        await waiting
+
+
+@pytest.mark.parametrize("clock", [None])  # A TestSystem brings its own clock.
+def test_the_blocking_client_has_an_exact_cursor_too() -> None:
+    with TestSystem() as system:
+        client = system.client
+        with client.follow("chat-*", "now") as messages:
+            for posted in [client.post("chat-1", b"%d" % k) for k in range(4)]:
+                posted.result()
+            assert next(messages).body == b"0"
+        assert [*messages] == []
+        client.trim("chat-1", before=3)
+        rest = client.follow("chat-*", messages.cursor, live=False)
+        with pytest.raises(HistoryTrimmed):
+            next(rest)
+        assert [one.body for one in rest] == [b"2", b"3"]

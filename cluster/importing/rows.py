@@ -1,6 +1,7 @@
 """Converts the records of any input format into rows. A *record* maps the input's column names to values.
 
-Column names match without regard to case and surrounding spaces. `Findings` collects what the user must be told.
+Column names match without regard to case and surrounding spaces, and "Sent At" is `sent_at`.
+`Findings` collects what the user must be told.
 """
 
 from __future__ import annotations
@@ -160,7 +161,7 @@ class RowParser:
 
 
 def _normal(name: str) -> str:
-    return name.strip().lower()
+    return re.sub("[ -]", "_", name.strip().lower())
 
 
 def _short(value: object) -> str:

@@ -92,7 +92,7 @@ def test_json_bodies_keep_their_spelling_and_base64_bodies_are_decoded(system, s
 
 def test_send_times_are_read_in_each_unit(system, session, tmp_path) -> None:
     times = ["1700000000", "1700000000000", "1700000000000000", "1700000000000000000", "2023-11-14T23:13:20+01:00"]
-    import_messages(saved(tmp_path, session, "session,sender,body,sent_at\n" + "".join(f"@,a,b,{time}\n" for time in times)))
+    import_messages(saved(tmp_path, session, "session,sender,body,Sent At\n" + "".join(f"@,a,b,{time}\n" for time in times)))
     assert [one.sent_at_us for one in system.client.history(session)] == [1_700_000_000_000_000] * 5
 
 

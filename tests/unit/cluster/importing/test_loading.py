@@ -13,10 +13,13 @@ import pyarrow.dataset
 import pytest
 
 from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.sequencing.placements import placement_of
-from trilogue.client import Forbidden, HistoryTrimmed, ImportConflict, InvalidImport, Rights, new_token
+from trilogue.client import Client, Forbidden, HistoryTrimmed, ImportConflict, InvalidImport, Rights, new_token
+from trilogue.client.client import tables_of
 from trilogue.cluster import App, import_messages
+from trilogue.cluster.admin.verify.log_checker import Findings, PartitionChecker
 from trilogue.cluster.commands import cli
 from trilogue.cluster.export.exporting import ExportSelection, export
 from trilogue.cluster.importing.loading import Loader
@@ -123,6 +126,21 @@ def test_first_seq_may_be_in_the_billions_and_gaps_become_erased_messages(system
     assert found == [(0, b"a", ""), (1, b"", "erased"), (2, b"c", "")]
     system.settle()
     assert seen == [first, first + 1, first + 2]
+
+
+def test_log_of_an_import_passes_the_checks_of_verify(tmp_path) -> None:
+    async def frames() -> list[bytes]:
+        async with Client() as client:
+            stores = tables_of(client).stores_of(0)
+            return await stores.ask(list, MessageType.FRAMES, 1, await stores.committed())
+
+    with TestSystem():
+        import_messages(written(tmp_path / "rows", ("room", "a", 90), ("room", None, 91), ("room", "c", 700), ("other", "a")))
+        findings = Findings()
+        checker = PartitionChecker(0, 1, {"store": 1}, None, DEFAULT_LIMITS.frame_bytes_max, findings)
+        checker.take("store", found := asyncio.run(frames()))
+        checker.finish(len(found))
+    assert (findings.problems, findings.messages) == ([], 612)
 
 
 def test_repeated_import_stores_only_what_the_file_has_gained(system, tmp_path) -> None:

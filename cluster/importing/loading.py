@@ -16,7 +16,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from time import time_ns
 from typing import Any, Final
 
-from trilogue.actors.protocol.errors import HistoryTrimmed, ImportConflict, MessageTooLarge, counted
+from trilogue.actors.protocol.errors import HistoryTrimmed, ImportConflict, MessageTooLarge, VersionMismatch, counted
+from trilogue.actors.protocol.format.headers import HEADERS_NEED_UPGRADE, unpack_headers
 from trilogue.actors.protocol.format.records import Properties, messages_of
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, RELAYED, sender_id_of
@@ -137,6 +138,8 @@ class Loader:
             return self._is_export or stored.edit == "erased"
         if stored.sender != expected.sender or expected.sent_at_us not in (None, stored.sent_at_us):
             return False
+        if not self._is_export and stored.headers != unpack_headers(expected.headers):
+            return False
         if expected.body == (None if stored.edit == "erased" else stored.body):
             return True
         if not self._is_export:
@@ -162,6 +165,8 @@ class Loader:
             if result.outcome == MutationOutcome.TOO_LARGE:
                 seq = max(staged, key=lambda one: len(one.body or b"")).seq
                 raise MessageTooLarge(f"the body of seq {seq} of session {name!r} exceeds the system's `body_bytes_max`")
+            if result.outcome == MutationOutcome.TOO_OLD:
+                raise VersionMismatch(f"session {name!r}: {HEADERS_NEED_UPGRADE}; repeat the import then")
             if result.outcome != MutationOutcome.DONE:
                 what = _CLOSED if result.outcome == MutationOutcome.CLOSED else "got a message from another writer"
                 return f"{what}, so its messages from seq {staged[0].seq} on were not imported"
@@ -175,7 +180,7 @@ class Loader:
         for one in self._staging.messages(session, after):
             sender_id = sender_id_of(one.sender or IMPORT_SENDER, SHARED_ID if one.is_written else IMPORTED_ID)
             staged.append(one)
-            placed.append(PlacedMessage(sender_id, now_us if one.sent_at_us is None else one.sent_at_us, one.body))
+            placed.append(PlacedMessage(sender_id, now_us if one.sent_at_us is None else one.sent_at_us, one.body, one.headers))
             size_bytes += placed[-1].size_bytes
             if size_bytes >= self._placement_bytes:
                 yield staged, placed

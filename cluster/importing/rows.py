@@ -17,12 +17,13 @@ from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import InvalidImport, UsageError, counted
+from trilogue.actors.protocol.format.headers import pack_headers
 from trilogue.actors.protocol.ids import check_sender, check_writable
 from trilogue.actors.protocol.limits import TIME_END_US
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
 from trilogue.actors.protocol.sequencing.placements import PLACED_SEQ_MAX
 
-FIELDS: Final = ("session", "sender", "body", "body_base64", "seq", "sent_at", "sent_at_us", "sender_id", "edit")
+FIELDS: Final = ("session", "sender", "body", "body_base64", "headers", "seq", "sent_at", "sent_at_us", "sender_id", "edit")
 PROBLEMS_SHOWN_MAX: Final = 5
 NOTES_MAX: Final = 50
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -41,6 +42,7 @@ class Row(NamedTuple):
     is_written: bool  # True if `Client.write` stored the original, so that later writes must continue its numbers.
     sent_at_us: int | None
     body: bytes | None  # None for an erased message
+    headers: bytes = b""  # packed
 
 
 class Microseconds(int):
@@ -129,10 +131,12 @@ class RowParser:
         body = None if values.get("edit") == "erased" else _body(values)
         if body is None and seq is None:
             raise ValueError('the body is null: write "" for an empty message')
-        if body is not None and len(body) > self._body_bytes_max:
-            raise ValueError(f"the body has {len(body):,} bytes, but may have {self._body_bytes_max:,} at most")
+        headers = b"" if body is None else _headers(values.get("headers"))
+        if (size_bytes := len(body or b"") + len(headers)) > self._body_bytes_max:
+            what = "the body, with its headers," if headers else "the body"
+            raise ValueError(f"{what} has {size_bytes:,} bytes, but may have {self._body_bytes_max:,} at most")
         is_written = values.get("sender_id") == f"{sender}/{SHARED_ID}"
-        return Row(session, seq, sender, is_written, self._sent_at_us(values), body)
+        return Row(session, seq, sender, is_written, self._sent_at_us(values), body, headers)
 
     def _sent_at_us(self, values: Mapping[str, Any]) -> int | None:
         field = "sent_at_us" if "sent_at_us" in values else "sent_at"
@@ -182,6 +186,13 @@ def _seq(value: object) -> int:
         fix = "or number the rows in their order with --column seq="
         raise ValueError(f"seq is {_short(value)}: write a whole number from 1 to {PLACED_SEQ_MAX - 1:,}, {fix}")
     return int(Decimal(text))
+
+
+def _headers(value: Any) -> bytes:
+    try:
+        return pack_headers(json.loads(value.strip() or "null") if isinstance(value, str) else value)
+    except (json.JSONDecodeError, RecursionError):
+        raise ValueError(f"headers is {_short(value)}: write a JSON object, or ignore it with --column headers=") from None
 
 
 def _body(values: Mapping[str, Any]) -> bytes | None:

@@ -30,13 +30,14 @@ _FINGERPRINT_BYTES: Final = (OUTBOX_ID_HEX_DIGITS - len(RELAYED)) // 2
 _TABLES: Final = """
     PRAGMA journal_mode = OFF;
     PRAGMA cache_size = -32768;
-    CREATE TABLE rows (file, number, session TEXT, seq, sender TEXT, is_written, sent_at_us, body);
+    CREATE TABLE rows (file, number, session TEXT, seq, sender TEXT, is_written, sent_at_us, body, headers);
     CREATE TABLE messages (session TEXT, seq, fingerprint, row, PRIMARY KEY (session, seq)) WITHOUT ROWID;
     CREATE TABLE sessions (name TEXT PRIMARY KEY, first_seq, last_seq, head) WITHOUT ROWID;
     CREATE TABLE edits (session TEXT, seq, PRIMARY KEY (session, seq)) WITHOUT ROWID;
 """
 _MESSAGES: Final = """
-    SELECT m.seq, fingerprint, sender, is_written, sent_at_us, body FROM messages m LEFT JOIN rows ON rows.rowid = m.row
+    SELECT m.seq, fingerprint, sender, is_written, sent_at_us, body, coalesce(headers, x'')
+    FROM messages m LEFT JOIN rows ON rows.rowid = m.row
 """
 
 
@@ -58,6 +59,7 @@ class StagedMessage(NamedTuple):
     is_written: bool
     sent_at_us: int | None
     body: bytes | None
+    headers: bytes  # packed
 
 
 class Staging:
@@ -78,7 +80,8 @@ class Staging:
         """Add the (line or row number, row) pairs of one file."""
         file = len(self._labels)
         self._labels.append(label)
-        self._database.executemany("INSERT INTO rows VALUES (?, ?, ?, ?, ?, ?, ?, ?)", ((file, at, *row) for at, row in rows))
+        values = ((file, number, *row) for number, row in rows)
+        self._database.executemany("INSERT INTO rows VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", values)
 
     def arrange(self, on_message: Callable[[], object]) -> None:
         """Give every row its seq and fingerprint. Conflicting seqs are reported to the findings."""
@@ -94,7 +97,7 @@ class Staging:
         # Markers in existing logs depend on this hash, so it must never change.
         chain = hashlib.blake2b(digest_size=_FINGERPRINT_BYTES)
         last_seq, fillers, previous, has_seqs = 0, 0, "", None
-        for rowid, file, number, _, given_seq, sender, _, sent_at_us, body in rows:
+        for rowid, file, number, _, given_seq, sender, _, sent_at_us, body, headers in rows:
             where, seq = f"{self._labels[file]} {number}", given_seq or last_seq + 1
             missing = range(last_seq + 1 if last_seq else seq, seq)
             fillers += len(missing)
@@ -114,7 +117,7 @@ class Staging:
             for filler in missing:
                 chain.update(msgpack.packb(filler))
                 yield session, filler, chain.digest(), None
-            chain.update(msgpack.packb((seq, sender, sent_at_us, body)))
+            chain.update(msgpack.packb((seq, sender, sent_at_us, body, headers)))
             yield session, seq, chain.digest(), rowid
             last_seq, previous, has_seqs = seq, where, bool(given_seq)
             self.message_count += 1

@@ -18,6 +18,7 @@ from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import ProtocolError, UsageError
+from trilogue.actors.protocol.format.headers import check_packed
 from trilogue.actors.protocol.format.records import EDIT, GONE, REVISED, RUN, SKIP, TRIM, Properties
 from trilogue.actors.protocol.ids import check_sender_id, check_writable, has_epochs
 from trilogue.actors.protocol.limits import TIME_END_US, Limits
@@ -35,11 +36,17 @@ class PlacedMessage(NamedTuple):
     sender_id: str
     sent_at_us: int
     body: bytes | None  # None for an erased message
+    headers: bytes  # packed (``headers``)
+
+    @property
+    def content_bytes(self) -> int:
+        """The size of the body and its headers."""
+        return len(self.body or b"") + len(self.headers)
 
     @property
     def size_bytes(self) -> int:
         """An upper bound on the size of the message's records in a frame."""
-        return 3 * PLACED_RECORD_BYTES if self.body is None else PLACED_RECORD_BYTES + len(self.body)
+        return (3 if self.body is None else 1) * PLACED_RECORD_BYTES + self.content_bytes
 
 
 class Placement(NamedTuple):
@@ -62,7 +69,7 @@ class Placement(NamedTuple):
         return 2 * PLACED_RECORD_BYTES + sum(message.size_bytes for message in self.messages)
 
 
-_MESSAGE_SHAPES: Final = [[str, int, bytes], [str, int, type(None)]]
+_MESSAGE_SHAPES: Final = [[str, int, bytes, bytes], [str, int, type(None), bytes]]
 
 
 def placement_of(item: Any, limits: Limits) -> Placement:
@@ -78,6 +85,8 @@ def placement_of(item: Any, limits: Limits) -> Placement:
         raise ProtocolError("a placement has an invalid message")
     if sum(one.size_bytes for one in messages[:-1]) > limits.submit_bytes_max:
         raise ProtocolError("a placement is too large")
+    if packed := [one.headers for one in messages if one.headers]:
+        check_packed(packed)
     try:
         check_writable(session)
         # The marker has the prefix of mutations, so that no submitted run is compared with all the seqs that it skipped.
@@ -109,15 +118,17 @@ def decide_placement(
     if skipped:
         records = [(GONE, session, marker, 1, 1, now_us, skipped, []), (TRIM, session, first_seq, now_us)]
     erasures: list[tuple[Any, ...]] = []
-    for seq, (sender_id, sent_at_us, body) in enumerate(messages, first_seq):
+    for seq, (sender_id, sent_at_us, body, headers) in enumerate(messages, first_seq):
         n = numbers[sender_id] = numbers.get(sender_id, last_n.get(sender_id, 0)) + 1
         if records[-1][0] != RUN or records[-1][2] != sender_id:
-            records.append((RUN, session, sender_id, n, seq, now_us, [], []))
+            records.append((RUN, session, sender_id, n, seq, now_us, [], [], []))
         records[-1][6].append(sent_at_us)
         records[-1][7].append(body or b"")
+        records[-1][8].append(headers)
         if body is None:
             properties = properties._replace(revision=properties.revision + 1)
             erasures += (EDIT, session, seq, properties.revision, now_us, None), (REVISED, session, properties, now_us)
+    records = [record[:8] if record[0] == RUN and not any(record[8]) else record for record in records]
     answer = MutationResult(MutationOutcome.DONE, first_seq, first_seq + len(messages) - 1, 0, properties)
     return PlacementDecision(answer, records + erasures, numbers)
 
@@ -133,4 +144,4 @@ def _outcome_without_change(
         return MutationOutcome.CLOSED
     if head != placement.after:
         return MutationOutcome.OVERTAKEN
-    return MutationOutcome.TOO_LARGE if any(len(one.body or b"") > body_bytes_max for one in placement.messages) else None
+    return MutationOutcome.TOO_LARGE if any(one.content_bytes > body_bytes_max for one in placement.messages) else None

@@ -58,7 +58,7 @@ from trilogue.actors.protocol.limits import KIB, SMALL_BODY_BYTES_MAX, Limits
 from trilogue.actors.protocol.sequencing.duplicates import resolve_retry
 from trilogue.actors.protocol.sequencing.message_cache import Tails
 from trilogue.actors.protocol.sequencing.mutations import Mutation, MutationOutcome, MutationResult, decide
-from trilogue.actors.protocol.sequencing.placements import Placement, decide_placement
+from trilogue.actors.protocol.sequencing.placements import Placement, PlacementDecision, decide_placement
 from trilogue.actors.protocol.sequencing.refusals import (
     gap_or_closed_refusal,
     headers_refused,
@@ -359,6 +359,9 @@ class Sequencer:
             return [*states.ask()]
         now_us = self._last_stored_at_us = max(now_us, self._last_stored_at_us)
         decision = decide_placement(placement, state.last_seq, state.last_n, state.properties, self.body_bytes_max, now_us)
+        if decision.records and any(one.headers for one in placement.messages) and (code := self._headers_refusal()):
+            outcome = MutationOutcome.TOO_OLD if code.final else MutationOutcome.UNAVAILABLE
+            decision = PlacementDecision(MutationResult(outcome, 0, state.last_seq, properties=state.properties), [], {})
         for sender_id, n in decision.last_n.items():
             if sender_id not in state.last_n:
                 states.add_sender(session, sender_id)

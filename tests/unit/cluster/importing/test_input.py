@@ -90,6 +90,11 @@ def test_json_bodies_keep_their_spelling_and_base64_bodies_are_decoded(system, s
     assert messages(system, session) == [(seq, "7", body) for seq, body in enumerate(expected, 1)]
 
 
+def test_headers_are_read_from_a_csv_field(system, session, tmp_path) -> None:
+    import_messages(saved(tmp_path, session, 'session,sender,body,headers\n@,ann,x,\n@,ann,x,"{""k"": ""v""}"\n'))
+    assert [one.headers for one in system.client.history(session)] == [{}, {"k": "v"}]
+
+
 def test_send_times_are_read_in_each_unit(system, session, tmp_path) -> None:
     times = ["1700000000", "1700000000000", "1700000000000000", "1700000000000000000", "2023-11-14T23:13:20+01:00"]
     import_messages(saved(tmp_path, session, "session,sender,body,Sent At\n" + "".join(f"@,a,b,{time}\n" for time in times)))
@@ -130,6 +135,7 @@ def test_parquet_rows_are_sorted_by_seq_and_structs_become_json(system, session,
         (ROW + ROW.replace('"x"', '"x", "body": "y"'), "line 2: the key 'body' occurs twice"),
         (ROW + ROW.replace('"x"', '"x", "seq": 5'), "line 2: .* has a seq, but line 1 has none"),
         (ROW + ROW.replace('"x"', '"\\ud800"'), "line 2: the body has a lone surrogate"),
+        (ROW + ROW.replace('"x"', '"x", "headers": {"k": 1}'), "line 2: the value of the header 'k' must be a str"),
         (f"[{ROW}]", "line 1: this is one JSON document"),
         ("", "it is empty"),
         ("PK\x03\x04", "a spreadsheet"),

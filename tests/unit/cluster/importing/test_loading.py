@@ -62,7 +62,7 @@ def test_export_keeps_its_seqs_in_a_system_with_more_partitions(tmp_path) -> Non
     with TestSystem(partitions=2) as old:
         client = old.client
         for k in range(40):
-            client.send(f"room-{k % 8}", bytes([255, k]), sender=f"user-{k % 3}")
+            client.send(f"room-{k % 8}", bytes([255, k]), sender=f"user-{k % 3}", headers={"k": str(k)} if k % 5 else None)
         client.write("account", b"opened", n=1)
         client.trim("room-0", before=4)
         client.erase("room-1", 2)
@@ -77,6 +77,7 @@ def test_export_keeps_its_seqs_in_a_system_with_more_partitions(tmp_path) -> Non
             client.history("room-0")
         assert trimmed.value.first_available == 4
         assert [one.edit for one in client.history("room-1", limit=3)] == ["", "erased", ""]
+        assert [one.headers for one in client.history("room-2", limit=3)] == [{"k": "2"}, {}, {"k": "18"}]
         assert client.unread("ann") == {"room-3": 3}
         assert (client.send("room-0", b"next").seq, client.write("account", b"next", n=2).seq) == (6, 2)
 
@@ -208,13 +209,14 @@ MARKER, ANN = "import/e90c" + "0" * 28, "ann/" + "1" * 32
 @pytest.mark.parametrize(
     "change",
     [
-        {0: "$trilogue/x"}, {1: ANN[:-1] + "2"}, {2: -1}, {2: 3}, {3: 2**53 + 1}, {4: [[MARKER, 0, b""]]},
-        {4: [[ANN, -1, b""]]}, {4: [[ANN, 0, "text"]]}, {4: [["ann", 0, b""]]}, {4: [[ANN, 0, b""]] * 2000},
+        {0: "$trilogue/x"}, {1: ANN[:-1] + "2"}, {2: -1}, {2: 3}, {3: 2**53 + 1}, {4: [[MARKER, 0, b"", b""]]},
+        {4: [[ANN, -1, b"", b""]]}, {4: [[ANN, 0, "text", b""]]}, {4: [["ann", 0, b"", b""]]}, {4: [[ANN, 0, b"", b"x"]]},
+        {4: [[ANN, 0, b"", b""]] * 2000},
     ],
-    ids=range(10),
+    ids=range(11),
 )  # fmt: skip
 def test_invalid_placement_is_a_protocol_error(change) -> None:
-    valid = ["room", MARKER, 0, 9, [[ANN, 0, b""]]]
+    valid = ["room", MARKER, 0, 9, [[ANN, 0, b"", b""]]]
     assert placement_of(valid, DEFAULT_LIMITS).first_seq == 9
     with pytest.raises(ProtocolError):
         placement_of([change.get(k, item) for k, item in enumerate(valid)], DEFAULT_LIMITS)

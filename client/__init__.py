@@ -66,10 +66,11 @@ from trilogue.client.connection.state import ClientState
 from trilogue.client.reading.following import PatternSubscription
 from trilogue.client.reading.subscriptions import Subscription
 from trilogue.client.sync import SyncClient, SyncPatternSubscription, SyncSubscription
+from trilogue.client.tracing import disable_tracing, enable_tracing
 
 __all__ = [
     "Client", "SyncClient", "Ack", "Message", "Subscription", "SyncSubscription", "ClientState", "Limits", "DEFAULT_LIMITS",
-    "Edit", "SessionInfo", "Rights", "new_token",
+    "Edit", "SessionInfo", "Rights", "new_token", "enable_tracing", "disable_tracing",
     "PatternSubscription", "SyncPatternSubscription",
     "ActorRef", "SyncActorRef", "ActorMethod", "SyncActorMethod", "CallHandle", "SyncCallHandle",
     "CallFailed", "CallTimeout", "NoResult", "InvalidArguments",

@@ -28,7 +28,7 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Ack, Edit, Message, SessionInfo
 from trilogue.actors.protocol.name_filter import NameFilter
 from trilogue.actors.runtime.tasks import Tasks, Timer
-from trilogue.client import ownership
+from trilogue.client import ownership, tracing
 from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.references import ActorRef
 from trilogue.client.connection.discovery import find
@@ -95,6 +95,7 @@ class Client:
         for name, seconds in (("close_timeout_s", close_timeout_s), ("connect_timeout_s", connect_timeout_s)):
             if isinstance(seconds, str | timedelta | None) or not seconds >= 0:
                 raise UsageError(f"{name}={seconds!r}: pass 0 or more seconds, as a number")
+        tracing.apply_environment()
         self._sender = check_sender(sender) if sender is not None else None
         self._path = str(absolute_data_path(outbox)) if outbox is not None else None
         self._find = partial(find, address, token, os.path.abspath(tls) if tls else None)
@@ -156,6 +157,8 @@ class Client:
             check_key(key)
         future: asyncio.Future[Ack] = self._loop.create_future()
         content = body if headers is None else with_headers(body, headers)
+        if tracing.spans is not None:
+            content = tracing.spans.send_until(future, session, with_headers(body, headers), self._limits.body_bytes_max)
         queue = self._outbox.enqueue(session, content, sender, future, time_ns() // 1000, key)
         if deadline_s is not None:
             self._watch(queue, future, deadline_s)
@@ -181,6 +184,8 @@ class Client:
             check_key(key)
         future: asyncio.Future[Ack] = self._loop.create_future()
         content = body if headers is None else with_headers(body, headers)
+        if tracing.spans is not None:
+            content = tracing.spans.send_until(future, session, with_headers(body, headers), self._limits.body_bytes_max)
         queue = self._outbox.enqueue(session, content, sender, future, time_ns() // 1000, key, True)
         if deadline_s is not None:
             self._watch(queue, future, deadline_s)
@@ -204,7 +209,12 @@ class Client:
         self._owner.check_open()
         content = with_headers(self._outbox.check(session, body, sender), headers)
         check_size(len(content), self._limits)
-        return await self._writes.write(session, self._outbox.name(sender), check_count("n", n, 1, SEQ_MAX), content)
+        write = partial(self._writes.write, session, self._outbox.name(sender), check_count("n", n, 1, SEQ_MAX))
+        if (spans := tracing.spans) is None:
+            return await write(content)
+        span, content = spans.begin_send("write", session, content, self._limits.body_bytes_max)
+        with spans.ending(span):
+            return await write(content)
 
     def cancel(self, future: asyncio.Future[Ack]) -> bool:
         """Give up the message of a future from `post`, if the message has not been sent yet.

@@ -30,7 +30,7 @@ from trilogue.actors.protocol.format.headers import Content, Headers
 from trilogue.actors.protocol.ids import check_key
 from trilogue.actors.protocol.limits import ABANDONED_OPENING_S, DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Ack, Edit, Message, SessionInfo
-from trilogue.client import ownership
+from trilogue.client import ownership, tracing
 from trilogue.client.calls.references import SyncActorRef
 from trilogue.client.client import Client
 from trilogue.client.connection.queries import Since
@@ -127,6 +127,8 @@ class SyncClient:
         body = self._client._outbox.check(session, body, sender)
         content = body if headers is None else with_headers(body, headers)
         future: Future[Ack] = Future()
+        if tracing.spans is not None:
+            content = tracing.spans.send_until(future, session, content, self._client._limits.body_bytes_max)
         key_bytes = len(key.encode()) if key is not None else 0
         with self._lock:
             if self._closed:

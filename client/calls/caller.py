@@ -11,15 +11,18 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Awaitable
 from time import time_ns
 from typing import Any, Final
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import CallTimeout, ClientClosed, Forbidden, NoResult, Unavailable
+from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.format.wire_messages import SINCE, MessageType
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.messages import Ack
 from trilogue.actors.runtime.tasks import Timer
+from trilogue.client import tracing
 from trilogue.client.connection.links import Links, PartitionLink
 from trilogue.client.outbox.outbox import Outbox, SenderQueue, check_size
 from trilogue.client.ownership import CLOSED
@@ -83,14 +86,16 @@ class Caller:
         self, group: str, session: str, body: bytes, key: str | None, timeout_s: float | None, sender: str | None = None
     ) -> bytes:
         """Store a call, and return its outcome. Also raises the errors of `Client.send`, and `NoResult`."""
-        outcome: bytes = await self._wait(self._enqueue(group, session, body, key, timeout_s, sender, True))
+        run = self._run if tracing.spans is None else self._run_traced
+        outcome: bytes = await run(group, session, body, key, timeout_s, sender, True)
         return outcome
 
     async def store(
         self, group: str, session: str, body: bytes, key: str | None, timeout_s: float | None, sender: str | None = None
     ) -> Ack:
         """Store a call without waiting for it to run. Also raises the errors of `Client.send`."""
-        ack: Ack = await self._wait(self._enqueue(group, session, body, key, timeout_s, sender, False))
+        run = self._run if tracing.spans is None else self._run_traced
+        ack: Ack = await run(group, session, body, key, timeout_s, sender, False)
         return ack
 
     async def outcome(self, group: str, session: str, seq: int, timeout_s: float | None) -> bytes:
@@ -169,8 +174,18 @@ class Caller:
 
     # ------------------------------------------------------------------ internals
 
+    def _run(self, *call: Any) -> Awaitable[Any]:
+        return self._wait(self._enqueue(*call))
+
+    async def _run_traced(self, group: str, session: str, body: bytes, *options: Any) -> Any:
+        spans = tracing.spans
+        assert spans is not None
+        span, content = spans.begin_send("call", session, body, self._outbox.limits.body_bytes_max)
+        with spans.ending(span):
+            return await self._run(group, session, content, *options)
+
     def _enqueue(
-        self, group: str, session: str, body: bytes, key: str | None, timeout_s: float | None, sender: str | None, waits: bool
+        self, group: str, session: str, body: Content, key: str | None, timeout_s: float | None, sender: str | None, waits: bool
     ) -> _Wait:
         rights = self._outbox.rights()
         if waits:

@@ -17,6 +17,7 @@ import logging
 import math
 import traceback
 from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import nullcontext
 from fnmatch import fnmatchcase
 from itertools import islice
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
@@ -27,6 +28,7 @@ from trilogue.actors.protocol.ids import check_writable, sender_of
 from trilogue.actors.protocol.invariants import InvariantBroken, require
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Message, WithHeaders
+from trilogue.client import tracing
 from trilogue.client.calls.call_messages import SEND
 from trilogue.client.calls.interface import ActorInterface
 from trilogue.client.calls.references import OneWayRef
@@ -45,6 +47,7 @@ A = TypeVar("A")
 SEND_OVERHEAD_BYTES: Final = 32
 BODIES_CHECKED_MAX: Final = 16  # A call with more messages runs in a task, which then costs less than checking them.
 LATER_S_MAX: Final = 100 * 365 * 86_400
+_WRAPPERS: Final = (f"{__package__}.classes.", "trilogue.client.spans")  # The modules between a call and its handler.
 _new = tuple.__new__
 
 
@@ -254,7 +257,11 @@ class Context:
         """
         self._check_committable("send")
         call, content = self._call, as_bytes(body) if headers is None else with_headers(body, headers)
-        call.sends.append((check_writable(session), content))
+        session = check_writable(session)
+        if tracing.spans is not None:
+            span, content = tracing.spans.begin_send("send", session, content, call.host.limits.commit_bytes_max // 2)
+            span.end()
+        call.sends.append((session, content))
         call.sends_bytes += len(session.encode()) + len(content) + SEND_OVERHEAD_BYTES
         if type(content) is HeadedBody:  # The commit names the target again, next to the headers.
             call.sends_bytes += len(session.encode()) + SEND_OVERHEAD_BYTES
@@ -368,6 +375,8 @@ class HandlerCall:
         """Handle the events, capturing any handler exception in the result. Never suspends unless the handler is async."""
         handler, limits, now_us = self.cell.handler, self.host.limits, self.host.now_us
         function, context, codec = handler.function, Context(self), StateCodec(handler.state)
+        if tracing.spans is not None:
+            function = tracing.spans.around(function, handler.pattern, is_async=handler.is_async)
         end_us = now_us() + 1000 * limits.call_ms
         try:
             context.state = codec.load(self._done_state)
@@ -454,7 +463,8 @@ class HandlerCall:
 
     async def work(self, name: str, function: Callable[[], Any]) -> Any:
         """See `StepHost`."""
-        return await self.host.work(self.cell.session, name, function)
+        with nullcontext() if tracing.spans is None else tracing.spans.step(name):
+            return await self.host.work(self.cell.session, name, function)
 
     def record_steps(self, records: Mapping[str, bytes]) -> None:
         """See `StepHost`."""
@@ -521,7 +531,7 @@ def may_wait(effect: CallHandlerEffect) -> bool:
 def traceback_of(error: BaseException) -> str:
     """Format the error with its traceback, starting at the handler's stack frame."""
     frames = error.__traceback__.tb_next if error.__traceback__ is not None else None
-    while frames is not None and frames.tb_frame.f_globals.get("__package__") == f"{__package__}.classes":
+    while frames is not None and frames.tb_frame.f_globals.get("__name__", "").startswith(_WRAPPERS):
         frames = frames.tb_next
     text = "".join(traceback.format_exception(type(error), error, frames))
     if frames is None or frames.tb_frame.f_globals.get("__name__", "").startswith(("msgpack", __package__)):

@@ -24,6 +24,7 @@ from trilogue.actors.protocol.errors import (
     Unsent,
     UsageError,
 )
+from trilogue.actors.protocol.format.headers import Headers
 from trilogue.actors.protocol.ids import HIDDEN, check_session, partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import Ack, Message, SessionInfo
@@ -44,7 +45,13 @@ TIMEOUT_S_MIN, TIMEOUT_S_MAX = 0.001, 86_400
 
 
 async def send(
-    system: LocatedSystem, session: str, text: str | bytes, sender: str | None, outbox: Path | None, timeout_s: float
+    system: LocatedSystem,
+    session: str,
+    text: str | bytes,
+    sender: str | None,
+    outbox: Path | None,
+    timeout_s: float,
+    headers: Headers | None = None,
 ) -> Ack:
     """Send `text` and wait for the ack. Raises `Unavailable` after `timeout_s`; the message may still have been stored."""
     check_session(session)
@@ -64,7 +71,7 @@ async def send(
         async with client:
             try:
                 async with asyncio.timeout(timeout_s):
-                    ack = await client.send(session, body)
+                    ack = await client.send(session, body, headers=headers)
             except TimeoutError:
                 why = await _explain_timeout(system, session)
                 timeout_text = f"no ack within {timeout_s:g} s, the message may have been stored ({why})"

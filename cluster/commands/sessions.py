@@ -13,6 +13,7 @@ import typer
 
 from trilogue.actors.printable import printable_text
 from trilogue.actors.protocol.errors import HistoryTrimmed, UsageError, counted
+from trilogue.actors.protocol.format.headers import pack_headers
 from trilogue.actors.protocol.messages import Message, SessionInfo
 from trilogue.cluster.admin import messages
 from trilogue.cluster.commands.options import (
@@ -47,13 +48,15 @@ def send(
     address: Address = None,
     data: Data = None,
     json: Json = False,
+    header: Annotated[list[str] | None, option("NAME=VALUE", "Attach a header to the message; repeat it for more.")] = None,
 ) -> None:
+    headers = _headers_of(header or [])
     system = locate(address, data)
     with reporting_interruption("reading standard input", "nothing was sent"):
         body = read_standard_input() if text == "-" else text
     state = f"the message may have been stored; {messages.advice_without_ack(system, session, outbox)}"
     with reporting_interruption("waiting for the ack", state):
-        ack = run(messages.send(system, session, body, sender, outbox, timeout))
+        ack = run(messages.send(system, session, body, sender, outbox, timeout, headers))
     where = f" on {ack.machines} machines" if ack.machines > 1 else ""
     summary = f"{ack.session} {ack.seq}: stored on {counted(ack.copies, 'store')}{where}"
     end_with(ack._asdict(), json, summary)
@@ -182,6 +185,18 @@ def forget(session: Session, json: Json = False, address: Address = None, data: 
     end_with({"session": session, "last_seq": last_seq}, json, summary)
 
 
+def _headers_of(options: list[str]) -> dict[str, str]:
+    """Parse the values of --header. Raises `UsageError`."""
+    headers: dict[str, str] = {}
+    for text in options:
+        name, equals, value = text.partition("=")
+        if not equals or name in headers:
+            raise UsageError(f"--header {text!r:.80}: write NAME=VALUE, and give each name once")
+        headers[name] = value
+    pack_headers(headers)
+    return headers
+
+
 def describe_trim(session: str, first: int) -> str:
     """Describe which messages were deleted, given that the session now begins at seq `first`."""
     name = printable(session.encode())
@@ -200,6 +215,8 @@ def print_line(message: Message) -> None:
     """Print seq, time, sender and text on one line."""
     when = local_time(message.stored_at_us)
     mark = f"({message.edit}) " if message.edit else ""
+    if headers := message.headers:
+        mark += f"{printable_text(repr(headers))} "
     print(f"{message.seq:>6}  {when}  {printable(message.sender.encode())}  {mark}{printable(message.body)}")
 
 
@@ -207,6 +224,8 @@ def print_json(message: Message, **more: object) -> None:
     """Print the message as one line of JSON. A body that is not UTF-8 goes in `body_base64` instead of `text`."""
     value: dict[str, Any] = message._asdict()
     body = value.pop("body")
+    if headers := message.headers:
+        value["headers"] = headers
     try:
         value["text"] = body.decode()
     except UnicodeDecodeError:

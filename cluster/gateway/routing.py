@@ -40,6 +40,7 @@ from trilogue.actors.protocol.errors import (
     UsageError,
     VersionMismatch,
 )
+from trilogue.actors.protocol.format.headers import HEADERS_NEED_UPGRADE
 from trilogue.actors.protocol.format.records import messages_of
 from trilogue.actors.protocol.ids import POSITIONS, partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
@@ -48,6 +49,7 @@ from trilogue.actors.protocol.sequencing.mutations import APPEND, CREATE, Mutati
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import Client
 from trilogue.client.client import parts_of
+from trilogue.client.outbox.outbox import check_size
 from trilogue.client.reading.listing import list_sessions
 from trilogue.cluster.config.settings import LOOPBACK
 from trilogue.cluster.gateway import finding, responses, streams
@@ -236,6 +238,8 @@ class Gateway:
         headers = dict(scope["headers"])
         for listed in headers.keys() & LIST_HEADERS:
             headers[listed] = b",".join(text for name, text in scope["headers"] if name == listed)
+        if b"message-headers" in headers:  # Joined, several occurrences are invalid, rather than dropped.
+            headers[b"message-headers"] = b",".join(text for name, text in scope["headers"] if name == b"message-headers")
         self._counts["requests"] += 1
         try:
             response = await self._dispatch(scope, headers, receive, send)
@@ -355,6 +359,8 @@ class Gateway:
 
     async def _mutate(self, rights: Rights, mutation: Mutation, producer: str) -> HttpResponse:
         check_member_may(rights, mutation._replace(closes=False))
+        if mutation.headers:
+            check_size(mutation.size_bytes, self._limits)
         if mutation.session.startswith(POSITIONS):
             return problem(403, "positions are changed by POST /v1/read")
         if mutation.action == CREATE:
@@ -571,6 +577,8 @@ def _error_response(error: TrilogueError) -> HttpResponse:
         return streams.gone(error.first_available)
     if isinstance(error, MessageTooLarge):
         return problem(413, str(error))
+    if isinstance(error, VersionMismatch) and str(error) == HEADERS_NEED_UPGRADE:
+        return problem(501, HEADERS_NEED_UPGRADE)
     if isinstance(error, UsageError | SessionClosed):
         return problem(400, str(error))
     if isinstance(error, VersionMismatch):

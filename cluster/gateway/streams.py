@@ -8,6 +8,7 @@
 6. The official producers retry at once after a 403, and after a 409 that looks like a gap. A producer therefore gets 403 only
    for a stale epoch, and every 409 carries a Producer-Expected-Seq.
 7. A content type keeps its charset and no other parameter. JSON is always UTF-8, so it keeps none.
+8. A message's headers arrive as a JSON object in Message-Headers. They are returned only inside JSON, never as HTTP headers.
 """
 
 from __future__ import annotations
@@ -21,6 +22,8 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 from urllib.parse import parse_qsl
 
+from trilogue.actors.protocol.errors import InvalidHeaders
+from trilogue.actors.protocol.format.headers import pack_headers
 from trilogue.actors.protocol.ids import EPOCH_NUMBERS
 from trilogue.actors.protocol.limits import CONTENT_TYPE_BYTES_MAX, Limits
 from trilogue.actors.protocol.messages import Edit, Message
@@ -38,6 +41,7 @@ from trilogue.actors.protocol.sequencing.mutations import (
     split_number,
     types_match,
 )
+from trilogue.client import tracing
 from trilogue.cluster.gateway.finding import since_of
 from trilogue.cluster.gateway.responses import (
     JSON,
@@ -112,16 +116,39 @@ def change_of(request: Request) -> tuple[Mutation, str]:
         return Mutation(session, DELETE, if_head=if_head), ""
     if method == "PUT":
         kind = _content_type(headers) if b"content-type" in headers else BYTES
-        return Mutation(session, CREATE, body=(raw and _stored(kind, raw)) or None, content_type=kind, closes=closes), ""
+        body = (raw and _stored(kind, raw)) or None
+        packed = message_headers(headers, has_message=body is not None)
+        return Mutation(session, CREATE, body=body, content_type=kind, closes=closes, headers=packed), ""
     kind, body = _message(request) if raw or not closes else ("", None)
     producer, n = _producer(headers)
-    return Mutation(session, APPEND, "", n, 0, body, kind, closes, ANY, if_head), producer
+    packed = message_headers(headers, has_message=body is not None)
+    return Mutation(session, APPEND, "", n, 0, body, kind, closes, ANY, if_head, headers=packed), producer
+
+
+def message_headers(headers: dict[bytes, bytes], *, has_message: bool = True) -> bytes:
+    """Pack the headers of a request's message. With tracing, they include the request's trace. Raises `BadRequest`."""
+    text = headers.get(b"message-headers")
+    if text is not None and not has_message:
+        raise BadRequest(400, "Message-Headers needs a new message: leave it out")
+    try:
+        own = {} if text is None else value_of(text)
+    except BadRequest:
+        own = None
+    if type(own) is not dict:
+        raise BadRequest(400, 'Message-Headers must be one JSON object of strings, such as {"tenant": "acme"}')
+    if tracing.spans is not None and has_message and "traceparent" not in own:
+        own |= {name.decode(): headers[name].decode("latin-1") for name in (b"traceparent", b"tracestate") if name in headers}
+    try:
+        return pack_headers(own) if own else b""
+    except InvalidHeaders as error:
+        raise BadRequest(400, f"Message-Headers: {error}") from None
 
 
 def edit_of(request: Request) -> Mutation:
     """Parse a PUT or DELETE of SESSION/SEQ into a mutation. Raises `BadRequest`."""
     if b"if-match" in request.headers:
         raise BadRequest(400, "an edit cannot be conditional: leave If-Match out")
+    message_headers(request.headers, has_message=False)
     session, _, seq = request.name.rpartition("/")
     kind, body = _message(request) if request.method == "PUT" else ("", None)
     return Mutation(session, REPLACE, body=body, content_type=kind, seq=_number("the seq", seq.lstrip("0").encode(), 2**53))
@@ -332,12 +359,17 @@ def _content(state: MutationResult, body: bytes, edit: str) -> bytes:
     return b'%b"values":[],"base64":"%b"' % (mark, base64.b64encode(body))
 
 
+def _headers_field(message: Message) -> bytes:
+    return b'"headers":%b,' % json_of(headers) if (headers := message.headers) else b""
+
+
 def body_of(page: StreamPage, view: str) -> bytes:
     """Encode the page's messages as a response body."""
     state, messages = page.state, page.messages
     if view:
         rows = (
-            (one.seq, json_of(one.sender), one.stored_at_us // 1000, _content(state, one.body, one.edit)) for one in messages
+            (one.seq, json_of(one.sender), one.stored_at_us // 1000, _headers_field(one) + _content(state, one.body, one.edit))
+            for one in messages
         )
         return b"[%b]" % b",".join(b'{"seq":%d,"sender":%b,"at":%d,%b}' % row for row in rows)
     if state.properties.content_type == JSON:

@@ -28,6 +28,8 @@ CLIENT_NAMES = {
     "SyncCallHandle",
     "Rights",
     "new_token",
+    "enable_tracing",
+    "disable_tracing",
     "Client",
     "SyncClient",
     "Subscription",

@@ -4,17 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import socket
 import sqlite3
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
+from unittest.mock import Mock
 
+import msgpack
+import pyarrow.parquet as pq
 import pytest
 
 from in_process_system import TOKEN, System, in_system
 from trilogue.actors.net.handshake import Handshake
-from trilogue.client import DEFAULT_LIMITS, Client, InvalidHeaders, MessageTooLarge, VersionMismatch
+from trilogue.actors.protocol.format.compacted_frame import compact_frame, version_needed
+from trilogue.actors.protocol.format.frames import encode_frame
+from trilogue.actors.protocol.messages import MessageWithHeaders
+from trilogue.client import DEFAULT_LIMITS, Client, InvalidHeaders, MessageTooLarge, UsageError, VersionMismatch
+from trilogue.cluster.admin.verify.export_comparison import compare
+from trilogue.cluster.commands.sessions import _headers_of, print_json, print_line
+from trilogue.cluster.export.exporting import ExportSelection, export
 
 SENT = [{"a": "1"}, {}, {"ü\n": "", "b": "'\"\r\n\x00é"}, {}, {}, {"a": "2"}]
 
@@ -201,3 +211,44 @@ async def check_that_only_messages_with_headers_are_refused(client: Client) -> N
         with pytest.raises(VersionMismatch, match="upgraded on all machines"):
             await call
     assert [message.body for message in await client.history("s")] == [b"1", b"3", b"4"]
+
+
+@in_system
+async def test_tables_and_exports_have_the_headers_until_they_are_erased(
+    system: System, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    directory = tmp_path_factory.mktemp("export")
+    await post_all(system.client, "s", keyed=True)
+    for expected in (SENT, [*SENT[:2], {}, *SENT[3:]]):
+        await export(system.known, str(directory), ExportSelection([], None, 0), lambda _: None)
+        for table in (await system.client.table("s"), pq.read_table(directory)):
+            assert [*map(dict, table["headers"].to_pylist())] == expected
+        assert (await compare(system.known, str(directory), Mock()))["ok"]
+        await system.client.replace("s", 1, b"new")
+        await system.client.erase("s", 3)
+
+
+@pytest.mark.parametrize(("kind", "keys"), [(1, []), (6, [["k", None]])])
+def test_compaction_removes_headers_with_their_bodies(kind: int, keys: list[Any]) -> None:
+    headers = [msgpack.packb({"a": "secret"}), msgpack.packb({"a": "public"})]
+    payload = msgpack.packb([[kind, "s", "ann/" + "0" * 32, 1, 1, 5, [5, 5], [b"x", b"y"], *keys, headers]])
+    frame, _ = encode_frame(log_id=1, partition=0, epoch=1, index=1, prev_crc=0, count=1, committed_upto=0, payload=payload)
+    erased, trimmed = compact_frame(frame, lambda _: False, 0, lambda _: [1]), compact_frame(frame, lambda _: True, 0)
+    assert [(b"secret" in one, b"public" in one) for one in (erased, trimmed)] == [(False, True), (False, False)]
+    assert (version_needed(erased), version_needed(trimmed)) == (7, 0)
+
+
+def test_the_command_line_parses_headers_and_prints_them_on_one_line(capsys: pytest.CaptureFixture[str]) -> None:
+    headers = _headers_of(["a=b=c", "line=\n\x1b"])
+    message = MessageWithHeaders.of(("s", 1, "ann", "ann/0", 1, b"hi", 0, 0, ""), msgpack.packb(headers))
+    print_line(message)
+    print_json(message)
+    line, as_json = capsys.readouterr().out.splitlines()
+    assert ("'a': 'b=c'" in line, "\x1b" in line, json.loads(as_json)["headers"]) == (
+        True,
+        False,
+        {"a": "b=c", "line": "\n\x1b"},
+    )
+    for bad in (["a"], ["a=1", "a=2"], ["=1"]):
+        with pytest.raises(UsageError, match="header"):
+            _headers_of(bad)

@@ -6,6 +6,8 @@ import copy
 from dataclasses import dataclass, field
 from typing import Any
 
+import pytest
+
 from trilogue.client import Message
 from trilogue.cluster import App, Context, Event
 from trilogue.testing import TestSystem, at_every_crash_point
@@ -49,8 +51,17 @@ def forwarding_app() -> App:
     return app
 
 
+def test_a_handler_gets_headers_and_sends_them(system: TestSystem) -> None:
+    check_forwarding(system)
+
+
+@pytest.mark.long
 @at_every_crash_point
-def test_a_handler_gets_headers_and_sends_them_exactly_once(system: TestSystem) -> None:
+def test_a_handler_sends_headers_exactly_once_through_any_crash(system: TestSystem) -> None:
+    check_forwarding(system)
+
+
+def check_forwarding(system: TestSystem) -> None:
     app, client = forwarding_app(), system.client
     for future in [client.post("in", b"x", key=f"k{k}" if k else None, headers=one) for k, one in enumerate(SENT)]:
         future.result()

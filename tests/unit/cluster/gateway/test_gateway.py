@@ -439,3 +439,17 @@ def test_only_complete_unexpired_tokens_signed_by_a_configured_key_are_accepted(
     wrong = [{"exp": None}, {"exp": 0}, {"sub": ""}, {"sub": 1}, {"trilogue": {"senders": ["*"]}}, {"trilogue": {"read": "a*"}}]
     tokens = ["", "a.b.c", jwt.encode(good, None, "none"), jwt.encode(good, SECRET[::-1])]
     assert {*map(name_in, [*tokens, *(jwt.encode(good | one, SECRET) for one in wrong)])} == {401}
+
+
+@in_system
+async def test_message_headers_are_stored_and_returned_only_as_json(system: System) -> None:
+    headers = {"set-cookie": 'a\r\n\r\nevent: control"},{"seq":9', "é": ""}
+    async with serving(system) as request:
+        assert (await request("POST", "stream/s", 1, message_headers=json.dumps(headers))).status == 204
+        for bad in ("a=b", "[]", '{"a": 1}', '{"a": "\\ud800"}', json.dumps({"a": "x" * 9000})):
+            refused = await request("POST", "stream/s", 2, message_headers=bad)
+            assert (refused.status, "Message-Headers" in refused.json["detail"]) == (400, True)
+        view, plain = await request("GET", "stream/s?view=messages"), await request("GET", "stream/s")
+    assert ([one["headers"] for one in view.json], plain.json) == ([headers], [1])
+    assert "set-cookie" not in view.headers
+    assert [message.headers for message in await system.client.history("s")] == [headers]

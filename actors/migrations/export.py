@@ -129,7 +129,8 @@ def _leave_json_layout(migration: Migration, manifest: Fields) -> Fields:
 
 def _add_headers(migration: Migration, manifest: Fields) -> Fields:
     location, files = migration.location, manifest["files"]
-    before = location.read(migration.manifest_path)
+    if (before := location.read(migration.manifest_path)) is None:
+        return manifest  # The export had the JSON layout, so the previous step has just written the current columns.
 
     def check_alone() -> None:
         if location.read(migration.manifest_path) != before:

@@ -231,7 +231,7 @@ async def test_tables_and_exports_have_the_headers_until_they_are_erased(
 @pytest.mark.parametrize(("kind", "keys"), [(1, []), (6, [["k", None]])])
 def test_compaction_removes_headers_with_their_bodies(kind: int, keys: list[Any]) -> None:
     headers = [msgpack.packb({"a": "secret"}), msgpack.packb({"a": "public"})]
-    payload = msgpack.packb([[kind, "s", "ann/" + "0" * 32, 1, 1, 5, [5, 5], [b"x", b"y"], *keys, headers]])
+    payload = msgpack.packb([[kind, "s", "ann/" + "0" * 32, 1, 1, 5, [5, 5], [b"x" * 200, b"y"], *keys, headers]])
     frame, _ = encode_frame(log_id=1, partition=0, epoch=1, index=1, prev_crc=0, count=1, committed_upto=0, payload=payload)
     erased, trimmed = compact_frame(frame, lambda _: False, 0, lambda _: [1]), compact_frame(frame, lambda _: True, 0)
     assert [(b"secret" in one, b"public" in one) for one in (erased, trimmed)] == [(False, True), (False, False)]

@@ -79,8 +79,8 @@ class SessionConfig:
     The Supervisor assigns it a partition (`TAKE`) and notifies it of configuration changes (`PLAN`). Each frame is written to
     `copies` stores, or to at least `min_copies` if fewer are available. `leaving` stores are replaced as soon as others are
     available. `first_stores` are the stores that the data was created with (empty means all `stores`). Retention deletes
-    messages older than `keep_s`, and the oldest messages of a partition larger than `keep_bytes` (0 means no limit). The fields
-    from `data` on are as in `StoreConfig`.
+    messages older than `keep_s`, and the oldest messages of a partition larger than `keep_bytes` (0 means no limit), except in
+    sessions that match one of `keep_rules` (`RetentionRule`). The fields from `data` to `mutual` are as in `StoreConfig`.
     """
 
     name: str
@@ -101,6 +101,7 @@ class SessionConfig:
     system: str = ""
     tls: str = ""
     mutual: bool = False
+    keep_rules: tuple[tuple[str, int, int], ...] = ()  # plain tuples, which every release can unpickle
     __reduce__ = by_name
 
     def ensemble(self, partition: int) -> tuple[str, ...]:

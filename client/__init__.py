@@ -58,6 +58,7 @@ from trilogue.actors.protocol.errors import (
 )
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Ack, Edit, Message, SessionInfo
+from trilogue.actors.protocol.retention_policy import RetentionPolicy, RetentionRule
 from trilogue.actors.protocol.rights import Rights
 from trilogue.client.calls.methods import ActorMethod, CallHandle, SyncActorMethod, SyncCallHandle
 from trilogue.client.calls.references import ActorRef, SyncActorRef
@@ -71,7 +72,7 @@ from trilogue.client.tracing import disable_tracing, enable_tracing
 __all__ = [
     "Client", "SyncClient", "Ack", "Message", "Subscription", "SyncSubscription", "ClientState", "Limits", "DEFAULT_LIMITS",
     "Edit", "SessionInfo", "Rights", "new_token", "enable_tracing", "disable_tracing",
-    "PatternSubscription", "SyncPatternSubscription",
+    "PatternSubscription", "SyncPatternSubscription", "RetentionPolicy", "RetentionRule",
     "ActorRef", "SyncActorRef", "ActorMethod", "SyncActorMethod", "CallHandle", "SyncCallHandle",
     "CallFailed", "CallTimeout", "NoResult", "InvalidArguments",
     "TrilogueError",

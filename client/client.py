@@ -23,10 +23,12 @@ from typing import TYPE_CHECKING, TypeVar
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import ClientClosed, GivenUp, TrilogueError, Unavailable, Unsent, UsageError
 from trilogue.actors.protocol.format.headers import Headers
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import check_key, check_sender, check_session, check_writable, partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Ack, Edit, Message, SessionInfo
 from trilogue.actors.protocol.name_filter import NameFilter
+from trilogue.actors.protocol.retention_policy import RetentionPolicy, policy_in
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client import ownership, tracing
 from trilogue.client.calls.caller import Caller
@@ -354,6 +356,13 @@ class Client:
         `Unavailable` the trim may still take effect. It is safe to repeat the call.
         """
         return await self._open_history().trim(check_writable(session), before)
+
+    async def retention(self) -> RetentionPolicy:
+        """Return the system's retention rules and limits. `trilogue up --keep` changes them.
+
+        Raises `Forbidden` if the token lacks the right to watch, or `Unavailable`.
+        """
+        return await self._open_history().links.ask(0, policy_in, MessageType.STATUS)
 
     def subscribe(
         self,

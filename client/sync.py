@@ -30,6 +30,7 @@ from trilogue.actors.protocol.format.headers import Content, Headers
 from trilogue.actors.protocol.ids import check_key
 from trilogue.actors.protocol.limits import ABANDONED_OPENING_S, DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Ack, Edit, Message, SessionInfo
+from trilogue.actors.protocol.retention_policy import RetentionPolicy
 from trilogue.client import ownership, tracing
 from trilogue.client.calls.references import SyncActorRef
 from trilogue.client.client import Client
@@ -237,6 +238,10 @@ class SyncClient:
     def trim(self, session: str, *, before: int) -> int:
         """Permanently delete the session's messages below seq `before`. See `Client.trim`."""
         return self._call(lambda: self._client.trim(session, before=before))
+
+    def retention(self) -> RetentionPolicy:
+        """Return the system's retention rules and limits. See `Client.retention`."""
+        return self._call(self._client.retention)
 
     def replace(self, session: str, seq: int, body: bytes, *, sender: str | None = None) -> None:
         """Replace the body of a message. See `Client.replace`."""

@@ -27,9 +27,17 @@ from typing import Any, Final, NamedTuple
 from trilogue.actors.config import NOBODY, Credentials, by_name, made_of
 from trilogue.actors.journal.media.redis_address import is_redis
 from trilogue.actors.net.tokens import read_token
-from trilogue.actors.protocol.errors import DirectoryUnusable, InvalidSettings, NewerFormat, TrilogueError, Unavailable
+from trilogue.actors.protocol.errors import (
+    DirectoryUnusable,
+    InvalidSettings,
+    NewerFormat,
+    ProtocolError,
+    TrilogueError,
+    Unavailable,
+)
 from trilogue.actors.protocol.ids import PARTITIONS_MAX
 from trilogue.actors.protocol.limits import STORES_MAX
+from trilogue.actors.protocol.retention_policy import RetentionPolicy, RetentionRule, rules_of
 from trilogue.actors.release import RELEASE
 from trilogue.actors.text_files import TextFileError, read_text
 from trilogue.client.connection.discovery import SUPERVISORS, namespace_of
@@ -69,6 +77,7 @@ class ClusterRecord(NamedTuple):
     Attributes:
         first_stores: The number of stores at the first start. The partitions begin on those stores.
         keep_s, keep_bytes: The retention limits, or 0 to keep everything.
+        keep_rules: The retention rules, which override those limits. See `fields_of` for their stored form.
         urls: The stores' URLs (``settings``), without passwords.
         changes: Incremented by every change and every start. The copy with the highest value wins.
         drained, gone: The machines that must be kept empty, and those that other machines have replaced.
@@ -106,6 +115,7 @@ class ClusterRecord(NamedTuple):
     mutual: bool = False
     token_changes: int = 0
     unmigrated: tuple[str, ...] = ()
+    keep_rules: tuple[RetentionRule, ...] = ()
     later: Mapping[str, Any] = MappingProxyType({})
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -120,6 +130,10 @@ class ClusterRecord(NamedTuple):
     def label(self) -> str:
         """The system's name in logs and metrics."""
         return self.name or NO_NAME
+
+    @property
+    def retention(self) -> RetentionPolicy:
+        return RetentionPolicy(self.keep_rules, self.keep_s, self.keep_bytes)
 
     def url_of(self, store: str) -> str:
         """Return the URL of the store's log, or "" for the default: a directory in the data directory."""
@@ -211,23 +225,33 @@ def read_record(data: Path) -> ClusterRecord | None:
 
 def record_of(fields: Mapping[str, Any]) -> ClusterRecord | None:
     """Build a record from `fields`, or return None if they are invalid."""
-    with contextlib.suppress(KeyError, TypeError):
+    with contextlib.suppress(KeyError, TypeError, ProtocolError):
         record = _record_of(fields)
         return record if record.is_sound else None
     return None
 
 
 def _record_of(fields: Mapping[str, Any]) -> ClusterRecord:
-    """Build a record, or raise `KeyError` or `TypeError`. Ray stores pickles that name this function: do not rename it."""
+    """Build a record, or raise what `record_of` catches. Ray stores pickles that name this function: do not rename it."""
     values = {name: tuple(value) if isinstance(value, list) else value for name, value in fields.items()}
     places = made_of(Places, {**fields["places"]}) if fields["places"] is not None else None
     later = {name: value for name, value in fields.items() if name not in ClusterRecord._fields}
+    if (kept := values.pop("keep_rules", None)) is not None:
+        values |= {name: fields.get(name) or kept[name] for name in ("keep_s", "keep_bytes")}
+        values["keep_rules"] = rules_of(kept["rules"])
     return made_of(ClusterRecord, {**values, "places": places, "later": later})
 
 
 def fields_of(record: ClusterRecord) -> dict[str, Any]:
-    """Return the record's fields for JSON and the wire. The inverse of `record_of`."""
+    """Return the record's fields for JSON and the wire. The inverse of `record_of`.
+
+    If there are retention rules, `keep_s` and `keep_bytes` move into the field `keep_rules`. An earlier release preserves that
+    field without reading it, so it deletes nothing, instead of applying the limits to sessions that a rule keeps.
+    """
     fields = record._asdict()
+    if rules := fields.pop("keep_rules"):
+        kept = {"rules": [*map(list, rules)], "keep_s": record.keep_s, "keep_bytes": record.keep_bytes}
+        fields |= {"keep_s": 0, "keep_bytes": 0, "keep_rules": kept}
     return {**fields.pop("later"), **fields, "places": record.places._asdict() if record.places is not None else None}
 
 

@@ -21,6 +21,7 @@ from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.register.voter_set import FOUNDERS
+from trilogue.actors.protocol.retention_policy import policy_as_json, policy_in
 from trilogue.actors.replication.store_queries import newest
 from trilogue.client.connection.discovery import SUPERVISORS
 from trilogue.cluster.config.descriptions import protection
@@ -141,12 +142,20 @@ def _summarize(system: LocatedSystem, actors: dict[str, dict[str, Any]], route: 
         "stores": [_store(one) for one in stores.values()],
         "gateways": [one for one in supervisor.get("gateways", ()) if one["state"] != "stopped"],
         "missing": sorted(expected - set(actors)),
-        "retention": {name: setting(name) for name in ("keep_s", "keep_bytes")},
+        "retention": _retention([supervisor, *serving[::-1]]),
         "register": register,
         "may_lose": margins(partitions, register, open_stores, setting("min_copies")),
         "protects_against": _protection(stores, partitions),
         "actors": actors,
     }
+
+
+def _retention(actors: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    """Return the retention settings of the first actor that reports them. `rules` is present only if there are any."""
+    known = next((one for one in actors if "keep_s" in one), None)
+    if known is None:
+        return {"keep_s": None, "keep_bytes": None}
+    return {name: value for name, value in policy_as_json(policy_in(known)).items() if value != []}
 
 
 def _partition(

@@ -44,6 +44,7 @@ from trilogue.actors.protocol.format.wire_messages import (
     MessageType,
 )
 from trilogue.actors.protocol.register.voter_set import voter_set_from
+from trilogue.actors.protocol.retention_policy import rules_of
 from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite
 from trilogue.actors.protocol.sequencing.message_cache import LEASE_WAIT_S, Tails
 from trilogue.actors.protocol.sequencing.mutations import Mutation, mutation_of
@@ -197,6 +198,7 @@ class SessionActor:
             "min_copies": self._config.min_copies,
             "keep_s": self._config.keep_s,
             "keep_bytes": self._config.keep_bytes,
+            "keep_rules": self._config.keep_rules,
         }
 
     @property
@@ -446,10 +448,10 @@ class SessionActor:
 
     def _change(self, plan: list[Any]) -> None:
         match plan:
-            case [[*stores], [*leaving], int(copies), int(min_copies), int(keep_s), int(keep_bytes)]:
+            case [[*stores], [*leaving], int(copies), int(min_copies), int(keep_s), int(keep_bytes), *more] if len(more) < 2:
                 self._config = replace(
                     self._config, stores=tuple(map(str, stores)), leaving=tuple(map(str, leaving)), copies=copies,
-                    min_copies=min_copies, keep_s=keep_s, keep_bytes=keep_bytes,
+                    min_copies=min_copies, keep_s=keep_s, keep_bytes=keep_bytes, keep_rules=rules_of(more[0] if more else ()),
                 )  # fmt: skip
             case _:
                 raise ProtocolError("a PLAN message has an unknown shape")

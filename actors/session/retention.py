@@ -1,11 +1,13 @@
-"""Deletes messages that are older than `--keep-for` or exceed `--keep-bytes`. Rules:
+"""Deletes messages according to the rules of `--keep`, and in other sessions by `--keep-for` and `--keep-bytes`. Rules:
 
 1. The writer queries a store for the last frame outside the limits and logs it as a low watermark (`Expiry`). Like a manual
    trim, the watermark takes effect when committed and never decreases. Stores reclaim the space later (``store.compactor``).
 2. Age is measured in log time (``protocol.timing.log_clock``), so a wrong clock cannot expire a recent message.
 3. Internal sessions keep their live data, and the results of calls are kept for `key_honoured_ms` at least (`expiry_rules`).
 4. A store of an earlier release reads only `LowWatermark`, which applies to every session. While there is such a store, that
-   record is logged if the partition has no internal session. Otherwise retention waits for the upgrade, and reports it.
+   record is logged if there are no rules and no internal sessions. Otherwise retention waits for the upgrade, and reports it.
+5. One record holds the watermarks of all rules. It is logged only if a watermark has passed a frame with messages, so an idle
+   partition stops logging. Watermarks that were found under a policy that has since changed are discarded.
 """
 
 from __future__ import annotations
@@ -13,6 +15,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+from collections.abc import Sequence
+from itertools import zip_longest
 from typing import Final
 
 from trilogue.actors.config import SessionConfig
@@ -21,6 +25,7 @@ from trilogue.actors.protocol.format.handler_sessions import COMMITS, RESULTS
 from trilogue.actors.protocol.format.records import EXPIRY, FLOOR, Expiry, ExpiryRule, LowWatermark
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import HIDDEN, RESERVED
+from trilogue.actors.protocol.retention_policy import RetentionPolicy, RetentionRule, rules_of
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.session.log_time import LogTime
 from trilogue.actors.session.reads import Note
@@ -28,20 +33,23 @@ from trilogue.actors.session.reads import Note
 logger = logging.getLogger(__name__)
 
 KEEP_ALL_BYTES: Final = 1 << 62
+ANY_AGE_US: Final = 1 << 62
 ALL_RESULTS: Final = f"{RESULTS}*"
 OTHERS: Final = "*"
 
 
-def expiry_rules(upto: int, results_upto: int) -> tuple[ExpiryRule, ...]:
+def expiry_rules(upto: int, results_upto: int, own: Sequence[ExpiryRule] = ()) -> tuple[ExpiryRule, ...]:
     """Return the rules that remove ordinary messages up to frame `upto`, and results up to frame `results_upto`.
 
-    The newest commit or checkpoint supersedes all earlier ones. The other internal sessions are trimmed by their writers.
+    The newest commit or checkpoint supersedes all earlier ones. The other internal sessions are trimmed by their writers. The
+    user's `own` rules come after those for internal sessions, so that not even the pattern `*` applies to them.
     """
     return (
         ExpiryRule(f"{COMMITS}*", upto, kept=1),
         ExpiryRule(f"{RESERVED}checkpoints/*", upto, kept=1),
         ExpiryRule(ALL_RESULTS, results_upto),
         *(ExpiryRule(f"{prefix}*", 0) for prefix in HIDDEN),
+        *own,
         ExpiryRule(OTHERS, upto),
     )
 
@@ -50,21 +58,26 @@ class Retention:
     """Enforces retention for the partition that this process owns."""
 
     def __init__(self, config: SessionConfig, log: ReplicatedLog, note: Note, time: LogTime) -> None:
+        self._policy = RetentionPolicy()
+        self._logged: Sequence[int] = ()  # the watermarks of the last record under the current policy
         self.change(config)
         self._interval_s = config.limits.retention_look_ms / 1000
         self._results_us = config.limits.key_honoured_ms * 1000
         self._log, self._note, self._time = log, note, time
-        self.floor = self._results_floor = 0
+        self.floor = 0  # All ordinary messages up to this frame are deleted.
         self.waits_for: list[str] = []  # The stores that must be upgraded before retention continues (rule 4).
 
     def change(self, config: SessionConfig) -> None:
-        """Apply new retention limits."""
-        self._keep_us, self._keep_bytes = config.keep_s * 1_000_000, config.keep_bytes
+        """Apply new retention settings."""
+        policy = RetentionPolicy(rules_of(config.keep_rules), config.keep_s, config.keep_bytes)
+        if policy != self._policy:
+            self._policy, self._logged = policy, ()
 
     @property
     def keeps_all(self) -> bool:
         """Whether retention is disabled."""
-        return not self._keep_us and not self._keep_bytes
+        rules, keep_s, keep_bytes = self._policy
+        return not keep_s and not keep_bytes and all(rule.is_forever for rule in rules)
 
     async def run(self) -> None:
         """Enforce retention periodically. Never returns."""
@@ -77,30 +90,58 @@ class Retention:
         if self.keeps_all:
             self.waits_for = []
             return
-        limits = self._time.ago(self._keep_us) if self._keep_us else 0, self._keep_bytes or KEEP_ALL_BYTES
+        policy = self._policy
         if too_old := self._log.stores_too_old_for(EXPIRY):
-            await self._enforce_for_all_sessions(limits, too_old)
+            await self._enforce_for_all_sessions(policy, too_old)
             return
         self.waits_for = []
-        upto = max(self.floor, await self._last_expired(self._log.committed, *limits, OTHERS))
-        results_upto = upto and await self._last_expired(upto, self._time.ago(self._results_us), KEEP_ALL_BYTES, ALL_RESULTS)
-        if (upto > self.floor or results_upto > self._results_floor) and self._log.allow_record(EXPIRY):
-            await self._note(Expiry(EXPIRY, expiry_rules(upto, results_upto), self._time.now_us()))
-            self.floor, self._results_floor = upto, max(results_upto, self._results_floor)
+        own, rules = await self._watermarks(policy)
+        uptos = [one.upto for one in rules]
+        has_risen = any(now > before for now, before in zip_longest(uptos, self._logged, fillvalue=0))
+        if has_risen and policy == self._policy and self._log.allow_record(EXPIRY):
+            self._logged = uptos
+            await self._note(Expiry(EXPIRY, rules, self._time.now_us()))
+            self.floor = max(self.floor, min(0 if one.kept else one.upto for one in (*own, rules[-1])))
 
-    async def _enforce_for_all_sessions(self, limits: tuple[int, int], too_old: list[str]) -> None:
+    async def _watermarks(self, policy: RetentionPolicy) -> tuple[list[ExpiryRule], tuple[ExpiryRule, ...]]:
+        """Return the current watermarks of the user's rules, and all rules of the next record."""
+        committed, own = self._log.committed, list[ExpiryRule]()
+        for rule in policy.rules:
+            own.append(ExpiryRule(rule.pattern, 0, rule.last))
+            if not rule.is_forever:
+                upto = await self._last_expired(committed, self._limits_of(rule), expiry_rules(0, 0, own)[:-1])
+                own[-1] = own[-1]._replace(upto=upto)
+        rules, upto, results_upto = expiry_rules(0, 0, own), 0, 0
+        if policy.keep_s or policy.keep_bytes:
+            upto = await self._last_expired(committed, self._limits_of_others(policy), rules)
+        if upto:
+            results = rules[: rules.index(ExpiryRule(ALL_RESULTS, 0)) + 1]
+            results_upto = await self._last_expired(upto, (self._time.ago(self._results_us), KEEP_ALL_BYTES), results)
+        return own, expiry_rules(upto, results_upto, own)
+
+    def _limits_of(self, rule: RetentionRule) -> tuple[int, int]:
+        return self._time.ago(rule.keep_s * 1_000_000) if rule.keep_s else ANY_AGE_US, KEEP_ALL_BYTES
+
+    def _limits_of_others(self, policy: RetentionPolicy) -> tuple[int, int]:
+        return self._time.ago(policy.keep_s * 1_000_000) if policy.keep_s else 0, policy.keep_bytes or KEEP_ALL_BYTES
+
+    async def _enforce_for_all_sessions(self, policy: RetentionPolicy, too_old: list[str]) -> None:
         """Apply rule 4. An internal session that is created after the check lies above the frame `committed`."""
         committed = self._log.committed
-        if await self._has_internal_sessions(committed):
+        if policy.rules or await self._has_internal_sessions(committed):
             if too_old != self.waits_for:
-                logger.warning("retention waits until these stores are upgraded, or it would delete states: %s", too_old)
+                logger.warning("retention waits until these stores are upgraded, or it would delete too much: %s", too_old)
             self.waits_for = too_old
-        elif (upto := await self._last_expired(committed, *limits)) > self.floor:
+            return
+        upto = await self._last_expired(committed, self._limits_of_others(policy))
+        if upto > self.floor and policy == self._policy:
             await self._note(LowWatermark(FLOOR, upto, self._time.now_us()))
             self.floor = upto
 
-    async def _last_expired(self, upto: int, before_us: int, size_bytes: int, *pattern: str) -> int:
-        found: int = await self._log.ask(MessageType.OLD, self._log.partition, upto, before_us, size_bytes, *pattern)
+    async def _last_expired(self, upto: int, limits: tuple[int, int], rules: Sequence[ExpiryRule] = ()) -> int:
+        """Return the watermark for the last of `rules`, or without rules for a FLOOR. `limits` is (before_us, bytes)."""
+        shape = [[(one.pattern, one.kept) for one in rules]] if rules else []
+        found: int = await self._log.ask(MessageType.OLD, self._log.partition, upto, *limits, *shape)
         return found
 
     async def _has_internal_sessions(self, upto: int) -> bool:

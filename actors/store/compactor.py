@@ -174,7 +174,7 @@ class Compactor:
 
         Under a rule that keeps a session's last messages, each message that is passed removes an earlier one.
         """
-        rules_of, floor_of = cache(now.rules_of), cache(earlier.floor_of)
+        rules_of, counted_of = cache(now.rules_of), cache(earlier.rules_of)
         displaced: dict[str, tuple[int, int]] = {}  # session -> the seqs that are removed, as (first, before)
         read_bytes = 0
         for frame_index in frames:
@@ -183,7 +183,7 @@ class Compactor:
             for item, size in self._message_records(position):
                 session = item[1]
                 for _, upto, kept in rules_of(session):
-                    if not floor_of(session) < frame_index <= upto:
+                    if frame_index > upto or any(frame_index <= one.upto and one.kept <= kept for one in counted_of(session)):
                         continue
                     if kept and item[0] != EDIT:
                         end = item[4] + (item[6] if item[0] == GONE else len(item[7]))

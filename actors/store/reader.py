@@ -113,7 +113,7 @@ class StoreReader:
         self._turn = count(1)
         self._turns: dict[int, int] = {}  # partition -> a counter value from when it was last indexed, for round robin
         self._ahead: dict[int, ReadAhead] = {}
-        self._expired: dict[tuple[int, str], RetentionSearch] = {}  # by partition and pattern
+        self._expired: dict[tuple[int, int], RetentionSearch] = {}  # by partition and position of the rule
         self._protected: set[int] = set()  # Partitions in which this store has held back an older writer's retention.
         self._summary: Iterator[None] | None = None  # The job that is summarising segment `_summarised`.
         self._summarised = 0  # All segments before this one have a summary.
@@ -158,9 +158,11 @@ class StoreReader:
                     partition, upto, lambda index, read: index.runs(session, after, limit, page_bytes, read)
                 )
             case MessageType.OLD, [int(), int(), int(), int()]:
-                return self.reading(message_type, [*arguments, ""])
-            case MessageType.OLD, [int(partition), int(upto), int(before_us), int(size), str(pattern)]:
-                return lambda: self._ask(partition, upto, lambda index, _: self._old(index, upto, before_us, size, pattern))
+                return self.reading(message_type, [*arguments, []])
+            case MessageType.OLD, [int(partition), int(upto), int(before_us), int(size), list(shape)] if all(
+                type(one) is list for one in shape
+            ):
+                return lambda: self._ask(partition, upto, lambda index, _: self._old(index, upto, before_us, size, shape))
             case MessageType.RECORDS, [int(partition), int(upto), list(asked)]:
                 pieces, page_bytes = [*map(HistoryRange.of, asked)], self._limits.history_bytes_max
                 return lambda: self._ask(
@@ -349,19 +351,19 @@ class StoreReader:
         scan = PatternScan(index, read, query, baseline, lambda: monotonic() < deadline)
         return scan.page(last, lambda number: ahead.take(number) or self._frame(partition, number))
 
-    def _old(self, index: PartitionIndex, upto: int, before_us: int, bytes_max: int, pattern: str) -> int:
-        """Build the OLD response. Without a pattern, the writer will log a FLOOR, which would also remove handlers' states."""
-        partition, floor = index.partition, index.watermarks.upto_of(pattern)
-        if not pattern and (partition in self._protected or index.has_internal_sessions()):
+    def _old(self, index: PartitionIndex, upto: int, before_us: int, bytes_max: int, shape: list[Any]) -> int:
+        """Build the OLD response. Without a rule, the writer will log a FLOOR, which would also remove handlers' states."""
+        partition, floor = index.partition, index.watermarks.upto_of(shape)
+        if not shape and (partition in self._protected or index.has_internal_sessions()):
             if partition not in self._protected:
                 logger.warning("retention in partition %d waits until its SessionActor is upgraded, to keep states", partition)
             self._protected.add(partition)
             return floor
-        expired = self._expired.get((partition, pattern))
+        expired = self._expired.get((partition, len(shape)))
         if expired is None:
             places, frame_bytes_max = self._places[partition], self._limits.frame_bytes_max
             expired = RetentionSearch(places, partial(self._frame, partition), frame_bytes_max)
-            self._expired[partition, pattern] = expired
+            self._expired[partition, len(shape)] = expired
         return expired.upto(floor, upto, before_us, bytes_max, monotonic() + OLD_SLICE_S)
 
     def _read(self, partition: int, index: int, read: Callable[[], bytes]) -> bytes:

@@ -4,7 +4,8 @@
 2. A large value is shared if its bytes are unchanged. Channel versions are unreliable here: a node may return an equal value,
    or change a value in place. Versions are compared only if the serializer is not deterministic, as with encryption.
 3. Retention deletes a shared value earlier than the checkpoints that refer to it. So a value is stored again when its age
-   reaches a small fraction of the retention period, and whenever it is found to be trimmed.
+   reaches a small fraction of the retention period, and whenever it is found to be trimmed. Under a rule that keeps only the
+   last messages, nothing is shared.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from collections.abc import Callable, Mapping
 from time import monotonic, time
 from typing import Any
 
-from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.retention_policy import RetentionPolicy
 from trilogue.client import Client
 from trilogue.client.agents.checkpoint_entries import CheckpointEntry, Reference
 from trilogue.client.agents.threads import Thread
@@ -54,7 +55,7 @@ class SharedValues:
 
     def __init__(self) -> None:
         self._references: OrderedDict[tuple[str, str, str | None], Mapping[str, Reference]] = OrderedDict()
-        self._age_s_max, self._refreshed_at = 0.0, -math.inf
+        self._policy, self._refreshed_at = RetentionPolicy(), -math.inf
 
     def remember(self, thread: Thread, entry: CheckpointEntry) -> None:
         """Cache a stored checkpoint's value references for its child checkpoints. Each `Reference.span` must be set."""
@@ -75,20 +76,23 @@ class SharedValues:
             if match := parent[name] if same_version else by_digest.get(one.digest):
                 shared[name] = match._replace(version=one.version)
         if shared:
-            age_s_max = await self._age_limit_s(client)
+            age_s_max = await self._age_limit_s(client, thread.session)
             shared = {name: one for name, one in shared.items() if abs(time() - one.stored_at_s) < age_s_max}
         if not shared or not await thread.has(min(one.span.first for one in shared.values() if one.span)):
             return entry
         values = {one.digest: entry.values[one.digest] for name, one in entry.references.items() if name not in shared}
         return entry._replace(references={**entry.references, **shared}, values=values)
 
-    async def _age_limit_s(self, client: Client) -> float:
+    async def _age_limit_s(self, client: Client, session: str) -> float:
         if monotonic() - self._refreshed_at > RETENTION_REFRESH_S:
-            links = client._open_history().links
-            keep_s, keep_bytes = await links.ask(0, lambda status: (status["keep_s"], status["keep_bytes"]), MessageType.STATUS)
-            limit_s = SHARE_UNDER_SIZE_RETENTION_S_MAX if keep_bytes else SHARE_S_MAX
-            self._age_s_max, self._refreshed_at = min(limit_s, keep_s * SHARE_OF_RETENTION_PERIOD or math.inf), monotonic()
-        return self._age_s_max
+            self._policy, self._refreshed_at = await client.retention(), monotonic()
+        _, keep_s, keep_bytes = self._policy
+        if (rule := self._policy.rule_for(session)) is not None:
+            if rule.last:
+                return 0.0
+            keep_s, keep_bytes = rule.keep_s, 0
+        limit_s = SHARE_UNDER_SIZE_RETENTION_S_MAX if keep_bytes else SHARE_S_MAX
+        return min(limit_s, keep_s * SHARE_OF_RETENTION_PERIOD or math.inf)
 
 
 def next_text_version(current: str) -> str:

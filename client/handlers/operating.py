@@ -16,6 +16,8 @@ from trilogue.actors.protocol.errors import HistoryTrimmed, SessionParked, Unava
 from trilogue.actors.protocol.format.records import EXPIRY, KINDS_SINCE
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import HIDDEN, check_session, partition_of
+from trilogue.actors.protocol.pattern_relations import covers, may_overlap
+from trilogue.actors.protocol.retention_policy import policy_in
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.client import Client
 from trilogue.client.handlers.access import PartitionAccess, partitions_of
@@ -75,10 +77,22 @@ async def begin_group(client: Client, group: Group) -> None:
     await asyncio.gather(*(begin(*one) for one in await all_partitions(client, group.name)))
 
 
-async def retention_removes_states(client: Client) -> bool:
-    """Return whether the system has retention, and runs an earlier release, which applies it to internal sessions too."""
+async def retention_warnings(client: Client, group: Group) -> list[str]:
+    """Describe how the system's retention endangers the group's states or its unhandled messages."""
     status = await PartitionAccess(client, 0).links.ask(0, dict, MessageType.STATUS)
-    return bool(status["keep_s"] or status["keep_bytes"]) and status.get("version", 0) < KINDS_SINCE[EXPIRY]
+    rules, keep_s, keep_bytes = policy_in(status)
+    if (keep_s or keep_bytes) and status.get("version", 0) < KINDS_SINCE[EXPIRY]:
+        return [f"upgrade this system, or its retention removes the states and timers of {group.name}"]
+    return [
+        f"retention keeps only the last {rule.last} messages of {rule.pattern}, even if {group.name} has not handled the "
+        f"others: a session that falls further behind is parked, or starts late. Allow time with 1h+last:{rule.last}"
+        for k, rule in enumerate(rules)
+        if rule.last and not rule.keep_s
+        if any(
+            may_overlap(rule.pattern, one) and not any(covers(first.pattern, one) for first in rules[:k])
+            for one in group.patterns
+        )
+    ]
 
 
 async def groups(client: Client) -> list[str]:

@@ -65,7 +65,7 @@ from trilogue.client.handlers.effects import (
     WriteRunEffect,
 )
 from trilogue.client.handlers.notices import Notices
-from trilogue.client.handlers.operating import begin_group, retention_removes_states, review_parked
+from trilogue.client.handlers.operating import begin_group, retention_warnings, review_parked
 from trilogue.client.handlers.recovery import recover
 from trilogue.client.handlers.running import Children, Isolation, RunningCalls, TaskWatcher, spawned
 from trilogue.client.reading.bulk import SeqRange
@@ -98,8 +98,8 @@ class HandlerWorker:
         await check_class_names(self.client, group)  # A refused worker must leave no group behind.
         await begin_group(self.client, group)
         await publish_classes(self.client, group)  # Only an existing group can be removed, which frees the names.
-        if await retention_removes_states(self.client):
-            logger.warning("upgrade this system, or its retention removes the states and timers of %s", group.name)
+        for warning in await retention_warnings(self.client, group):
+            logger.warning("%s", warning)
         count = await partitions_of(self.client)
         names = [GroupSessionNames(group.name, number, count) for number in range(count)]
         links = PartitionAccess(self.client, HOST_PARTITION).links

@@ -6,6 +6,7 @@ import datetime
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
+from trilogue.actors.protocol.retention_policy import RULES_SINCE
 from trilogue.cluster.locate import restart_command
 from trilogue.cluster.metrics.definitions import backfilling_replicas
 from trilogue.cluster.status import leading
@@ -40,9 +41,13 @@ def problems_in_words(found: dict[str, Any]) -> list[str]:
 
 
 def retention_in_words(actors: Mapping[str, Mapping[str, Any]]) -> str:
-    """Return advice if retention waits for stores of an earlier release, and an empty string otherwise."""
-    stores = ", ".join(sorted({name for one in actors.values() for name in one.get("retention_waits_for", ())}))
-    return stores and f"retention is paused, because it would delete states and read positions: upgrade {stores}"
+    """Return advice if retention waits for actors of an earlier release, and an empty string otherwise."""
+    old = {name for one in actors.values() for name in one.get("retention_waits_for", ())}
+    at_risk = "states and read positions"
+    if any(one.get("keep_rules") or "keep_rules" in one.get("record", ()) for one in actors.values()):
+        old |= {name for name, one in actors.items() if one.get("version", 0) < RULES_SINCE}
+        at_risk = "messages that the rules keep"
+    return f"retention is paused, because it would delete {at_risk}: upgrade {', '.join(sorted(old))}" if old else ""
 
 
 def head_in_words(found: Mapping[str, Any]) -> str:

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from trilogue.actors.protocol.errors import LaunchError, NotAuthorized, SettingsDiffer, TrilogueError
 from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.retention_policy import RULES_SINCE
 from trilogue.actors.runtime.platforms import check_platform
 from trilogue.cluster.admin.nodes import request_supervisor
 from trilogue.cluster.config.placement import machine_of
@@ -43,7 +44,7 @@ from trilogue.cluster.on_ray.startup import (
     start_lock,
     start_system,
 )
-from trilogue.cluster.status import gather, is_change_complete
+from trilogue.cluster.status import gather, is_change_complete, leading
 from trilogue.cluster.terminal import Progress, run, shell_command_line
 
 
@@ -146,6 +147,8 @@ def _change(settings: Settings, run_file: RunFile, timeout_s: float, progress: P
     """Send any new settings to the Supervisor, and wait until all partitions are open. Return {setting: (before, now)}."""
     requested = changes(settings)
     system = LocatedSystem.of(run_file)
+    if "keep_rules" in requested and leading(run(gather(system))["actors"]).get("version", RULES_SINCE) < RULES_SINCE:
+        raise SettingsDiffer("--keep needs a newer release on every actor: upgrade the running system first")
     changed = run(request_supervisor(system, MessageType.CHANGE, requested)) if requested else {}
     was, now = changed.get("stores", (0, 0))
     new = [store_name(number) for number in range(was + 1, now + 1)]

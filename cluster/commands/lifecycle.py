@@ -74,6 +74,14 @@ def up(
             "--keep-for, whichever limit is reached first applies.",
         ),
     ] = None,
+    keep: Annotated[
+        list[str] | None,
+        option(
+            "PATTERN=WHAT",
+            "Keep matching sessions for a time ('chat-*=1y'), `forever`, or by count (`last:100`, `1h+last:100`); repeatable. "
+            "The first match wins, and overrides --keep-for and --keep-bytes. Replaces all earlier rules; `none` clears them.",
+        ),
+    ] = None,
     data: Data = None,
     listen: Annotated[
         str | None,
@@ -121,7 +129,7 @@ def up(
     settings = settings_of(
         partitions=partitions, copies=copies, stores=store or stores, spare_sessions=spare_sessions, min_copies=min_copies,
         keep_for=keep_for, keep_bytes=keep_bytes, data=data, listen=listen, allow_tmpfs=allow_tmpfs, name=name, on=on,
-        cpus=cpus, memory=memory, tls=tls, mutual=mutual, spread=spread,
+        cpus=cpus, memory=memory, tls=tls, mutual=mutual, spread=spread, keep=keep or None,
     )  # fmt: skip
 
     def state_left() -> str:

@@ -12,12 +12,13 @@ import typer
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.limits import LOG_EVENTS_MAX
+from trilogue.actors.protocol.retention_policy import RetentionPolicy, RetentionRule
 from trilogue.actors.runtime.event_log import LEVELS, line_of
 from trilogue.cluster.admin.merged_logs import recent_events
 from trilogue.cluster.admin.problems import margins_in_words, register_in_words, warnings_in_words
 from trilogue.cluster.commands.options import Address, Data, Json, flag, named_by, named_path, option, seconds_option
 from trilogue.cluster.commands.output import console, end_with, print_lines, print_table
-from trilogue.cluster.config.descriptions import describe_retention
+from trilogue.cluster.config.descriptions import describe_policy
 from trilogue.cluster.config.settings import split_listen
 from trilogue.cluster.locate import locate
 from trilogue.cluster.status import gather, healthy
@@ -35,13 +36,16 @@ def status(address: Address = None, data: Data = None, json: Json = False) -> No
 
 def _print_status(found: dict[str, Any], named: Sequence[object]) -> None:
     ray, retention = found["ray"], found["retention"]
+    rules = tuple(RetentionRule(**rule) for rule in retention.get("rules", ()))
+    policy = RetentionPolicy(rules, retention["keep_s"], retention["keep_bytes"])
+    kept = [] if None in retention.values() else describe_policy(policy)
     facts = (
         ("cluster", found["cluster"]),
         ("data", found["data"]),
         ("address", f"{found['addresses'][0]}  (one of {len(found['addresses'])}; clients can connect to any)"),
         ("copies", found["protects_against"]),
         ("quorum", register_in_words(found["register"], found["missing"], named)),
-        ("retention", "" if None in retention.values() else describe_retention(retention["keep_s"], retention["keep_bytes"])),
+        *(("" if k else "retention", line) for k, line in enumerate(kept)),
         ("margins", f"stores that can be lost {margins_in_words(found['may_lose'])}"),
         ("Ray", f"{ray['address']}, {ray['temp_dir'] or 'joined'}" if ray else None),
         ("logs", found["logs"]),

@@ -5,6 +5,7 @@ from types import MappingProxyType
 
 from trilogue.actors.journal.media.redis_address import parse_redis_url
 from trilogue.actors.protocol.errors import counted
+from trilogue.actors.protocol.retention_policy import RetentionPolicy, RetentionRule
 from trilogue.cluster.config.quantities import bytes_text, time_text
 from trilogue.cluster.config.settings import LOOPBACK
 
@@ -37,3 +38,19 @@ def describe_retention(seconds: int, size: int) -> str:
     parts = [f"messages older than {time_text(seconds)}"] * bool(seconds)
     parts += [f"the oldest of more than {bytes_text(size)} in a partition"] * bool(size)
     return f"deletes {' and '.join(parts)}" if parts else "keeps everything"
+
+
+def describe_policy(policy: RetentionPolicy) -> list[str]:
+    """Describe the retention settings: one line for each rule, and one for the sessions that no rule matches."""
+    others = describe_retention(policy.keep_s, policy.keep_bytes)
+    lines = [f"{rule.pattern}: {_describe_rule(rule)}" for rule in policy.rules]
+    if policy.rules and policy.rules[-1].pattern == "*":
+        return lines
+    return [*lines, f"other sessions: {others}" if lines else others]
+
+
+def _describe_rule(rule: RetentionRule) -> str:
+    last = f"the last {counted(rule.last, 'message')}"
+    if rule.keep_s:
+        return f"deletes messages older than {time_text(rule.keep_s)}" + f", except {last} of that age" * bool(rule.last)
+    return f"keeps {last} of each session" if rule.last else "keeps everything"

@@ -28,9 +28,11 @@ from trilogue.actors.journal.media.redis_address import is_redis, parse_redis_ur
 from trilogue.actors.protocol.errors import DirectoryUnusable, InvalidSettings, SettingsDiffer, UsageError
 from trilogue.actors.protocol.ids import PARTITIONS_MAX
 from trilogue.actors.protocol.limits import COPIES_MAX, STORES_MAX
+from trilogue.actors.protocol.retention_policy import RetentionRule, rules_of
 from trilogue.actors.text_files import read_text
 from trilogue.client.addresses import host_problem, shown_address
 from trilogue.client.paths import absolute_data_path
+from trilogue.cluster.config.keep_rules import Keep, check_change, options_text, parse_rules
 from trilogue.cluster.config.quantities import (
     PLAUSIBLE_CAPACITY_BYTES_MIN,
     KeepBytes,
@@ -61,7 +63,7 @@ BOUNDS: Final = {
 }
 CHANGEABLE_AT_RESTART: Final = ("cpus", "memory", "tls", "mutual")
 """Settings that can change only at a restart."""
-CHANGEABLE: Final = ("copies", "stores", "min_copies", "spare_sessions", "keep_s", "keep_bytes", "on")
+CHANGEABLE: Final = ("copies", "stores", "min_copies", "spare_sessions", "keep_s", "keep_bytes", "keep_rules", "on")
 """Settings that can change while the system runs."""
 LOOPBACK: Final = ("127.0.0.1", "localhost", "::1")
 ANY_HOST: Final = ("0.0.0.0", "::")
@@ -96,6 +98,7 @@ class Settings:
     tls: str | None = None
     mutual: bool | None = None
     spread: bool | None = None  # deprecated: see ``spread``
+    keep_rules: tuple[RetentionRule, ...] | None = None
 
 
 def settings_of(
@@ -117,6 +120,7 @@ def settings_of(
     tls: str | os.PathLike[str] | None = None,
     mutual: bool | None = None,
     spread: bool | None = None,
+    keep: Keep | None = None,
 ) -> Settings:
     """Validate the options and return `Settings`. `stores` is a count, or one URL per store. Raises `InvalidSettings`."""
     if data is not None and (not os.fspath(data) or "\0" in os.fspath(data)):
@@ -133,6 +137,7 @@ def settings_of(
         data=directory, partitions=partitions, copies=copies, stores=stores, min_copies=min_copies,
         spare_sessions=spare_sessions, keep_s=seconds_of(keep_for) if keep_for is not None else None,
         keep_bytes=bytes_of(keep_bytes) if keep_bytes is not None else None,
+        keep_rules=parse_rules(keep) if keep is not None else None,
         urls=urls, listen=listen, allow_tmpfs=allow_tmpfs, name=name, on=_parse_on(on) if on else None,
         cpus=cpus, spread=spread, mutual=bool(mutual) if tls == OFF else mutual,
         memory=None if memory is None else size_of("--memory", memory, warn_below_bytes=PLAUSIBLE_CAPACITY_BYTES_MIN),
@@ -293,7 +298,9 @@ def _apply(settings: Settings, record: ClusterRecord, nodes: int) -> ClusterReco
         changed.setdefault("spare_sessions", min(math.ceil(record.partitions / max(1, nodes - 2)), BOUNDS["spare_sessions"][1]))
     if settings.stores is not None:
         changed["stores_asked"] = True
+    rules_before = record.keep_rules
     record = record._replace(urls=urls, stores=stores, first_stores=record.first_stores or stores, **changed)
+    check_change(rules_before, record.retention)
     if record.mutual and not record.tls:
         raise InvalidSettings("--mutual needs certificates: give --tls DIR, too")
     least = min(LEAST_COPIES, record.copies)
@@ -305,12 +312,14 @@ def _apply(settings: Settings, record: ClusterRecord, nodes: int) -> ClusterReco
 
 def changed(record: ClusterRecord, requested: Mapping[Any, Any]) -> ClusterRecord:
     """Return a running system's record with the `requested` settings applied. Raises `UsageError` or `SettingsDiffer`."""
+    requested = {**requested}
+    rules = rules_of(requested.pop("keep_rules")) if "keep_rules" in requested else None
     requested = {
         name: tuple(map(str, value)) if isinstance(value, list | tuple) else value for name, value in requested.items()
     }
     if not all(name in CHANGEABLE and type(value) is (tuple if name == "on" else int) for name, value in requested.items()):
         raise UsageError(f"only {', '.join(CHANGEABLE)} of a running system can be changed")
-    return _apply(Settings(Path("the data"), **requested), record, 1)
+    return _apply(Settings(Path("the data"), keep_rules=rules, **requested), record, 1)
 
 
 def partitions_for(machines: int, cores: int) -> int:
@@ -378,6 +387,7 @@ def option_text(name: str, value: Any) -> str:
     texts: dict[str, Callable[[], str]] = {
         "keep_s": lambda: f"--keep-for {time_text(value)}",
         "keep_bytes": lambda: f"--keep-bytes {bytes_text(value)}",
+        "keep_rules": lambda: options_text(value),
         "tls": lambda: f"--tls {value or OFF}",
         "mutual": lambda: "--mutual" if value else "--no-mutual",
         "cpus": lambda: f"--cpus {value:g}",

@@ -3,16 +3,20 @@
 1. When the connection to a SessionActor is lost, a spare is ordered to take over in the same event loop iteration. This is
    safe, because the spare first checks whether the stores still hear from the old writer.
 2. An order that gets no response counts as refused.
+3. A SessionActor is told to delete nothing if it cannot read the retention rules, or while the settings may be outdated. It
+   could otherwise delete messages that a rule keeps.
 """
 
 import asyncio
 import contextlib
 import logging
+from typing import Any
 
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.replication.partition_record import record_key
+from trilogue.actors.protocol.retention_policy import RULES_SINCE
 from trilogue.actors.runtime.process import aligned_delay_s, spawn
 from trilogue.cluster.control import assignment
 from trilogue.cluster.control.leadership import Leadership
@@ -74,7 +78,14 @@ class Coordinator:
         if self._leadership.leads and (connection := state.connection_to(name)) is not None:
             stores = [store for store in state.stores if store not in self.retired_stores]
             plan = record.changes, state.address, *self.voter_set, stores, sorted(self.leaving_stores)
-            connection.send([MessageType.PLAN, *plan, record.copies, record.min_copies, record.keep_s, record.keep_bytes])
+            connection.send([MessageType.PLAN, *plan, record.copies, record.min_copies, *self._retention_for(connection)])
+
+    def _retention_for(self, connection: Connection) -> list[Any]:
+        """Return the retention items of a PLAN (rule 3)."""
+        rules, *limits = self._state.desired.record.retention
+        if not self._state.is_current.is_set() or (rules and connection.version < RULES_SINCE):
+            return [0, 0]
+        return [*limits, rules] if rules else [*limits]
 
     async def poll_session_actor(self, name: str, connection: Connection) -> None:
         while not connection.closed:

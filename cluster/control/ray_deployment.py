@@ -197,6 +197,7 @@ class RayDeployment:
             first_stores=stores[: record.first_stores],
             keep_s=record.keep_s,
             keep_bytes=record.keep_bytes,
+            keep_rules=tuple((pattern, keep_s, last) for pattern, keep_s, last in record.keep_rules),
             **self._shared_config(name),
         )
 

@@ -19,6 +19,7 @@ from trilogue.actors.net.connection import Refused
 from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable, UsageError
 from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.retention_policy import RULES_SINCE
 from trilogue.actors.runtime.process import aligned_delay_s, spawn
 from trilogue.cluster.config.placement import drained, misplaced_supervisor, session_actor_to_rebalance, undrained
 from trilogue.cluster.config.settings import LOOPBACK
@@ -45,6 +46,7 @@ class Reconfigurer:
         while True:
             if (state.tokens_may_be_stale or not state.is_current.is_set()) and await self._load_newest():
                 state.is_current.set()
+                coordinator.publish()
             await asyncio.sleep(aligned_delay_s(state.limits.machines_look_ms / 1000))
             if self._leadership.leads and state.is_current.is_set():
                 if state.desired.host not in LOOPBACK:  # Stores on other machines could not reach actors on loopback.
@@ -70,12 +72,19 @@ class Reconfigurer:
         await self._state.is_current.wait()
         async with self._changing:
             before, record = self._state.desired.record._asdict(), change(self._state.desired.record)
+            if record.keep_rules and record.keep_rules != before["keep_rules"]:
+                self._check_rules_are_understood()
             if changes := {name: [before[name], value] for name, value in record._asdict().items() if value != before[name]}:
                 desired = await _call_ray(self._state.deployment.change, record, token)
                 logger.info("has changed %s", ", ".join(f"{name} to {now}" for name, (_, now) in changes.items()))
                 await self._leadership.send_record(desired.record)  # The other Supervisor may become the leader at any moment.
                 self.adopt(desired)
             return changes
+
+    def _check_rules_are_understood(self) -> None:
+        connections = self._state.connections(self._state.watched)
+        if old := sorted(name for name, connection in connections.items() if connection.version < RULES_SINCE):
+            raise UsageError(f"--keep needs a newer release on every actor: upgrade {', '.join(old)} first")
 
     async def drain(self, machine: str, empty: bool) -> dict[str, list[Any]]:
         """Drain the machine or, if `empty` is false, put it back into use. Raises the same errors as `change`."""

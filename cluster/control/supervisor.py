@@ -127,6 +127,7 @@ class Supervisor:
             "losses": {name: actor.losses for name, actor in state.watched.items() if actor.losses},
             "record": fields_of(record),
             **{name: getattr(record, name) for name in ("copies", "min_copies", "keep_s", "keep_bytes")},
+            "keep_rules": [*map(list, record.keep_rules)],
             "stores": list(state.stores),
             "machines": state.desired.places.hosts,
             "drained": sorted(state.drained),

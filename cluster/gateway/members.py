@@ -32,7 +32,7 @@ from trilogue.actors.protocol.sequencing.mutations import Mutation
 from trilogue.cluster.gateway.responses import RETRY_SOON, BadRequest, Receive, Request, Scope, Send
 from trilogue.cluster.gateway.signing_keys import Key, KeyFiles
 
-CLAIMS: Final = ("read", "write", "trim", "requests_per_s", "bytes_per_s", "connections_max")
+CLAIMS: Final = ("read", "write", "trim", "requests_per_s", "bytes_per_s", "connections_max", "watch")
 """The keys allowed in a token's "trilogue" claim."""
 ALL: Final = ("*",)
 EARLY_S: Final = 60
@@ -131,7 +131,9 @@ class Members:
 
 def _unverified_rights(name: bytes) -> Rights:
     sender, huge = check_sender(unquote_to_bytes(name).decode(errors="replace")), 1 << 60
-    return Rights(sender, ALL, ALL, ALL, connections_max=huge, requests_per_s=huge, bytes_per_s=huge, expires_s=huge)
+    return Rights(
+        sender, ALL, ALL, ALL, watch=True, connections_max=huge, requests_per_s=huge, bytes_per_s=huge, expires_s=huge
+    )
 
 
 def check_member_may(rights: Rights, mutation: Mutation) -> None:

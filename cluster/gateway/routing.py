@@ -44,6 +44,7 @@ from trilogue.actors.protocol.format.headers import HEADERS_NEED_UPGRADE
 from trilogue.actors.protocol.format.records import messages_of
 from trilogue.actors.protocol.ids import POSITIONS, partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
+from trilogue.actors.protocol.retention_policy import policy_as_json
 from trilogue.actors.protocol.rights import Rights
 from trilogue.actors.protocol.sequencing.mutations import APPEND, CREATE, Mutation, MutationOutcome, MutationResult
 from trilogue.actors.runtime.tasks import Tasks
@@ -139,6 +140,7 @@ class Gateway:
             "follow": {"GET": self._follow},
             "unread": {"GET": self._unread},
             "read": {"POST": self._read},
+            "retention": {"GET": self._retention},
             "me": {"GET": self._me},
             "actor/": dict.fromkeys(("GET", "POST"), lambda call: self._actors.call(call)),
             "result/": {"GET": lambda call: self._actors.result(call)},
@@ -395,6 +397,11 @@ class Gateway:
 
     async def _me(self, call: AdmittedRequest) -> HttpResponse:
         return json_response({"name": call.rights.name, "tokens": self._members.has_keys})
+
+    async def _retention(self, call: AdmittedRequest) -> HttpResponse:
+        if not call.rights.watch:
+            return problem(403, f"the token of {call.rights.name} may not watch the system: ask for a token that may")
+        return json_response(policy_as_json(await self._client.retention()))
 
     async def _unread(self, call: AdmittedRequest) -> HttpResponse:
         counts = await self._positions.unread(call.rights.name, call.rights.may("read"))

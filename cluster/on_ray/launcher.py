@@ -25,6 +25,7 @@ from trilogue.actors.runtime.platforms import check_platform
 from trilogue.client import ownership
 from trilogue.client.connection.discovery import SUPERVISORS, DiscoveredSystem, forget, namespace_of, remember
 from trilogue.cluster import files
+from trilogue.cluster.config.keep_rules import Keep
 from trilogue.cluster.config.quantities import KeepBytes, KeepFor
 from trilogue.cluster.config.settings import Settings, changes, check_running, option_text, settings_of, system_name
 from trilogue.cluster.config.spread import spread_advice
@@ -130,6 +131,7 @@ def launch(
     tls: str | os.PathLike[str] | None = None,
     mutual: bool | None = None,
     timeout_s: float = 60,
+    keep: Keep | None = None,
 ) -> Cluster:
     """Start a system on Ray and wait until every partition accepts messages.
 
@@ -168,6 +170,8 @@ def launch(
         tls: A directory of certificates on each machine (see `trilogue certs`), or "off".
         mutual: Whether clients must present a certificate too.
         timeout_s: Seconds to wait for startup.
+        keep: Retention rules by session name, such as `{"tokens-*": "1h", "order-*": "forever", "log-*": "last:100"}`. The
+            first matching rule overrides `keep_for` and `keep_bytes`. The rules replace all earlier ones; `{}` clears them.
 
     Raises:
         InvalidSettings: An argument is invalid.
@@ -178,7 +182,7 @@ def launch(
     settings = settings_of(
         partitions=partitions, copies=copies, stores=stores, spare_sessions=spare_sessions, min_copies=min_copies,
         keep_for=keep_for, keep_bytes=keep_bytes, data=data, listen=listen, allow_tmpfs=allow_tmpfs, name=name, on=on,
-        cpus=cpus, memory=memory, tls=tls, mutual=mutual, spread=spread,
+        cpus=cpus, memory=memory, tls=tls, mutual=mutual, spread=spread, keep=keep,
     )  # fmt: skip
     if spread is not None:
         warn_deprecated(f"launch(spread={spread})", spread_advice(spread))

@@ -26,6 +26,8 @@ CLIENT_NAMES = {
     "SyncActorMethod",
     "CallHandle",
     "SyncCallHandle",
+    "RetentionPolicy",
+    "RetentionRule",
     "Rights",
     "new_token",
     "enable_tracing",

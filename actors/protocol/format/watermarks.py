@@ -2,7 +2,8 @@
 
 1. A FLOOR record applies to every session. In an EXPIRY record, the first rule whose pattern matches a session applies to it.
 2. Removed messages stay removed: a message is gone if any record so far removes it.
-3. Records with the same patterns are merged, so the state grows only when the list of patterns changes.
+3. Records with the same patterns are merged, so the state grows only when the list of patterns changes. An earlier list is
+   dropped once the current one removes at least the same messages.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from fnmatch import fnmatchcase
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.format.records import ExpiryRule
+from trilogue.actors.protocol.pattern_relations import covers, may_overlap
 
 Rules = tuple[ExpiryRule, ...]
 
@@ -31,8 +33,8 @@ class Watermarks(NamedTuple):
         """Return the watermarks after an EXPIRY record with these rules."""
         known = {_shape(one): one for one in self.expiries}
         before = known.get(_shape(rules), rules)
-        known[_shape(rules)] = tuple(map(max, before, rules))
-        return Watermarks(self.floor, tuple(known.values()))
+        known[_shape(rules)] = now = tuple(map(max, before, rules))
+        return Watermarks(self.floor, tuple(one for one in known.values() if one is now or not _supersedes(now, one)))
 
     def rules_of(self, session: str) -> list[ExpiryRule]:
         """Return the EXPIRY rules that remove messages of this session."""
@@ -45,9 +47,15 @@ class Watermarks(NamedTuple):
             return self.floor
         return max((rule.upto for rule in self.rules_of(session) if not rule.kept), default=self.floor)
 
-    def upto_of(self, pattern: str) -> int:
-        """Return the frame that the rules with exactly this pattern have reached."""
-        return max([self.floor, *(rule.upto for rules in self.expiries for rule in rules if rule.pattern == pattern)])
+    def upto_of(self, shape: Sequence[Sequence[Any]]) -> int:
+        """Return the frame that a rule has reached. `shape` lists (pattern, kept) for the rules before it, and then for itself.
+
+        The pattern alone is not enough: after other rules, or with another `kept`, it has removed different messages.
+        """
+        wanted, count = tuple(map(tuple, shape)), len(shape)
+        return max(
+            [self.floor, *(rules[count - 1].upto for rules in self.expiries if count and _shape(rules[:count]) == wanted)]
+        )
 
     def frames_since(self, earlier: Watermarks) -> list[range]:
         """Return the frames above the FLOOR that some EXPIRY rule has passed since `earlier`, as disjoint ascending ranges."""
@@ -70,3 +78,18 @@ NO_WATERMARKS: Final = Watermarks()
 
 def _shape(rules: Sequence[ExpiryRule]) -> tuple[tuple[str, int], ...]:
     return tuple((rule.pattern, rule.kept) for rule in rules)
+
+
+def _supersedes(new: Rules, old: Rules) -> bool:
+    """Return True only if `new` removes every message that `old` removes."""
+    return all(_removes_as_much(new, rule, old[:k]) for k, rule in enumerate(old) if rule.upto)
+
+
+def _removes_as_much(new: Rules, rule: ExpiryRule, before_it: Rules) -> bool:
+    for one in new:
+        is_weaker = (one.upto < rule.upto or one.kept > rule.kept) and may_overlap(one.pattern, rule.pattern)
+        if is_weaker and not any(covers(earlier.pattern, one.pattern) for earlier in before_it):
+            return False
+        if covers(one.pattern, rule.pattern):
+            return True
+    return False

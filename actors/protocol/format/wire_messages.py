@@ -197,8 +197,9 @@ class MessageType(IntEnum):
     # [id, partition, first, last] -> [frame …]: as many frames as fit in one response
     FRAMES = 51
     # [id, partition, upto, before_us, bytes] -> the last frame that exceeds a retention limit: it is older than `before_us`, or
-    # the frames after it total more than `bytes`. Since version 7, the pattern of an `ExpiryRule` may follow, whose watermark
-    # is the lowest response. Without it, the response is for a FLOOR, and does not advance in a log with internal sessions
+    # the frames after it total more than `bytes`. Since version 7, [[pattern, kept] …] may follow: an `ExpiryRule`, preceded
+    # by the earlier rules of its record. Its watermark is the lowest response. Without a rule,
+    # the response is for a FLOOR, and does not advance in a log with internal sessions
     OLD = 52
     # [id, partition, upto, session, after, limit] or [… bytes] -> [Run …] in seq order, or first_available
     RUNS = 53
@@ -248,7 +249,7 @@ class MessageType(IntEnum):
     TAKE = 81
     # [changes, address, voter set number, {name: acceptor}, stores, leaving, copies, min_copies, keep_s, keep_bytes]: the
     # Supervisor's address, the voter set (number 0 if unknown) and the current `SessionConfig`. The receiver keeps the settings
-    # with the highest `changes` counter
+    # with the highest `changes` counter. Since version 7, [[pattern, keep_s, last] …] follows if there are retention rules
     PLAN = 82
 
     # ---------------------------------------------------------------- a command to the Supervisor

@@ -199,6 +199,8 @@ class BareSystem:
             url = self._urls.get(name, "")
             return {**common, "directory": str(self.root / name), "allow_tmpfs": True, "url": url}
         options = {name: getattr(record, name) for name in ("copies", "min_copies", "keep_s", "keep_bytes")}
+        if record.keep_rules:  # Earlier releases have no such field.
+            options["keep_rules"] = record.keep_rules
         return {**common, **options, "stores": self.stores, "book": self._addresses}
 
 

@@ -111,12 +111,12 @@ def test_a_segment_that_is_trimmed_gradually_keeps_shrinking(tmp_path: Path, mon
 def test_a_writer_of_an_earlier_release_is_not_told_to_expire_states(store: Store) -> None:
     reader = StoreReader(store.journal, store.held, store.indexes, store.found_bad, SMALL)
 
-    def last_expired(*pattern: str) -> int:
-        return reader.reading(MessageType.OLD, [0, store.places.last_index, 100, 1 << 62, *pattern])()
+    def last_expired(*shape: Any) -> int:
+        return reader.reading(MessageType.OLD, [0, store.places.last_index, 100, 1 << 62, *shape])()
 
     assert last_expired() == 200
     store.append(run("$trilogue/commits/shop/s~0", 1))
-    assert (last_expired(), last_expired("*")) == (0, 201)
+    assert (last_expired(), last_expired([["*", 0]])) == (0, 201)
 
 
 def test_an_index_of_the_previous_format_is_used_without_a_rebuild(store: Store) -> None:
@@ -130,3 +130,15 @@ def test_an_index_of_the_previous_format_is_used_without_a_rebuild(store: Store)
     with contextlib.closing(Store(store.directory)) as again:
         assert again.indexes.catalogue.segments == segments != []
         assert first_seqs(again) == [201, 201]
+
+
+def test_short_lived_sessions_are_freed_from_frames_that_they_share_with_permanent_ones(tmp_path: Path) -> None:
+    with contextlib.closing(Store(tmp_path / "store")) as store:
+        for k in range(100):
+            upto = store.append(*(run(session, 4 * k + 1) for session in ("order", "tokens", "log")))
+        before = store.disk_bytes()
+        store.append(expiry(("order", 0, 0), ("tokens", upto, 0), ("log", upto, 6)))
+        store.thin()
+        assert store.disk_bytes() < before // 2
+        assert seqs(store.runs("order", 0)) == [*range(1, 401)]
+        assert (store.runs("tokens", 0), store.runs("log", 0), seqs(store.runs("log", 394))) == (401, 395, [*range(395, 401)])

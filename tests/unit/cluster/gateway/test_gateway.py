@@ -62,6 +62,14 @@ def bearer(name: str, valid_s: float = 7200, **rights: Any) -> dict[str, str]:
     return {"authorization": f"Bearer {token_of(name, valid_s, **rights)}"}
 
 
+@in_system
+async def test_the_retention_settings_need_the_right_to_watch(system: System) -> None:
+    async with serving(system, has_key=True) as request:
+        assert (await request("GET", "retention", **bearer("ann"))).status == 403
+        response = await request("GET", "retention", **bearer("ann", watch=True))
+        assert (response.status, json.loads(response.body)) == (200, {"rules": [], "keep_s": 0, "keep_bytes": 0})
+
+
 async def subscriptions(system: System) -> int:
     return sum([(await locate.ask(address, TOKEN, MessageType.STATUS))["subscriptions"] for address in system.known.addresses])
 

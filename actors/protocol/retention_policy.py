@@ -1,0 +1,76 @@
+"""Which messages a system keeps: rules by session name, and limits for the sessions that no rule matches. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from fnmatch import fnmatchcase
+from typing import Any, Final, NamedTuple
+
+from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.actors.protocol.ids import HIDDEN
+
+RULES_MAX: Final = 32
+RULES_SINCE: Final = 7
+"""The first wire version whose actors know retention rules."""
+
+
+class RetentionRule(NamedTuple):
+    """How long the messages of some sessions are kept. If `keep_s` and `last` are both 0, they are kept permanently.
+
+    Attributes:
+        pattern: A case-sensitive shell glob of session names.
+        keep_s: Messages younger than this many seconds are kept.
+        last: This many of each session's newest messages are kept, in addition to those that `keep_s` keeps.
+    """
+
+    pattern: str
+    keep_s: int = 0
+    last: int = 0
+
+    @property
+    def is_forever(self) -> bool:
+        """Whether the rule deletes nothing."""
+        return not self.keep_s and not self.last
+
+
+class RetentionPolicy(NamedTuple):
+    """A system's retention settings, as `Client.retention` returns them.
+
+    Attributes:
+        rules: The first rule that matches a session's name alone decides which of its messages are kept.
+        keep_s: The age in seconds above which the messages of all other sessions are deleted, or 0 for no limit.
+        keep_bytes: The size of a partition above which the oldest messages of those sessions are deleted, or 0 for no limit.
+    """
+
+    rules: tuple[RetentionRule, ...] = ()
+    keep_s: int = 0
+    keep_bytes: int = 0
+
+    def rule_for(self, session: str) -> RetentionRule | None:
+        """Return the rule that applies to the session, or None if `keep_s` and `keep_bytes` apply. No rule applies to the
+        internal sessions of handlers and read positions."""
+        if session.startswith(HIDDEN):
+            return None
+        return next((rule for rule in self.rules if fnmatchcase(session, rule.pattern)), None)
+
+
+def rules_of(items: Any) -> tuple[RetentionRule, ...]:
+    """Build rules from an array of [pattern, keep_s, last]. Raises `ProtocolError` for any other shape."""
+    if not isinstance(items, list | tuple) or len(items) > RULES_MAX or not all(map(_is_rule, items)):
+        raise ProtocolError("the retention rules have an unknown shape")
+    return tuple(map(RetentionRule._make, items))
+
+
+def _is_rule(item: Any) -> bool:
+    is_typed = isinstance(item, list | tuple) and [*map(type, item)] == [str, int, int]
+    return is_typed and all(0 <= number < 1 << 40 for number in item[1:])
+
+
+def policy_in(status: Mapping[str, Any]) -> RetentionPolicy:
+    """Return the policy in the status of a SessionActor or Supervisor. Earlier releases report no rules."""
+    return RetentionPolicy(rules_of(status.get("keep_rules", ())), status["keep_s"], status["keep_bytes"])
+
+
+def policy_as_json(policy: RetentionPolicy) -> dict[str, Any]:
+    """Return the policy as `trilogue status --json` and the gateway show it."""
+    return {**policy._asdict(), "rules": [rule._asdict() for rule in policy.rules]}

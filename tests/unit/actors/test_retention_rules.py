@@ -1,0 +1,126 @@
+"""Retention by session name, with a real store, real SessionActors and a real client in one process."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import Any
+
+import pytest
+
+from in_process_system import TOKEN, System, in_system
+from retention_model import RetentionModel, first_available
+from trilogue.actors.config import SessionConfig
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.limits import Limits
+from trilogue.client import Client, Forbidden, Rights, new_token
+from trilogue.client.handlers.operating import retention_warnings
+from trilogue.cluster import App, Context, Event
+from trilogue.cluster.locate import connection_to
+
+LOOK_S = 0.02
+
+
+@pytest.fixture(autouse=True)
+def looks_often(monkeypatch: pytest.MonkeyPatch) -> None:
+    limits = Limits(retention_look_ms=int(1000 * LOOK_S))
+    monkeypatch.setattr("trilogue.testing.in_process.SessionConfig", partial(SessionConfig, limits=limits))
+
+
+async def plan(system: System, rules: list[Any], keep_s: int = 0, keep_bytes: int = 0) -> list[int]:
+    """Send the settings as a Supervisor does, and return each partition's last committed frame."""
+    committed = []
+    for address in system.known.addresses:
+        async with connection_to(address, TOKEN) as connection:
+            connection.send([MessageType.PLAN, 1, "", 0, {}, ["store-1"], [], 1, 1, keep_s, keep_bytes, rules])
+            committed.append((await connection.request(MessageType.STATUS))["committed"])
+    return committed
+
+
+async def until_first(client: Client, session: str, first: int) -> None:
+    while await first_available(client, session) != first:  # noqa: ASYNC110
+        await asyncio.sleep(LOOK_S)
+
+
+@pytest.mark.guarantee("G18")
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 20))])
+@in_system
+async def test_exactly_the_messages_that_the_changing_rules_allow_are_deleted(system: System, seed: int) -> None:
+    model = RetentionModel(seed)
+    for _ in range(10):
+        model.change()
+        await plan(system, model.rules, model.keep_s, model.keep_bytes)
+        await model.send(system.client)
+        await asyncio.sleep(2 * LOOK_S)  # Retention gets the chance to delete too much.
+        await model.check(system.client)
+    assert max(model.firsts.values()) > 1
+
+
+@pytest.mark.guarantee("G18")
+@in_system
+async def test_a_session_does_not_inherit_the_watermark_of_a_rule_that_never_applied_to_it(system: System) -> None:
+    client = system.client
+    await plan(system, [["order-*", 0, 0], ["log-*", 0, 2]], keep_bytes=1)
+    for session in [f"{kind}-{k}" for kind in ("order", "log", "other") for k in range(4)] * 3:
+        await client.send(session, b"body")
+    for k in range(4):
+        await until_first(client, f"other-{k}", 4)
+    await plan(system, [["log-*", 3600, 0], ["marker-*", 0, 1]], keep_s=3600)
+    for k in range(4):
+        await asyncio.gather(*(client.send(f"marker-{k}", b"") for _ in range(2)))
+        await until_first(client, f"marker-{k}", 2)
+    assert {await first_available(client, f"order-{k}") for k in range(4)} == {1}
+    assert {await first_available(client, f"log-{k}") for k in range(4)} == {2}
+
+
+@in_system
+async def test_an_idle_system_stops_logging(system: System) -> None:
+    rules = [["a", 0, 1], ["b", 3600, 0]]
+    await plan(system, rules, keep_bytes=1)
+    for session in "abcabc":
+        await system.client.send(session, b"body")
+    await until_first(system.client, "a", 2)
+    await until_first(system.client, "c", 3)
+    await asyncio.sleep(5 * LOOK_S)
+    before = await plan(system, rules, keep_bytes=1)
+    await asyncio.sleep(15 * LOOK_S)
+    after = await plan(system, rules, keep_bytes=1)
+    assert all(now - was <= 1 for was, now in zip(before, after, strict=True)), "at most the empty frame after a commit"
+
+
+@pytest.mark.guarantee("G18")
+@in_system
+async def test_the_widest_rule_keeps_states_and_read_positions_and_workers_are_warned(system: System) -> None:
+    client, app = system.client, App("shop")
+
+    @app.on("cart")
+    def cart(_: Event, ctx: Context) -> None:
+        ctx.state["items"] = ctx.state.get("items", 0) + 1
+
+    async with system.working(app):
+        for _ in range(3):
+            await app.state(client, "cart", after=await client.send("cart", b"item"))
+    await client.read("cart", 1)
+    await client.read("other", 0)
+    await plan(system, [["*", 0, 1]])
+    await until_first(client, "cart", 3)
+    assert await app.state(client, "cart") == {"items": 3}
+    assert await first_available(client, "~read/alice") == 1
+    [warning] = await retention_warnings(client, app.group)
+    assert "only the last 1 messages of *" in warning
+    for rules in ([["*", 60, 1]], [["ca*", 0, 0], ["*", 0, 1]], [["log-*", 0, 1]]):
+        await plan(system, rules)
+        assert await retention_warnings(client, app.group) == []
+
+
+@in_system
+async def test_reading_the_rules_needs_the_right_to_watch(system: System) -> None:
+    def client_with(rights: Rights) -> Client:
+        return Client("bob", address=",".join(system.known.addresses), token=new_token(TOKEN, rights))
+
+    await plan(system, [["log-*", 60, 5]], keep_s=7)
+    async with client_with(Rights("bob", watch=True)) as watcher, client_with(Rights("bob", read=["*"])) as reader:
+        policy = await watcher.retention()
+        assert (policy, policy.rule_for("log-1"), policy.rule_for("x")) == (((("log-*", 60, 5),), 7, 0), ("log-*", 60, 5), None)
+        with pytest.raises(Forbidden, match="watch"):
+            await reader.retention()

@@ -63,6 +63,7 @@ nav:
   - Programming:
       - Python client: guide.md
       - Following a pattern: following.md
+      - Atomic batches: batches.md
       - Durable actors: actors.md
       - Examples: examples.md
       - Handlers: handlers.md

@@ -38,6 +38,7 @@ from trilogue.client.connection.links import Links
 from trilogue.client.connection.queries import SEQ_MAX, History, Since, check_count
 from trilogue.client.connection.routes import Routes
 from trilogue.client.connection.state import ClientState, ClientStateTracker, States
+from trilogue.client.direct.batches import Batches, BatchHeaders, bodies_of
 from trilogue.client.direct.mutation_requests import MutationSender
 from trilogue.client.direct.read_positions import Positions
 from trilogue.client.direct.write_requests import Writes
@@ -217,6 +218,35 @@ class Client:
         span, content = spans.begin_send("write", session, content, self._limits.body_bytes_max)
         with spans.ending(span):
             return await write(content)
+
+    async def send_batch(
+        self,
+        session: str,
+        bodies: Iterable[bytes],
+        *,
+        expected_seq: int | None = None,
+        key: str | None = None,
+        sender: str | None = None,
+        headers: BatchHeaders = None,
+    ) -> list[Ack]:
+        """Store `bodies` under consecutive seqs, all or none (G19), and return an `Ack` for each.
+
+        A batch has 1 to 1,000 messages, whose bodies and headers, plus 16 bytes each, must fit `body_bytes_max`. `headers` is
+        one mapping for all messages, or a list with one for each. With `expected_seq`, the batch is stored only if that is the
+        session's last seq (0 for a new session). Otherwise this raises `UnexpectedSeq`, whose `last_seq` is the actual one.
+
+        The batch follows the messages that this client has posted to the session under the same sender, but it bypasses the
+        outbox. After `Unavailable` or a cancellation it may be stored. Repeat the call: if the batch is stored, the acks have
+        its seqs and `duplicate`, whatever the session's last seq is by then. This client remembers its last 1,024 such calls.
+        With `key`, any client can repeat the batch under the same sender name, until the session is deleted. Different bodies
+        under a used key raise `ConflictingKey`. The keys of batches are separate from those of `post`.
+
+        Raises `InvalidBatch`, `SessionClosed`, `VersionMismatch` if the session's SessionActor is too old, and the errors of
+        `post` for invalid arguments. In these cases the call stored nothing.
+        """
+        self._owner.check_open()
+        name = self._outbox.writer(session, sender)
+        return await self._batches.send(session, bodies_of(bodies), name, expected_seq, key, headers)
 
     def cancel(self, future: asyncio.Future[Ack]) -> bool:
         """Give up the message of a future from `post`, if the message has not been sent yet.
@@ -449,6 +479,21 @@ class Client:
         self._owner.check_open()
         await self._edit(session, seq, None, sender)
 
+    async def delete(self, session: str, *, expected_seq: int | None = None, sender: str | None = None) -> bool:
+        """Permanently delete the session's messages and properties, as HTTP's DELETE does. Returns False if it does not exist.
+
+        The session is open again afterwards, and later messages get later seqs. The stores remove the bodies from their files
+        within about `erase_every_ms`. Handlers keep their states: use `forget` for a session that is handled. The deletion
+        follows the messages that this client has posted to the session under the same sender, and needs the right to trim.
+
+        Raises `UnexpectedSeq` if `expected_seq` is not the last seq; nothing was deleted. After `Unavailable` the deletion may
+        still take effect. A repeated call also deletes the messages that have arrived since, unless it has `expected_seq`.
+        """
+        self._owner.check_open()
+        if sender is None and self._sender is None:
+            sender = rights.name if (rights := self._outbox.rights()) is not None else "operator"
+        return await self._batches.delete(session, self._outbox.name(sender), expected_seq)
+
     async def forget(self, session: str) -> int:
         """Permanently delete the session's messages, and its states, timers, results and old commits in every handler group.
 
@@ -576,6 +621,7 @@ class Client:
         self._history = History(self._links)
         self._writes = Writes(self._history, self._tasks)
         self._mutations, self._bulk = MutationSender(self._history), BulkReader(self._history)
+        self._batches = Batches(self._links, self._outbox, self._mutations)
         self._caller = Caller(self._links, self._outbox, self._sender)
         self._positions = Positions(self._history, self._mutations)
         self._subscriptions = SubscriptionManager(self._history, self._tasks, self._owner, self._file)

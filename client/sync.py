@@ -36,6 +36,7 @@ from trilogue.client.calls.references import SyncActorRef
 from trilogue.client.client import Client
 from trilogue.client.connection.queries import Since
 from trilogue.client.connection.state import ClientState
+from trilogue.client.direct.batches import BatchHeaders, bodies_of
 from trilogue.client.outbox.deadlines import check_deadline
 from trilogue.client.outbox.outbox import with_headers
 from trilogue.client.ownership import CLOSED
@@ -161,6 +162,20 @@ class SyncClient:
         """Store `body` as message number `n` of the sender, unless that number is taken. See `Client.write`."""
         return self._call(lambda: self._client.write(session, body, n=n, sender=sender, headers=headers))
 
+    def send_batch(
+        self,
+        session: str,
+        bodies: Iterable[bytes],
+        *,
+        expected_seq: int | None = None,
+        key: str | None = None,
+        sender: str | None = None,
+        headers: BatchHeaders = None,
+    ) -> list[Ack]:
+        """Store `bodies` under consecutive seqs, all or none, and return an `Ack` for each. See `Client.send_batch`."""
+        send = partial(self._client.send_batch, session, bodies_of(bodies))  # A generator must run in the caller's thread.
+        return self._call(lambda: send(expected_seq=expected_seq, key=key, sender=sender, headers=headers))
+
     def cancel(self, future: Future[Ack]) -> bool:
         """Give up a posted message if it has not been sent yet. See `Client.cancel`."""
 
@@ -250,6 +265,10 @@ class SyncClient:
     def erase(self, session: str, seq: int, *, sender: str | None = None) -> None:
         """Permanently erase the body of a message. See `Client.erase`."""
         self._call(lambda: self._client.erase(session, seq, sender=sender))
+
+    def delete(self, session: str, *, expected_seq: int | None = None, sender: str | None = None) -> bool:
+        """Permanently delete the session's messages and properties. Returns False if it does not exist. See `Client.delete`."""
+        return self._call(lambda: self._client.delete(session, expected_seq=expected_seq, sender=sender))
 
     def forget(self, session: str) -> int:
         """Permanently delete the session's messages, states, timers, results and old commits. See `Client.forget`."""

@@ -9,6 +9,7 @@ because Ray carries errors between processes.
     ├── UsageError                the call is invalid: nothing was stored, and repeating it fails again
     │   ├── InvalidSession        not a non-empty UTF-8 string of at most 255 bytes
     │   ├── InvalidSender         empty, too long, or contains control characters
+    │   ├── InvalidBatch          the batch is empty, or has too many messages
     │   ├── InvalidHeaders        the headers do not map text to text, or exceed their bounds
     │   ├── InvalidKey            the idempotency key is not a non-empty UTF-8 string of at most 255 bytes
     │   ├── InvalidArguments      the arguments of a call do not match the method's signature
@@ -20,6 +21,7 @@ because Ray carries errors between processes.
     ├── ConflictingKey            the idempotency key was already used in this session with a different body
     ├── ConflictingRetry          the number was already used with a different body, by another `write` or a copied outbox
     ├── ImportConflict            a session has other messages at the seqs of an import, or is closed
+    ├── UnexpectedSeq             the session does not end at `expected_seq`, but at `last_seq`: nothing was changed
     ├── OutboxInUse               another process holds the outbox file
     ├── OutboxUnusable            the file is not an outbox, is from a newer version, or its disk failed
     │   └── OutboxDiskFull        the disk is full: refused messages are not stored; sending resumes once space is freed
@@ -88,6 +90,10 @@ class InvalidKey(UsageError, ValueError):
     """The idempotency key is not a non-empty UTF-8 string of at most 255 bytes."""
 
 
+class InvalidBatch(UsageError, ValueError):
+    """The batch is empty, or has more than 1,000 messages."""
+
+
 class InvalidHeaders(UsageError, ValueError):
     """The headers do not map text to text, or exceed 64 headers, 255 bytes in a name or 8,192 bytes in all."""
 
@@ -134,8 +140,21 @@ class ImportConflict(TrilogueError):
 class ConflictingKey(TrilogueError):
     """The idempotency key was used in this session within the last 24 hours for a message with a different body.
 
-    This message was **not** stored. Later messages from the same sender are not affected.
+    This message was **not** stored. Later messages from the same sender are not affected. After `send_batch`, the sender has
+    used the key for a different batch, and nothing of this batch was stored.
     """
+
+
+class UnexpectedSeq(TrilogueError):
+    """The session does not end at `expected_seq`, so nothing was stored or deleted. `last_seq` is its actual last seq."""
+
+    def __init__(self, session: str, expected_seq: int, last_seq: int) -> None:
+        super().__init__(session, expected_seq, last_seq)
+        self.session, self.expected_seq, self.last_seq = session, expected_seq, last_seq
+
+    def __str__(self) -> str:
+        text = f"session {self.session!r} ends at seq {self.last_seq}, not at {self.expected_seq}, so nothing was changed"
+        return f"{text}: read the session, and decide again"
 
 
 class OutboxInUse(TrilogueError):

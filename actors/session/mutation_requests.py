@@ -89,28 +89,39 @@ class MutationRequests:
             else:
                 self._submit(connection, request, mutation)
                 return
-        self._respond((connection, request), MutationResult(outcome))
+        self._respond((connection, request), mutation, MutationResult(outcome))
 
     def decided(self, effect: MutationDecidedEffect) -> None:
         """Respond with the sequencer's decision. A repeated mutation is first compared with the stored original."""
         if effect.answer.outcome == MutationOutcome.DUPLICATE:
             spawn(self._compare(*effect), "recall")
+        elif effect.answer.outcome and effect.mutation.batch:
+            spawn(self._refuse_batch(*effect), "a refusal")
         else:
-            self._respond(effect.source, effect.answer)
+            self._respond(*effect)
+
+    async def _refuse_batch(self, source: tuple[Connection, int], mutation: Mutation, refusal: MutationResult) -> None:
+        """Send the refusal only if this writer is current. Its successor may have stored an earlier attempt of the batch."""
+        try:
+            async with source[0].turn():
+                await self._log.confirm_epoch()
+        except Unavailable:
+            refusal = MutationResult(MutationOutcome.UNAVAILABLE)
+        self._respond(source, mutation, refusal)
 
     async def _compare(self, source: tuple[Connection, int], mutation: Mutation, duplicate: MutationResult) -> None:
         self._counts.retries += 1
-        records = await self._originals(source[0], mutation.session, mutation.sender_id, mutation.n, mutation.n)
+        records = await self._originals(source[0], mutation.session, mutation.sender_id, mutation.n, mutation.last_n)
         require(records != [], f"number {mutation.n} of {mutation.sender_id!r} was assigned but is not in the log")
-        self._respond(
-            source,
-            resolve_duplicate(mutation, duplicate, records[0]) if records else MutationResult(MutationOutcome.UNAVAILABLE),
-        )
+        answer = resolve_duplicate(mutation, duplicate, records) if records else MutationResult(MutationOutcome.UNAVAILABLE)
+        self._respond(source, mutation, answer)
 
-    def _respond(self, source: tuple[Connection, int], answer: MutationResult) -> None:
-        connection, request = source
+    def _respond(self, source: tuple[Connection, int], mutation: Mutation, answer: MutationResult) -> None:
+        (connection, request), log = source, self._log
         if answer.outcome == MutationOutcome.UNAVAILABLE:
             connection.refuse(request, Code.UNAVAILABLE, "no store could be asked about the session: ask again")
+        elif mutation.batch:
+            connection.reply(request, answer._replace(stored_on=(log.epoch, log.copies, log.machines)))
         else:
-            connection.reply(request, answer)
+            connection.reply(request, answer[:-1])
         connection.owes(-1)

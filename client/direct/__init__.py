@@ -1,1 +1,1 @@
-"""Writes that bypass the outbox: conditional writes, mutations and read positions."""
+"""Writes that bypass the outbox: conditional writes, batches, other mutations and read positions."""

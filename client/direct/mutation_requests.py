@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import secrets
 from time import time_ns
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import (
@@ -30,6 +30,7 @@ from trilogue.actors.protocol.limits import SMALL_BODY_BYTES_MAX
 from trilogue.actors.protocol.sequencing.mutations import (
     ANY,
     APPEND,
+    BATCHES_SINCE,
     EPOCH_MAX,
     REPLACE,
     Mutation,
@@ -42,6 +43,7 @@ from trilogue.client.connection.queries import History, check_head
 
 _CREATOR: Final = "\N{CROWN} creator"  # Outside Latin-1, so no Producer-Id header can name it. Never change it.
 _CHANNEL_BYTES: Final = (OUTBOX_ID_HEX_DIGITS - len(RELAYED)) // 2
+BATCHES_NEED_UPGRADE: Final = "a batch is refused until trilogue is upgraded on the machine that serves its session"
 _IMPOSSIBLE_HEAD: Final = 2**63 - 1
 _OF_CREATE: Final[dict[int, int]] = {
     MutationOutcome.DUPLICATE: MutationOutcome.DONE,
@@ -50,12 +52,23 @@ _OF_CREATE: Final[dict[int, int]] = {
 }
 
 
+class Channel(NamedTuple):
+    """A random outbox id, and the producer epoch of its next mutation (rule 2)."""
+
+    outbox_id: str
+    epoch: int
+
+    def sender_id(self, sender: str) -> str:
+        """Return the id that `sender` has on this channel."""
+        return sender_id_of(sender, self.outbox_id)
+
+
 class MutationSender:
     """Sends the mutations of one client. A mutation that raises `Unavailable` may still have been applied."""
 
     def __init__(self, history: History) -> None:
         self._links = history.links
-        self._channels: list[tuple[str, int]] = []  # Idle sender ids (rule 2), each with its next producer epoch.
+        self._channels: list[Channel] = []  # The idle channels.
 
     async def look(self, session: str) -> MutationResult:
         """Return the session's last seq and properties."""
@@ -63,11 +76,19 @@ class MutationSender:
 
     async def once(self, mutation: Mutation, sender: str) -> MutationResult:
         """Apply the mutation exactly once. This client allocates the mutation number that deduplicates retries."""
-        channel, epoch = self._channels.pop() if self._channels else (RELAYED + secrets.token_hex(_CHANNEL_BYTES), 0)
-        result = await self._ask(_numbered(mutation, sender_id_of(sender, channel), number_of(epoch, 0)))
-        if epoch < EPOCH_MAX:
-            self._channels.append((channel, epoch + 1))
+        result = await self.on_channel(self.take_channel(), mutation, sender)
         return result._replace(outcome=MutationOutcome.DONE) if result.outcome == MutationOutcome.DUPLICATE else result
+
+    def take_channel(self) -> Channel:
+        """Return a channel for the caller's sole use."""
+        return self._channels.pop() if self._channels else Channel(RELAYED + secrets.token_hex(_CHANNEL_BYTES), 0)
+
+    async def on_channel(self, channel: Channel, mutation: Mutation, sender: str) -> MutationResult:
+        """Send the mutation, and release the channel. After an error, the caller keeps the channel and may repeat the call."""
+        result = await self._ask(_numbered(mutation, channel.sender_id(sender), number_of(channel.epoch, 0)))
+        if channel.epoch < EPOCH_MAX:
+            self._channels.append(Channel(channel.outbox_id, channel.epoch + 1))
+        return result
 
     async def of_producer(self, mutation: Mutation, sender: str, producer: str) -> MutationResult:
         """Apply the producer's mutation number `mutation.n`. It targets the session generation `life`, or the current one."""
@@ -115,6 +136,8 @@ class MutationSender:
 
         def check_writer(connection: Connection) -> None:
             nonlocal was_sent
+            if mutation.batch and connection.version < BATCHES_SINCE:
+                raise (Unavailable if was_sent else VersionMismatch)(BATCHES_NEED_UPGRADE)
             if size_bytes > SMALL_BODY_BYTES_MAX and connection.version < LARGE_BODIES_SINCE:
                 # An earlier attempt at another SessionActor may have stored the body, so do not report a refusal (G8).
                 raise (Unavailable if was_sent else MessageTooLarge)(too_large_text(size_bytes, SMALL_BODY_BYTES_MAX))
@@ -123,13 +146,12 @@ class MutationSender:
             was_sent = True
 
         def read(item: Any) -> MutationResult:
-            outcome, seq, head, last_n, properties = item
+            outcome, seq, head, last_n, properties, *stored_on = item
             if mutation.action != REPLACE:
                 check_head(mutation.session, head, seen)
-            return MutationResult(outcome, seq, head, last_n, Properties._make(properties))
+            return MutationResult(outcome, seq, head, last_n, Properties._make(properties), *stored_on)
 
-        item = mutation if mutation.headers else mutation[:-1]
-        result = await self._links.ask(mutation.session, read, MessageType.RELAY, item, check=check_writer)
+        result = await self._links.ask(mutation.session, read, MessageType.RELAY, mutation.item, check=check_writer)
         if result.outcome == MutationOutcome.TOO_OLD:
             raise VersionMismatch(HEADERS_NEED_UPGRADE)
         if result.outcome == MutationOutcome.TOO_LARGE:

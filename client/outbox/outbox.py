@@ -446,7 +446,7 @@ class Outbox:
         except TypeError:
             known = False
         if not known:
-            self._writer(session, sender)
+            self.writer(session, sender)
         return body if type(body) is bytes else as_bytes(body)
 
     def check_room(self, more_messages: int, more_bytes: int, body_bytes: int, key_bytes: int) -> None:
@@ -475,13 +475,13 @@ class Outbox:
         """Validate the names on their first use, and cache their queue in `_named`."""
         if self.refusal is not None:
             raise type(self.refusal)(*self.refusal.args)
-        queue = self.queue(session, self._writer(session, sender))
+        queue = self.queue(session, self.writer(session, sender))
         if queue.stopped is not None:
             raise type(queue.stopped)(*queue.stopped.args)
         self._named[(session, sender)] = queue
         return queue
 
-    def _writer(self, session: str, sender: str | None) -> str:
+    def writer(self, session: str, sender: str | None) -> str:
         """Return the sender name if it may write to the session. This rejects a forbidden message before it is enqueued."""
         session, name, rights = check_writable(session), self.name(sender), self.rights()
         if rights is not None and (refusal := rights.write_refusal(session, name)):
@@ -618,10 +618,10 @@ class Outbox:
                 if not drainer.done():
                     drainer.set_result(None)
 
-    def flush(self, waiter: Waiter) -> None:
-        """Resolve `waiter` when all messages enqueued so far are settled, with an error if any was refused."""
+    def flush(self, waiter: Waiter, queues: Iterable[SenderQueue] | None = None) -> None:
+        """Resolve `waiter` when the messages now in `queues` (default: all) are settled, with an error if any was refused."""
         flush = Flush(waiter)
-        for queue in self.queues.values():
+        for queue in self.queues.values() if queues is None else queues:
             if queue.bodies:
                 flush.queues_left += 1
                 queue.flushes = [*(queue.flushes or ()), (queue.next_n - 1 + queue.shift, flush)]

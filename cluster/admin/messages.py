@@ -1,4 +1,4 @@
-"""`trilogue send`, `sessions`, `tail`, `trim`, `erase` and `forget`: list sessions, and work on the messages of one.
+"""The logic of the commands that list sessions, and that send, print and delete the messages of one.
 
 A timeout error states that the message may have been stored, why there was no ack, and what to do.
 """
@@ -78,6 +78,30 @@ async def send(
     if ack is None:
         raise Unavailable(f"{timeout_text}; {advice_without_ack(system, session, outbox)}")
     return ack
+
+
+async def send_batch(
+    system: LocatedSystem,
+    session: str,
+    bodies: list[bytes],
+    sender: str | None,
+    expected_seq: int | None,
+    key: str | None,
+    headers: Headers,
+) -> list[Ack]:
+    """Store the bodies as one batch. Raises the errors of `Client.send_batch`."""
+    sender = sender if sender is not None else default_sender(system)
+    async with client_of(system) as client:
+        try:
+            return await client.send_batch(session, bodies, expected_seq=expected_seq, key=key, sender=sender, headers=headers)
+        except Unavailable:
+            why, advice = await _explain_timeout(system, session), advice_for_batch(system, session, key)
+            raise Unavailable(f"no ack, the batch may have been stored ({why}); {advice}") from None
+
+
+def advice_for_batch(system: LocatedSystem, session: str, key: str | None) -> str:
+    """Return advice for a batch that may or may not have been stored."""
+    return "the command is safe to repeat" if key is not None else advice_without_ack(system, session, None)
 
 
 def advice_without_ack(system: LocatedSystem, session: str, outbox: Path | None) -> str:
@@ -239,6 +263,12 @@ async def erase(system: LocatedSystem, session: str, seq: int) -> None:
     """Erase one message. Raises the errors of `Client.erase`."""
     async with client_of(system) as client:
         await client.erase(session, seq, sender=default_sender(system))
+
+
+async def delete(system: LocatedSystem, session: str, expected_seq: int | None) -> bool:
+    """Delete a session, and return whether it existed. Raises the errors of `Client.delete`."""
+    async with client_of(system) as client:
+        return await client.delete(session, expected_seq=expected_seq, sender=default_sender(system))
 
 
 async def forget(system: LocatedSystem, session: str) -> int:

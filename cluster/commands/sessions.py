@@ -1,8 +1,10 @@
-"""`trilogue send`, `sessions`, `tail`, `trim`, `erase` and `forget`. A message or session is always printed on one line."""
+"""The commands that list sessions, and send, print and delete messages. A message or session is printed on one line."""
 
 from __future__ import annotations
 
 import base64
+import codecs
+import os
 import sys
 import time
 from functools import partial
@@ -34,6 +36,8 @@ from trilogue.cluster.terminal import json_text, reporting_interruption, run
 
 app = typer.Typer()
 
+ExpectedSeq = Annotated[int | None, option("SEQ", "Change nothing unless this is the session's last seq.", min=0)]
+
 
 @app.command(help="Send one message and wait until all its copies are stored. Exit code 1: it may still have been stored.")
 def send(
@@ -60,6 +64,35 @@ def send(
     where = f" on {ack.machines} machines" if ack.machines > 1 else ""
     summary = f"{ack.session} {ack.seq}: stored on {counted(ack.copies, 'store')}{where}"
     end_with(ack._asdict(), json, summary)
+
+
+@app.command(help="Store several messages under consecutive seqs, all or none. Exit code 1: the error says which.")
+def send_batch(
+    session: Session,
+    texts: Annotated[
+        list[str], typer.Argument(metavar="TEXT...", help="The messages; - reads one per line of standard input.")
+    ],
+    expected_seq: ExpectedSeq = None,
+    key: Annotated[str | None, option("KEY", "An idempotency key: a repeated command gets the same seqs.", "--key")] = None,
+    header: Annotated[list[str] | None, option("NAME=VALUE", "Attach a header to each message; repeat it for more.")] = None,
+    sender: Annotated[str | None, option("NAME", "The sender's name. Default: the token's name, or your user name.")] = None,
+    address: Address = None,
+    data: Data = None,
+    json: Json = False,
+) -> None:
+    system = locate(address, data)
+    headers = _headers_of(header or [])
+    if "-" in texts and len(texts) > 1:
+        raise UsageError("- reads all messages from standard input, so it cannot be combined with others: nothing was sent")
+    with reporting_interruption("reading standard input", "nothing was sent"):
+        bodies = _lines_of(read_standard_input()) if texts == ["-"] else [*map(os.fsencode, texts)]
+    state = f"the batch may have been stored; {messages.advice_for_batch(system, session, key)}"
+    with reporting_interruption("waiting for the ack", state):
+        first, *_ = acks = run(messages.send_batch(system, session, bodies, sender, expected_seq, key, headers))
+    seqs = f"{first.seq} to {acks[-1].seq}" if len(acks) > 1 else first.seq
+    outcome = "already stored" if first.duplicate else f"stored on {counted(first.copies, 'store')}"
+    report = {"session": session, "first_seq": first.seq, "last_seq": acks[-1].seq, "duplicate": first.duplicate}
+    end_with({**report, "copies": first.copies}, json, f"{printable(session.encode())} {seqs}: {outcome}")
 
 
 @app.command(help="List sessions in name order: first seq, last seq, time of the last message, name.")
@@ -176,6 +209,17 @@ def erase(
     end_with({"session": session, "seq": seq}, json, summary)
 
 
+@app.command(help="Permanently delete a session's messages, but no handler's state. Exit code 1: it may still have run.")
+def delete(
+    session: Session, expected_seq: ExpectedSeq = None, json: Json = False, address: Address = None, data: Data = None
+) -> None:
+    with reporting_interruption("waiting for the response", "the session may have been deleted"):
+        existed = run(messages.delete(locate(address, data), session, expected_seq))
+    done = "is deleted. It is removed from the disks within ten minutes: `trilogue logs` shows when"
+    summary = f"session {session!r} {done if existed else 'does not exist, so there is nothing to delete'}"
+    end_with({"session": session, "deleted": existed}, json, summary)
+
+
 @app.command(help="Permanently delete a session's messages, states, timers and results. Exit code 1: repeat it to finish.")
 def forget(session: Session, json: Json = False, address: Address = None, data: Data = None) -> None:
     with reporting_interruption("forgetting the session", "it may be partly forgotten and paused: repeat the command"):
@@ -195,6 +239,16 @@ def _headers_of(options: list[str]) -> dict[str, str]:
         headers[name] = value
     pack_headers(headers)
     return headers
+
+
+def _lines_of(text: bytes) -> list[bytes]:
+    """Split standard input into one body per line, without a BOM and line ends. Raises `UsageError`."""
+    if text.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        raise UsageError("standard input is UTF-16: convert it to UTF-8; nothing was sent")
+    lines = [line.removesuffix(b"\r") for line in text.removeprefix(codecs.BOM_UTF8).rstrip(b"\r\n").split(b"\n")]
+    if b"" in lines:
+        raise UsageError(f"line {lines.index(b'') + 1} of standard input is empty: remove it; nothing was sent")
+    return lines
 
 
 def describe_trim(session: str, first: int) -> str:

@@ -50,10 +50,11 @@ from trilogue.actors.protocol.sequencing.mutations import APPEND, CREATE, Mutati
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import Client
 from trilogue.client.client import parts_of
+from trilogue.client.direct.mutation_requests import BATCHES_NEED_UPGRADE
 from trilogue.client.outbox.outbox import check_size
 from trilogue.client.reading.listing import list_sessions
 from trilogue.cluster.config.settings import LOOPBACK
-from trilogue.cluster.gateway import finding, responses, streams
+from trilogue.cluster.gateway import batches, finding, responses, streams
 from trilogue.cluster.gateway.actor_calls import ActorRoutes
 from trilogue.cluster.gateway.following import PatternResponse, follow_query_of
 from trilogue.cluster.gateway.live import FollowedSession, Live, LiveReader
@@ -135,6 +136,7 @@ class Gateway:
         changes: dict[str, Route] = dict.fromkeys(("POST", "PUT", "DELETE"), self._change)
         self._routes: dict[str, dict[str, Route]] = {
             "stream/": {"GET": self._get, "HEAD": self._get, **changes},
+            "batch/": {"POST": self._batch},
             "message/": {"PUT": self._edit, "DELETE": self._edit},
             "sessions": {"GET": self._sessions},
             "follow": {"GET": self._follow},
@@ -354,6 +356,9 @@ class Gateway:
         location = b"%b://%b%b" % (scheme, call.request.headers.get(b"host", b""), path)
         return HttpResponse(201, [*response.headers, (b"location", location)])
 
+    async def _batch(self, call: AdmittedRequest) -> HttpResponse:
+        return await self._mutate(call.rights, *batches.batch_of(call.request, self._limits))
+
     async def _edit(self, call: AdmittedRequest) -> HttpResponse:
         mutation = streams.edit_of(call.request)
         may_trim = bool(call.rights.may("trim")(mutation.session))
@@ -380,6 +385,8 @@ class Gateway:
             result = await self._submit(mutation._replace(content_type=stored_type), rights.name, producer)
         if result.outcome == MutationOutcome.GAP:
             await self._delay_repeated_gap(hash((rights.name, mutation.session, producer, mutation.n, result.last_n)))
+        if mutation.batch:
+            return batches.stored(mutation, result)
         return streams.MISSING if result.outcome == MutationOutcome.OTHER_LIFE else streams.changed(mutation, result)
 
     async def _submit(self, mutation: Mutation, sender: str, producer: str) -> MutationResult:
@@ -584,8 +591,8 @@ def _error_response(error: TrilogueError) -> HttpResponse:
         return streams.gone(error.first_available)
     if isinstance(error, MessageTooLarge):
         return problem(413, str(error))
-    if isinstance(error, VersionMismatch) and str(error) == HEADERS_NEED_UPGRADE:
-        return problem(501, HEADERS_NEED_UPGRADE)
+    if isinstance(error, VersionMismatch) and str(error) in (HEADERS_NEED_UPGRADE, BATCHES_NEED_UPGRADE):
+        return problem(501, str(error))
     if isinstance(error, UsageError | SessionClosed):
         return problem(400, str(error))
     if isinstance(error, VersionMismatch):

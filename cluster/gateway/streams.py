@@ -111,11 +111,11 @@ def change_of(request: Request) -> tuple[Mutation, str]:
     for name in NOT_BUILT.keys() & headers.keys():
         raise BadRequest(*NOT_BUILT[name])
     closes = headers.get(b"stream-closed", b"").lower() == b"true"
-    if_head = _if_head(headers[b"if-match"]) if b"if-match" in headers else ANY
+    if_head = if_head_of(headers)
     if method == "DELETE":
         return Mutation(session, DELETE, if_head=if_head), ""
     if method == "PUT":
-        kind = _content_type(headers) if b"content-type" in headers else BYTES
+        kind = content_type_of(headers[b"content-type"]) if b"content-type" in headers else BYTES
         body = (raw and _stored(kind, raw)) or None
         packed = message_headers(headers, has_message=body is not None)
         return Mutation(session, CREATE, body=body, content_type=kind, closes=closes, headers=packed), ""
@@ -157,14 +157,15 @@ def edit_of(request: Request) -> Mutation:
 def _message(request: Request) -> tuple[str, bytes]:
     if not request.body:
         raise BadRequest(400, "the body is empty: send a message")
-    kind = _content_type(request.headers)
+    kind = content_type_of(request.headers.get(b"content-type", b""))
     if not (body := _stored(kind, request.body)):
         raise BadRequest(400, "an empty array holds no message: send [[]] to store one")
     return kind, body
 
 
-def _content_type(headers: dict[bytes, bytes]) -> str:
-    header = headers.get(b"content-type", b"").lower()
+def content_type_of(header: bytes) -> str:
+    """Return the content type to store for a Content-Type header (rule 7). Raises `BadRequest`."""
+    header = header.lower()
     kind = header.partition(b";")[0].strip()
     if not _TYPE.fullmatch(kind):
         raise BadRequest(400, "give a Content-Type, such as application/json")
@@ -215,7 +216,10 @@ def _producer(headers: dict[bytes, bytes]) -> tuple[str, int]:
     return name.decode("latin-1"), n
 
 
-def _if_head(tag: bytes) -> int:
+def if_head_of(headers: dict[bytes, bytes]) -> int:
+    """Return the last seq that a request's If-Match expects, or `ANY`. Raises `BadRequest`."""
+    if (tag := headers.get(b"if-match")) is None:
+        return ANY
     if not _OFFSET.fullmatch(text := tag.strip(b'"').decode("latin-1")):
         raise BadRequest(400, "If-Match takes the Stream-Next-Offset of an earlier response")
     return int(text)
@@ -228,7 +232,7 @@ def changed(mutation: Mutation, result: MutationResult) -> HttpResponse:
     kind = properties.content_type or BYTES
     if outcome == MutationOutcome.EXISTS and properties.closed == mutation.closes and fits_type(mutation.content_type, kind):
         return HttpResponse(200, [*headers, (b"content-type", kind.encode())])
-    if outcome == MutationOutcome.CLOSED and mutation.body is None and not mutation.n:
+    if outcome == MutationOutcome.CLOSED and mutation.body is None and not mutation.batch and not mutation.n:
         return HttpResponse(204, headers)
     if outcome > MutationOutcome.DUPLICATE:
         return _refused(mutation, result, headers)

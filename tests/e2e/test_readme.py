@@ -21,7 +21,7 @@ from trilogue.bench.harness.redis_process import find_server
 
 ROOT = Path(__file__).parents[2]
 DEADLINE_S = 900.0
-PAGES = ("README.md", "docs/examples.md", "docs/guide.md", "docs/handlers.md")
+PAGES = ("README.md", "docs/examples.md", "docs/guide.md", "docs/handlers.md", "docs/batches.md")
 TEXT = "".join((ROOT / name).read_text() for name in PAGES)
 BLOCKS = re.findall(r"^```(sh|python)\n(.*?)^```", TEXT, re.MULTILINE | re.DOTALL)
 PROGRAMS = [text for language, text in BLOCKS if language == "python"]
@@ -38,7 +38,8 @@ OUTPUT_WHILE_UP = {
 EXPECTED_OUTPUT = {
     "chat-data": ["1. alice: is anybody here?", "2. bob: I am!"],
     "serve-data": ["a 200 {'left': 1}", "b 200 {'left': 0}", "c 429 {'error': 'the quota is used up'}"],
-    "write-data": ["3 of 5 could take 30\n['refused', 'stored']\n"],
+    "write-data": ["['refused', 'stored']\n"],
+    "batch-data": ["3 of 5 could take 30\n[100, -30, -1, -30, -1, -30, -1]\n"],
     "news-data": ["the first available article is 4\n4 article 4\n5 article 5\n"],
     "table-data": ["ann said 2", "bob said 2", "3 pairs, such as", "'reply': 'no, thanks'", "me, please\\nwith milk?"],
     "agent-data": ["I remember 0 messages\nI remember 2 messages\n"],

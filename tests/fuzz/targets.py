@@ -271,6 +271,7 @@ SEEDS: dict[Callable[[bytes], None], list[bytes]] = {
             [[94, 9, [session, k, _RELAYED, (k << 32) + 1, 5, b"x", "a/b", False, -1, -1, 1, True]] for k in range(5)],
             [[64, 9, 0, 1, session, 0, None], [64, 9, 1, 1, session, 0, 0], [23, 9, session, 0, 5, 9]],
             [[22, [[session, _RELAYED, 7]]]],
+            [[94, 9, [session, 1, _RELAYED, 1, 5, None, "", False, -1, -1, 0, False, b"", [[b"x", b""]] * k]] for k in (2, 3)],
         )
     ],
     http: [

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 from bug_table import TABLE, known_seeds
+from real_shells.batches import BATCH_BUGS, BatchesRun, first_anomaly_with_batch_bug
 from real_shells.bugs import A_STORE_IS_DROPPED, REAL_BUGS, first_real_anomaly
 from real_shells.calls import STRANDED, CallsSystemRun, first_anomaly_without_confirmation
 from real_shells.finding import FINDING_BUGS, FindingRun, first_anomaly_with_finding_bug
@@ -20,6 +21,8 @@ from real_shells.handlers import HandlerSystemRun
 from real_shells.recent import CACHE_BUGS, RecentReadsRun, first_anomaly_with_cache_bug
 from real_shells.seeded_run import FAULTS, play
 from soak import play_real_chunk
+
+from batch_load import KINDS
 
 CHUNKS, CHUNK_SEEDS = 4, 7
 HANDLERS_SEEDS = int(os.environ.get("TRILOGUE_SEEDS", "14"))
@@ -72,6 +75,20 @@ def test_real_gateways_match_their_model_under_faults(pool: ProcessPoolExecutor)
 def test_real_gateways_match_their_model_when_responses_are_lost(pool: ProcessPoolExecutor) -> None:
     outcomes = [*pool.map(partial(play, kind=LostResponsesRun), range(2))]
     assert [one.anomalies for one in outcomes] == [[], []]
+
+
+@pytest.mark.guarantee("G19")
+def test_batches_are_whole_and_stored_once_under_faults(pool: ProcessPoolExecutor) -> None:
+    outcomes = [*pool.map(partial(play, kind=BatchesRun), range(HANDLERS_SEEDS // 4))]
+    assert {one.seed: one.anomalies for one in outcomes if one.anomalies} == {}
+    assert [what for what in (*KINDS, "refused", "repeated") if not any(one.covered[what] for one in outcomes)] == []
+
+
+@pytest.mark.long
+def test_each_bug_planted_in_batches_is_detected(pool: ProcessPoolExecutor) -> None:
+    found = dict(zip(BATCH_BUGS, pool.map(first_anomaly_with_batch_bug, BATCH_BUGS), strict=True))
+    print(found)
+    assert [name for name, anomaly in found.items() if not anomaly] == []
 
 
 def test_each_bug_planted_in_mutations_is_detected(pool: ProcessPoolExecutor) -> None:

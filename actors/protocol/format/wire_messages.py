@@ -106,7 +106,7 @@ class MessageType(IntEnum):
     FEED = 92
     # [id, group, alone] -> None: instruct the group's workers to exit, or only the requesting worker if `alone` is true
     DISMISS = 93
-    # [id, `Mutation`] -> `MutationResult`, both as arrays (``mutations``). Since version 5
+    # [id, `Mutation`] -> `MutationResult`, both as arrays (``mutations``). Since version 5; batches since version 7
     RELAY = 94
     # [id, `Placement`] -> `MutationResult`, both as arrays: append imported messages (``placements``). Since version 7
     PLACE = 130

@@ -10,16 +10,19 @@ Gateways forward requests as mutations, which keeps them stateless. Rules, in th
 5. A number that would leave a gap is refused, and so is a mutation whose `if_head` is not the session's last seq.
 6. A refused mutation consumes no number. An applied one consumes a number even without a message, so it is applied once (G5).
 7. Its records share one frame. The response, even a refusal, waits until all records of the session are committed (G1, G8).
+8. An APPEND with a `batch` is logged as one ordinary run, which is never split across frames (G19). The batch starts an epoch,
+   and consumes one number for each message.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
-from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.actors.protocol.errors import InvalidBatch, MessageTooLarge, ProtocolError
 from trilogue.actors.protocol.format.headers import check_packed
-from trilogue.actors.protocol.format.records import EDIT, REVISED, RUN, SKIP, TRIM, Alias, Numbered, Properties, Run, TrimmedRun
+from trilogue.actors.protocol.format.records import EDIT, REVISED, RUN, SKIP, TRIM, Numbered, Properties, Run, Skip, TrimmedRun
 from trilogue.actors.protocol.ids import EPOCH_NUMBERS, HIDDEN, follows, has_epochs
 from trilogue.actors.protocol.limits import CONTENT_TYPE_BYTES_MAX, TIME_END_US, Limits
 
@@ -27,6 +30,11 @@ LOOK, APPEND, CREATE, DELETE, REPLACE = range(5)
 """The actions of a mutation. LOOK changes nothing and has no sender. REPLACE without a body erases the message."""
 ANY: Final = -1
 EPOCH_MAX: Final = 2**31 - 2
+BATCH_MESSAGES_MAX: Final = 1_000
+BATCH_MESSAGE_BYTES: Final = 16
+"""What each message adds to the size of a batch, besides its body and headers: an upper bound for its timestamp and lengths."""
+BATCHES_SINCE: Final = 7
+"""The first wire version whose SessionActors accept batches. Stores and readers of every version can read them."""
 
 
 class Mutation(NamedTuple):
@@ -44,11 +52,36 @@ class Mutation(NamedTuple):
     if_head: int = ANY
     seq: int = 0  # the message to replace
     of_anyone: bool = False  # True if the replaced message may belong to another sender.
-    headers: bytes = b""  # The packed headers of an appended message. This item is sent only if it is not empty.
+    headers: bytes = b""  # The packed headers of an appended message.
+    batch: Sequence[Sequence[bytes]] = ()  # [body, packed headers] of each message to append, instead of `body` and `headers`
+
+    @property
+    def item(self) -> Sequence[Any]:
+        """The array to send. Older SessionActors do not know the last two fields, so these are omitted while they are empty."""
+        return self if self.batch else self[:-1] if self.headers else self[:-2]
+
+    @property
+    def bodies(self) -> list[bytes]:
+        """The bodies of the messages that the mutation appends."""
+        if self.batch:
+            return [body for body, _ in self.batch]
+        return [self.body] if self.body is not None and self.action in (APPEND, CREATE) else []
+
+    @property
+    def last_n(self) -> int:
+        """The last number that the mutation consumes."""
+        return self.n + max(len(self.batch) - 1, 0)
+
+    @property
+    def has_headers(self) -> bool:
+        """True if an appended message has headers."""
+        return bool(self.headers) or any(headers for _, headers in self.batch)
 
     @property
     def size_bytes(self) -> int:
-        """The size of the body and its headers."""
+        """The size of the bodies and their headers."""
+        if self.batch:
+            return sum([len(body) + len(headers) + BATCH_MESSAGE_BYTES for body, headers in self.batch])
         return len(self.body or b"") + len(self.headers)
 
     @property
@@ -78,13 +111,14 @@ class MutationOutcome(IntEnum):
 
 
 class MutationResult(NamedTuple):
-    """The response to a mutation, with the session's resulting state. `seq` is the mutation's message, or 0 if it has none."""
+    """The response to a mutation, with the session's resulting state. `seq` is its first message, or 0 if it has none."""
 
     outcome: int
     seq: int = 0
     head: int = 0
     last_n: int = 0
     properties: Properties = Properties()
+    stored_on: Sequence[int] = ()  # The writer's epoch, copies and machines. This item is sent only in response to a batch.
 
     @property
     def exists(self) -> bool:
@@ -102,10 +136,25 @@ def split_number(n: int) -> tuple[int, int]:
     return divmod(n - 1, EPOCH_NUMBERS)
 
 
+def producer_of_key(key: str) -> str:
+    """Return the producer whose only mutation is the batch with this idempotency key. This mapping must never change."""
+    return f"\N{KEY} {key}"  # The prefix is outside Latin-1, so no Producer-Id header can name such a producer.
+
+
+def check_batch(mutation: Mutation, limits: Limits) -> Mutation:
+    """Return the mutation if its batch is within the bounds. Raises `InvalidBatch` or `MessageTooLarge`."""
+    if len(mutation.batch) > BATCH_MESSAGES_MAX:
+        raise InvalidBatch(f"the batch has more than {BATCH_MESSAGES_MAX:,} messages: send several batches")
+    if (size := mutation.size_bytes) > limits.body_bytes_max:
+        text = f"the batch has {size} bytes, counting headers and {BATCH_MESSAGE_BYTES} bytes for each message"
+        raise MessageTooLarge(f"{text}, but may have {limits.body_bytes_max} at most: send several batches")
+    return mutation
+
+
 _SHAPES: Final = [
-    [str, int, str, int, int, body, str, bool, int, int, int, bool, *headers]
+    [str, int, str, int, int, body, str, bool, int, int, int, bool, *later]
     for body in (bytes, type(None))
-    for headers in ((), (bytes,))
+    for later in ((), (bytes,), (bytes, list))
 ]
 _N_MAX: Final = (EPOCH_MAX + 1) * EPOCH_NUMBERS
 
@@ -116,6 +165,8 @@ def mutation_of(item: Any, limits: Limits) -> Mutation:
         mutation = Mutation(*item)
         if mutation.headers:
             check_packed([mutation.headers])
+        if mutation.batch:
+            _check_batch_shape(mutation)
         if mutation.action == LOOK:
             return Mutation(mutation.session)
         if (
@@ -125,6 +176,16 @@ def mutation_of(item: Any, limits: Limits) -> Mutation:
         ):  # fmt: skip
             return mutation
     raise ProtocolError("a mutation has an unknown shape")
+
+
+def _check_batch_shape(mutation: Mutation) -> None:
+    if (
+        (mutation.action, mutation.body, mutation.headers, mutation.closes) != (APPEND, None, b"", False)
+        or split_number(mutation.n)[1] or len(mutation.batch) > BATCH_MESSAGES_MAX
+        or not all(type(one) is list and [*map(type, one)] == [bytes, bytes] for one in mutation.batch)
+    ):  # fmt: skip
+        raise ProtocolError("a batch has an unknown shape")
+    check_packed([headers for _, headers in mutation.batch])
 
 
 def decide(
@@ -146,17 +207,17 @@ def decide(
         properties = properties._replace(revision=revision)
         records.append((EDIT, session, mutation.seq, revision, now_us, body))
     else:
-        if body is not None:
-            seq = head = head + 1
-            records = [(RUN, session, sender_id, n, seq, now_us, [sent_at_us], [body])]
-            if mutation.headers:
-                records[0] += ([mutation.headers],)
+        if bodies := mutation.bodies:
+            seq, head = head + 1, head + len(bodies)
+            records = [(RUN, session, sender_id, n, seq, now_us, [sent_at_us] * len(bodies), bodies)]
+            if mutation.has_headers:
+                records[0] += ([headers for _, headers in mutation.batch] or [mutation.headers],)
         if action == CREATE or mutation.closes:
             content_type = mutation.content_type if action == CREATE else properties.content_type
             properties = properties._replace(content_type=content_type, closed=mutation.closes, revision=revision)
     if properties.revision == revision:
         records.append((REVISED, session, properties, now_us))
-    return MutationResult(0, seq, head, n, properties), records
+    return MutationResult(0, seq, head, mutation.last_n, properties), records
 
 
 def _refusal(mutation: Mutation, now: MutationResult) -> MutationOutcome | None:
@@ -189,19 +250,20 @@ def types_match(one: str, other: str) -> bool:
     return one == other or one == other.partition(";")[0] or other == one.partition(";")[0]
 
 
-def resolve_duplicate(mutation: Mutation, duplicate: MutationResult, original: Numbered) -> MutationResult:
-    """Return the response to a duplicate by comparing it with the logged original. A removed body counts as equal.
+def resolve_duplicate(mutation: Mutation, duplicate: MutationResult, originals: Sequence[Numbered]) -> MutationResult:
+    """Return the response to a duplicate by comparing it with the records of its numbers. A removed body counts as equal.
 
     If the send time matches too, this is a retry of the same request whose response was lost, so the outcome is DONE.
     """
-    has_message = mutation.body is not None and mutation.action in (APPEND, CREATE)
-    if isinstance(original, Alias) or has_message != isinstance(original, Run | TrimmedRun):
-        return duplicate._replace(outcome=MutationOutcome.OTHER_BODY)
-    if isinstance(original, TrimmedRun):
-        return duplicate._replace(seq=original.first_seq + mutation.n - original.first_n)
-    if not isinstance(original, Run):
-        return duplicate
-    if original.bodies != [mutation.body]:
-        return duplicate._replace(outcome=MutationOutcome.OTHER_BODY)
-    outcome = MutationOutcome.DONE if original.sent_at_us == [mutation.sent_at_us] else MutationOutcome.DUPLICATE
-    return duplicate._replace(outcome=outcome, seq=original.first_seq)
+    bodies, other = mutation.bodies, duplicate._replace(outcome=MutationOutcome.OTHER_BODY)
+    runs = [one for one in originals if isinstance(one, Run | TrimmedRun)]
+    if not bodies:
+        return duplicate if isinstance(originals[0], Skip) else other
+    if len(runs) < len(originals) or (mutation.batch and duplicate.last_n != mutation.last_n):
+        return other
+    intact = [run for run in runs if isinstance(run, Run)]
+    if any(run.bodies != bodies[run.first_n - mutation.n :][: len(run.bodies)] for run in intact):
+        return other
+    is_retry = bool(intact) and intact[0].sent_at_us[0] == mutation.sent_at_us
+    outcome = MutationOutcome.DONE if is_retry else MutationOutcome.DUPLICATE
+    return duplicate._replace(outcome=outcome, seq=runs[0].first_seq + mutation.n - runs[0].first_n)

@@ -339,13 +339,13 @@ class Sequencer:
         answer, records = decide(mutation, state.last_seq, state.last_n.get(sender_id, 0), state.properties, now_us)
         if records and mutation.size_bytes > self.body_bytes_max:
             answer, records = MutationResult(MutationOutcome.TOO_LARGE, 0, state.last_seq, properties=state.properties), []
-        if records and mutation.headers and (code := self._headers_refusal()):
+        if records and mutation.has_headers and (code := self._headers_refusal()):
             outcome = MutationOutcome.TOO_OLD if code.final else MutationOutcome.UNAVAILABLE
             answer, records = MutationResult(outcome, 0, state.last_seq, properties=state.properties), []
         if records:
             if sender_id not in state.last_n:
                 states.add_sender(session, sender_id)
-            state.last_seq, state.last_n[sender_id], state.properties = answer.head, mutation.n, answer.properties
+            state.last_seq, state.last_n[sender_id], state.properties = answer.head, answer.last_n, answer.properties
         return self._log_decision(state, records, size, MutationDecidedEffect(source, mutation, answer))
 
     def place(self, source: Source, placement: Placement, now_us: int) -> list[Effect]:

@@ -140,6 +140,8 @@ COMMANDS = {
     "nodes": [],
     "drain": ["10.0.0.1"],
     "send": ["room", "text"],
+    "send-batch": ["room", "one", "two"],
+    "delete": ["room"],
     "tail": ["room"],
     "trim": ["room", "--before", "1"],
     "export": ["--to", "out"],

@@ -1,0 +1,167 @@
+"""Atomic batches and deletions, which are sent as mutations (``protocol.sequencing.mutations``). Rules:
+
+1. A call first waits for the outcomes of the messages that this client has posted to the session under the same sender.
+2. A batch with a key is the only mutation of a producer that is named after the key, so any process can repeat it.
+3. A batch without a key uses a channel. If the call ends without a response, the channel is kept for the next call with the
+   same arguments, which therefore repeats the batch under the same numbers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import deque
+from collections.abc import Iterable, Mapping, Sequence, Set
+from itertools import islice
+from typing import Final
+
+import msgpack
+
+from trilogue.actors.protocol.errors import (
+    ConflictingKey,
+    InvalidBatch,
+    InvalidHeaders,
+    InvalidSession,
+    SessionClosed,
+    TrilogueError,
+    Unavailable,
+    UnexpectedSeq,
+)
+from trilogue.actors.protocol.format.headers import Headers, pack_headers
+from trilogue.actors.protocol.format.idempotency_keys import digest_of
+from trilogue.actors.protocol.ids import POSITIONS, check_key, check_writable, producer_id_of
+from trilogue.actors.protocol.messages import Ack
+from trilogue.actors.protocol.sequencing.mutations import (
+    ANY,
+    APPEND,
+    BATCH_MESSAGES_MAX,
+    DELETE,
+    Mutation,
+    MutationOutcome,
+    MutationResult,
+    check_batch,
+    producer_of_key,
+)
+from trilogue.client.connection.links import Links
+from trilogue.client.connection.queries import SEQ_MAX, check_count
+from trilogue.client.direct.mutation_requests import Channel, MutationSender
+from trilogue.client.outbox.outbox import Outbox, as_bytes
+
+UNANSWERED_BATCHES_MAX: Final = 1_024
+"""How many batches without a key and without a response a client remembers (rule 3)."""
+
+BatchHeaders = Headers | Sequence[Headers | None] | None
+"""The headers of all messages of a batch, or a list with those of each message."""
+
+
+def bodies_of(bodies: Iterable[bytes]) -> list[bytes]:
+    """Copy a batch's bodies into a list, reading at most one more than a batch may have. Raises `TypeError`."""
+    if isinstance(bodies, bytes | bytearray | memoryview | str | Mapping | Set) or not isinstance(bodies, Iterable):
+        raise TypeError(f"a batch must be a list of bodies, not {type(bodies).__name__}: pass [body, …]")
+    return [*map(as_bytes, islice(bodies, BATCH_MESSAGES_MAX + 1))]
+
+
+def _packed_headers(headers: BatchHeaders, count: int) -> list[bytes]:
+    if not isinstance(headers, list | tuple):
+        return [pack_headers(headers)] * count  # type: ignore[arg-type]
+    if len(headers) != count:
+        raise InvalidHeaders(f"the list of headers has {len(headers)} items, not {count}: pass one for each body, or one dict")
+    return [*map(pack_headers, headers)]
+
+
+def _if_head(expected_seq: int | None) -> int:
+    return ANY if expected_seq is None else check_count("expected_seq", expected_seq, 0, SEQ_MAX)
+
+
+class Batches:
+    """Sends the batches and deletions of one client."""
+
+    def __init__(self, links: Links, outbox: Outbox, mutations: MutationSender) -> None:
+        self._links, self._outbox, self._mutations = links, outbox, mutations
+        self._unanswered = deque[tuple[bytes, Channel]](maxlen=UNANSWERED_BATCHES_MAX)  # (digest of the call, its channel)
+
+    async def send(
+        self, session: str, bodies: list[bytes], sender: str, expected_seq: int | None, key: str | None, headers: BatchHeaders
+    ) -> list[Ack]:
+        """Implement `Client.send_batch`. The caller has validated the session and the sender."""
+        batch = [*zip(bodies, _packed_headers(headers, len(bodies)), strict=True)]
+        if not batch:
+            raise InvalidBatch("the batch is empty: pass at least one body")
+        mutation = check_batch(Mutation(session, APPEND, n=1, if_head=_if_head(expected_seq), batch=batch), self._links.limits)
+        producer = producer_of_key(check_key(key)) if key is not None else None
+        await self._await_earlier_posts(session, sender)
+        try:
+            if producer is None:
+                sender_id, result = await self._send_on_channel(mutation, sender)
+            else:
+                result = await self._mutations.of_producer(mutation, sender, producer)
+                sender_id = producer_id_of(sender, producer, result.properties.life)
+        except Unavailable as error:
+            raise Unavailable(f"the batch may be stored, as a whole (repeat the call to find out): {error}") from None
+        _check_outcome(mutation, result, key)
+        (epoch, copies, machines), is_duplicate = result.stored_on, result.outcome == MutationOutcome.DUPLICATE
+        first_n = result.last_n - len(batch) + 1
+        return [
+            Ack(session, result.seq + k, sender, sender_id, first_n + k, copies, epoch, is_duplicate, machines)
+            for k in range(len(batch))
+        ]
+
+    async def delete(self, session: str, sender: str, expected_seq: int | None) -> bool:
+        """Implement `Client.delete`."""
+        if check_writable(session).startswith(POSITIONS):
+            raise InvalidSession(f"session {session!r} holds read positions: remove them with read(session, None)")
+        mutation = Mutation(session, DELETE, if_head=_if_head(expected_seq))
+        await self._await_earlier_posts(session, sender)
+        try:
+            result = await self._mutations.once(mutation, sender)
+        except Unavailable as error:
+            raise Unavailable(f"the session may have been deleted: {error}") from None
+        if result.outcome == MutationOutcome.OVERTAKEN:
+            raise UnexpectedSeq(session, mutation.if_head, result.head)
+        return result.outcome == MutationOutcome.DONE
+
+    async def _await_earlier_posts(self, session: str, sender: str) -> None:
+        queue = self._outbox.queues.get((session, sender))
+        if queue is None or not queue.bodies:
+            return
+        settled: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._outbox.flush(settled, [queue])
+        try:
+            with contextlib.suppress(TrilogueError):  # A refused message reports its error through its own future.
+                async with asyncio.timeout_at(self._links.deadline()):
+                    await settled
+        except TimeoutError:
+            text = f"earlier messages of {sender!r} to session {session!r} are not acked yet, so this call sent nothing"
+            raise Unavailable(f"{text}: {self._links.trouble or 'try again later'}") from None
+
+    async def _send_on_channel(self, mutation: Mutation, sender: str) -> tuple[str, MutationResult]:
+        """Send a batch without a key (rule 3), and return its sender id and the response."""
+        call = _digest_of_call(mutation, sender) if self._unanswered else b""
+        earlier = next((entry for entry in self._unanswered if entry[0] == call), None)
+        if earlier is not None:
+            self._unanswered.remove(earlier)
+        channel = earlier[1] if earlier is not None else self._mutations.take_channel()
+        try:
+            result = await self._mutations.on_channel(channel, mutation, sender)
+        except BaseException:
+            self._unanswered.append((call or _digest_of_call(mutation, sender), channel))
+            raise
+        if earlier is None and result.outcome == MutationOutcome.DUPLICATE:  # Only an automatic retry can have caused it.
+            result = result._replace(outcome=MutationOutcome.DONE)
+        return channel.sender_id(sender), result
+
+
+def _digest_of_call(mutation: Mutation, sender: str) -> bytes:
+    """Identify a call by its arguments. Headers are left out, as in every comparison of messages."""
+    return digest_of(msgpack.packb([mutation.session, sender, mutation.if_head, mutation.bodies]))
+
+
+def _check_outcome(mutation: Mutation, result: MutationResult, key: str | None) -> None:
+    """Raise the error for a refused batch."""
+    session = mutation.session
+    if result.outcome == MutationOutcome.OVERTAKEN:
+        raise UnexpectedSeq(session, mutation.if_head, result.head)
+    if result.outcome == MutationOutcome.CLOSED:
+        raise SessionClosed(f"session {session!r} is closed, so the batch was not stored: write to another session")
+    if result.outcome > MutationOutcome.DUPLICATE:
+        raise ConflictingKey(f"key {key!r} was used in session {session!r} for another batch: use a new key")

@@ -26,6 +26,7 @@ from trilogue.client.handlers.commits import pack
 from trilogue.client.handlers.effects import FailureAnswer
 from trilogue.client.handlers.retries import RetryPolicy
 from trilogue.client.handlers.states import StateCodec
+from trilogue.client.values.value_format import PRIMITIVES
 
 ONE_ATTEMPT: Final = RetryPolicy(attempts=1)
 TRACEBACK_CHARACTERS_MAX: Final = 4_000
@@ -92,7 +93,7 @@ class ActorRunner:
 
     def _finish(self, event: Event, context: Context, call: CallMessage, method: MethodInterface, value: Any) -> None:
         running = context._call
-        if value is not None and method.name not in self.async_methods and inspect.isawaitable(value):
+        if type(value) not in PRIMITIVES and method.name not in self.async_methods and inspect.isawaitable(value):
             advice = "write it as `async def`; a call to another actor is one-way, and has no result to return"
             raise UsageError(f"{method.label} returned an awaitable: {advice}")
         if method.is_read_only:

@@ -62,7 +62,8 @@ class CallsSystem(System):
         return self.world.now < BEGIN_S + FAULTS_END_S and not self.world.problems
 
     async def _run_program(self, name: str) -> None:
-        limits, slot = Limits(commits_kept_max=3), WorkerSlot(name if self._compete else "g", name, CLIENTS.index(name), 2)
+        is_rival = self._compete and name == CLIENTS[1]  # It has its own feed, so it gets no read-only calls.
+        limits, slot = Limits(commits_kept_max=3), WorkerSlot("rival" if is_rival else "g", name, CLIENTS.index(name), 2)
         client = Client(name, address=f"{SUPERVISOR}:{PORT}", token=TOKEN, limits=limits, connect_timeout_s=100)
         async with client:
             work = [self._call(client, *call) for call, owner in self.unfinished.items() if owner == name]

@@ -22,12 +22,13 @@ from trilogue.actors.protocol.errors import (
     InvalidBatch,
     InvalidHeaders,
     InvalidSession,
+    MessageTooLarge,
     SessionClosed,
     TrilogueError,
     Unavailable,
     UnexpectedSeq,
 )
-from trilogue.actors.protocol.format.headers import Headers, pack_headers
+from trilogue.actors.protocol.format.headers import Content, HeadedBody, Headers, pack_headers, unpack_headers
 from trilogue.actors.protocol.format.idempotency_keys import digest_of
 from trilogue.actors.protocol.ids import POSITIONS, check_key, check_writable, producer_id_of
 from trilogue.actors.protocol.messages import Ack
@@ -42,6 +43,7 @@ from trilogue.actors.protocol.sequencing.mutations import (
     check_batch,
     producer_of_key,
 )
+from trilogue.client import tracing
 from trilogue.client.connection.links import Links
 from trilogue.client.connection.queries import SEQ_MAX, check_count
 from trilogue.client.direct.mutation_requests import Channel, MutationSender
@@ -88,7 +90,26 @@ class Batches:
         if not batch:
             raise InvalidBatch("the batch is empty: pass at least one body")
         mutation = check_batch(Mutation(session, APPEND, n=1, if_head=_if_head(expected_seq), batch=batch), self._links.limits)
-        producer = producer_of_key(check_key(key)) if key is not None else None
+        if key is not None:
+            check_key(key)
+        if (spans := tracing.spans) is None:
+            return await self._store(mutation, sender, key)
+        span, traced = spans.begin_send("send_batch", session, b"", self._links.limits.body_bytes_max)
+        with spans.ending(span):
+            return await self._store(self._with_trace(mutation, traced), sender, key)
+
+    def _with_trace(self, mutation: Mutation, traced: Content) -> Mutation:
+        """Add the trace's headers to each message, unless that exceeds a bound. A message's own trace takes precedence."""
+        trace = unpack_headers(traced.headers) if isinstance(traced, HeadedBody) else {}
+        try:
+            batch = [(body, pack_headers(trace | unpack_headers(packed))) for body, packed in mutation.batch]
+            return check_batch(mutation._replace(batch=batch), self._links.limits)
+        except (InvalidHeaders, MessageTooLarge):
+            return mutation
+
+    async def _store(self, mutation: Mutation, sender: str, key: str | None) -> list[Ack]:
+        session, batch = mutation.session, mutation.batch
+        producer = producer_of_key(key) if key is not None else None
         await self._await_earlier_posts(session, sender)
         try:
             if producer is None:

@@ -86,3 +86,13 @@ def test_a_message_without_room_for_the_trace_is_sent_without_it(system, traced)
 def test_without_tracing_a_message_has_no_headers(system):
     system.client.send("s", b"x")
     assert system.client.history("s")[0].headers == {}
+
+
+def test_a_batch_has_one_span_which_the_handlers_of_its_messages_continue(system, traced):
+    tracer, exporter = traced
+    with tracer.start_as_current_span("request"):
+        system.client.send_batch("order-1", [b"x", b"y"], headers=[{"k": "v"}, None])
+    system.settle()
+    assert "request > send_batch > process order-*" in paths(exporter)
+    first, second = system.client.history("order-1")
+    assert first.headers == {"k": "v", "traceparent": second.headers["traceparent"]}

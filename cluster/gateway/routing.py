@@ -48,7 +48,7 @@ from trilogue.actors.protocol.retention_policy import policy_as_json
 from trilogue.actors.protocol.rights import Rights
 from trilogue.actors.protocol.sequencing.mutations import APPEND, CREATE, Mutation, MutationOutcome, MutationResult
 from trilogue.actors.runtime.tasks import Tasks
-from trilogue.client import Client
+from trilogue.client import Client, tracing
 from trilogue.client.client import parts_of
 from trilogue.client.direct.mutation_requests import BATCHES_NEED_UPGRADE
 from trilogue.client.outbox.outbox import check_size
@@ -349,7 +349,7 @@ class Gateway:
     # ------------------------------------------------------------------ writing
 
     async def _change(self, call: AdmittedRequest) -> HttpResponse:
-        response = await self._mutate(call.rights, *streams.change_of(call.request))
+        response = await self._mutate(call.rights, *streams.change_of(call.request, is_traced=tracing.spans is not None))
         if response.status != 201:
             return response
         scheme, path = call.scope.get("scheme", "http").encode(), quote(call.scope["path"]).encode()

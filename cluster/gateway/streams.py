@@ -41,7 +41,6 @@ from trilogue.actors.protocol.sequencing.mutations import (
     split_number,
     types_match,
 )
-from trilogue.client import tracing
 from trilogue.cluster.gateway.finding import since_of
 from trilogue.cluster.gateway.responses import (
     JSON,
@@ -105,7 +104,7 @@ def _number(name: str, text: bytes, most: int) -> int:
 # ---------------------------------------------------------------------- writing
 
 
-def change_of(request: Request) -> tuple[Mutation, str]:
+def change_of(request: Request, *, is_traced: bool = False) -> tuple[Mutation, str]:
     """Parse a PUT, POST or DELETE of a session into (mutation, producer id or ""). Raises `BadRequest`."""
     method, session, _, headers, raw = request
     for name in NOT_BUILT.keys() & headers.keys():
@@ -117,16 +116,16 @@ def change_of(request: Request) -> tuple[Mutation, str]:
     if method == "PUT":
         kind = content_type_of(headers[b"content-type"]) if b"content-type" in headers else BYTES
         body = (raw and _stored(kind, raw)) or None
-        packed = message_headers(headers, has_message=body is not None)
+        packed = message_headers(headers, has_message=body is not None, is_traced=is_traced)
         return Mutation(session, CREATE, body=body, content_type=kind, closes=closes, headers=packed), ""
     kind, body = _message(request) if raw or not closes else ("", None)
     producer, n = _producer(headers)
-    packed = message_headers(headers, has_message=body is not None)
+    packed = message_headers(headers, has_message=body is not None, is_traced=is_traced)
     return Mutation(session, APPEND, "", n, 0, body, kind, closes, ANY, if_head, headers=packed), producer
 
 
-def message_headers(headers: dict[bytes, bytes], *, has_message: bool = True) -> bytes:
-    """Pack the headers of a request's message. With tracing, they include the request's trace. Raises `BadRequest`."""
+def message_headers(headers: dict[bytes, bytes], *, has_message: bool = True, is_traced: bool = False) -> bytes:
+    """Pack the headers of a request's message. If `is_traced`, they include its trace. Raises `BadRequest`."""
     text = headers.get(b"message-headers")
     if text is not None and not has_message:
         raise BadRequest(400, "Message-Headers needs a new message: leave it out")
@@ -136,7 +135,7 @@ def message_headers(headers: dict[bytes, bytes], *, has_message: bool = True) ->
         own = None
     if type(own) is not dict:
         raise BadRequest(400, 'Message-Headers must be one JSON object of strings, such as {"tenant": "acme"}')
-    if tracing.spans is not None and has_message and "traceparent" not in own:
+    if is_traced and has_message and "traceparent" not in own:
         own |= {name.decode(): headers[name].decode("latin-1") for name in (b"traceparent", b"tracestate") if name in headers}
     try:
         return pack_headers(own) if own else b""

@@ -26,6 +26,8 @@ from trilogue.cluster.admin.verify.export_comparison import compare
 from trilogue.cluster.commands.sessions import _headers_of, print_json, print_line
 from trilogue.cluster.export.exporting import ExportSelection, export
 
+pytestmark = pytest.mark.guarantee("G20")
+
 SENT = [{"a": "1"}, {}, {"ü\n": "", "b": "'\"\r\n\x00é"}, {}, {}, {"a": "2"}]
 
 

@@ -50,8 +50,9 @@ def _describe(index: PartitionIndex, session: str, segments: list[int], read: Re
     if first_seq > part.last_seq:
         return [session, first_seq, part.last_seq, None] if index.exists(session, part.last_seq) else None
     last = part.place(len(part) - 1)
-    run = (last, read(session, last)) if last.messages else next(index.packed_runs(session, part.last_seq, read))
-    return [session, first_seq, part.last_seq, _stored_at_us(session, *run) or None]
+    if not last.messages:
+        last = next(index.run_locator(session)(part.last_seq))
+    return [session, first_seq, part.last_seq, _stored_at_us(session, last, read) or None]
 
 
 def find_times(
@@ -70,10 +71,11 @@ def find_times(
 
 def _first_since(index: PartitionIndex, session: str, low: int, high: int, time_us: int, read: ReadRecord) -> int:
     """Return the first seq from `low` on that was stored at or after `time_us`, or `high` if there is none below that."""
+    runs_from = index.run_locator(session)
     while low < high:
         middle = (low + high) // 2
         # A run that all stores have lost has the time 0. It counts as stored with the next run, which keeps the times in order.
-        timed = ((one, _stored_at_us(session, one, record)) for one, record in index.packed_runs(session, middle, read))
+        timed = ((one, _stored_at_us(session, one, read)) for one in runs_from(middle))
         location, stored_at_us = next((one for one in timed if one[1]), (None, 0))
         if location is None:
             high = middle
@@ -84,10 +86,10 @@ def _first_since(index: PartitionIndex, session: str, low: int, high: int, time_
     return low
 
 
-def _stored_at_us(session: str, location: RecordLocation, record: bytes) -> int:
+def _stored_at_us(session: str, location: RecordLocation, read: ReadRecord) -> int:
     """Return the time of a run without decoding its bodies."""
     unpacker = msgpack.Unpacker(max_buffer_size=HEAD_BYTES)
-    unpacker.feed(record[:HEAD_BYTES])
+    unpacker.feed(read(session, location)[:HEAD_BYTES])
     items = unpacker.read_array_header()
     head = [unpacker.unpack() for _ in range(6)] if items >= 8 else []
     if not head or (head[1], head[4]) != (session, location.first_seq):

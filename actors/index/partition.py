@@ -240,9 +240,12 @@ class PartitionIndex:
         """Return whether the session was created or got a message since its last deletion."""
         return self._properties(self._disk_index.segments_with(self.partition, session), session).exists_at(last_seq)
 
-    def packed_runs(self, session: str, seq: int, read: ReadRecord) -> Iterator[tuple[RecordLocation, bytes]]:
-        """Yield the session's runs with their locations, starting with the run that has `seq`. Edits are not applied."""
-        return ((location, read(session, location)) for location in self._locations_from(session, seq))
+    def run_locator(self, session: str) -> Callable[[int], Iterator[RecordLocation]]:
+        """Return a function that yields the locations of the session's runs, starting with the run that has a given seq. Its
+        cost does not grow with the number of index segments. It is valid until the index changes."""
+        disk_index = self._disk_index
+        ends = {one: disk_index.last_seq([one], session) for one in disk_index.segments_with(self.partition, session)}
+        return lambda seq: self._locations_from(session, seq, [one for one, last_seq in ends.items() if last_seq >= seq])
 
     # ------------------------------------------------------------------ runs
 
@@ -318,9 +321,9 @@ class PartitionIndex:
                 size += len(record)
         return [b"".join(found), None]
 
-    def _locations_from(self, session: str, seq: int) -> Iterator[RecordLocation]:
+    def _locations_from(self, session: str, seq: int, segments: list[int] | None = None) -> Iterator[RecordLocation]:
         """Yield the locations of the session's runs, starting with the run that has `seq`. A gap raises `DiskIndexDamaged`."""
-        for part in self._parts_from(session, seq):
+        for part in self._parts_from(session, seq, segments):
             if part.last_seq < seq:
                 continue
             for k in range(part.from_seq(seq), len(part)):
@@ -332,10 +335,11 @@ class PartitionIndex:
                 yield location
                 seq = location.first_seq + location.messages
 
-    def _parts_from(self, session: str, seq: int) -> Iterator[IndexPart]:
+    def _parts_from(self, session: str, seq: int, segments: list[int] | None) -> Iterator[IndexPart]:
         memory = self._in_memory(session)
         if not memory or seq < memory[0].part.first_seq:
-            segments = self._disk_index.segments_with(self.partition, session)
+            if segments is None:
+                segments = self._disk_index.segments_with(self.partition, session)
             yield from self._disk_index.parts(segments, session, seq)
         for entry in memory:
             yield entry.part

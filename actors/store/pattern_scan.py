@@ -8,15 +8,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+import zlib
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache, partial
+from itertools import chain
 from typing import Any
 
 from trilogue.actors.index.partition import PartitionIndex, ReadRecord
 from trilogue.actors.protocol.delivery.pattern_pages import Gap, PageBuilder, PageQuery, gap_of
 from trilogue.actors.protocol.format.compacted_frame import payload_of_records
 from trilogue.actors.protocol.format.records import Run, TrimmedRun, part_of, unpack_records
-from trilogue.actors.protocol.format.watermarks import Watermarks
+from trilogue.actors.protocol.format.watermarks import Rules, Watermarks
 from trilogue.actors.protocol.ids import HIDDEN
 
 
@@ -28,14 +30,28 @@ def origin_of(index: PartitionIndex) -> list[Any]:
         for rules in marks.expiries
         if any(rule.pattern == "*" for rule in rules)
     ]
-    return [max([marks.floor, *expired]), [index.upto, marks.floor, *(rule.upto for rules in marks.expiries for rule in rules)]]
+    reached = sorted(
+        pair for rules in marks.expiries for pair in zip(_keys_of(rules), (rule.upto for rule in rules), strict=True)
+    )
+    return [max([marks.floor, *expired]), [index.upto, marks.floor, *chain.from_iterable(reached)]]
+
+
+def _keys_of(rules: Rules) -> Iterator[int]:
+    """Yield a number that identifies each rule together with the rules before it, which determine its sessions."""
+    key = 0
+    for rule in rules:
+        yield (key := zlib.crc32(f"{rule.pattern}\0{rule.kept}\0".encode(), key))
 
 
 def _watermarks_at(baseline: Sequence[int], now: Watermarks) -> Watermarks:
-    """Rebuild the watermarks of a baseline. Lists of rules keep their order, and those added since had removed nothing."""
-    frames = iter(baseline[1:])
-    floor = next(frames, 0)
-    return Watermarks(floor, tuple(tuple(rule._replace(upto=next(frames, 0)) for rule in rules) for rules in now.expiries))
+    """Rebuild the watermarks of a baseline, which lists (key, upto) for each rule. A rule added since had removed nothing. What
+    a rule removed that has been dropped since (rule 3 of ``watermarks``) counts as a gap."""
+    reached = dict(zip(baseline[2::2], baseline[3::2], strict=False))
+    expiries = (
+        tuple(rule._replace(upto=reached.get(key, 0)) for key, rule in zip(_keys_of(rules), rules, strict=True))
+        for rules in now.expiries
+    )
+    return Watermarks(baseline[1] if len(baseline) > 1 else 0, tuple(expiries))
 
 
 class PatternScan:

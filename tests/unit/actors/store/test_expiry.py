@@ -13,6 +13,7 @@ import pytest
 from trilogue.actors.protocol.format.records import EXPIRY, FLOOR, TRIM
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import MIB, Limits
+from trilogue.actors.store.pattern_scan import _watermarks_at, origin_of
 from trilogue.actors.store.reader import StoreReader
 from trimmed_store import SMALL, Store, filled, run, seqs
 
@@ -142,3 +143,13 @@ def test_short_lived_sessions_are_freed_from_frames_that_they_share_with_permane
         assert store.disk_bytes() < before // 2
         assert seqs(store.runs("order", 0)) == [*range(1, 401)]
         assert (store.runs("tokens", 0), store.runs("log", 0), seqs(store.runs("log", 394))) == (401, 395, [*range(395, 401)])
+
+
+def test_a_pattern_readers_baseline_is_not_applied_to_rules_that_replaced_it(store: Store) -> None:
+    store.append(expiry(("t", 150, 0), ("s", 100, 0)))
+    store.catch_up()
+    _, baseline = origin_of(store.indexes.of(0))
+    store.append(expiry(("t", 160, 0), ("*", 160, 0)))
+    store.catch_up()
+    rebuilt = _watermarks_at(baseline, store.indexes.of(0).watermarks)
+    assert [rebuilt.floor_of(session) for session in ("t", "other")] == [150, 0]

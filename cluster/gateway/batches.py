@@ -39,7 +39,7 @@ _SEPARATOR: Final = re.compile(r"[ \t\r\n]*[\[,][ \t\r\n]*")
 _decode_value: Final = json.JSONDecoder().raw_decode
 
 
-def batch_of(request: Request, limits: Limits) -> tuple[Mutation, str]:
+def batch_of(request: Request, limits: Limits, *, is_traced: bool = False) -> tuple[Mutation, str]:
     """Parse a request into (mutation, producer id or ""). Raises `BadRequest` or `UsageError`."""
     headers = request.headers
     for name in _NOT_FOR_BATCHES.keys() & headers.keys():
@@ -55,7 +55,7 @@ def batch_of(request: Request, limits: Limits) -> tuple[Mutation, str]:
         raise BadRequest(400, "JSON messages are the array's elements themselves: leave ?type= out")
     else:
         bodies = [_from_base64(element, number) for number, element in enumerate(elements, 1)]
-    packed_headers = streams.message_headers(headers)
+    packed_headers = streams.message_headers(headers, is_traced=is_traced)
     batch = [(body, packed_headers) for body in bodies]
     mutation = check_batch(
         Mutation(request.name, APPEND, content_type=kind, if_head=streams.if_head_of(headers), batch=batch), limits

@@ -357,7 +357,8 @@ class Gateway:
         return HttpResponse(201, [*response.headers, (b"location", location)])
 
     async def _batch(self, call: AdmittedRequest) -> HttpResponse:
-        return await self._mutate(call.rights, *batches.batch_of(call.request, self._limits))
+        batch = batches.batch_of(call.request, self._limits, is_traced=tracing.spans is not None)
+        return await self._mutate(call.rights, *batch)
 
     async def _edit(self, call: AdmittedRequest) -> HttpResponse:
         mutation = streams.edit_of(call.request)

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from typing import Any, NamedTuple
 
-from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.delivery.pattern_pages import (
     FILTER_CHARACTERS_MAX,
     PATTERNS_MAX,
@@ -15,13 +14,16 @@ from trilogue.actors.protocol.delivery.pattern_pages import (
     LogPosition,
     PageQuery,
 )
-from trilogue.actors.protocol.errors import InvalidSession, ProtocolError, VersionMismatch
+from trilogue.actors.protocol.errors import InvalidSession, ProtocolError
 from trilogue.actors.protocol.format.records import GONE, Run, unpack_record
-from trilogue.actors.protocol.format.wire_messages import SINCE, MessageType
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.client.connection.links import Links
+from trilogue.client.connection.queries import needs
 from trilogue.client.reading.bulk import BulkReader
 from trilogue.client.reading.cursors import NOW, START, Cursor
+
+_check_version = needs(MessageType.FOLLOW, "following a pattern")
 
 
 class PatternPage(NamedTuple):
@@ -41,7 +43,7 @@ class LogSpan(NamedTuple):
 
 def check_patterns(patterns: object) -> list[str]:
     """Return one pattern or several as a list. Raises `InvalidSession` unless all are valid."""
-    listed = [*patterns] if isinstance(patterns, Iterable) and not isinstance(patterns, str | bytes) else [patterns]
+    listed: list[Any] = [*patterns] if isinstance(patterns, Iterable) and not isinstance(patterns, str | bytes) else [patterns]
     if not 0 < len(listed) <= PATTERNS_MAX:
         raise InvalidSession(f"pass 1 to {PATTERNS_MAX} patterns, not {len(listed)}")
     for pattern in listed:
@@ -62,11 +64,6 @@ def _page_of(response: Any) -> PatternPage:
         return PatternPage(parsed, LogPosition(*end))  # type: ignore[arg-type]
     except (ValueError, TypeError, IndexError) as error:
         raise ProtocolError(f"a page of a pattern is malformed: {error}") from None
-
-
-def _check_version(connection: Connection) -> None:
-    if connection.version < SINCE[MessageType.FOLLOW]:
-        raise VersionMismatch(f"the SessionActor at {connection.peer} is too old to follow a pattern: upgrade trilogue there")
 
 
 class PatternSource:
@@ -121,6 +118,7 @@ async def open_sources(
 ) -> list[tuple[PatternSource, LogSpan]]:
     """Return each partition's source and span. `start` is a cursor, `START` or `NOW`. The sources share `size_bytes`."""
     partitions = await bulk.partitions()
+    starts: Sequence[LogPosition | str]
     starts = start.positions_in(bulk.cluster, partitions) if isinstance(start, Cursor) else [start] * partitions
     sources = [PatternSource(links, bulk, partition, filters, -(-size_bytes // partitions)) for partition in range(partitions)]
     requests = [asyncio.ensure_future(source.span(one)) for source, one in zip(sources, starts, strict=True)]

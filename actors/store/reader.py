@@ -359,6 +359,8 @@ class StoreReader:
                 logger.warning("retention in partition %d waits until its SessionActor is upgraded, to keep states", partition)
             self._protected.add(partition)
             return floor
+        if upto <= floor:  # This includes a partition that has no frames yet.
+            return floor
         expired = self._expired.get((partition, len(shape)))
         if expired is None:
             places, frame_bytes_max = self._places[partition], self._limits.frame_bytes_max

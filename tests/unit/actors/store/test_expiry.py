@@ -120,6 +120,11 @@ def test_a_writer_of_an_earlier_release_is_not_told_to_expire_states(store: Stor
     assert (last_expired(), last_expired([["*", 0]])) == (0, 201)
 
 
+def test_nothing_has_expired_in_a_partition_without_frames(store: Store) -> None:
+    reader = StoreReader(store.journal, store.held, store.indexes, store.found_bad, SMALL)
+    assert reader.reading(MessageType.OLD, [1, 0, 100, 1, [["*", 0]]])() == 0
+
+
 def test_an_index_of_the_previous_format_is_used_without_a_rebuild(store: Store) -> None:
     store.append((FLOOR, 100, 9))
     store.catch_up()

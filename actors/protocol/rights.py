@@ -55,7 +55,7 @@ class Rights:
             case [
                 MessageType.SUBMIT | MessageType.GIVE_UP | MessageType.CREDIT | MessageType.UNSUBSCRIBE | MessageType.PING,
                 *_,
-            ] | [MessageType.WHERE | MessageType.LISTEN, _]:
+            ] | [MessageType.WHERE, _] | [MessageType.LISTEN, dict()]:
                 return ""
             case [MessageType.QUERY, _, session, _, _]:
                 return self._refusal("read", [session])

@@ -2,7 +2,8 @@
 
 1. A request carries the reader's position, so nothing is queued for a reader. One that is behind the feed reads from a store.
 2. A request waits until a commit has a matching message. Its position advances over the other commits meanwhile.
-3. The feed's messages are served only while the cache of messages may be used (rule 5 of ``message_cache``).
+3. The feed's messages are served only while the cache of messages may be used (rule 5 of ``message_cache``), or
+   right after the stores have confirmed that no newer writer can have removed them.
 4. A restricted token gets only the sessions that it may read, and is charged for the time that its pages take to build.
 """
 
@@ -87,14 +88,14 @@ class Followers:
 
     async def _next_page(self, connection: Connection, query: PageQuery) -> list[Any] | None:
         """Wait for a page with entries, for at most `feed_wait_ms`. Return None if the reader must ask a store."""
-        await connection.drained()
+        may_serve = await self._await_turn(connection, query.position.frame)
         deadline, began_s = self._loop.time() + self._limits.feed_wait_ms / 1000, perf_counter()
         builder = PageBuilder(query, lambda: perf_counter() < began_s + SLICE_S)
         while True:
             if builder.position.frame >= self._last_cut():
                 builder.pass_over(self._log.committed)
             now_ms = int(self._loop.time() * 1000)
-            is_served = self._feeds().fill(builder, self._log.committed, now_ms, may_serve=self._has_lease())
+            is_served = self._feeds().fill(builder, self._log.committed, now_ms, may_serve=may_serve)
             connection.spend(0, perf_counter() - began_s)
             if not is_served:
                 return builder.page if builder.position != query.position else None
@@ -104,5 +105,16 @@ class Followers:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout_at(deadline):
                     await self._commit.wait()
-            await connection.drained()
+            may_serve = await self._await_turn(connection, builder.position.frame)
             began_s = perf_counter()
+
+    async def _await_turn(self, connection: Connection, frame: int) -> bool:
+        """Wait until the connection is writable, and return whether the runs after `frame` may be served (rule 3)."""
+        await connection.drained()
+        if (has_lease := self._has_lease()) or frame >= min(self._log.committed, self._last_cut()):
+            return has_lease
+        try:
+            await self._log.confirm_epoch()
+        except Unavailable:
+            return False
+        return True

@@ -52,10 +52,14 @@ class Rights:
     def refusal(self, message: list[Any]) -> str:
         """Return why a message is forbidden, or "". `write_refusal` checks submitted runs. Raises `ProtocolError`."""
         match message:
-            case [
-                MessageType.SUBMIT | MessageType.GIVE_UP | MessageType.CREDIT | MessageType.UNSUBSCRIBE | MessageType.PING,
-                *_,
-            ] | [MessageType.WHERE, _] | [MessageType.LISTEN, dict()]:
+            case (
+                [
+                    MessageType.SUBMIT | MessageType.GIVE_UP | MessageType.CREDIT | MessageType.UNSUBSCRIBE | MessageType.PING,
+                    *_,
+                ]
+                | [MessageType.WHERE, _]
+                | [MessageType.LISTEN, dict()]
+            ):
                 return ""
             case [MessageType.QUERY, _, session, _, _]:
                 return self._refusal("read", [session])

@@ -13,7 +13,7 @@ import asyncio
 import contextlib
 from collections import Counter
 from collections.abc import Callable
-from time import perf_counter
+from time import thread_time
 from typing import Any
 
 from trilogue.actors.net.connection import Connection
@@ -26,7 +26,7 @@ from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.runtime.process import spawn
 
 SLICE_S = 0.02
-"""A page ends after it has taken this long to build, because acks wait meanwhile."""
+"""A page ends after it has taken this much CPU time to build, because acks wait meanwhile."""
 
 
 class Followers:
@@ -89,14 +89,14 @@ class Followers:
     async def _next_page(self, connection: Connection, query: PageQuery) -> list[Any] | None:
         """Wait for a page with entries, for at most `feed_wait_ms`. Return None if the reader must ask a store."""
         may_serve = await self._await_turn(connection, query.position.frame)
-        deadline, began_s = self._loop.time() + self._limits.feed_wait_ms / 1000, perf_counter()
-        builder = PageBuilder(query, lambda: perf_counter() < began_s + SLICE_S)
+        deadline, began_s = self._loop.time() + self._limits.feed_wait_ms / 1000, thread_time()
+        builder = PageBuilder(query, lambda: thread_time() < began_s + SLICE_S)
         while True:
             if builder.position.frame >= self._last_cut():
                 builder.pass_over(self._log.committed)
             now_ms = int(self._loop.time() * 1000)
             is_served = self._feeds().fill(builder, self._log.committed, now_ms, may_serve=may_serve)
-            connection.spend(0, perf_counter() - began_s)
+            connection.spend(0, thread_time() - began_s)
             if not is_served:
                 return builder.page if builder.position != query.position else None
             is_behind = builder.position.frame < self._log.committed
@@ -106,7 +106,7 @@ class Followers:
                 async with asyncio.timeout_at(deadline):
                     await self._commit.wait()
             may_serve = await self._await_turn(connection, builder.position.frame)
-            began_s = perf_counter()
+            began_s = thread_time()
 
     async def _await_turn(self, connection: Connection, frame: int) -> bool:
         """Wait until the connection is writable, and return whether the runs after `frame` may be served (rule 3)."""

@@ -143,7 +143,7 @@ class Feeds:
         for upto, page, after in reversed(pages):
             builder.pass_over(after)
             room -= len(page)
-            if not builder.add(upto, map(run_of, unpack_items(page))) or room <= 0:
+            if not builder.add(upto, map(run_of, unpack_items(page))) or room <= 0 or not builder.has_time():
                 return True
         builder.pass_over(committed)
         return True

@@ -27,6 +27,8 @@ FILTER_CHARACTERS_MAX: Final = 8192
 """The maximum total length of one filter's patterns, which a server compiles in one step."""
 MESSAGE_OVERHEAD_BYTES: Final = 128
 """A message counts toward the size of a page with its body, its headers and this amount, and a gap with this amount alone."""
+RUNS_MIN: Final = 1024
+"""A page takes this many runs of a frame before it may end for lack of time, because the next page decodes the frame again."""
 NUMBER_END: Final = 1 << 62
 
 Filters = Sequence[Sequence[str]]
@@ -109,7 +111,7 @@ class PageBuilder:
 
     def add(self, upto: int, runs: Iterable[Run | TrimmedRun], current: Current = _unchanged) -> bool:
         """Add the runs of the frames after the position's frame, up to frame `upto`. Return False if the page has ended."""
-        (frame, skip), counted = self.position, 0
+        (frame, skip), counted, taken = self.position, 0, 0
         matches, entries = self._matches, self.entries
         for run in runs:
             if run.session.startswith(HIDDEN):
@@ -118,6 +120,7 @@ class PageBuilder:
             counted += run.messages if isinstance(run, TrimmedRun) else len(run.bodies)
             if counted <= skip:
                 continue
+            taken += 1
             at = max(start, skip) if matches(run.session) else counted
             for part in current(run, at - start) if at < counted else ():
                 if isinstance(part, int):
@@ -130,7 +133,8 @@ class PageBuilder:
                 else:
                     at += len(part.bodies)
                     self.size_bytes += size_of(part) + MESSAGE_OVERHEAD_BYTES * len(part.bodies)
-            if at < counted or (entries and self.size_bytes >= self._bytes_max) or not self.has_time():
+            is_late = taken >= RUNS_MIN and not self.has_time()
+            if at < counted or (entries and self.size_bytes >= self._bytes_max) or is_late:
                 self.position = LogPosition(frame, at)
                 return False
         self.position = LogPosition(upto, max(0, skip - counted))

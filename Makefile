@@ -55,7 +55,7 @@ docs: $(READY)   ## build the manual into site/, and fail on broken links and an
 REAL := $(BIN)/pytest -n 2 --dist loadgroup --durations=15
 
 fasttests: $(READY)  ## run the tests that start no system
-	$(BIN)/pytest -n auto tests/tidy tests/unit tests/model tests/simulation tests/fuzz
+	$(BIN)/pytest -n auto -m "not long" tests/tidy tests/unit tests/model tests/simulation tests/fuzz
 
 # mypy and mkdocs use one core each, so they run in parallel with the fast tests.
 test: $(READY)   ## run the checks, build the manual, and run all tests except fault tests and long runs
@@ -67,7 +67,7 @@ shortfaults: $(READY)  ## inject one fault of each kind into real processes
 	$(REAL) -m "not long" tests/fault
 
 fault: $(READY)  ## run the tests marked `long`, which take hours
-	$(BIN)/pytest -m long --durations=15 tests/compat tests/integration tests/e2e tests/fault
+	$(BIN)/pytest -m long --durations=15 tests
 
 soak: $(READY)   ## run the simulation until Ctrl-C, or with options such as SOAK="--seeds 20000"
 	$(BIN)/python tests/simulation/soak.py $(SOAK)

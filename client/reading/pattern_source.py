@@ -118,8 +118,8 @@ async def open_sources(
 ) -> list[tuple[PatternSource, LogSpan]]:
     """Return each partition's source and span. `start` is a cursor, `START` or `NOW`. The sources share `size_bytes`."""
     partitions = await bulk.partitions()
-    starts: Sequence[LogPosition | str]
-    starts = start.positions_in(bulk.cluster, partitions) if isinstance(start, Cursor) else [start] * partitions
+    starts: list[LogPosition | str]
+    starts = [*start.positions_in(bulk.cluster, partitions)] if isinstance(start, Cursor) else [start] * partitions
     sources = [PatternSource(links, bulk, partition, filters, -(-size_bytes // partitions)) for partition in range(partitions)]
     requests = [asyncio.ensure_future(source.span(one)) for source, one in zip(sources, starts, strict=True)]
     try:

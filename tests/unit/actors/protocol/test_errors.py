@@ -22,6 +22,8 @@ def example(kind: type[Exception]) -> Exception:
         return Unsent(3)
     if kind is NumberTooHigh:
         return NumberTooHigh("4 is next", 4)
+    if kind is errors.UnexpectedSeq:
+        return errors.UnexpectedSeq("room", 3, 5)
     if kind is GivenUp:
         return GivenUp("it may have been stored", True)
     if kind is HistoryTrimmed:
@@ -81,5 +83,5 @@ def test_final_error_codes_are_those_for_which_a_retry_can_never_succeed() -> No
         "FORBIDDEN",
         "CLOSED",
         "CONFLICTING_RETRY", "INVALID_SESSION", "INVALID_SENDER", "INVALID_RANGE", "MESSAGE_TOO_LARGE", "MALFORMED",
-        "CORRUPT", "PROOF_OF_LOSS", "CONFLICTING_KEY", "TRIMMED",
+        "CORRUPT", "PROOF_OF_LOSS", "CONFLICTING_KEY", "TRIMMED", "TOO_OLD",
     }  # fmt: skip

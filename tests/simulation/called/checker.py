@@ -30,6 +30,7 @@ class Commit(NamedTuple):
     cursor: int
     entries: list[str]
     results: dict[int, bytes]
+    claimed_by: str | None
 
 
 def _unpack(body: bytes) -> Any:
@@ -44,7 +45,8 @@ def _call(message: Stored) -> Call:
 
 def _commit(message: Stored) -> Commit:
     fields = _unpack(message.body)
-    return Commit(message.place, fields[0], _unpack(fields[1])["entries"] if fields[1] else [], fields[11])
+    entries = _unpack(fields[1])["entries"] if fields[1] else []
+    return Commit(message.place, fields[0], entries, fields[11], fields[10] and fields[10][0])
 
 
 class ActorLog:
@@ -86,7 +88,8 @@ class ActorLog:
         if commit is None:
             yield "stuck", "was never handled"
         elif kind != SCHEDULE:
-            allowed = (0,) if seq in self.skipped or method in ALWAYS_FAILS else (0, 1) if method in MAY_FAIL else (1,)
+            must_fail = seq in self.skipped or method in ALWAYS_FAILS or self._was_given_up(seq)
+            allowed = (0,) if must_fail else (0, 1) if method in MAY_FAIL else (1,)
             if self.tags.count(tag) not in allowed:
                 yield "count", f"took effect {self.tags.count(tag)} times"
             if (result is not None) != (kind == CALL and seq not in self.skipped):
@@ -95,6 +98,11 @@ class ActorLog:
                 yield "result", f"has the result {result!r}, but the state implies {self.returned_by(tag)!r}"
             if tag in self.tags[len(commit.entries) :]:
                 yield "result", "took effect after the commit that handled it"
+
+    def _was_given_up(self, seq: int) -> bool:
+        """Whether the call has failed because its workers died, which is right only if four of them had claimed it."""
+        workers = {one.claimed_by for one in self.commits if one.cursor == seq - 1 and one.claimed_by}
+        return b"workers have died" in (self.result_of(seq) or b"") and len(workers) >= 4
 
     def _missing_results(self) -> Iterator[str]:
         """At each commit, every result so far must be in that commit or already in the archive, and must be unchanged."""

@@ -185,7 +185,7 @@ async def test_a_reader_from_the_start_is_told_only_about_what_expires_after_it_
 @in_system
 async def test_the_seqs_that_an_import_skips_count_alike_in_the_feed_and_in_a_store(system: System) -> None:
     client, errors = system.client, list[HistoryTrimmed]()
-    placed = [[sender_id_of("ann", "a" * 32), 0, b"x"]] * 2
+    placed = [[sender_id_of("ann", "a" * 32), 0, b"x", b""]] * 2
     async with client.follow("*", "now", on_trimmed=errors.append) as messages:
         await asyncio.sleep(1)
         placement = ["old", sender_id_of("import", RELAYED.ljust(32, "0")), 0, 8, placed]

@@ -92,8 +92,8 @@ async def plan_after(
 ) -> tuple[Sequence[AnyPart], dict[int, list[str]], str | None]:
     """Like `plan`, for the messages after `start` (a cursor or `NOW`) or for all if it is None. Also return the next cursor."""
     found = await find(address, token)
-    address = ",".join(found.addresses)
-    async with Client(address=address, token=found.token, tls=found.tls) as client:
+    located = ",".join(found.addresses)
+    async with Client(address=located, token=found.token, tls=found.tls) as client:
         tables = tables_of(client)
         count = await tables.partitions()
         positions = start.positions_in(tables.cluster, count) if isinstance(start, Cursor) else [LogPosition()] * count
@@ -111,7 +111,7 @@ async def plan_after(
             listed, hosts = await plan(sessions, address, token)
             return await asyncio.gather(*(_cut_back(client, one, ends[one.partition]) for one in listed)), hosts, cursor
         parts = [
-            SpanPart(address, found.token, p, span, names[p], skips_trimmed, tls=found.tls)
+            SpanPart(located, found.token, p, span, names[p], skips_trimmed, tls=found.tls)
             for p, span in spans.items()
             if span.start.frame < span.last
         ]

@@ -30,7 +30,7 @@ BUGS = {
     "an error is not a result": Bug(1, Dispatcher, "_give_up", "results | answer.results", "results"),
     "an error drops the results before it": Bug(10, Dispatcher, "_give_up", "results | answer.results", "answer.results"),
     "an error is not sent to on_error": Bug(2, Dispatcher, "_give_up", "[*sends, *answer.sends]", "sends"),
-    "a result is not sent to reply_to": Bug(3, ActorRunner, "_finish", "event.sender)[0]", "'')[0]"),
+    "a result is not sent to reply_to": Bug(3, ActorRunner, "_finish", "running.sender_id)[0]", "'')[0]"),
     "an actor's own schedule is lost": Bug(0, ActorRunner, "schedule_own", "running.timers = ", ""),
     # the SessionActor
     "a repeated call gets no lookup": Bug(10, ResultWaiters, "acked", "if duplicate:", "if False:"),

@@ -24,10 +24,9 @@ import msgpack
 import pytest
 
 from local_system.bare import PATIENCE_S, TOKEN, BareSystem, serving
-from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.retention_policy import RetentionPolicy
 from trilogue.client import Client, ConflictingRetry, SyncClient, Unavailable, UsageError
 from trilogue.client.agents.openai import TrilogueSession
-from trilogue.client.connection.links import Links
 
 PROGRAMS = re.findall(r"```python\n(.*?)```", (Path(__file__).parents[2] / "docs" / "agents.md").read_text(), re.DOTALL)
 LARGE = "x" * 1_300_000
@@ -453,18 +452,10 @@ def test_whole_checkpoints_option_writes_format_1_checkpoints_that_survive_a_tri
 
 @pytest.mark.parametrize("retention", [{"keep_s": 10 * 3600}, {"keep_bytes": 2**40}])
 def test_value_shared_by_checkpoints_is_stored_again_before_it_expires(client, thread, monkeypatch, retention):
-    ask_actor = Links.ask
+    async def policy(_):
+        return RetentionPolicy(**retention)
 
-    async def with_retention(links, where, read, message_type, *rest):
-        return await ask_actor(
-            links,
-            where,
-            (lambda one: read(one | retention)) if message_type is MessageType.STATUS else read,
-            message_type,
-            *rest,
-        )
-
-    monkeypatch.setattr(Links, "ask", with_retention)
+    monkeypatch.setattr(Client, "retention", policy)
     assert state_after_the_first_turn_is_trimmed(client, thread, saver_on(client)) == {"image": IMAGE, "count": 6}
 
 

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import msgpack
 
 CALL, SEND, SCHEDULE = 1, 2, 3
+DEATHS = "workers have died"
 ALWAYS_FAILS, MAY_FAIL = ("fail", "spoil", "deadly"), ("flaky",)
 
 
@@ -88,7 +89,7 @@ class ActorLog:
         if commit is None:
             yield "stuck", "was never handled"
         elif kind != SCHEDULE:
-            must_fail = seq in self.skipped or method in ALWAYS_FAILS or self._was_given_up(seq)
+            must_fail = seq in self.skipped or method in ALWAYS_FAILS or self.was_given_up(seq)
             allowed = (0,) if must_fail else (0, 1) if method in MAY_FAIL else (1,)
             if self.tags.count(tag) not in allowed:
                 yield "count", f"took effect {self.tags.count(tag)} times"
@@ -99,10 +100,12 @@ class ActorLog:
             if tag in self.tags[len(commit.entries) :]:
                 yield "result", "took effect after the commit that handled it"
 
-    def _was_given_up(self, seq: int) -> bool:
+    def was_given_up(self, seq: int) -> bool:
         """Whether the call has failed because its workers died, which is right only if four of them had claimed it."""
         workers = {one.claimed_by for one in self.commits if one.cursor == seq - 1 and one.claimed_by}
-        return b"workers have died" in (self.result_of(seq) or b"") and len(workers) >= 4
+        tag, result = self.calls[seq].tag, self.result_of(seq) or b""
+        has_failed = tag not in self.tags if tag.endswith(">") else DEATHS.encode() in result  # A ">" call reports to `failed`.
+        return has_failed and len(workers) >= 4
 
     def _missing_results(self) -> Iterator[str]:
         """At each commit, every result so far must be in that commit or already in the archive, and must be unchanged."""
@@ -145,9 +148,8 @@ def anomalies_between(logs: Sequence[ActorLog], issued: Collection[str], beats: 
                 wanted[f"{tag}>"] += 1
             elif tag.endswith(">") and tag[:-1] in askers:
                 value = log.returned_by(tag)
-                errors = [
-                    one.tag for one in askers[tag[:-1]].calls.values() if one.method == "failed" and f" {tag}#" in one.tag
-                ]
+                text = DEATHS if log.was_given_up(seq) else f" {tag}#"
+                errors = [one.tag for one in askers[tag[:-1]].calls.values() if one.method == "failed" and text in one.tag]
                 wanted[f"replied {value}" if value else errors[0] if errors else f"failed {tag}"] += 1
     if stored != wanted:
         yield f"messages: missing {[*(wanted - stored)]}, unexpected {[*(stored - wanted)]}"

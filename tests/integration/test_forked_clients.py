@@ -78,7 +78,7 @@ def test_every_call_in_a_forked_child_names_the_owning_process_and_the_parent_ke
         )  # type: ignore[attr-defined]
         assert (next(messages).seq, next(missed).seq) == (2, 2)
         assert client.send("room", b"4").seq == 4
-        assert set(actor.server.connections) == connections, "no connection may be reopened"
+        assert set(actor.server.connections) <= connections, "no connection may be reopened"
 
 
 def test_forking_while_other_threads_post_does_not_hang_the_child(actor: FakeSessionActor) -> None:

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from fake_session_actor import TOKEN, FakeSessionActor, in_loop, opened, threaded_actor
-from trilogue.client import Client
+from trilogue.client import Client, Limits
 
 CHILD_ENDS_AFTER_S = 60
 
@@ -54,7 +54,7 @@ def refused_to_child() -> str:
 
 
 def test_every_call_in_a_forked_child_names_the_owning_process_and_the_parent_keeps_working(actor: FakeSessionActor) -> None:
-    with opened(actor) as client:
+    with opened(actor, limits=Limits(questions_kept_ms=3_600_000)) as client:  # No idle connection closes on a slow machine.
         for body in (b"1", b"2", b"3"):
             client.send("room", body)
         messages, missed, states = client.subscribe("room"), client.sync({"room": 0}), client.states()
@@ -78,7 +78,7 @@ def test_every_call_in_a_forked_child_names_the_owning_process_and_the_parent_ke
         )  # type: ignore[attr-defined]
         assert (next(messages).seq, next(missed).seq) == (2, 2)
         assert client.send("room", b"4").seq == 4
-        assert set(actor.server.connections) <= connections, "no connection may be reopened"
+        assert set(actor.server.connections) == connections, "no connection may be reopened"
 
 
 def test_forking_while_other_threads_post_does_not_hang_the_child(actor: FakeSessionActor) -> None:

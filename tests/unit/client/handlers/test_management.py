@@ -105,7 +105,7 @@ async def test_forgotten_bodies_states_and_errors_leave_the_stores_files(
         with pytest.raises(SessionParked):
             await handled(system, app, b"poison private")
     await operating.remove(system.client, "removed")
-    await asyncio.sleep(5)  # The store's first count of reclaimable bytes would find the deletion by itself.
+    await asyncio.sleep(5)  # The store's first count of reclaimable bytes would find the deletion anyway.
     assert [stored(root, b"private"), stored(root, b"PRIVATE")] == [True, True]
     await system.client.forget("s")
     await asyncio.sleep(10)
@@ -296,7 +296,7 @@ async def test_the_keys_of_dict_states_become_columns(system: System) -> None:
 # ---------------------------------------------------------------------- rebuilding
 
 
-def doubled(event: Event, ctx: Context) -> None:
+def count_twice(event: Event, ctx: Context) -> None:
     """Today's code: it also counts, and accepts what used to be poison."""
     with contextlib.suppress(TerminalError):
         note(event, ctx)
@@ -305,7 +305,7 @@ def doubled(event: Event, ctx: Context) -> None:
 
 @in_system
 async def test_a_rebuild_replays_messages_and_fired_timers_and_keeps_sends_and_pending_timers(system: System) -> None:
-    old, new = app_of(retry=RetryPolicy(dead_letter="dead")), app_of(doubled)
+    old, new = app_of(retry=RetryPolicy(dead_letter="dead")), app_of(count_twice)
     async with system.working(old):
         await handled(system, old, b"forgotten")
         await system.client.forget("s")
@@ -324,7 +324,7 @@ async def test_a_rebuild_replays_messages_and_fired_timers_and_keeps_sends_and_p
 
 @in_system
 async def test_a_rebuild_beside_a_busy_worker_loses_no_message(system: System) -> None:
-    old, new = app_of(), app_of(doubled)
+    old, new = app_of(), app_of(count_twice)
     async with system.working(old):
         await handled(system, old, b"a", b"b")
 
@@ -374,7 +374,7 @@ async def test_a_session_that_cannot_be_replayed_is_refused_with_the_reason_and_
         if event.body == b"bad":
             raise ValueError("bad input")
         if event.body != b"later0":
-            doubled(event, ctx)
+            count_twice(event, ctx)
 
     old, new = app_of(retry=RetryPolicy(dead_letter="dead")), app_of(strict)
     bodies = {

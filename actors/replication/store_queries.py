@@ -12,7 +12,7 @@ from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.timing.log_clock import ClockReading, median_reading
-from trilogue.actors.runtime.clocks import boot_us
+from trilogue.actors.runtime.clocks import boot_us, wall_us
 
 
 async def where(stores: Iterable[Connection], limits: Limits, known: dict[str, Any]) -> dict[str, Any]:
@@ -58,6 +58,13 @@ async def read_clocks(stores: Iterable[Connection], limits: Limits) -> ClockRead
 
 
 async def _offset(store: Connection) -> ClockReading:
-    """Return the store's clock minus the local `boot_us`. This offset stays valid while other responses are awaited."""
+    """Return the store's clock minus the local `boot_us`. This offset stays valid while other responses are awaited.
+
+    The store read its clock at some moment of the round trip. Within that range, the offset nearest to this machine's own is
+    chosen, so that a message's time is not earlier than a time that its sender took before sending it.
+    """
+    asked_us = boot_us()
     reading = ClockReading(*await store.request(MessageType.CLOCK))
-    return reading._replace(clock_us=reading.clock_us - boot_us())
+    answered_us = boot_us()
+    own_us = wall_us() - answered_us
+    return reading._replace(clock_us=min(max(own_us, reading.clock_us - answered_us), reading.clock_us - asked_us))

@@ -1,0 +1,28 @@
+"""Reading the stores' clocks over a slow connection."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.replication import store_queries
+
+WALL_US = 1_800_000_000_000_000
+
+
+@pytest.mark.parametrize(("store_ahead_us", "expected_ahead_us"), [(0, 0), (60_000, 55_000), (-60_000, -59_000)])
+def test_the_round_trip_does_not_set_the_clock_back(monkeypatch, store_ahead_us, expected_ahead_us):
+    class Store:
+        now_us = 0
+
+        async def request(self, _):
+            self.now_us += 6_000  # The request takes 1 ms, and the response 5 ms.
+            return [WALL_US + 1_000 + store_ahead_us]
+
+    store = Store()
+    monkeypatch.setattr(store_queries, "boot_us", lambda: store.now_us)
+    monkeypatch.setattr(store_queries, "wall_us", lambda: WALL_US + store.now_us)
+    reading = asyncio.run(store_queries.read_clocks([store], Limits()))
+    assert reading.clock_us == WALL_US + 6_000 + expected_ahead_us

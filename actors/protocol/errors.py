@@ -144,6 +144,8 @@ class ConflictingKey(TrilogueError):
     used the key for a different batch, and nothing of this batch was stored.
     """
 
+    _original_seq = 0  # Where to look for the message that has used the key. An old SessionActor names another one.
+
 
 class UnexpectedSeq(TrilogueError):
     """The session does not end at `expected_seq`, so nothing was stored or deleted. `last_seq` is its actual last seq."""

@@ -8,10 +8,13 @@ the kind:
     SEND        None, or [reply_to, on_error], each None or a `ReplyTarget`
     SCHEDULE    a `Schedule` (``schedules``)
     UNSCHEDULE  the schedule's name, or None for all schedules of the method
+
+A *comparison* is the array ``[COMPARE, body, body]``. It is sent like a read-only call, and is never stored (``repeats``).
 """
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
@@ -24,6 +27,7 @@ CALL: Final = 1
 SEND: Final = 2
 SCHEDULE: Final = 3
 UNSCHEDULE: Final = 4
+COMPARE: Final = 5
 
 Arguments = Mapping[str, bytes | str]
 _TYPES: Final = [int, str, dict, bool]
@@ -63,6 +67,22 @@ def unpack_call(body: bytes) -> CallMessage | None:
         return None
     if type(items) is list and len(items) >= 5 and [*map(type, items[:4])] == _TYPES and CALL <= items[0] <= UNSCHEDULE:
         return _new(CallMessage, items[:5])
+    return None
+
+
+def pack_comparison(first: bytes, second: bytes) -> bytes:
+    """Encode the question whether two bodies are equal calls."""
+    body: bytes = _pack((COMPARE, first, second))
+    return body
+
+
+def unpack_comparison(body: bytes) -> tuple[CallMessage, CallMessage] | None:
+    """Return the two calls of a comparison, or None if the body is none."""
+    with contextlib.suppress(ValueError, TypeError, msgpack.UnpackException):
+        kind, *bodies = msgpack.unpackb(body)
+        first, second = map(unpack_call, bodies)
+        if kind == COMPARE and first and second:
+            return first, second
     return None
 
 

@@ -12,18 +12,22 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Awaitable
+from functools import partial
 from time import time_ns
 from typing import Any, Final
 
 from trilogue.actors.net.request_strategies import retry_until
-from trilogue.actors.protocol.errors import CallTimeout, ClientClosed, Forbidden, NoResult, Unavailable
+from trilogue.actors.protocol.errors import CallTimeout, ClientClosed, ConflictingKey, Forbidden, NoResult, Unavailable
 from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.format.wire_messages import SINCE, MessageType
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.messages import Ack
 from trilogue.actors.runtime.tasks import Timer
 from trilogue.client import tracing
+from trilogue.client.calls.interface import MethodInterface
+from trilogue.client.calls.repeats import original_body
 from trilogue.client.connection.links import Links, PartitionLink
+from trilogue.client.connection.queries import History
 from trilogue.client.outbox.outbox import Outbox, SenderQueue, check_size
 from trilogue.client.ownership import CLOSED
 
@@ -69,7 +73,8 @@ class _Wait:
 class Caller:
     """The calls of one open client. Bodies are encoded calls (``call_messages``), and a timeout of None means no limit.
 
-    Each method raises `CallTimeout`, `Forbidden`, and `Unavailable` if the partition's machine has an older release.
+    Each method raises `CallTimeout`, `Forbidden`, and `Unavailable` if the partition's machine has an older release. With
+    `method`, a repeated call is recognized without a worker (``repeats``).
     """
 
     def __init__(self, links: Links, outbox: Outbox, sender: str | None) -> None:
@@ -83,19 +88,29 @@ class Caller:
         self._sweep_at_s, self._reminded_s = math.inf, 0.0
 
     async def call(
-        self, group: str, session: str, body: bytes, key: str | None, timeout_s: float | None, sender: str | None = None
-    ) -> bytes:
+        self, group: str, session: str, body: bytes, key: str | None, timeout_s: float | None, sender: str | None = None,
+        method: MethodInterface | None = None,
+    ) -> bytes:  # fmt: skip
         """Store a call, and return its outcome. Also raises the errors of `Client.send`, and `NoResult`."""
         run = self._run if tracing.spans is None else self._run_traced
-        outcome: bytes = await run(group, session, body, key, timeout_s, sender, True)
+        try:
+            outcome: bytes = await run(group, session, body, key, timeout_s, sender, True)
+        except ConflictingKey as conflict:
+            body = await self._original(conflict, group, session, body, timeout_s, method)
+            outcome = await run(group, session, body, key, timeout_s, sender, True)
         return outcome
 
     async def store(
-        self, group: str, session: str, body: bytes, key: str | None, timeout_s: float | None, sender: str | None = None
-    ) -> Ack:
+        self, group: str, session: str, body: bytes, key: str | None, timeout_s: float | None, sender: str | None = None,
+        method: MethodInterface | None = None,
+    ) -> Ack:  # fmt: skip
         """Store a call without waiting for it to run. Also raises the errors of `Client.send`."""
         run = self._run if tracing.spans is None else self._run_traced
-        ack: Ack = await run(group, session, body, key, timeout_s, sender, False)
+        try:
+            ack: Ack = await run(group, session, body, key, timeout_s, sender, False)
+        except ConflictingKey as conflict:
+            body = await self._original(conflict, group, session, body, timeout_s, method)
+            ack = await run(group, session, body, key, timeout_s, sender, False)
         return ack
 
     async def outcome(self, group: str, session: str, seq: int, timeout_s: float | None) -> bytes:
@@ -173,6 +188,18 @@ class Caller:
                     flow.pacer.got_result(wait.round, has_waiting=bool(flow.waiting))
 
     # ------------------------------------------------------------------ internals
+
+    def _original(
+        self,
+        conflict: ConflictingKey,
+        group: str,
+        session: str,
+        body: bytes,
+        timeout_s: float | None,
+        method: MethodInterface | None,
+    ) -> Awaitable[bytes]:
+        judge = method or partial(self.query, group, session)
+        return original_body(conflict, History(self._links), session, body, judge, timeout_s)
 
     def _run(self, *call: Any) -> Awaitable[Any]:
         return self._wait(self._enqueue(*call))

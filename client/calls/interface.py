@@ -9,7 +9,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
 from trilogue.actors.protocol.errors import InvalidArguments, UsageError
-from trilogue.client.calls.call_messages import Arguments
+from trilogue.client.calls.call_messages import Arguments, CallMessage
 from trilogue.client.calls.outcomes import JSON, VALUE, error_of_failure, failure_in
 
 if TYPE_CHECKING:
@@ -103,6 +103,15 @@ class MethodInterface:
         if len(decoded) < len(values) and (missing := [name for name in self.required if name not in decoded]):
             raise InvalidArguments(f"{self.label}({', '.join(values)}) is missing the argument {missing[0]!r}")
         return decoded
+
+    def has_equal_arguments(self, first: CallMessage, second: CallMessage) -> bool:
+        """Return whether two calls pass equal values to this method, whatever their encodings. Defaults count as passed."""
+        defaults = {name: one.default for name, one in self.signature.parameters.items()}
+        try:
+            ours, theirs = (defaults | self.decode(call.arguments, call.is_json) for call in (first, second))
+            return ours == theirs
+        except Exception:  # The user's validators and `__eq__` may raise anything.
+            return False
 
     def outcome_of(self, value: Any, is_json: bool) -> bytes:
         """Encode a return value. Raises `UsageError` if it does not match the method's type hint."""

@@ -123,7 +123,9 @@ class ActorMethod(Generic[P, R]):
         if self._method.is_read_only:
             outcome = await self._caller().query(self._group, self._session, body, self._timeout_s)
         else:
-            outcome = await self._caller().call(self._group, self._session, body, self._key, self._timeout_s)
+            outcome = await self._caller().call(
+                self._group, self._session, body, self._key, self._timeout_s, None, self._method
+            )
         value: R = self._method.value_of(outcome)
         return value
 
@@ -131,7 +133,7 @@ class ActorMethod(Generic[P, R]):
         return CallHandle(self, (await self._store(body)).seq)
 
     async def _store(self, body: bytes) -> Ack:
-        return await self._caller().store(self._group, self._session, body, self._key, self._timeout_s)
+        return await self._caller().store(self._group, self._session, body, self._key, self._timeout_s, None, self._method)
 
 
 class CallHandle(Generic[R]):

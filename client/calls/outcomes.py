@@ -22,6 +22,8 @@ from trilogue.client.values.value_format import BadValue
 VALUE: Final = b"\x00"
 JSON: Final = b"\x01"
 ERROR: Final = b"\x02"
+ARE_EQUAL: Final = JSON + b"true"
+"""The outcome of a comparison (``call_messages``) of two equal calls."""
 MESSAGE_CHARACTERS_MAX: Final = 2_000
 ATTRIBUTES_BYTES_MAX: Final = 4_096
 _NEVER_INHERITED: Final = (StopIteration, StopAsyncIteration, BaseExceptionGroup)  # Python gives these a special meaning.

@@ -37,6 +37,7 @@ An `Outbox` has all queues of a client, and a `PartitionFlow` those of one parti
 
 from __future__ import annotations
 
+import copy
 import logging
 from bisect import bisect_right
 from collections import deque
@@ -46,6 +47,7 @@ from math import inf
 from typing import Any, NamedTuple, Protocol
 
 from trilogue.actors.protocol.errors import (
+    ConflictingKey,
     ConflictingRetry,
     Forbidden,
     GivenUp,
@@ -987,7 +989,9 @@ class PartitionFlow:
                 self._take_outcome(queue, first_n, SubmitOutcome(messages, 0, False, 0, epoch, ConflictingRetry(text)))
             elif code in (Code.MESSAGE_TOO_LARGE, Code.CONFLICTING_KEY, Code.CLOSED, Code.TOO_OLD):
                 numbers = range(max(first_n, queue.first_n), min(first_n + messages, queue.submitted_n + 1))
-                self.give_up(queue, [n for n in numbers if n not in queue.refusals], error_of(code, text))
+                if isinstance(error := error_of(code, text), ConflictingKey):
+                    error._original_seq = expected_n
+                self.give_up(queue, [n for n in numbers if n not in queue.refusals], error)
             else:
                 self._stop(queue, error_of(code, text))  # The session or sender name was refused, so nothing can be stored.
         if self._outbox.drainers:
@@ -1087,7 +1091,7 @@ class PartitionFlow:
             if future is None and is_unreported:
                 self._outbox.log_refusal(queue, n, error)
             elif future is not None and not future.done():
-                future.set_exception(type(error)(*error.args))
+                future.set_exception(copy.copy(error))
             n += 1
 
     def _pop(self, queue: SenderQueue, messages: int) -> list[Waiter | None]:

@@ -334,7 +334,7 @@ class Code(IntEnum):
     MALFORMED = 25
     CORRUPT = 26
     PROOF_OF_LOSS = 27
-    CONFLICTING_KEY = 28
+    CONFLICTING_KEY = 28  # Since wire version 7, `expected_n` is the seq of the message that has used the key.
     TRIMMED = 29
     FORBIDDEN = 30
     CLOSED = 31

@@ -319,7 +319,7 @@ class Sequencer:
             original = known_keys[keys[at]]
             if digest_of(bodies[at]) != original.digest:
                 text = f"key {keys[at]!r} was used in session {session!r} for another message: use a new key"
-                refusals.append(RunRefusal(session, sender_id, expected, 1, Code.CONFLICTING_KEY, text, expected))
+                refusals.append(RunRefusal(session, sender_id, expected, 1, Code.CONFLICTING_KEY, text, original.seq))
                 at += 1
                 break
             self._number(source, state, (ALIAS, session, sender_id, expected, original.seq, now_us, original.digest))

@@ -17,9 +17,18 @@ from typing import Any, Final, NoReturn
 
 from trilogue.actors.protocol.errors import InvalidSession, UsageError
 from trilogue.actors.protocol.ids import check_writable, is_handler_id
-from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, CallMessage, ReplyTarget, pack_call, unpack_call
+from trilogue.client.calls.call_messages import (
+    CALL,
+    SCHEDULE,
+    SEND,
+    CallMessage,
+    ReplyTarget,
+    pack_call,
+    unpack_call,
+    unpack_comparison,
+)
 from trilogue.client.calls.interface import ActorInterface, MethodInterface
-from trilogue.client.calls.outcomes import Failure, describe_error
+from trilogue.client.calls.outcomes import ARE_EQUAL, JSON, Failure, describe_error
 from trilogue.client.handlers.calls import Context, Event, is_async_function, traceback_of
 from trilogue.client.handlers.classes import timers
 from trilogue.client.handlers.commits import pack
@@ -144,9 +153,11 @@ class ActorRunner:
     # ------------------------------------------------------------------ read-only calls
 
     async def read(self, session: str, state: bytes, body: bytes) -> bytes:
-        """Run a read-only call on a copy of this committed state, and return its outcome."""
+        """Run a read-only call on a copy of this committed state, or compare two calls. Return the outcome."""
         try:
             call = unpack_call(body)
+            if call is None and (calls := unpack_comparison(body)):
+                return ARE_EQUAL if self.interface.method(calls[0].method).has_equal_arguments(*calls) else JSON + b"false"
             if call is None or not (method := self.interface.method(call.method)).is_read_only:
                 raise UsageError("the worker's version of this method is not read-only: deploy the same code to both sides")
             context = _ReadOnlyContext(session, StateCodec(self.interface.cls).load(state))

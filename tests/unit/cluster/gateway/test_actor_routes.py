@@ -27,7 +27,7 @@ from asgi import AsgiRequest
 from in_process_system import System, in_system
 from local_system.gateway import SECRET, token_of
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
-from trilogue.client import TrilogueError, UsageError
+from trilogue.client import CallTimeout, ConflictingKey, TrilogueError, UsageError
 from trilogue.client.handlers import operating
 from trilogue.client.handlers.catalogue import publishing
 from trilogue.client.handlers.worker import HandlerWorker
@@ -162,6 +162,35 @@ async def test_a_repeated_key_with_equal_json_gets_the_original_result_from_any_
             assert (await http("POST", "actor/Account/ann/show", body, idempotency_key="é")).status == 200
         assert len(await system.bodies("Account/ann")) == 2
         assert await system.client.actor(Account, "ann").deposit(Decimal(1)) == 11
+
+
+@in_system
+async def test_a_key_is_shared_by_python_http_and_the_command_line(system):
+    ann, path = system.client.actor(Account, "ann"), "actor/Account/ann/"
+    async with system.working(app), serving(system) as http:
+        assert await ann.deposit.options(key="python")(Decimal("10.50")) == Decimal("10.50")
+        assert (await http("POST", path + "deposit", {"amount": 1}, idempotency_key="http")).json == "11.50"
+        assert (await http("POST", path + "deposit", {"amount": 10.5}, idempotency_key="python")).json == "10.50"
+        assert await ann.deposit.options(key="http")(Decimal(1)) == Decimal("11.50")
+        assert (await ann.deposit.options(key="http").start(Decimal(1))).seq == 2
+        wanted = CommandLineCall("Account", "ann", "deposit", ["amount=10.50"], key="python")
+        assert (await actor_calls.call(system.known, wanted, 60))["result"] == "10.50"
+
+        shown = await ann.show.options(key="rich")(day=date(2020, 1, 2), by_id={1: Decimal(2), 3: Decimal(4)})
+        assert await ann.show.options(key="rich")(0, date(2020, 1, 2), by_id={3: Decimal(4), 1: Decimal(2)}) == shown
+        arguments = {"day": "2020-01-02", "by_id": {"3": 4, "1": "2"}, "colour": "red"}
+        assert (await http("POST", path + "show", arguments, idempotency_key="rich")).json == shown
+
+        for method, amount in (("deposit", 10), ("withdraw", 10.5), ("deposit?one_way=true", 10.5)):
+            assert (await http("POST", path + method, {"amount": amount}, idempotency_key="python")).status == 409
+        with pytest.raises(ConflictingKey):
+            await ann.deposit.options(key="http")(Decimal(2))
+    assert len(await system.bodies("Account/ann")) == 3
+    with pytest.raises(CallTimeout, match="is a worker running"):
+        await actor_calls.call(system.known, wanted, 0.3)
+    await system.client.trim("Account/ann", before=3)
+    with pytest.raises(ConflictingKey):
+        await ann.deposit.options(key="http")(Decimal(1))
 
 
 WRONG = {

@@ -1,0 +1,59 @@
+"""Recognizes a repeated call whose bytes differ from the original's, such as a call from Python that is repeated as JSON.
+
+A SessionActor compares the bodies under an idempotency key only by their digests. After it has refused a call:
+
+1. The caller reads the original call, and compares the decoded arguments. A JSON caller lacks the type hints, so it asks the
+   actor's worker. Two JSON calls are not compared again, because their encoding is canonical.
+2. If the arguments are equal, the caller sends the original's body under the key. The SessionActor alone decides whether that
+   is a duplicate, so the call counts once even if a failover has changed the message that was read.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from trilogue.actors.protocol.errors import CallTimeout, ConflictingKey, Forbidden, HistoryTrimmed, MessageTooLarge, Unavailable
+from trilogue.client.calls.call_messages import pack_comparison, unpack_call
+from trilogue.client.calls.interface import MethodInterface
+from trilogue.client.calls.outcomes import ARE_EQUAL
+from trilogue.client.connection.queries import History
+
+Query = Callable[[bytes, None], Awaitable[bytes]]
+"""Sends a body to the actor's worker, without a timeout, and returns the outcome."""
+
+
+async def original_body(
+    conflict: ConflictingKey,
+    history: History,
+    session: str,
+    body: bytes,
+    judge: MethodInterface | Query,
+    timeout_s: float | None,
+) -> bytes:
+    """Return the body of the call that has used the key, if `body` repeats that call. Otherwise raise `conflict`.
+
+    Raises `CallTimeout` if the calls could not be compared in time.
+    """
+    try:
+        async with asyncio.timeout(timeout_s):
+            found = await history.history(session, conflict._original_seq - 1, 1, None) if conflict._original_seq else []
+            if found and await _is_repeat(found[0].body, body, judge):
+                return found[0].body
+    except (Forbidden, HistoryTrimmed, MessageTooLarge):
+        pass  # Only the digests can be compared.
+    except (TimeoutError, Unavailable):
+        why = "could not be compared with this one in time, and may still run: is a worker running?"
+        raise CallTimeout(f"the earlier call to {session!r} with this key {why}") from None
+    raise conflict
+
+
+async def _is_repeat(original_body: bytes, body: bytes, judge: MethodInterface | Query) -> bool:
+    original, call = unpack_call(original_body), unpack_call(body)
+    if original is None or call is None or (original.is_json and call.is_json):
+        return False
+    if (original.kind, original.method, original.detail) != (call.kind, call.method, call.detail):
+        return False
+    if isinstance(judge, MethodInterface):
+        return judge.has_equal_arguments(original, call)
+    return await judge(pack_comparison(original_body, body), None) == ARE_EQUAL

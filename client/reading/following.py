@@ -21,14 +21,13 @@ from typing import Any
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.delivery.pattern_pages import Filters, Gap
 from trilogue.actors.protocol.errors import ClientClosed, HistoryTrimmed, TrilogueError, UsageError
-from trilogue.actors.protocol.format.records import messages_of
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.connection.links import Links
 from trilogue.client.ownership import CLOSED, ClientOwner
 from trilogue.client.reading.bulk import BulkReader
 from trilogue.client.reading.cursors import NOW, START, Position, cursor_text, parse_cursor
-from trilogue.client.reading.pattern_source import LogSpan, PatternPage, PatternSource, open_sources
+from trilogue.client.reading.pattern_source import LogSpan, MessagePage, PatternSource, open_sources
 
 OnTrimmed = Callable[[HistoryTrimmed], object] | None
 
@@ -36,7 +35,7 @@ Step = tuple[int, Position, Message | HistoryTrimmed | None]
 """A partition, its position after this step, and what the program gets. With None, only the position advances."""
 
 
-def steps_of(partition: int, page: PatternPage) -> list[Step]:
+def steps_of(partition: int, page: MessagePage) -> list[Step]:
     """Expand a page into steps. Consecutive gaps become one error."""
     steps: list[Step] = []
     for frame, passed, entry in page.entries:
@@ -47,8 +46,10 @@ def steps_of(partition: int, page: PatternPage) -> list[Step]:
             else:
                 error = HistoryTrimmed(entry.session, entry.first_seq, entry.first_available)
             steps.append((partition, (frame, passed + entry.messages), error))
+        elif len(entry) == 1:
+            steps.append((partition, (frame, passed + 1), entry[0]))
         else:
-            steps += zip(repeat(partition), zip(repeat(frame), count(passed + 1)), messages_of(entry))
+            steps += zip(repeat(partition), zip(repeat(frame), count(passed + 1)), entry)
     steps.append((partition, page.end, steps.pop()[2] if steps else None))
     return steps
 
@@ -78,7 +79,7 @@ class PatternSubscription:
         self._is_live, self._on_trimmed = live, on_trimmed
         self._positions: list[Position] = []
         self._steps: deque[Step] = deque()  # The rest of the page that the program is reading.
-        self._pages: deque[tuple[int, PatternPage, asyncio.Event]] = deque()  # At most one for each partition.
+        self._pages: deque[tuple[int, MessagePage, asyncio.Event]] = deque()  # At most one for each partition.
         self._running: set[asyncio.Task[None]] = set()
         self._changed = asyncio.Event()
         self._error: BaseException | None = None
@@ -213,7 +214,7 @@ class PatternSubscription:
             self._spawn((self._read_live if self._is_live else self._read_stored)(partition, source, span))
 
     async def _read_stored(self, partition: int, source: PatternSource, span: LogSpan) -> None:
-        async for page in source.stored(span):
+        async for page in source.stored_messages(span):
             await self._offer(partition, page)
 
     async def _read_live(self, partition: int, source: PatternSource, span: LogSpan) -> None:
@@ -223,7 +224,7 @@ class PatternSubscription:
             position = page.end
             await self._offer(partition, page)
 
-    async def _offer(self, partition: int, page: PatternPage) -> None:
+    async def _offer(self, partition: int, page: MessagePage) -> None:
         started = asyncio.Event()
         self._pages.append((partition, page, started))
         self._changed.set()

@@ -8,7 +8,6 @@ from heapq import merge
 from typing import Final
 
 from trilogue.actors.protocol.delivery.pattern_pages import Gap, LogPosition
-from trilogue.actors.protocol.format.records import messages_of
 from trilogue.actors.protocol.messages import Message
 from trilogue.client.connection.links import Links
 from trilogue.client.reading.bulk import BulkReader
@@ -37,8 +36,8 @@ async def _last_messages(source: PatternSource, last: int, count: int) -> list[M
     expired = (await source.origin())[0]
     while last > expired and len(found) < count:
         window, above = deque[Message](maxlen=count - len(found)), max(expired, last - frames)
-        async for page in source.stored(LogSpan(LogPosition(above), last)):
-            window.extend(message for *_, run in page.entries if not isinstance(run, Gap) for message in messages_of(run))
+        async for page in source.stored_messages(LogSpan(LogPosition(above), last)):
+            window.extend(message for *_, entry in page.entries if not isinstance(entry, Gap) for message in entry)
         found, last, frames = [*window, *found], above, min(2 * frames, WINDOW_FRAMES_MAX)
     return found
 

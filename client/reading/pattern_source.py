@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Iterable, Sequence
-from typing import Any, NamedTuple
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from trilogue.actors.protocol.delivery.pattern_pages import (
     FILTER_CHARACTERS_MAX,
@@ -15,9 +15,10 @@ from trilogue.actors.protocol.delivery.pattern_pages import (
     PageQuery,
 )
 from trilogue.actors.protocol.errors import InvalidSession, ProtocolError
-from trilogue.actors.protocol.format.records import GONE, Run, unpack_record
+from trilogue.actors.protocol.format.records import GONE, Run, messages_of_all, unpack_items, unpack_record
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import HIDDEN
+from trilogue.actors.protocol.messages import Message
 from trilogue.client.connection.links import Links
 from trilogue.client.connection.queries import needs
 from trilogue.client.reading.bulk import BulkReader
@@ -25,12 +26,17 @@ from trilogue.client.reading.cursors import NOW, START, Cursor
 
 _check_version = needs(MessageType.FOLLOW, "following a pattern")
 
+Entry = TypeVar("Entry")
 
-class PatternPage(NamedTuple):
-    """Runs and gaps in log order, each after the two numbers of the position before it. `end` follows all of them."""
 
-    entries: list[tuple[int, int, Run | Gap]]
+class PatternPage(NamedTuple, Generic[Entry]):
+    """Entries and gaps in log order, each after the two numbers of the position before it. `end` follows all of them."""
+
+    entries: list[tuple[int, int, Entry | Gap]]
     end: LogPosition
+
+
+MessagePage = PatternPage[list[Message]]
 
 
 class LogSpan(NamedTuple):
@@ -57,11 +63,23 @@ def check_patterns(patterns: object) -> list[str]:
     return listed
 
 
-def _page_of(response: Any) -> PatternPage:
+def _as_run(item: Any) -> Run:
+    """Decode an entry of a store's page as a run."""
+    if not isinstance(run := unpack_record(item), Run):
+        raise ValueError("a record is not a run")
+    return run
+
+
+def _as_messages(item: Any) -> list[Message]:
+    """Decode an entry of any page as its messages."""
+    return messages_of_all(unpack_items(item) if type(item) is bytes else (item,))
+
+
+def _page_of(response: Any, decode: Callable[[Any], Entry]) -> PatternPage[Entry]:
     try:
         entries, end = response
-        parsed = [(frame, passed, Gap(*item) if item[0] == GONE else unpack_record(item)) for frame, passed, item in entries]
-        return PatternPage(parsed, LogPosition(*end))  # type: ignore[arg-type]
+        parsed = [(frame, passed, Gap(*item) if item[0] == GONE else decode(item)) for frame, passed, item in entries]
+        return PatternPage(parsed, LogPosition(*end))
     except (ValueError, TypeError, IndexError) as error:
         raise ProtocolError(f"a page of a pattern is malformed: {error}") from None
 
@@ -92,25 +110,34 @@ class PatternSource:
         stores = self._bulk.stores_of(self._partition, self._host)
         return await stores.ask(lambda response: (response[0], response[1]), MessageType.ORIGIN)
 
-    async def stored(self, span: LogSpan) -> AsyncGenerator[PatternPage, None]:
+    def stored(self, span: LogSpan) -> AsyncGenerator[PatternPage[Run], None]:
         """Yield the pages of the span, from a store."""
+        return self._stored(span, _as_run)
+
+    def stored_messages(self, span: LogSpan) -> AsyncGenerator[MessagePage, None]:
+        """Like `stored`, with messages in place of runs."""
+        return self._stored(span, _as_messages)
+
+    async def _stored(self, span: LogSpan, decode: Callable[[Any], Entry]) -> AsyncGenerator[PatternPage[Entry], None]:
         position = span.start
         while position.frame < span.last:
-            page = await self._scan(position, span.last, span.baseline)
+            page = await self._scan(position, span.last, span.baseline, decode)
             position = page.end
             yield page
 
-    async def next(self, position: LogPosition, baseline: Sequence[int]) -> PatternPage:
+    async def next(self, position: LogPosition, baseline: Sequence[int]) -> MessagePage:
         """Return the page after `position`. If nothing follows it yet, wait for at most `feed_wait_ms`."""
         link, query = self._links.link(self._partition), PageQuery(position, self._filters, self._size_bytes)
         _check_version(await link.readable(self._links.deadline()))
         last, page = await link.poll(self._links.limits.feed_wait_ms, MessageType.FOLLOW, query)
-        return _page_of(page) if page is not None else await self._scan(position, last, baseline)
+        return _page_of(page, _as_messages) if page is not None else await self._scan(position, last, baseline, _as_messages)
 
-    async def _scan(self, position: LogPosition, last: int, baseline: Sequence[int]) -> PatternPage:
+    async def _scan(
+        self, position: LogPosition, last: int, baseline: Sequence[int], decode: Callable[[Any], Entry]
+    ) -> PatternPage[Entry]:
         # The stores are looked up for each page, so that the page reflects every edit and trim committed until now.
         stores, query = self._bulk.stores_of(self._partition, self._host), PageQuery(position, self._filters, self._size_bytes)
-        return await stores.ask(_page_of, MessageType.SCAN, query, last, baseline)
+        return await stores.ask(lambda response: _page_of(response, decode), MessageType.SCAN, query, last, baseline)
 
 
 async def open_sources(

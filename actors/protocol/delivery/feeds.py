@@ -23,8 +23,8 @@ from enum import IntEnum
 from itertools import islice, takewhile
 from typing import Any, Final, NamedTuple, TypeVar
 
-from trilogue.actors.protocol.delivery.pattern_pages import PageBuilder
-from trilogue.actors.protocol.format.records import pack_records, run_of, unpack_items
+from trilogue.actors.protocol.delivery.pattern_pages import Chunk, PageBuilder, chunks_of
+from trilogue.actors.protocol.format.records import pack_records, unpack_items
 from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.protocol.limits import Limits
 
@@ -62,6 +62,16 @@ class FeedResponse(NamedTuple):
     pages: list[bytes] | None
 
 
+class _Commit(NamedTuple):
+    """The runs of the frames from `after` + 1 to `upto`. `chunks` share `pages`, and are made only for pattern readers."""
+
+    after: int
+    upto: int
+    pages: list[bytes]
+    chunks: list[Chunk]
+    size_bytes: int
+
+
 @dataclass(slots=True)
 class _Follower:
     source: Hashable
@@ -87,7 +97,7 @@ class Feeds:
         self.groups: dict[str, dict[Hashable, _Follower]] = {}
         self._partition, self._limits = partition, limits
         self.is_kept = False  # whether any worker or pattern reader uses the feed
-        self._pages: deque[tuple[int, bytes, int]] = deque()  # (last frame, packed runs, the frame before the first)
+        self._commits: deque[_Commit] = deque()
         self._bytes = 0
         self._dropped = self._committed = 0  # the last frame evicted from memory, and the last committed frame
         self._revised = 0  # the last frame that may have trimmed, edited or deleted a message
@@ -108,12 +118,18 @@ class Feeds:
         after, self._committed = self._committed, upto
         if not (new_runs := in_feed(runs)):
             return []
-        page = pack_records(new_runs)
-        self._pages.append((upto, page, after))
-        self._bytes += len(page) + PAGE_OVERHEAD_BYTES
+        if now_ms < self._followed_until_ms:
+            chunks = chunks_of(new_runs)
+            pages = [chunk.runs for chunk in chunks]
+            size_bytes = sum([len(chunk.runs) + len(chunk.sessions) + 2 * PAGE_OVERHEAD_BYTES for chunk in chunks])
+        else:
+            chunks, pages = [], [pack_records(new_runs)]
+            size_bytes = len(pages[0]) + PAGE_OVERHEAD_BYTES
+        self._commits.append(_Commit(after, upto, pages, chunks, size_bytes))
+        self._bytes += size_bytes
         while self._bytes > self._limits.feed_bytes_max:
-            self._dropped, page, _ = self._pages.popleft()
-            self._bytes -= len(page) + PAGE_OVERHEAD_BYTES
+            _, self._dropped, _, _, size_bytes = self._commits.popleft()
+            self._bytes -= size_bytes
         return self.tick(now_ms)
 
     def lost(self, source: Hashable, now_ms: int) -> list[FeedResponse]:
@@ -135,15 +151,15 @@ class Feeds:
         self._keep(committed)
         self._followed_until_ms = now_ms + 2 * self._limits.feed_wait_ms
         above, room = builder.position.frame, self._limits.history_bytes_max
-        pages = [*islice(takewhile(lambda item: item[0] > above, reversed(self._pages)), COMMITS_BEHIND_MAX + 1)]
-        if above < self._dropped or len(pages) > COMMITS_BEHIND_MAX:
+        commits = [*islice(takewhile(lambda one: one.upto > above, reversed(self._commits)), COMMITS_BEHIND_MAX + 1)]
+        if above < self._dropped or len(commits) > COMMITS_BEHIND_MAX:
             return False
-        if pages and (not may_serve or pages[-1][0] <= self._revised or pages[-1][2] < above):
+        if commits and (not may_serve or commits[-1].upto <= self._revised or commits[-1].after < above):
             return False
-        for upto, page, after in reversed(pages):
+        for after, upto, pages, chunks, size_bytes in reversed(commits):
             builder.pass_over(after)
-            room -= len(page)
-            if not builder.add(upto, map(run_of, unpack_items(page))) or room <= 0 or not builder.has_time():
+            room -= size_bytes
+            if not builder.add_chunks(upto, chunks or chunks_of(unpack_items(pages[0]))) or room <= 0 or not builder.has_time():
                 return True
         builder.pass_over(committed)
         return True
@@ -158,7 +174,7 @@ class Feeds:
         """Return the responses that are due at `now_ms`, and release the feed if nobody uses it any more."""
         if not self.groups and now_ms >= self._followed_until_ms:
             self.is_kept, self._bytes = False, 0
-            self._pages.clear()
+            self._commits.clear()
         return [fed for followers in self.groups.values() for fed in self._answers(followers, now_ms)]
 
     def owner(self, group: str) -> Hashable | None:
@@ -216,10 +232,10 @@ class Feeds:
             return begin, None
         pages: list[bytes] = []
         room, last = self._limits.history_bytes_max, above
-        for upto, page, _ in reversed([*takewhile(lambda item: item[0] > above, reversed(self._pages))]):
-            room -= len(page) + PAGE_OVERHEAD_BYTES
+        for _, upto, packed, _, size_bytes in reversed([*takewhile(lambda one: one[1] > above, reversed(self._commits))]):
+            room -= size_bytes
             if room < 0:
                 return (last, pages) if pages else (upto, None)
-            pages.append(page)
+            pages += packed
             last = upto
         return max(above, self._committed), pages

@@ -6,6 +6,7 @@
 3. A page has only the sessions that match each of the request's filters, and never an internal session.
 4. Removed messages appear in a page as a `Gap`, in their place in the log.
 5. A page ends between two runs, or inside a run whose edits do not fit. It always advances, unless nothing follows.
+6. The feed keeps its runs packed, in `Chunk`s. A chunk is decoded only if the page takes some of its messages but not all.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import ProtocolError
-from trilogue.actors.protocol.format.records import GONE, Run, TrimmedRun, part_of, size_of
+from trilogue.actors.protocol.format.records import GONE, Run, TrimmedRun, pack_records, part_of, run_of, size_of, unpack_items
 from trilogue.actors.protocol.ids import HIDDEN
 
 FILTERS_MAX: Final = 2
@@ -29,6 +30,7 @@ MESSAGE_OVERHEAD_BYTES: Final = 128
 """A message counts toward the size of a page with its body, its headers and this amount, and a gap with this amount alone."""
 RUNS_MIN: Final = 1024
 """A page takes this many runs of a frame before it may end for lack of time, because the next page decodes the frame again."""
+CHUNK_RUNS_MAX: Final = 256
 NUMBER_END: Final = 1 << 62
 
 Filters = Sequence[Sequence[str]]
@@ -50,6 +52,24 @@ class Gap(NamedTuple):
     first_seq: int
     messages: int
     first_available: int
+
+
+class Chunk(NamedTuple):
+    """Consecutive runs, packed. `sessions` is the packed list of their names, and `messages` counts as in rule 2."""
+
+    runs: bytes
+    sessions: bytes
+    messages: int
+
+
+def chunks_of(runs: Sequence[Sequence[Any]]) -> list[Chunk]:
+    """Pack the arrays of readers' runs into chunks."""
+    chunks = []
+    for first in range(0, len(runs), CHUNK_RUNS_MAX):
+        some = [*runs[first : first + CHUNK_RUNS_MAX]]
+        messages = sum([len(run[7]) for run in some if not run[1].startswith(HIDDEN)])
+        chunks.append(Chunk(pack_records(some), pack_records([run[1] for run in some]), messages))
+    return chunks
 
 
 class PageQuery(NamedTuple):
@@ -86,7 +106,8 @@ def _is_filter(item: Any) -> bool:
 
 @lru_cache(maxsize=256)
 def _matcher(filters: tuple[tuple[str, ...], ...]) -> Callable[[str], object]:
-    return re.compile("".join(f"(?={'|'.join(map(translate, patterns)) or '(?!)'})" for patterns in filters)).match
+    passes = "".join(f"(?={'|'.join(map(translate, patterns)) or '(?!)'})" for patterns in filters)
+    return re.compile(f"(?!{'|'.join(map(re.escape, HIDDEN))}){passes}").match
 
 
 def gap_of(session: str, first_seq: int, messages: int, first_available: int) -> Gap:
@@ -100,18 +121,46 @@ def _unchanged(run: Run | TrimmedRun, skip: int) -> tuple[Run]:
 
 
 class PageBuilder:
-    """Collects one page. `entries` has (frame, passed, run or gap), where the numbers are the position before the entry."""
+    """Collects one page. `entries` has (frame, passed, item), where the numbers are the position before the item. An item is a
+    run, a gap, or the packed runs of a chunk."""
 
     def __init__(self, query: PageQuery, has_time: Callable[[], bool]) -> None:
         """The page ends early once `has_time` returns False."""
         self.position, self.has_time = query.position, has_time
-        self.entries: list[tuple[int, int, Run | Gap]] = []
+        self.entries: list[tuple[int, int, Run | Gap | bytes]] = []
         self.size_bytes = 0
         self._bytes_max, self._matches = query.size_bytes, _matcher((*map(tuple, query.filters),))
 
     def add(self, upto: int, runs: Iterable[Run | TrimmedRun], current: Current = _unchanged) -> bool:
         """Add the runs of the frames after the position's frame, up to frame `upto`. Return False if the page has ended."""
-        (frame, skip), counted, taken = self.position, 0, 0
+        if (counted := self._add_runs(runs, 0, current)) is None:
+            return False
+        self.position = LogPosition(upto, max(0, self.position.passed - counted))
+        return True
+
+    def add_chunks(self, upto: int, chunks: Iterable[Chunk]) -> bool:
+        """Like `add`, for packed runs."""
+        (frame, skip), counted, is_first = self.position, 0, True
+        for chunk in chunks:
+            start, counted = counted, counted + chunk.messages
+            if counted <= skip:
+                continue
+            if not is_first and not self.has_time():
+                self.position = LogPosition(frame, start)
+                return False
+            is_first, matches = False, [*map(self._matches, unpack_items(chunk.sessions))]
+            size_bytes = self.size_bytes + len(chunk.runs) + MESSAGE_OVERHEAD_BYTES * chunk.messages
+            if all(matches) and start >= skip and size_bytes < self._bytes_max:
+                self.entries.append((frame, start, chunk.runs))
+                self.size_bytes = size_bytes
+            elif any(matches) and self._add_runs(map(run_of, unpack_items(chunk.runs)), start, _unchanged) is None:
+                return False
+        self.position = LogPosition(upto, max(0, skip - counted))
+        return True
+
+    def _add_runs(self, runs: Iterable[Run | TrimmedRun], counted: int, current: Current) -> int | None:
+        """Add runs that follow `counted` messages. Return the new count, or move the position and return None at the end."""
+        (frame, skip), taken = self.position, 0
         matches, entries = self._matches, self.entries
         for run in runs:
             if run.session.startswith(HIDDEN):
@@ -136,9 +185,8 @@ class PageBuilder:
             is_late = taken >= RUNS_MIN and not self.has_time()
             if at < counted or (entries and self.size_bytes >= self._bytes_max) or is_late:
                 self.position = LogPosition(frame, at)
-                return False
-        self.position = LogPosition(upto, max(0, skip - counted))
-        return True
+                return None
+        return counted
 
     def pass_over(self, upto: int) -> None:
         """Advance to frame `upto`, given that the frames in between have no messages."""

@@ -324,6 +324,21 @@ def messages_of(run: Run) -> list[Message]:
     return [*map(_new, repeat(Message), zip(*same, bodies, sent_at_us, repeat(stored_at_us), repeat(EDITS.get(kind, ""))))]
 
 
+def messages_of_all(runs: Iterable[Sequence[Any]]) -> list[Message]:
+    """Expand the arrays of readers' runs, which may be of any sessions. Raises `ValueError` or `TypeError` for other arrays."""
+    messages: list[Message] = []
+    known_id = sender = None
+    for run in runs:
+        if len(run) != 8 or run[0] != RUN or len(run[7]) != 1:
+            messages += messages_of(run)  # type: ignore[arg-type]
+            continue
+        _, session, sender_id, n, seq, stored_at_us, (sent_at_us,), (body,) = run  # Many sessions make most runs this short.
+        if sender_id != known_id:
+            known_id, sender = sender_id, sender_of(sender_id)
+        messages.append(_new(Message, (session, seq, sender, known_id, n, body, sent_at_us, stored_at_us, "")))
+    return messages
+
+
 def messages_in(session: str, raw: Iterable[Any]) -> tuple[list[Message], bool]:
     """Return the messages in a page of unvalidated run arrays, and whether the runs are contiguous.
 

@@ -148,7 +148,8 @@ class MessageType(IntEnum):
     # ---------------------------------------------------------------- following a pattern. Since version 7
 
     # [id, `PageQuery`] -> [the last committed frame with records, page or None]: a long poll to a SessionActor. A page is
-    # [[[frame, passed, Run or Gap] …], [frame, passed]] (``pattern_pages``). None means that the client must ask a store
+    # [[[frame, passed, Run or Gap] …], [frame, passed]] (``pattern_pages``). Here, an entry may also have several packed runs
+    # in place of a Run. None means that the client must ask a store
     FOLLOW = 118
     # [id, partition, upto, `PageQuery`, last, baseline] -> page: a store's page from the frames up to `last` (``pattern_scan``)
     SCAN = 119

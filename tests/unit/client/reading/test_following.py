@@ -80,7 +80,7 @@ def scans(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
 def responses(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     """Every page that a client has received."""
     seen, page_of = list[Any](), pattern_source._page_of
-    monkeypatch.setattr(pattern_source, "_page_of", lambda response: seen.append(response) or page_of(response))
+    monkeypatch.setattr(pattern_source, "_page_of", lambda *all: seen.append(all[0]) or page_of(*all))
     return seen
 
 
@@ -211,7 +211,7 @@ async def test_a_slow_reader_holds_few_pages_and_misses_nothing(system: System) 
     async with system.new_client(Limits(credit_bytes_max=64 * 1024)) as reader, reader.follow("chat-*") as messages:
         for _ in range(30):
             await asyncio.gather(*(system.client.post(name, bytes(20_000)) for name in CHATS))
-        held = sum(len(run.bodies) for _, page, _ in messages._pages for *_, run in page.entries)
+        held = sum(len(entry) for _, page, _ in messages._pages for *_, entry in page.entries)
         assert 0 < held <= 4
         assert seqs_of(await take(messages, 180)) == {name: [*range(1, 31)] for name in CHATS}
 

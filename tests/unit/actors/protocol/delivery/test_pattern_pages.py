@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import random
 from collections import Counter
+from collections.abc import Iterator
 
+import msgpack
 import pytest
 
-from trilogue.actors.protocol.delivery.feeds import Feeds
+from trilogue.actors.protocol.delivery import pattern_pages
+from trilogue.actors.protocol.delivery.feeds import Feeds, WorkerSlot
 from trilogue.actors.protocol.delivery.pattern_pages import Gap, LogPosition, PageBuilder, PageQuery, gap_of
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.records import GONE, RUN, Run, TrimmedRun, part_of
@@ -64,14 +67,25 @@ class World:
         for number in () if is_fed else range(position.frame + 1, len(self.frames) + 1):
             if not builder.add(number, self.frames[number - 1], current) or self.random.random() < 0.2:
                 break
-        self.served["feed" if is_fed else "store"] += len(builder.entries)
+        for *_, entry in builder.entries:
+            self.served["packed" if isinstance(entry, bytes) else "feed" if is_fed else "store"] += 1
         return builder
+
+
+def unpacked(builder: PageBuilder) -> Iterator[tuple[int, int, Run | Gap]]:
+    for frame, passed, entry in builder.entries:
+        if not isinstance(entry, bytes):
+            yield frame, passed, entry
+            continue
+        for run in map(Run._make, msgpack.unpackb(entry)):
+            yield frame, passed, run
+            passed += len(run.bodies)
 
 
 def read_part_of_a_page(world: World, position: LogPosition, got: dict[str, int]) -> LogPosition:
     """Check some messages of the next page, and return the cursor after them."""
     builder = world.page(position)
-    for frame, passed, entry in builder.entries:
+    for frame, passed, entry in unpacked(builder):
         for k in range(entry.messages if isinstance(entry, Gap) else len(entry.bodies)):
             got[entry.session] += 1
             assert entry.first_seq + k == got[entry.session]
@@ -82,9 +96,10 @@ def read_part_of_a_page(world: World, position: LogPosition, got: dict[str, int]
 
 
 @pytest.mark.guarantee("G17")
-def test_every_message_comes_once_in_order_or_as_a_gap_whatever_serves_the_pages() -> None:
+def test_every_message_comes_once_in_order_or_as_a_gap_whatever_serves_the_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     served = Counter[str]()
-    for seed in range(40):
+    for seed in range(60):
+        monkeypatch.setattr(pattern_pages, "CHUNK_RUNS_MAX", 1 + seed % 4)
         world, position, got = World(seed), LogPosition(), {"chat-a": 0, "chat-b": 0}
         for _ in range(100):
             [event] = world.random.choices((world.commit, world.trim_and_compact, world.idle, world.take_over), (20, 2, 1, 1))
@@ -95,7 +110,25 @@ def test_every_message_comes_once_in_order_or_as_a_gap_whatever_serves_the_pages
             position = read_part_of_a_page(world, position, got)
         assert got == {name: world.heads[name] for name in got}, f"seed {seed}"
         served += world.served
-    assert min(served["feed"], served["store"]) > 500
+    assert min(served["packed"], served["feed"], served["store"]) > 200
+
+
+def test_workers_and_pattern_readers_get_the_same_runs_of_a_large_commit_and_pages_keep_their_size() -> None:
+    feeds, position, got = Feeds(0, DEFAULT_LIMITS), LogPosition(), list[Run | Gap]()
+    runs = [Run(RUN, f"chat-{k}", "s", 1, 1, 0, [0], [bytes(100)]) for k in range(3_000)]
+    feeds.ask("worker", 1, WorkerSlot("group", "worker", 0, 1), 0, 0, 0)
+    feeds.fill(PageBuilder(PageQuery(position, [["*"]], 1), lambda: True), 0, 0, may_serve=True)
+    feeds.committed(1, runs, 0)
+    [response] = feeds.ask("worker", 2, WorkerSlot("group", "worker", 0, 1), 0, 1, 0)
+    assert [Run(*item) for page in response.pages for item in msgpack.unpackb(page)] == runs
+    while position != (1, 0):
+        builder = PageBuilder(PageQuery(position, [["chat-*"]], 200_000), lambda: True)
+        assert feeds.fill(builder, 1, 0, may_serve=True)
+        assert len(msgpack.packb(builder.page)) < 200_000
+        assert sum(not isinstance(entry, bytes) for *_, entry in builder.entries) <= 2 * pattern_pages.CHUNK_RUNS_MAX
+        got += [run for *_, run in unpacked(builder)]
+        position = builder.position
+    assert got == runs
 
 
 @pytest.mark.parametrize("item", [None, [[0, -1], [["*"]], 1], [[0, 0], [], 1], [[0, 0], ["*"], 1], [[0, 0], [[1]], 1]])

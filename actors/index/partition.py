@@ -501,6 +501,17 @@ class PartitionIndex:
                 floor = max(floor, upto)
         return before, floor
 
+    def revised_since(self, frame: int) -> Callable[[str], bool]:
+        """Return a test that is False only for sessions whose messages in this frame are neither removed nor edited. It needs
+        no query, because a trim or an edit comes later in the log than its messages. It is valid until the index changes."""
+        disk_index, (floor, expiries) = self._disk_index, self.watermarks
+        revising = {*disk_index.filled("trims", self.partition), *disk_index.filled("edits", self.partition)}
+        reached = [floor, *(rule.upto for rules in expiries for rule in rules)]
+        if frame <= max(reached + [one.upto for one in disk_index.segments if one.id in revising]):
+            return lambda _: True
+        old, new = self.leaving or self.recent, self.recent
+        return lambda session: session in new.trims or session in new.edits or session in old.trims or session in old.edits
+
     def first_available(self, session: str) -> int:
         """Return the session's lowest untrimmed seq, or its next seq if all messages are trimmed."""
         before, floor = self.removed(session)

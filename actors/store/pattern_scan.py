@@ -72,11 +72,19 @@ class PatternScan:
         builder = self._builder
         for number in range(builder.position.frame + 1, last + 1):
             runs = (one for one in unpack_records(payload_of_records(read_frame(number))) if isinstance(one, Run | TrimmedRun))
-            if not builder.add(number, runs, partial(self._current, number)) or not builder.has_time():
+            current = partial(self._current, number, self._index.revised_since(number))
+            if not builder.add(number, runs, current) or not builder.has_time():
                 break
         return builder.page
 
-    def _current(self, frame: int, run: Run | TrimmedRun, skip: int) -> Iterable[Run | Gap | int]:
+    def _current(
+        self, frame: int, is_revised: Callable[[str], bool], run: Run | TrimmedRun, skip: int
+    ) -> Iterable[Run | Gap | int]:
+        if skip or isinstance(run, TrimmedRun) or is_revised(run.session):
+            return self._revised(frame, run, skip)
+        return (run,)
+
+    def _revised(self, frame: int, run: Run | TrimmedRun, skip: int) -> Iterable[Run | Gap | int]:
         session, first = run.session, run.first_seq + skip
         end = run.first_seq + (run.messages if isinstance(run, TrimmedRun) else len(run.bodies))
 

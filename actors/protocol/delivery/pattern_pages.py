@@ -29,7 +29,7 @@ FILTER_CHARACTERS_MAX: Final = 8192
 MESSAGE_OVERHEAD_BYTES: Final = 128
 """A message counts toward the size of a page with its body, its headers and this amount, and a gap with this amount alone."""
 RUNS_MIN: Final = 1024
-"""A page takes this many runs of a frame before it may end for lack of time, because the next page decodes the frame again."""
+"""A page checks its time only after every this many runs of a frame, because the next page decodes the frame again."""
 CHUNK_RUNS_MAX: Final = 256
 NUMBER_END: Final = 1 << 62
 
@@ -149,14 +149,29 @@ class PageBuilder:
                 self.position = LogPosition(frame, start)
                 return False
             is_first, matches = False, [*map(self._matches, unpack_items(chunk.sessions))]
-            size_bytes = self.size_bytes + len(chunk.runs) + MESSAGE_OVERHEAD_BYTES * chunk.messages
-            if all(matches) and start >= skip and size_bytes < self._bytes_max:
+            if not any(matches):
+                continue
+            size_bytes = len(chunk.runs) + MESSAGE_OVERHEAD_BYTES * chunk.messages
+            if start < skip or self.size_bytes + size_bytes >= self._bytes_max:
+                if self._add_runs(map(run_of, unpack_items(chunk.runs)), start, _unchanged) is None:
+                    return False
+            elif all(matches):
                 self.entries.append((frame, start, chunk.runs))
-                self.size_bytes = size_bytes
-            elif any(matches) and self._add_runs(map(run_of, unpack_items(chunk.runs)), start, _unchanged) is None:
-                return False
+                self.size_bytes += size_bytes
+            else:
+                self._add_matches(zip(unpack_items(chunk.runs), matches, strict=True), start)
         self.position = LogPosition(upto, max(0, skip - counted))
         return True
+
+    def _add_matches(self, runs: Iterable[tuple[list[Any], object]], counted: int) -> None:
+        """Add the runs that match, given that all of them follow the position and fit the page."""
+        frame, entries = self.position.frame, self.entries
+        for item, is_match in runs:
+            if is_match:
+                entries.append((frame, counted, run := run_of(item)))
+                self.size_bytes += size_of(run) + MESSAGE_OVERHEAD_BYTES * len(item[7])
+            if is_match or not item[1].startswith(HIDDEN):
+                counted += len(item[7])
 
     def _add_runs(self, runs: Iterable[Run | TrimmedRun], counted: int, current: Current) -> int | None:
         """Add runs that follow `counted` messages. Return the new count, or move the position and return None at the end."""
@@ -182,7 +197,7 @@ class PageBuilder:
                 else:
                     at += len(part.bodies)
                     self.size_bytes += size_of(part) + MESSAGE_OVERHEAD_BYTES * len(part.bodies)
-            is_late = taken >= RUNS_MIN and not self.has_time()
+            is_late = not taken % RUNS_MIN and not self.has_time()
             if at < counted or (entries and self.size_bytes >= self._bytes_max) or is_late:
                 self.position = LogPosition(frame, at)
                 return None

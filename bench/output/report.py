@@ -6,6 +6,8 @@ Every rate is printed with the verification result of the same benchmark run. An
 from __future__ import annotations
 
 import json
+import math
+import time
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
@@ -19,6 +21,7 @@ from rich.table import Table
 from rich.text import Text
 
 from trilogue.actors.protocol.errors import UsageError, counted
+from trilogue.bench import limits
 from trilogue.bench.load.checker import Verdict
 from trilogue.bench.load.workload import Ints
 from trilogue.cluster.console import OutputConsole
@@ -250,6 +253,7 @@ class Progress:
         columns = SpinnerColumn(), TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn()
         self._bars = Bars(*columns, console=console, transient=True, disable=not console.is_terminal)
         self._task: TaskID | None = None
+        self._console, self._line_due_s = console, math.inf
         self.about = ""  # prefix of each phase name
         self.now = "starting"
 
@@ -261,6 +265,14 @@ class Progress:
                 self._bars.remove_task(self._task)
             self._task = self._bars.add_task(self.now, total=total or None)
         self._bars.update(self._task, completed=done, total=total or None)
+        if time.monotonic() >= self._line_due_s:
+            self._console.print(f"{self.now}: {done:,} of {total:,}" if total else self.now, markup=False, highlight=False)
+            self.print_lines()
+
+    def print_lines(self) -> None:
+        """From now on, print the phase every `PROGRESS_LINE_S` if there is no terminal. Long benchmarks call this."""
+        if not self._console.is_terminal:
+            self._line_due_s = time.monotonic() + limits.PROGRESS_LINE_S
 
     def __enter__(self) -> Progress:
         self._bars.start()

@@ -84,6 +84,7 @@ def sessions(bench: Bench, *, sessions: int, body_bytes: int) -> BenchOutcome:
 def finding(bench: Bench, *, sessions: int) -> BenchOutcome:
     """Measure listings and searches for a time beside plain sends, first at a tenth of the full size, on an idle system."""
     sizes, runs = (sessions // 10, sessions), []
+    bench.progress.print_lines()
     with bench.system() as system:
         for before, size in zip((0, sizes[0]), sizes, strict=True):
             bench.run(grow, system.target, before, size, bench.seed)

@@ -1,7 +1,9 @@
 """The load of `bench finding`: many sessions and one long session, then listings, searches for times and plain sends."""
 
+import asyncio
 import random
 import time
+from collections import deque
 from collections.abc import Awaitable, Iterable
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -10,18 +12,20 @@ from typing import Final, TypeVar
 import numpy as np
 
 from trilogue.bench.load.checker import Verdict
-from trilogue.bench.load.driver import LoadTarget, Report
+from trilogue.bench.load.driver import LoadTarget, Report, disable_gc
 from trilogue.bench.load.subprocesses import Parent
 from trilogue.bench.load.workload import Ints
-from trilogue.client import Client
+from trilogue.client import Ack, Client
 
 Result = TypeVar("Result")
 
 LONG: Final = "long"
 PAGE_SESSIONS: Final = 100
 PROBES: Final = 300
-BATCH_MESSAGES: Final = 4_096
-LONG_SENDERS: Final = 512
+BATCH_MESSAGES: Final = 1_024
+IN_FLIGHT_MESSAGES_MAX: Final = 4_096
+"""Enough for the client, the SessionActor and the stores to work at the same time."""
+LONG_SENDERS: Final = 128
 """The long session has many senders, so that its runs are short, as in a chat."""
 BODY: Final = bytes(64)
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -46,12 +50,17 @@ async def grow(parent: Parent, target: LoadTarget, before: int, size: int, seed:
     random.Random(seed).shuffle(numbers)
     async with target.client() as client:
         parent.enter(f"growing to {size:,} sessions and messages", len(numbers))
+        disable_gc()
+        in_flight = deque[asyncio.Future[Ack]]()
         for first in range(0, len(numbers), BATCH_MESSAGES):
-            for k, number in enumerate(numbers[first : first + BATCH_MESSAGES]):
-                client.post(name_of(number), BODY)
-                client.post(LONG, BODY, sender=f"sender-{k % LONG_SENDERS}")
-                parent.done += 1
-            await client.flush()
+            for k, number in enumerate(numbers[first : first + BATCH_MESSAGES], first):
+                in_flight.append(client.post(name_of(number), BODY))
+                in_flight.append(client.post(LONG, BODY, sender=f"sender-{k % LONG_SENDERS}"))
+            await asyncio.sleep(0)
+            while len(in_flight) > IN_FLIGHT_MESSAGES_MAX:
+                await in_flight.popleft()
+            parent.done = min(first + BATCH_MESSAGES, len(numbers))
+        await asyncio.gather(*in_flight)
 
 
 async def probe(parent: Parent, target: LoadTarget, size: int, seed: int) -> FindingReport:

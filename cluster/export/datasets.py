@@ -5,6 +5,8 @@
 2. The dataset has every message acked before it was created, and no later one.
 3. Its cursor separates the same messages from the later ones. Without `after`, the sessions are listed, which may show later
    messages too, so the seq ranges are then cut back to the cursor. With `after`, the tasks read the frames since that cursor.
+4. One client does all the planning. During a failover, two clients could reach different writers, and the listing would then
+   not match the cursor.
 
 This module does not import Ray; ``datasource`` does.
 """
@@ -25,7 +27,7 @@ from trilogue.actors.protocol.errors import HistoryTrimmed, UsageError, VersionM
 from trilogue.actors.protocol.ids import check_session, partition_of
 from trilogue.client import Client
 from trilogue.client.client import tables_of
-from trilogue.client.connection.discovery import find
+from trilogue.client.connection.discovery import DiscoveredSystem, find
 from trilogue.client.extras import install_advice
 from trilogue.client.reading.bulk import SessionBounds
 from trilogue.client.reading.cursors import NOW, START, Cursor, cursor_text, parse_cursor
@@ -104,11 +106,11 @@ async def plan_after(
         except VersionMismatch:
             if start is not None:
                 raise
-            return *await plan(sessions, address, token), None
+            return *await plan(client, found, sessions), None
         ends = [max(one, LogPosition(spans[p].last)) if p in spans else one for p, one in enumerate(positions)]
         cursor = cursor_text(tables.cluster, ends)
         if start is None:
-            listed, hosts = await plan(sessions, address, token)
+            listed, hosts = await plan(client, found, sessions)
             return await asyncio.gather(*(_cut_back(client, one, ends[one.partition]) for one in listed)), hosts, cursor
         parts = [
             SpanPart(located, found.token, p, span, names[p], skips_trimmed, tls=found.tls)
@@ -145,28 +147,23 @@ def _table_of(ranges: list[SessionBounds]) -> pa.Table:
     return pa.Table.from_arrays([pa.array(column) for column in zip(*ranges, strict=True)] or [[], [], []], schema=RANGES)
 
 
-async def plan(
-    sessions: list[str] | None, address: str | None = None, token: str | None = None
-) -> tuple[list[Part], dict[int, list[str]]]:
+async def plan(client: Client, found: DiscoveredSystem, sessions: list[str] | None) -> tuple[list[Part], dict[int, list[str]]]:
     """Return the input (`Part`) of each read task, and {partition: hosts of its stores}."""
-    found = await find(address, token)
-    address = ",".join(found.addresses)
-    async with Client(address=address, token=found.token, tls=found.tls) as client:
-        tables = tables_of(client)
-        partitions = await tables.partitions()
+    tables = tables_of(client)
+    partitions = await tables.partitions()
 
-        async def planned(partition: int) -> tuple[Part, list[str]]:
-            stores = tables.stores_of(partition)
-            if sessions is None:
-                ranges = [one async for one in tables.sessions(stores)]
-            else:
-                ranges = await _ranges_of(client, [s for s in sessions if partition_of(s, partitions) == partition])
-            hosts = [machine_of(one) for one in await stores.addresses()]
-            return Part(address, found.token, partition, _table_of(ranges), tls=found.tls), hosts
+    async def planned(partition: int) -> tuple[Part, list[str]]:
+        stores = tables.stores_of(partition)
+        if sessions is None:
+            ranges = [one async for one in tables.sessions(stores)]
+        else:
+            ranges = await _ranges_of(client, [s for s in sessions if partition_of(s, partitions) == partition])
+        hosts = [machine_of(one) for one in await stores.addresses()]
+        return Part(",".join(found.addresses), found.token, partition, _table_of(ranges), tls=found.tls), hosts
 
-        named = None if sessions is None else {partition_of(session, partitions) for session in sessions}
-        plans = await asyncio.gather(*(planned(p) for p in range(partitions) if named is None or p in named))
-        return [part for part, _ in plans], {part.partition: hosts for part, hosts in plans}
+    named = None if sessions is None else {partition_of(session, partitions) for session in sessions}
+    plans = await asyncio.gather(*(planned(p) for p in range(partitions) if named is None or p in named))
+    return [part for part, _ in plans], {part.partition: hosts for part, hosts in plans}
 
 
 async def _ranges_of(client: Client, sessions: list[str]) -> list[SessionBounds]:

@@ -15,7 +15,7 @@ from trilogue.client import Client, HistoryTrimmed, SyncClient, UsageError
 from trilogue.client.client import tables_of
 from trilogue.cluster import read_sessions
 from trilogue.cluster.admin.verify.export_comparison import compare
-from trilogue.cluster.export.datasets import plan
+from trilogue.cluster.export.datasets import plan_after
 from trilogue.cluster.export.exporting import ExportSelection, export
 from trilogue.cluster.locate import LocatedSystem
 
@@ -115,7 +115,7 @@ def test_ray_dataset_survives_a_killed_task_and_fails_if_the_data_was_trimmed_me
             await asyncio.gather(*(client.send("killed-task", b"%d" % k) for k in range(2000)))
 
     run(talk())
-    [part], _ = run(plan(["killed-task"]))
+    [part], *_ = run(plan_after(["killed-task"], None))
     mark = tmp_path / "killed"
     rows = ray.data.read_datasource(dying([part], str(mark)), override_num_blocks=1).take_all()
     assert mark.exists()

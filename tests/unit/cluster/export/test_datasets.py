@@ -18,6 +18,8 @@ from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.format.records import RUN, Run
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import Limits
+from trilogue.client import Client
+from trilogue.client.connection.discovery import find
 from trilogue.cluster.export.datasets import assign, nodes_of, plan
 from trilogue.cluster.export.manifest import RANGES
 from trilogue.cluster.export.read_tasks import Cutter, Part, read
@@ -45,7 +47,8 @@ def add_messages(actor: FakeSessionActor, session: str, count: int) -> None:
 
 async def part_of(actor: FakeSessionActor, sessions: list[str] | None = None) -> Part:
     """Return the planned `Part` for the only read task."""
-    [part], _ = await plan(sessions, actor.server.address, TOKEN)
+    async with Client(address=actor.server.address, token=TOKEN) as client:
+        [part], _ = await plan(client, await find(actor.server.address, TOKEN), sessions)
     return part
 
 

@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.server import respond_later
-from trilogue.actors.protocol.errors import InvalidRange, ProtocolError, Unavailable, UsageError
+from trilogue.actors.protocol.errors import InvalidRange, ProtocolError, Unavailable, VersionMismatch
 from trilogue.actors.protocol.format.wire_messages import SINCE, Code, MessageType
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.limits import Limits
@@ -80,5 +80,5 @@ class Finding:
             return await log.ask(message_type, log.partition, log.committed, *items)
         except Unavailable:
             if 0 < log.stores_version < SINCE[message_type]:  # Refuse permanently, or a subscription would wait in silence.
-                raise UsageError("the stores are too old to list sessions or to find a time: upgrade trilogue there") from None
+                raise VersionMismatch("a store is too old to list sessions or to find a time: upgrade trilogue there") from None
             raise

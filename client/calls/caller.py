@@ -133,6 +133,7 @@ class Caller:
         def failed(error: Unavailable) -> None:
             nonlocal problem
             problem = error
+            self._check_version(session)  # The first attempt may have opened the connection.
 
         async def once() -> bytes:
             link = self._links.link(partition_of(session, await self._links.partitions()))

@@ -8,12 +8,14 @@
 --real simulates the real processes (``real_shells``), and takes bugs from `real_shells/bugs.py`.
 --handlers simulates handlers (``handled``). These runs are short, so all stored messages are printed.
 --calls simulates calls to durable actors (``called``), and prints the same.
+--features is like --real, with patterns, headers and retention rules (`real_shells/features.py`).
 """
 
 from __future__ import annotations
 
 import argparse
 import sys
+from functools import partial
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parent))
@@ -23,7 +25,8 @@ from called.seeded_run import CallsRun
 from handled import seeded_run as handled
 from planting import plant
 from real_shells.bugs import REAL_BUGS
-from real_shells.seeded_run import plan_of, play
+from real_shells.seeded_run import SystemRun, plan_of
+from real_shells.seeded_run import play as play_real
 from simulated.bugs import BUGS
 from simulated.plan import PROFILES
 from simulated.seeded_run import PartitionRun
@@ -71,24 +74,26 @@ def play_many(first: int, last: int, profile: str) -> bool:
     return broken > 0
 
 
-def replay_real(first: int, last: int | None, bug: str | None, only: set[int] | None, shrinks: bool) -> bool:
+def replay_real(
+    first: int, last: int | None, bug: str | None, only: set[int] | None, shrinks: bool, kind: type[SystemRun]
+) -> bool:
     """Replay one seed of the real processes with its trace, or run a range and print one line per failure."""
-    patches = REAL_BUGS[bug].patches if bug is not None else []
+    play = partial(play_real, kind=kind, patches=REAL_BUGS[bug].patches if bug is not None else [])
     if last is not None:
-        failed = [outcome for seed in range(first, last) if (outcome := play(seed, patches=patches)).anomalies]
+        failed = [outcome for seed in range(first, last) if (outcome := play(seed)).anomalies]
         for outcome in failed:
             print(f"seed {outcome.seed}: {outcome.anomalies[0]}")
         print(f"{last - first} runs, {len(failed)} failed")
         return bool(failed)
     if shrinks:
-        kinds = [kind_of(one) for one in play(first, patches=patches).anomalies[:1]]
+        kinds = [kind_of(one) for one in play(first).anomalies[:1]]
 
         def fails(only: set[int]) -> bool:
-            return [kind_of(one) for one in play(first, only=only, patches=patches).anomalies[:1]] == kinds
+            return [kind_of(one) for one in play(first, only=only).anomalies[:1]] == kinds
 
         only = set(shrunk([step.number for step in plan_of(first).steps], fails))
         print(f"{len(only)} steps are left: --only {','.join(map(str, sorted(only)))}")
-    outcome = play(first, only=only, patches=patches, trace=True)
+    outcome = play(first, only=only, trace=True)
     print(f"seed {first}: {outcome.took_s:.1f} s, trace {outcome.fingerprint}")
     for anomaly in outcome.anomalies:
         print("ANOMALY", anomaly)
@@ -110,6 +115,7 @@ def main() -> int:
     parser.add_argument("--real", action="store_true")
     parser.add_argument("--handlers", action="store_true")
     parser.add_argument("--calls", action="store_true")
+    parser.add_argument("--features", action="store_true")
     parser.add_argument("--bug", choices=sorted([*BUGS, *REAL_BUGS]))
     parser.add_argument("--shrink", action="store_true")
     parser.add_argument("--only", help="comma-separated step numbers")
@@ -118,8 +124,11 @@ def main() -> int:
     first, _, last = options.seed.partition("-")
     if options.handlers or options.calls:
         return int(replay_handlers((CallsRun if options.calls else handled.HandlerRun)(int(first))))
-    if options.real:
-        return int(replay_real(int(first), int(last) if last else None, options.bug, only, options.shrink))
+    if options.real or options.features:
+        kind = SystemRun
+        if options.features:
+            from real_shells.features import FeaturesRun as kind  # Only these runs need Arrow and pandas.
+        return int(replay_real(int(first), int(last) if last else None, options.bug, only, options.shrink, kind))
     if options.bug:
         plant(BUGS[options.bug].patches)
         options.profile = options.profile or BUGS[options.bug].profile

@@ -4,6 +4,7 @@
 .venv/bin/python tests/simulation/soak.py --real             simulate the real processes (``real_shells``)
 .venv/bin/python tests/simulation/soak.py --handlers         simulate handlers (``handled``)
 .venv/bin/python tests/simulation/soak.py --calls            simulate calls to durable actors (``called``)
+.venv/bin/python tests/simulation/soak.py --features         simulate patterns, headers and retention rules (``real_shells``)
 .venv/bin/python tests/simulation/soak.py --seeds 20000      run 20,000 seeds, starting at 0
 .venv/bin/python tests/simulation/soak.py --minutes 30 --first 1000000
 The exit code is 1 if a run violated a guarantee. Each failing run is printed with the command that replays it.
@@ -30,7 +31,7 @@ sys.path.append(str(Path(__file__).parents[1] / "support"))
 
 from called import seeded_run as called
 from handled import seeded_run as handled
-from real_shells.seeded_run import play
+from real_shells.seeded_run import SystemRun, play
 from simulated.seeded_run import PartitionRun
 from simulated.shrink import anomalies_of
 
@@ -65,13 +66,20 @@ def play_chunk(first: int, count: int) -> SoakResult:
     return SoakResult(count, covered, failed)
 
 
-def play_real_chunk(first: int, count: int) -> SoakResult:
+def play_real_chunk(first: int, count: int, kind: type[SystemRun] = SystemRun) -> SoakResult:
     """Like `play_chunk`, for the real processes."""
-    outcomes = [play(seed) for seed in range(first, first + count)]
+    outcomes = [play(seed, kind=kind) for seed in range(first, first + count)]
     covered: Counter[str] = Counter()
     for outcome in outcomes:
         covered.update(outcome.covered)
     return SoakResult(count, covered, [(outcome.seed, outcome.anomalies[0]) for outcome in outcomes if outcome.anomalies])
+
+
+def play_features_chunk(first: int, count: int) -> SoakResult:
+    """Like `play_real_chunk`, with the load of ``features``."""
+    from real_shells.features import FeaturesRun  # Only these runs need Arrow and pandas.
+
+    return play_real_chunk(first, count, FeaturesRun)
 
 
 def play_handlers_chunk(first: int, count: int, play: Callable[[int], Any] = handled.play) -> SoakResult:
@@ -85,7 +93,13 @@ def play_handlers_chunk(first: int, count: int, play: Callable[[int], Any] = han
 
 
 play_calls_chunk = partial(play_handlers_chunk, play=called.play)
-KINDS = {"": play_chunk, " --real": play_real_chunk, " --handlers": play_handlers_chunk, " --calls": play_calls_chunk}
+KINDS = {
+    "": play_chunk,
+    " --real": play_real_chunk,
+    " --handlers": play_handlers_chunk,
+    " --calls": play_calls_chunk,
+    " --features": play_features_chunk,
+}
 
 
 def report(seeds: int, covered: Counter[str], failed: int, took_s: float) -> str:
@@ -142,7 +156,13 @@ def soak(first: int, seeds: int | None, minutes: float | None, processes: int, o
 def main() -> int:
     """Return exit code 0 if all guarantees held, and 1 otherwise."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    for name, what in (("--real", "the real processes"), ("--handlers", "handlers"), ("--calls", "calls to actors")):
+    simulations = {
+        "--real": "the real processes",
+        "--handlers": "handlers",
+        "--calls": "calls to actors",
+        "--features": "patterns, headers and retention rules",
+    }
+    for name, what in simulations.items():
         parser.add_argument(name, dest="option", action="store_const", const=f" {name}", default="", help=f"simulate {what}")
     parser.add_argument("--seeds", type=int, help="the number of seeds to run (default: until Ctrl-C)")
     parser.add_argument("--minutes", type=float)

@@ -1,0 +1,123 @@
+"""Real actors of the previous release cause clear refusals of what they lack, and its client reads what newer actors store."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import subprocess
+import sys
+from dataclasses import dataclass
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+
+import next_version
+import releases
+from local_system.bare import NEW, PATIENCE_S, TOKEN, BareSystem
+from trilogue.client import Client, Unavailable, VersionMismatch
+from trilogue.cluster import App, read_only
+
+HEADERS, HOUR = {"tenant": "acme"}, timedelta(hours=1)
+NEED_A_NEW_STORE = {
+    "headers": lambda client: client.send("room", b"refused", headers=HEADERS),
+    "a write with headers": lambda client: client.write("room", b"refused", n=1, headers=HEADERS),
+    "a batch with headers": lambda client: client.send_batch("room", [b"refused"], headers=HEADERS),
+    "a listing": lambda client: client.sessions(),
+    "a pattern": lambda client: anext(client.follow("*")),
+    "history from a time": lambda client: client.history("room", since=HOUR),
+    "a subscription from a time": lambda client: anext(client.subscribe("room", since=HOUR)),
+}
+OLD_READER = """
+import json, sys
+from trilogue.client import SyncClient
+with SyncClient("carol", address=sys.argv[1], token=sys.argv[2], connect_timeout_s=300) as client:
+    with client.subscribe("room") as messages:
+        read = [next(messages) for _ in range(5)]
+        client.send("go", b"")
+        read += [next(messages) for _ in range(3)]
+    print(json.dumps([[one.body.decode() for one in way] for way in (read, client.history("room"), client.sync({"room": 0}))]))
+"""
+
+
+@App("compat").actor
+@dataclass
+class Tally:
+    count: int = 0
+
+    def add(self) -> None:
+        self.count += 1
+
+    @read_only
+    def get(self) -> int:
+        return self.count
+
+
+async def not_refused(client: Client) -> dict[str, object]:
+    """Return the outcomes other than a `VersionMismatch` that advises an upgrade."""
+    outcomes = await asyncio.gather(*(use(client) for use in NEED_A_NEW_STORE.values()), return_exceptions=True)
+    named = zip(NEED_A_NEW_STORE, outcomes, strict=True)
+    return {name: one for name, one in named if not (isinstance(one, VersionMismatch) and "upgrade" in str(one))}
+
+
+async def with_an_old_writer(client: Client) -> None:
+    for call in (client.actor(Tally, "a").get, client.actor(Tally, "a").add):  # The first opens the connection.
+        with pytest.raises(Unavailable, match=r"nothing was stored: .* too old for calls"):
+            await call()
+    assert await not_refused(client) == {}
+    with pytest.raises(VersionMismatch, match="upgraded"):
+        await client.send_batch("room", [b"refused"])
+    assert await client.heads(["room", "Tally/a"]) == {"room": 0, "Tally/a": 0}
+
+
+async def with_an_old_store(client: Client) -> None:
+    assert await not_refused(client) == {}
+    assert [ack.seq for ack in await client.send_batch("room", [b"1", b"2"])] == [1, 2]
+
+
+async def with_an_old_reader(client: Client, system: BareSystem, released: Path) -> None:
+    async def send(first: int) -> None:
+        await client.send("room", b"%d" % first, headers=HEADERS)
+        await client.send_batch("room", [b"%d" % (first + 1), b"%d" % (first + 2)], headers=[HEADERS, None])
+
+    async def send_to_the_live_subscription() -> None:
+        await anext(client.subscribe("go"))
+        await send(6)
+
+    await send(3)
+    sending = asyncio.create_task(send_to_the_live_subscription())
+    command, environment = (
+        [sys.executable, "-c", OLD_READER, ",".join(system.addresses), TOKEN],
+        next_version.environment(released),
+    )
+    done = await asyncio.to_thread(subprocess.run, command, env=environment, capture_output=True, text=True, timeout=PATIENCE_S)
+    assert done.returncode == 0, done.stderr
+    await sending
+    assert json.loads(done.stdout) == [[*"12345678"]] * 3
+    assert [bool(one.headers) for one in await client.history("room")] == [False, False, *[True, True, False] * 2]
+
+
+@pytest.mark.guarantee("G20")
+def test_new_features_are_refused_until_the_upgrade_and_then_do_not_disturb_an_old_client(tmp_path: Path) -> None:
+    def use(work, *arguments) -> None:
+        async def with_a_new_client() -> None:
+            async with asyncio.timeout(PATIENCE_S), system.client("ann") as client:
+                await work(client, *arguments)
+
+        asyncio.run(with_a_new_client())
+
+    released = releases.install(releases.PREVIOUS, tmp_path / "released")
+    with BareSystem(tmp_path, stores=1, sessions=2, record=NEW._replace(copies=1, min_copies=1)) as system:
+        system.start("store-1", "session-0", code=released)
+        system.start("session-1")
+        system.take("session-0")
+        system.until("session-0", state="open")
+        use(with_an_old_writer)
+        system.kill("session-0")
+        system.take("session-1", epoch=1)
+        system.until("session-1", state="open")
+        use(with_an_old_store)
+        system.restart("store-1")
+        use(lambda client: client.send("upgraded", b""))  # The ack shows that the writer has reached the upgraded store.
+        use(with_an_old_reader, system, released)
+    assert system.parse_errors() == []

@@ -1,0 +1,73 @@
+"""Planted bugs for `FeaturesRun`: at least one for each kind of anomaly that ``features.checker`` reports."""
+
+from __future__ import annotations
+
+import itertools
+from typing import Any
+
+from planting import Patch
+
+from real_shells.batches import BATCH_BUGS
+from real_shells.features import FeaturesRun
+from real_shells.finding import FINDING_BUGS
+from real_shells.seeded_run import play
+from trilogue.actors.index.partition import PartitionIndex
+from trilogue.actors.protocol.delivery import pattern_pages
+from trilogue.actors.protocol.format import watermarks
+from trilogue.actors.protocol.format.records import ExpiryRule, Run, part_of
+from trilogue.actors.session import retention
+from trilogue.actors.session.finding import Finding
+from trilogue.actors.session.log_time import LogTime
+from trilogue.actors.store import pattern_scan
+from trilogue.client.reading import following
+from trilogue.client.reading.pattern_source import PatternSource
+
+SEEDS_MAX = 40
+
+
+def _ends_early(self: Any, span: Any, stored: Any = PatternSource.stored) -> Any:
+    return stored(self, span._replace(last=span.last - 5))
+
+
+def _seeks_later(self: Any, sessions: Any, time_us: int, is_age: bool, seek: Any = Finding._seek) -> Any:
+    return seek(self, sessions, time_us + 1, is_age)
+
+
+def _keeps_first_rules(self: Any, config: Any, change: Any = retention.Retention.change) -> None:
+    if not self._policy.rules:
+        change(self, config)
+
+
+class _KeepsOneLess(ExpiryRule):
+    def __new__(cls, pattern: str, upto: int, kept: int = 0) -> Any:
+        return ExpiryRule(pattern, upto, kept - (kept > 1))
+
+
+FEATURE_BUGS: dict[str, tuple[str, Patch]] = {
+    "a cursor lies before its message": ("repeated", (following, "count", lambda first: itertools.count(first - 1))),
+    "a store reports no gap": ("skipped", (pattern_scan, "gap_of", lambda _session, _first, messages, _available: messages)),
+    "a pattern matches every session": ("foreign", (pattern_pages, "_matcher", lambda _: bool)),
+    "a read to the end omits the last frames": ("incomplete", (PatternSource, "stored", _ends_early)),
+    "a store ignores edits": ("body", (PartitionIndex, "last_edited", lambda *_: 0)),
+    "a store omits headers": ("headers", (pattern_scan, "part_of", lambda *part: Run(*part_of(*part)[:8]))),
+    "a store omits times": ("time", (pattern_scan, "part_of", lambda *part: part_of(*part)._replace(stored_at_us=1))),
+    "retention ignores ages": ("deleted", (LogTime, "ago", lambda self, _: self.now_us())),
+    "retention keeps one message too few": ("deleted", (retention, "ExpiryRule", _KeepsOneLess)),
+    "a writer ignores new rules": ("deleted", (retention.Retention, "change", _keeps_first_rules)),
+    "retention does nothing": ("kept", (retention.Retention, "keeps_all", True)),
+    "new rules replace the old watermarks": ("returned", (watermarks, "_supersedes", lambda *_: True)),
+    "a search starts too late": ("since", (Finding, "_seek", _seeks_later)),
+    "a listing shows deleted sessions": ("listing", FINDING_BUGS["a listing shows deleted sessions"]),
+    "a batch is split across frames": ("partial", BATCH_BUGS["a batch is split across frames"]),
+    "a repeated batch gets new numbers": ("seqs", BATCH_BUGS["a repeated call gets new numbers"]),
+}
+"""Each bug with the kind of anomaly that it must cause."""
+
+
+def seeds_to_detect(bug: str) -> int:
+    """Plant the bug and try seeded runs. Return the number of runs until its kind of anomaly appears, or 0 if it does not."""
+    kind, patch = FEATURE_BUGS[bug]
+    for seed in range(SEEDS_MAX):
+        if any(one.startswith(f"{kind}:") for one in play(seed, patches=[patch], kind=FeaturesRun).anomalies):
+            return seed + 1
+    return 0

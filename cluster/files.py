@@ -191,9 +191,13 @@ def store_names(record: ClusterRecord) -> tuple[str, ...]:
     return tuple(store_name(k) for k in range(1, record.stores + 1))
 
 
+def session_name(number: int) -> str:
+    return f"session-{number}"
+
+
 def session_names(record: ClusterRecord) -> tuple[str, ...]:
     """Return the SessionActors' names, one per partition and spare. Any SessionActor may own any partition."""
-    return tuple(f"session-{number}" for number in range(record.partitions + record.spare_sessions))
+    return tuple(map(session_name, range(record.partitions + record.spare_sessions)))
 
 
 def supervisor_names(record: ClusterRecord) -> tuple[str, ...]:

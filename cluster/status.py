@@ -25,7 +25,7 @@ from trilogue.actors.protocol.retention_policy import policy_as_json, policy_in
 from trilogue.actors.replication.store_queries import newest
 from trilogue.client.connection.discovery import SUPERVISORS
 from trilogue.cluster.config.descriptions import protection
-from trilogue.cluster.files import find_run_file, record_of
+from trilogue.cluster.files import find_run_file, record_of, session_name
 from trilogue.cluster.locate import LocatedSystem, ask_all, is_response
 
 FORMAT: Final = 1
@@ -102,9 +102,17 @@ def healthy(status: dict[str, Any]) -> bool:
     return are_open and not status["missing"] and not is_headless
 
 
-def is_change_complete(status: dict[str, Any], new_stores: Collection[str], copies: int = 0) -> bool:
+def is_change_complete(
+    status: dict[str, Any], new_stores: Collection[str], copies: int = 0, spares: Sequence[int] = (0, 0)
+) -> bool:
     """Return true if a change is complete: the new stores are open, and every partition is open with `copies` replicas (any
-    number if 0). Old stores may be missing, since that may be the reason for the change."""
+    number if 0). Old stores may be missing, since that may be the reason for the change.
+
+    `spares` is the number of spare SessionActors before and after. The added ones must respond, and the removed ones must not.
+    """
+    before, after = ({*map(session_name, range(len(status["partitions"]) + count))} for count in spares)
+    if any((name in status["actors"]) != (name in after) for name in before ^ after):
+        return False
     open_names = {one["name"] for one in status["stores"] if one["state"] == "open"}
     is_open = all(one["state"] == "open" and copies in (0, len(one["stores"])) for one in status["partitions"])
     return set(new_stores) <= open_names and is_open

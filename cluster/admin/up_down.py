@@ -21,6 +21,7 @@ from trilogue.cluster.config.settings import Settings, changes, check_running, s
 from trilogue.cluster.files import (
     RayRun,
     RunFile,
+    actor_names,
     data_home,
     find_run_file,
     make_directory,
@@ -92,7 +93,9 @@ def up(settings: Settings, ray_address: str | None, timeout_s: float, progress: 
             run_file = _record_addresses_on_machines(run_file)
         else:  # Fetch the addresses, because the Supervisor adds a new actor to the run file only after connecting to it.
             run_file = find_run_file(settings.data) or run_file
-            run_file = replace(run_file, actors=run_file.actors | _current_addresses(run_file))
+            record = read_record(settings.data)  # The run file may still list SessionActors that were removed.
+            known = {name: at for name, at in run_file.actors.items() if record is None or name in actor_names(record)}
+            run_file = replace(run_file, actors=known | _current_addresses(run_file))
         if run_file.started_by == "up" and (users := writable_user_run_file()) is not None:
             run_file.write(users)  # Commands without --data use the system of the last `up`.
         return UpResult(run_file, True, overshadowed, changed)
@@ -153,9 +156,10 @@ def _change(settings: Settings, run_file: RunFile, timeout_s: float, progress: P
     was, now = changed.get("stores", (0, 0))
     new = [store_name(number) for number in range(was + 1, now + 1)]
     _, copies = changed.get("copies", (0, 0))
+    spares = changed.get("spare_sessions", (0, 0))
     progress("changing the system" if changed else "waiting until every partition accepts messages")
-    if not wait_for(lambda: is_change_complete(run(gather(system)), new, copies), int(1000 * timeout_s)):
-        subject = "the settings are applied, but a new store or a partition" if changed else "the system is up, but a partition"
+    if not wait_for(lambda: is_change_complete(run(gather(system)), new, copies, spares), int(1000 * timeout_s)):
+        subject = "the settings are applied, but a new actor or a partition" if changed else "the system is up, but a partition"
         raise LaunchError(f"{subject} is not open yet: see `{shell_command_line('status', '--data', run_file.data)}`")
     return {name: (was, now) for name, (was, now) in changed.items() if name in requested}
 

@@ -114,6 +114,12 @@ def test_adding_stores_completes_once_they_are_open_even_if_old_stores_are_missi
     assert not is_change_complete(status | {"partitions": [partition(state="waiting")]}, [])
 
 
+def test_changing_the_spares_completes_once_the_added_ones_respond_and_the_removed_ones_have_stopped() -> None:
+    status = {"partitions": [partition()], "stores": [], "actors": {"session-1": {}, "session-2": {}}}
+    changes = [(1, 2), (1, 3), (3, 2), (3, 1)]
+    assert [is_change_complete(status, [], 0, spares) for spares in changes] == [True, False, True, False]
+
+
 # ---------------------------------------------------------------------- the same status from any address
 
 

@@ -23,6 +23,71 @@ if TYPE_CHECKING:
 
 app = typer.Typer()
 
+Partitions = Annotated[
+    int | None, option("N", "Number of partitions, fixed at the first start. Default: 4; up to 64 on a cluster.")
+]
+Copies = Annotated[int | None, option("N", "Number of stores that hold each message. Default: 3.")]
+Stores = Annotated[
+    int | None,
+    option("N", "Number of stores; can only grow. Default: copies + 1; on 3 or more nodes, enough to lose any one node."),
+]
+StoreUrls = Annotated[
+    list[str] | None,
+    option("URL", "A store's location: file://DIR, redis://HOST:PORT/DB or rediss://…. Repeat per store; replaces --stores."),
+]
+SpareSessions = Annotated[
+    int | None, option("N", "Spare SessionActors. Default: 1; on a cluster, enough to replace those of any node.")
+]
+MinCopies = Annotated[int | None, option("N", "Fewest copies to continue with while stores are missing. Default: --copies.")]
+KeepForText = Annotated[
+    str | None,
+    option("TIME", "Delete messages older than TIME (30d, 2w, 1.5h, 90m). Stays in force until changed or `forever`."),
+]
+KeepBytesText = Annotated[
+    str | None,
+    option(
+        "SIZE",
+        "Delete a partition's oldest messages when it exceeds SIZE (50GiB, 50G, 500MB); `all` removes the limit. With "
+        "--keep-for, whichever limit is reached first applies.",
+    ),
+]
+KeepRules = Annotated[
+    list[str] | None,
+    option(
+        "PATTERN=WHAT",
+        "Keep matching sessions for a time ('chat-*=1y'), `forever`, or by count (`last:100`, `1h+last:100`); repeatable. "
+        "The first match wins, and overrides --keep-for and --keep-bytes. Replaces all earlier rules; `none` clears them.",
+    ),
+]
+Listen = Annotated[
+    str | None,
+    option(
+        "HOST:PORT",
+        "The actors' host (0.0.0.0 allows remote clients) and first port (0: any). Default: 127.0.0.1:0; on a cluster, "
+        "each machine's own address.",
+    ),
+]
+RayAddress = Annotated[
+    str | None, option("ADDR", "Join this Ray cluster (HOST:PORT of its head, or auto) instead of starting one.")
+]
+Spread = Annotated[bool | None, typer.Option("--spread/--no-spread", hidden=True)]
+SystemName = Annotated[str | None, option("NAME", "System name; needed for a second system on the same Ray cluster.")]
+NodeFilters = Annotated[
+    list[str] | None,
+    option("WHAT", "Use only Ray nodes with this label (KEY=VALUE) or resource (NAME); repeatable. `any` uses all nodes."),
+]
+Cpus = Annotated[float | None, option("N", "CPUs that Ray reserves for each store and SessionActor. Default: 0.")]
+MemoryText = Annotated[str | None, option("SIZE", "Memory that Ray reserves per store and SessionActor. Default: 1MiB.")]
+TlsDirectory = Annotated[
+    str | None, option("DIR", "Certificate directory on each machine (see `trilogue certs`). Persists until `--tls off`.")
+]
+Mutual = Annotated[bool | None, flag("Require client certificates (mutual TLS).", "--mutual/--no-mutual")]
+HttpAddress = Annotated[
+    str | None, option("[HOST:]PORT", "Serve HTTP and the chat page on this machine, until `down` or `--http off`.")
+]
+AllowTmpfs = Annotated[bool, flag("Allow a data directory in RAM, which a power cut erases.", "--allow-tmpfs")]
+StartTimeout = Annotated[float, seconds_option("How long to wait for the start, such as 90 (seconds) or 5m.", least=1)]
+
 Keys = Annotated[
     list[Path] | None,
     option("FILE", "Secret, PEM or JWKS file that verifies JWTs; repeatable. Required beyond loopback.", parser=named_path),
@@ -42,80 +107,33 @@ Leeway = Annotated[
     """
 )
 def up(
-    partitions: Annotated[
-        int | None, option("N", "Number of partitions, fixed at the first start. Default: 4; up to 64 on a cluster.")
-    ] = None,
-    copies: Annotated[int | None, option("N", "Number of stores that hold each message. Default: 3.")] = None,
-    stores: Annotated[
-        int | None,
-        option("N", "Number of stores; can only grow. Default: copies + 1; on 3 or more nodes, enough to lose any one node."),
-    ] = None,
-    store: Annotated[
-        list[str] | None,
-        option(
-            "URL", "A store's location: file://DIR, redis://HOST:PORT/DB or rediss://…. Repeat per store; replaces --stores."
-        ),
-    ] = None,
-    spare_sessions: Annotated[
-        int | None, option("N", "Spare SessionActors. Default: 1; on a cluster, enough to replace those of any node.")
-    ] = None,
-    min_copies: Annotated[
-        int | None, option("N", "Fewest copies to continue with while stores are missing. Default: --copies.")
-    ] = None,
-    keep_for: Annotated[
-        str | None,
-        option("TIME", "Delete messages older than TIME (30d, 2w, 1.5h, 90m). Stays in force until changed or `forever`."),
-    ] = None,
-    keep_bytes: Annotated[
-        str | None,
-        option(
-            "SIZE",
-            "Delete a partition's oldest messages when it exceeds SIZE (50GiB, 50G, 500MB); `all` removes the limit. With "
-            "--keep-for, whichever limit is reached first applies.",
-        ),
-    ] = None,
-    keep: Annotated[
-        list[str] | None,
-        option(
-            "PATTERN=WHAT",
-            "Keep matching sessions for a time ('chat-*=1y'), `forever`, or by count (`last:100`, `1h+last:100`); repeatable. "
-            "The first match wins, and overrides --keep-for and --keep-bytes. Replaces all earlier rules; `none` clears them.",
-        ),
-    ] = None,
+    partitions: Partitions = None,
+    copies: Copies = None,
+    stores: Stores = None,
+    store: StoreUrls = None,
+    spare_sessions: SpareSessions = None,
+    min_copies: MinCopies = None,
+    keep_for: KeepForText = None,
+    keep_bytes: KeepBytesText = None,
+    keep: KeepRules = None,
     data: Data = None,
-    listen: Annotated[
-        str | None,
-        option(
-            "HOST:PORT",
-            "The actors' host (0.0.0.0 allows remote clients) and first port (0: any). Default: 127.0.0.1:0; on a cluster, "
-            "each machine's own address.",
-        ),
-    ] = None,
-    ray_address: Annotated[
-        str | None, option("ADDR", "Join this Ray cluster (HOST:PORT of its head, or auto) instead of starting one.")
-    ] = None,
-    spread: Annotated[bool | None, typer.Option("--spread/--no-spread", hidden=True)] = None,
-    name: Annotated[str | None, option("NAME", "System name; needed for a second system on the same Ray cluster.")] = None,
-    on: Annotated[
-        list[str] | None,
-        option("WHAT", "Use only Ray nodes with this label (KEY=VALUE) or resource (NAME); repeatable. `any` uses all nodes."),
-    ] = None,
-    cpus: Annotated[float | None, option("N", "CPUs that Ray reserves for each store and SessionActor. Default: 0.")] = None,
-    memory: Annotated[str | None, option("SIZE", "Memory that Ray reserves per store and SessionActor. Default: 1MiB.")] = None,
-    tls: Annotated[
-        str | None, option("DIR", "Certificate directory on each machine (see `trilogue certs`). Persists until `--tls off`.")
-    ] = None,
-    mutual: Annotated[bool | None, flag("Require client certificates (mutual TLS).", "--mutual/--no-mutual")] = None,
-    http: Annotated[
-        str | None, option("[HOST:]PORT", "Serve HTTP and the chat page on this machine, until `down` or `--http off`.")
-    ] = None,
+    listen: Listen = None,
+    ray_address: RayAddress = None,
+    spread: Spread = None,
+    name: SystemName = None,
+    on: NodeFilters = None,
+    cpus: Cpus = None,
+    memory: MemoryText = None,
+    tls: TlsDirectory = None,
+    mutual: Mutual = None,
+    http: HttpAddress = None,
     http_key: Keys = None,
     http_origin: Origins = None,
     http_audience: Audiences = None,
     http_issuer: Issuers = None,
     http_leeway: Leeway = None,
-    allow_tmpfs: Annotated[bool, flag("Allow a data directory in RAM, which a power cut erases.", "--allow-tmpfs")] = False,
-    timeout: Annotated[float, seconds_option("How long to wait for the start, such as 90 (seconds) or 5m.", least=1)] = 90.0,
+    allow_tmpfs: AllowTmpfs = False,
+    timeout: StartTimeout = 90.0,
     json: Json = False,
 ) -> None:
     from trilogue.cluster.admin import gateway_launcher as gateway

@@ -187,19 +187,22 @@ def launch(
     if spread is not None:
         warn_deprecated(f"launch(spread={spread})", spread_advice(spread))
     check_platform()
-    given = data is not None
+    return _find_or_start(settings, ray_address, timeout_s, data_is_given=data is not None)
+
+
+def _find_or_start(settings: Settings, ray_address: str | None, timeout_s: float, *, data_is_given: bool) -> Cluster:
     connected = _is_connected()
     if connected:
         _check_same_ray(ray_address)
     elif (address := ray_address or os.environ.get("RAY_ADDRESS")) is not None:
         join(address)
         connected = True
-    if connected and (found := find_running(settings, data_is_given=given)) is not None:
+    if connected and (found := find_running(settings, data_is_given=data_is_given)) is not None:
         return found
     files.make_directory(settings.data)
     with start_lock(settings.data):
         if connected:
-            if (found := find_running(settings, data_is_given=given)) is not None:
+            if (found := find_running(settings, data_is_given=data_is_given)) is not None:
                 return found  # Another process started the system while we waited for the lock.
             adopt(settings.data, living_nodes())
             settings = sized_for_cluster(settings)

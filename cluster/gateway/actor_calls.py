@@ -19,7 +19,7 @@ import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
-from urllib.parse import parse_qsl, quote, unquote_to_bytes
+from urllib.parse import quote, unquote_to_bytes
 
 from trilogue.actors.protocol.errors import (
     CallTimeout,
@@ -32,7 +32,7 @@ from trilogue.actors.protocol.errors import (
     TerminalError,
     Unavailable,
 )
-from trilogue.actors.protocol.ids import check_key, partition_of
+from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import KIB, Limits
 from trilogue.actors.protocol.sequencing.mutations import APPEND, LOOK, Mutation
 from trilogue.actors.runtime.tasks import Tasks
@@ -49,7 +49,17 @@ from trilogue.client.handlers.commits import GroupSessionNames
 from trilogue.client.values.classes import name_of
 from trilogue.cluster.gateway import openapi
 from trilogue.cluster.gateway.members import AdmittedRequest, check_member_may
-from trilogue.cluster.gateway.responses import JSON, NO_STORE, RETRY_SOON, BadRequest, HttpResponse, json_response, problem
+from trilogue.cluster.gateway.responses import (
+    JSON,
+    NO_STORE,
+    RETRY_SOON,
+    BadRequest,
+    HttpResponse,
+    idempotency_key_of,
+    json_response,
+    problem,
+    query_of,
+)
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -90,7 +100,7 @@ class ActorRoutes:
     async def call(self, admitted: AdmittedRequest) -> HttpResponse:
         """Call a method."""
         request, rights, target = admitted.request, admitted.rights, _target_of(admitted, "actor/CLASS/ID/METHOD")
-        pairs = _query_of(request.query)
+        pairs = query_of(request)
         is_one_way = request.method == "POST" and _is_one_way(pairs)
         check_member_may(rights, Mutation(target.session, APPEND if is_one_way else LOOK))
         described, arguments = await self._with_catalogue(partial(_checked, admitted, target, pairs))
@@ -102,7 +112,7 @@ class ActorRoutes:
                 raise BadRequest(400, f"{target.last} is read-only, so a one-way call would have no effect")
             waiting = self._caller.query(group, session, body, self._timeout_s(admitted, wait_s))
             return await self._responded(self._result(admitted, group, session, waiting), partial(_timed_out, None))
-        key = _key_of(request.headers)
+        key = idempotency_key_of(request)
         if is_one_way or (is_async and not wait_s):
             return await self._responded(self._store(admitted, target, group, body, key, is_one_way))
         waiting = self._caller.call(group, session, body, key, self._timeout_s(admitted, wait_s), rights.name)
@@ -243,8 +253,10 @@ def _target_of(admitted: AdmittedRequest, form: str) -> _Target:
     actor_id, _, last = rest.rpartition("/")
     if not (class_name and actor_id and last):
         raise BadRequest(404, f"nothing is here: the path must be /v1/{form}")
-    # The server replaces invalid bytes, so different ids would name the same actor.
-    _text_of(unquote_to_bytes(admitted.scope.get("raw_path") or b""), "the path")
+    try:  # The server replaces invalid bytes, so different ids would name the same actor.
+        unquote_to_bytes(admitted.scope.get("raw_path") or b"").decode()
+    except UnicodeDecodeError:
+        raise BadRequest(400, "the path is not valid UTF-8") from None
     return _Target(class_name, actor_id, last, session_of(class_name, actor_id))
 
 
@@ -257,31 +269,10 @@ def _results_path(admitted: AdmittedRequest, target: _Target) -> str:
     return f"{_root(admitted)}/v1/result/{quote(target.class_name)}/{quote(target.actor_id, safe='')}/"
 
 
-def _text_of(raw: bytes, what: str) -> str:
-    try:
-        return raw.decode()
-    except UnicodeDecodeError:
-        raise BadRequest(400, f"{what} is not valid UTF-8") from None
-
-
-def _query_of(query: bytes) -> list[tuple[str, str]]:
-    _text_of(unquote_to_bytes(query), "the query")
-    return parse_qsl(_text_of(query, "the query"), keep_blank_values=True)
-
-
 def _is_one_way(pairs: list[tuple[str, str]]) -> bool:
     if pairs not in ([], [("one_way", "true")], [("one_way", "false")]):
         raise BadRequest(400, "the only query of a POST is one_way=true: send the arguments as a JSON object in the body")
     return pairs == [("one_way", "true")]
-
-
-def _key_of(headers: dict[bytes, bytes]) -> str | None:
-    """Return the Idempotency-Key, which may be quoted as a structured field's string. Raises `InvalidKey`."""
-    if (raw := headers.get(b"idempotency-key")) is None:
-        return None
-    key = _text_of(raw, "the Idempotency-Key").strip(" \t")
-    quoted = re.fullmatch(r'"((?:[^"\\]|\\["\\])*)"', key)
-    return check_key(re.sub(r"\\(.)", r"\1", quoted[1]) if quoted else key)
 
 
 def _preferences(headers: dict[bytes, bytes]) -> tuple[bool, float | None]:

@@ -12,9 +12,7 @@ import base64
 import json
 import re
 from typing import Any, Final
-from urllib.parse import parse_qsl
 
-from trilogue.actors.protocol.ids import check_key
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.sequencing.mutations import (
     APPEND,
@@ -26,7 +24,17 @@ from trilogue.actors.protocol.sequencing.mutations import (
     producer_of_key,
 )
 from trilogue.cluster.gateway import streams
-from trilogue.cluster.gateway.responses import JSON, BadRequest, HttpResponse, Request, json_response, problem, value_of
+from trilogue.cluster.gateway.responses import (
+    JSON,
+    BadRequest,
+    HttpResponse,
+    Request,
+    idempotency_key_of,
+    json_response,
+    problem,
+    query_of,
+    value_of,
+)
 
 _NOT_FOR_BATCHES: Final = {
     **dict.fromkeys(
@@ -49,7 +57,7 @@ def batch_of(request: Request, limits: Limits, *, is_traced: bool = False) -> tu
     elements = value_of(request.body)
     if type(elements) is not list or not 0 < len(elements) <= BATCH_MESSAGES_MAX:
         raise BadRequest(400, f"a batch is a JSON array of 1 to {BATCH_MESSAGES_MAX} elements, one for each message")
-    if (sent_type := dict(parse_qsl(request.query.decode("latin-1"), keep_blank_values=True)).get("type")) is None:
+    if (sent_type := dict(query_of(request, ["type"])).get("type")) is None:
         kind, bodies = JSON, _element_texts(request.body.decode(), len(elements))
     elif (kind := streams.content_type_of(sent_type.encode())) == JSON:
         raise BadRequest(400, "JSON messages are the array's elements themselves: leave ?type= out")
@@ -60,9 +68,9 @@ def batch_of(request: Request, limits: Limits, *, is_traced: bool = False) -> tu
     mutation = check_batch(
         Mutation(request.name, APPEND, content_type=kind, if_head=streams.if_head_of(headers), batch=batch), limits
     )
-    if (key := headers.get(b"idempotency-key")) is None:
+    if (key := idempotency_key_of(request)) is None:
         return mutation, ""
-    return mutation._replace(n=1), producer_of_key(check_key(key.decode(errors="surrogateescape")))
+    return mutation._replace(n=1), producer_of_key(key)
 
 
 def _element_texts(array: str, count: int) -> list[bytes]:

@@ -5,13 +5,12 @@ from __future__ import annotations
 import re
 from datetime import datetime, timedelta
 from typing import Final, NamedTuple
-from urllib.parse import parse_qsl
 
 from trilogue.actors.protocol.messages import SessionInfo
 from trilogue.actors.protocol.name_filter import NameFilter
 from trilogue.actors.protocol.rights import Rights
 from trilogue.cluster.config.quantities import parse_time
-from trilogue.cluster.gateway.responses import BadRequest, HttpResponse, Request, json_response
+from trilogue.cluster.gateway.responses import BadRequest, HttpResponse, Request, json_response, query_of
 
 PAGE_SESSIONS, PAGE_SESSIONS_MAX = 100, 1_000
 _LIMIT: Final = re.compile(r"[1-9][0-9]{0,15}")
@@ -29,10 +28,7 @@ class ListingQuery(NamedTuple):
 
 def listing_query_of(request: Request, rights: Rights) -> ListingQuery:
     """Parse the query of `GET /v1/sessions`. Raises `BadRequest`."""
-    try:
-        pairs = parse_qsl(request.query.decode(), keep_blank_values=True, errors="strict")
-    except UnicodeDecodeError:
-        raise BadRequest(400, "the query is not valid UTF-8") from None
+    pairs = query_of(request)
     given = dict(pairs)
     if len(given) < len(pairs) or given.keys() - _PARAMETERS:
         raise BadRequest(400, f"a listing takes these parameters, each at most once: {', '.join(_PARAMETERS)}")

@@ -13,7 +13,6 @@ import base64
 import contextlib
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, NamedTuple
-from urllib.parse import parse_qsl
 
 from trilogue.actors.protocol.delivery.fan_out import cost_of_messages
 from trilogue.actors.protocol.delivery.pattern_pages import MESSAGE_OVERHEAD_BYTES
@@ -27,7 +26,7 @@ from trilogue.client.client import follow_parts_of
 from trilogue.client.reading.following import PatternSubscription
 from trilogue.client.reading.pattern_source import check_patterns
 from trilogue.cluster.gateway.live import LiveReader
-from trilogue.cluster.gateway.responses import BadRequest, HttpResponse, Request, json_of, json_response
+from trilogue.cluster.gateway.responses import BadRequest, HttpResponse, Request, json_of, json_response, query_of
 
 KEEP_ALIVE: Final = b":\n\n"
 
@@ -43,10 +42,7 @@ class FollowQuery(NamedTuple):
 
 def follow_query_of(request: Request, limits: Limits) -> FollowQuery:
     """Parse the query. Raises `BadRequest` or `InvalidSession`."""
-    try:
-        pairs = parse_qsl(request.query.decode(), keep_blank_values=True, errors="strict")
-    except UnicodeError:
-        raise BadRequest(400, "the query is not valid UTF-8") from None
+    pairs = query_of(request, ("pattern", "cursor", "live", "limit"))
     params, patterns = dict(pairs), [value for name, value in pairs if name == "pattern"]
     if not patterns:
         raise BadRequest(400, "name the sessions to follow: /v1/follow?pattern=chat-*")

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import codecs
 import json
+import re
 import zlib
 from collections.abc import Awaitable, Callable, MutableMapping, Sequence
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple
+from urllib.parse import parse_qsl
+
+from trilogue.actors.protocol.ids import check_key
 
 Scope = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[MutableMapping[str, Any]]]
@@ -93,10 +98,31 @@ def decoded(body: bytes, encoding: bytes, bytes_max: int) -> bytes:
     raise BadRequest(400, f"the body is not complete, valid {encoding.decode()}: check Content-Encoding")
 
 
+def query_of(request: Request, known: Sequence[str] | None = None) -> list[tuple[str, str]]:
+    """Parse the query. Raises `BadRequest`, also for a parameter that is not among `known`, if that is given."""
+    try:
+        pairs = parse_qsl(request.query.decode(), keep_blank_values=True, errors="strict")
+    except UnicodeDecodeError:
+        raise BadRequest(400, "the query is not valid UTF-8") from None
+    if known is not None and (unknown := [name for name, _ in pairs if name not in known]):
+        raise BadRequest(400, f"there is no parameter {unknown[0]!r:.100} here: the parameters are {', '.join(known)}")
+    return pairs
+
+
+def idempotency_key_of(request: Request) -> str | None:
+    """Return the Idempotency-Key, which may be quoted as a structured field's string. Raises `InvalidKey`."""
+    if (raw := request.headers.get(b"idempotency-key")) is None:
+        return None
+    key = raw.decode(errors="surrogateescape").strip(" \t")
+    quoted = re.fullmatch(r'"((?:[^"\\]|\\["\\])*)"', key)
+    return check_key(re.sub(r"\\(.)", r"\1", quoted[1]) if quoted else key)
+
+
 def _no_constant(name: str) -> None:
     raise ValueError(f"{name} is not valid JSON")
 
 
+_BYTE_ORDER_MARKS: Final = codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE
 _encode: Final = json.JSONEncoder(separators=(",", ":")).encode
 _decode: Final = json.JSONDecoder(parse_constant=_no_constant).decode
 
@@ -108,6 +134,8 @@ def json_of(value: Any) -> bytes:
 
 def value_of(body: bytes) -> Any:
     """Parse UTF-8 JSON as strictly as a browser does. Raises `BadRequest`."""
+    if body.startswith(_BYTE_ORDER_MARKS):
+        raise BadRequest(400, "the body is not JSON, because it begins with a byte order mark: send UTF-8 without one")
     try:
         return _decode(body.decode())
     except (ValueError, RecursionError) as error:

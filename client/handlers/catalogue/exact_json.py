@@ -25,9 +25,12 @@ class Number(float):
 
 
 def parse(text: str | bytes) -> Any:
-    """Parse JSON. Raises `InvalidArguments`, also for duplicate keys, NaN, infinite numbers and invalid Unicode."""
+    """Parse JSON, whose bytes may be UTF-8, UTF-16 or UTF-32.
+
+    Raises `InvalidArguments`, also for duplicate keys, NaN, infinite numbers and invalid Unicode.
+    """
     try:
-        value = _decode(text if isinstance(text, str) else text.decode())
+        value = _decode(text if isinstance(text, str) else text.decode(json.detect_encoding(text)))
         canonical(value).encode()
     except UnicodeError:
         raise InvalidArguments("the arguments are not valid JSON: their text is not valid UTF-8") from None

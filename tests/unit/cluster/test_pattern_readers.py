@@ -66,6 +66,7 @@ async def test_http_pages_continue_at_their_cursor_and_report_trims(system: Syst
         )
         for query in ("", "pattern=", "pattern=*&cursor=x", "pattern=*&limit=0", "pattern=*&live=1", "pattern=%ff"):
             assert (await get(f"follow?{query}")).status == 400
+        assert "no parameter 'curser'" in (await get(f"follow?pattern=chat-*&curser={first['cursor']}")).json["detail"]
     async with member(system, tmp_path_factory.mktemp("keys") / "key") as get:
         assert (await get("follow?pattern=*")).status == 403
 

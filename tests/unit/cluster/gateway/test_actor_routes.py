@@ -158,6 +158,9 @@ async def test_a_repeated_key_with_equal_json_gets_the_original_result_from_any_
         again = await other("POST", "actor/Account/ann/deposit", b' { "\\u0061mount" : 10 }', idempotency_key='"k"')
         assert [(one.status, one.json) for one in (first, again)] == [(200, "10")] * 2
         assert (await http("POST", "actor/Account/ann/deposit", {"amount": 11}, idempotency_key="k")).status == 409
+        for encoding in ("utf-8-sig", "utf-16"):
+            body = '{"amount": 10}\r\n'.encode(encoding)
+            assert (await http("POST", "actor/Account/ann/deposit", body, idempotency_key="k")).json == "10"
         for body in (b'{"count":1,"anything":{"a":1,"b":[2.5]}}', b'{"anything": {"b": [ 2.5 ], "a": 1},\n"count": 1}'):
             assert (await http("POST", "actor/Account/ann/show", body, idempotency_key="é")).status == 200
         assert len(await system.bodies("Account/ann")) == 2

@@ -48,6 +48,7 @@ async def test_if_match_and_idempotency_key_are_the_expected_seq_and_the_key_of_
         await system.client.send_batch("s", [b"1", b"2"], key="é")
         post = partial(http, "POST", "batch/s", if_match="0" * 16)
         assert (await post([1, 2], idempotency_key="é")).json == {"first_seq": 1, "last_seq": 2, "duplicate": True}
+        assert (await post([1, 2], idempotency_key='"é"')).json["duplicate"]
         assert (await post([1, 3], idempotency_key="é")).status == 409
         refused = await post([3], idempotency_key="k")
         assert (refused.status, int(refused.headers["stream-next-offset"])) == (412, 2)
@@ -72,6 +73,8 @@ async def test_an_invalid_batch_stores_nothing(system: System) -> None:
             (400, "leave ?type= out", "?type=application/json", [""], {}),
             (400, "Idempotency-Key", "", [1], producer(0)),
             (400, "cannot close", "", [1], {"stream_closed": "true"}),
+            (400, "no parameter 'expected_seq'", "?expected_seq=0", [1], {}),
+            (400, "byte order mark", "", "[1]".encode("utf-8-sig"), {"content_type": "application/json"}),
             (400, "key is empty", "", [1], {"idempotency_key": ""}),
             (413, "several batches", "", ["x" * 2_090] * 1_000, {}),
             (415, "application/json", "", [1], {"content_type": "text/plain"}),

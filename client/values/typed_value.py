@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from functools import cached_property
 from typing import Any
 
 import pydantic
 from msgpack import UnpackException, unpackb
 
 from trilogue.client.values.codec import ValueCodec
+from trilogue.client.values.hints import Hint
+from trilogue.client.values.json_hints import json_hint
 from trilogue.client.values.value_format import BadValue, Memory, pack_exact
 
 _CONTAINER_BYTES = frozenset((*range(0x80, 0xA0), 0xC1, *range(0xDC, 0xE0)))  # The first byte of a map, an array or a mark.
@@ -23,6 +26,12 @@ class TypedValue:
         self._codec, self._name, self._package = ValueCodec(hint, name), name, package
         self.hint = self._codec.hint
         self._exact = self.hint.exact
+
+    @cached_property
+    def json_adapter(self) -> pydantic.TypeAdapter[Any]:
+        """The pydantic adapter that defines the values' JSON and its schema."""
+        source = json_hint(self.hint.source)
+        return (self.hint if source is self.hint.source else Hint(source)).adapter
 
     def dump(self, value: Any) -> bytes:
         """Encode a value in the value codec."""
@@ -47,14 +56,14 @@ class TypedValue:
     def dump_json(self, value: Any) -> bytes:
         """Encode a value as JSON, with pydantic's rules. Fields have their aliases, as in the value's JSON Schema."""
         try:
-            return self.hint.adapter.dump_json(value, by_alias=True)
+            return self.json_adapter.dump_json(value, by_alias=True, warnings=False)
         except (ValueError, TypeError) as error:
             raise BadValue(f"the value cannot be represented in JSON: {error}").within(self._name) from None
 
     def load_json(self, text: str) -> Any:
         """Decode and validate JSON, with pydantic's rules."""
         try:
-            return self.hint.adapter.validate_json(text)
+            return self.json_adapter.validate_json(text)
         except pydantic.ValidationError as error:
             first = error.errors()[0]
             raise BadValue(first["msg"]).within(".".join(map(str, (self._name, *first["loc"])))) from None

@@ -6,6 +6,9 @@ import contextlib
 import inspect
 import json
 import warnings
+from enum import Flag
+from functools import reduce
+from operator import or_
 from typing import Any, Final
 
 from pydantic import TypeAdapter
@@ -25,13 +28,19 @@ _Input = tuple[tuple[str, str], JsonSchemaMode, TypeAdapter[Any]]
 
 
 class _Generator(GenerateJsonSchema):
-    """Adds the keyword `SCALAR` to the schemas of arguments, and constrains the keys of dicts."""
+    """Adds the keyword `SCALAR` to the schemas of arguments, constrains the keys of dicts, and allows combined flags."""
 
     def generate_inner(self, schema: Any) -> Schema:
         generated = super().generate_inner(schema)
         kind = schema["type"]
         if self.mode == "validation" and (kind in _CHECKED_TYPES or (kind == "str" and "pattern" in schema)):
             return {**generated, SCALAR: _rules(schema)}
+        return generated
+
+    def enum_schema(self, schema: Any) -> Schema:
+        generated = super().enum_schema(schema)
+        if issubclass(schema["cls"], Flag):  # Its members may be combined.
+            generated |= {"minimum": 0, "maximum": reduce(or_, generated.pop("enum", ()), 0)}
         return generated
 
     def dict_schema(self, schema: Any) -> Schema:
@@ -74,7 +83,7 @@ def _input_of(method: MethodInterface, key: str) -> _Input:
     """Return the generator's input for a parameter or the result. Raises `ValueError` if it has no JSON Schema."""
     mode: JsonSchemaMode = "serialization" if key == _RESULT else "validation"
     try:
-        adapter = (method.result if key == _RESULT else method.values[key]).hint.adapter
+        adapter = (method.result if key == _RESULT else method.values[key]).json_adapter
         _plain(adapter.json_schema(mode=mode, schema_generator=_Generator))
     except Exception as error:  # A type's own schema hook may raise anything.
         what, why = "its result" if key == _RESULT else f"its parameter `{key}`", str(error).partition("\n")[0]

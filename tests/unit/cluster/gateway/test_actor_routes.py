@@ -7,13 +7,13 @@ import contextlib
 import enum
 import json
 import tempfile
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from datetime import date
 from decimal import Decimal
 from functools import partial
 from ipaddress import IPv4Address
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, NotRequired, TypedDict
 from urllib.parse import quote
 from uuid import UUID
 
@@ -60,6 +60,20 @@ class Twig(pydantic.BaseModel):
     kind: Literal["twig"]
 
 
+class Access(enum.Flag):
+    READ = 1
+    WRITE = 2
+
+
+class Line(TypedDict):
+    price: Decimal
+    access: NotRequired[Access]
+
+
+class Basket(TypedDict, total=False):
+    lines: Iterable[Line] | None
+
+
 class Opaque:
     pass
 
@@ -103,6 +117,9 @@ class Account:
             "day": date(2020, 1, 2), "set": {1}, "bytes": [b"text", b"\xff"], "huge": 2**70, "nan": float("nan"),
             "pairs": {(1, 2): Decimal("1.50")}, 7: self.leaf(),
         }  # fmt: skip
+
+    def echo(self, baskets: Collection[Basket]) -> Iterable[Basket]:
+        return tuple(baskets)
 
     def opaque(self, thing: Opaque) -> None:
         pass
@@ -165,6 +182,16 @@ async def test_a_repeated_key_with_equal_json_gets_the_original_result_from_any_
             assert (await http("POST", "actor/Account/ann/show", body, idempotency_key="é")).status == 200
         assert len(await system.bodies("Account/ann")) == 2
         assert await system.client.actor(Account, "ann").deposit(Decimal(1)) == 11
+
+
+@in_system
+async def test_typed_dicts_abstract_collections_and_combined_flags_work_as_json(system):
+    async with system.working(app), serving(system) as http:
+        lines = [{"price": "1.10", "access": 3}, {"price": "2"}]
+        response = await http("POST", "actor/Account/ann/echo", {"baskets": [{}, {"lines": lines}]})
+        assert response.json == [{}, {"lines": lines}]
+        for line in ({}, {"price": "much"}, {"price": 1, "access": 4}):
+            assert (await http("POST", "actor/Account/ann/echo", {"baskets": [{"lines": [line]}]})).status == 400
 
 
 @in_system

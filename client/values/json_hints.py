@@ -1,0 +1,42 @@
+"""Replaces the type hints that pydantic cannot use for JSON with equivalent ones."""
+
+from __future__ import annotations
+
+import sys
+import types
+import typing
+from collections import abc
+from typing import Annotated, Any, Literal, get_args, get_origin
+
+import typing_extensions
+
+from trilogue.client.values.hints import annotations_of
+
+
+def json_hint(hint: Any, enclosing: tuple[type, ...] = ()) -> Any:
+    """Return the hint with replacements at any depth, except in the fields of dataclasses and models.
+
+    pydantic would validate an `Iterable` only while it is consumed, has no schema for a `Collection`, and refuses
+    `typing.TypedDict` before Python 3.12.
+    """
+    origin, arguments = get_origin(hint), get_args(hint)
+    if (origin or hint) in (abc.Iterable, abc.Collection):
+        return types.GenericAlias(list, json_hint(arguments[0], enclosing) if arguments else Any)
+    if sys.version_info < (3, 12) and typing.is_typeddict(hint) and hint not in enclosing:
+        fields = {name: json_hint(one, (*enclosing, hint)) for name, one in annotations_of(hint).items()}
+        required: Any = typing.Required
+        fields |= {name: required[fields[name]] for name in hint.__required_keys__ if not _is_marked(fields[name])}
+        make: Any = typing_extensions.TypedDict
+        return make(hint.__name__, fields, total=False)
+    if origin is None or origin is Literal:
+        return hint
+    count = 1 if origin is Annotated else len(arguments)
+    replaced = (*(json_hint(one, enclosing) for one in arguments[:count]), *arguments[count:])
+    if all(new is old for new, old in zip(replaced, arguments, strict=True)):
+        return hint
+    generic: Any = typing.Union if origin is types.UnionType else origin
+    return generic[replaced if len(replaced) > 1 else replaced[0]]
+
+
+def _is_marked(hint: Any) -> bool:
+    return get_origin(hint) in (typing.Required, typing.NotRequired)

@@ -78,7 +78,7 @@ def run(arguments: list[str]) -> int:
         silence(sys.stdout)
         return SUCCESS
     except OSError as error:
-        return _print_error(f"{error.filename or ''} {error.strerror or error}".strip(), FAILURE)
+        return _print_error(f"{error.filename}: {error.strerror}" if error.filename else str(error.strerror or error), FAILURE)
     except Exception as error:
         return _print_usage_error(error)
 

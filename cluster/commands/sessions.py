@@ -271,7 +271,16 @@ def print_line(message: Message) -> None:
     mark = f"({message.edit}) " if message.edit else ""
     if headers := message.headers:
         mark += f"{printable_text(repr(headers))} "
-    print(f"{message.seq:>6}  {when}  {printable(message.sender.encode())}  {mark}{printable(message.body)}")
+    print(f"{message.seq:>6}  {when}  {printable(message.sender.encode())}  {mark}{_text_of(message)}")
+
+
+def _text_of(message: Message) -> str:
+    if "/" in message.session and not message.body[:1].isascii():  # This may be a call to an actor.
+        from trilogue.client.handlers.catalogue.readable import call_text
+
+        if (text := call_text(message.body)) is not None:
+            return printable_text(text)
+    return printable(message.body)
 
 
 def print_json(message: Message, **more: object) -> None:

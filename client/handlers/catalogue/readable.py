@@ -9,10 +9,13 @@ from __future__ import annotations
 import base64
 import json
 import math
-from typing import Any
+from typing import Any, Final
 
+from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE, unpack_call
 from trilogue.client.calls.outcomes import JSON
 from trilogue.client.values.value_format import Mark, split
+
+_KINDS: Final = {CALL: "", SEND: "one-way ", SCHEDULE: "schedule ", UNSCHEDULE: "unschedule "}
 
 
 def readable(packed: bytes) -> Any:
@@ -23,6 +26,20 @@ def readable(packed: bytes) -> Any:
 def result_json(outcome: bytes) -> bytes:
     """Return the JSON text of an outcome that is not a failure, even if the call was made from Python."""
     return outcome[1:] if outcome[:1] == JSON else json.dumps(readable(outcome[1:]), separators=(",", ":")).encode()
+
+
+def call_text(body: bytes) -> str | None:
+    """Return a stored call as `method(name=JSON, …)`, or None if the body is not a call."""
+    if (call := unpack_call(body)) is None:
+        return None
+    try:
+        texts = {
+            name: one if isinstance(one, str) else json.dumps(readable(one), ensure_ascii=False)
+            for name, one in call.arguments.items()
+        }
+    except Exception:  # Anyone who may write to the session can store any bytes as an argument.
+        return None
+    return f"{_KINDS[call.kind]}{call.method}({', '.join(f'{name}={text}' for name, text in texts.items())})"
 
 
 def _readable(data: Any, mark: Mark) -> Any:

@@ -12,6 +12,7 @@ import sys
 import threading
 from pathlib import Path
 
+import msgpack
 import pytest
 
 from trilogue.actors.protocol.errors import UsageError
@@ -72,6 +73,20 @@ def test_an_out_of_range_limit_or_after_option_is_named_in_the_error(after: int 
     with pytest.raises(UsageError) as refused:
         asyncio.run(messages.tail(KNOWN, "room", after, limit, print, print, follow=False))
     assert named in str(refused.value)
+
+
+@pytest.mark.parametrize(
+    ("call", "shown"),
+    [
+        ([1, "deposit", {"amount": "10.50"}, True, None], "deposit(amount=10.50)"),
+        ([2, "say", {"text": msgpack.packb("é"), "n": b"\x01"}, False, None], 'one-way say(text="é", n=1)'),
+        ([1, "a\nb", {}, False, None], "a\\nb()"),
+        ([1, "f", {"x": b""}, False, None], "\\xc2\\xc0"),
+    ],
+)
+def test_a_call_to_an_actor_is_printed_with_its_arguments(call: list, shown: str, capsys: pytest.CaptureFixture[str]) -> None:
+    sessions.print_line(message(msgpack.packb(call))._replace(session="Account/ann"))
+    assert capsys.readouterr().out.endswith(f"{shown}\n")
 
 
 def test_control_characters_in_a_senders_name_are_escaped(capsys: pytest.CaptureFixture[str]) -> None:

@@ -106,7 +106,7 @@ class RowParser:
         taken = set(self._named.values())
         wanted = {field: field for field in FIELDS if field not in taken} | self._named
         if "body" not in self._named and "body" not in present and "text" not in taken:
-            wanted["body"] = "text"  # the name that `trilogue history --json` prints
+            wanted["body"] = "text"  # the name that `trilogue tail --json` prints
         return {field: present[column] for field, column in wanted.items() if column in present}
 
     def _layout(self, names: tuple[str, ...]) -> dict[str, str]:

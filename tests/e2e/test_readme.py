@@ -24,7 +24,8 @@ DEADLINE_S = 900.0
 PAGES = ("README.md", "docs/examples.md", "docs/guide.md", "docs/handlers.md", "docs/batches.md")
 TEXT = "".join((ROOT / name).read_text() for name in PAGES)
 BLOCKS = re.findall(r"^```(sh|python)\n(.*?)^```", TEXT, re.MULTILINE | re.DOTALL)
-PROGRAMS = [text for language, text in BLOCKS if language == "python"]
+[BANK_TEST] = [text for _, text in BLOCKS if "from bank import" in text]
+PROGRAMS = [text for language, text in BLOCKS if language == "python" and text != BANK_TEST]
 EMBEDDED = [text for text in PROGRAMS if "launch(" in text]
 WHILE_UP = {re.search(r'(?:App\(|sender=)"(\w+)"', text)[1]: text for text in PROGRAMS if text not in EMBEDDED}
 """The programs that use the system of `trilogue up`, by the name of their app or sender."""
@@ -178,6 +179,12 @@ class TestWhileTheSystemIsUp:
             page.reload()
             expect(page.locator("dt")).to_have_text(["gated", "<b>and now?</b>"])
             expect(answers.first).to_have_text(re.compile(r"^one-(\d+) two-\1 three-\1 $"))
+
+
+def test_the_banks_test_passes_without_a_system(newcomer: Newcomer) -> None:
+    (newcomer.folder / "bank.py").write_text(WHILE_UP["bank"])
+    (newcomer.folder / "test_bank.py").write_text(BANK_TEST)
+    assert "1 passed" in newcomer.run(sys.executable, "-m", "pytest", "test_bank.py")
 
 
 @pytest.mark.long

@@ -5,6 +5,8 @@ from __future__ import annotations
 import ast
 import importlib
 import re
+import subprocess
+import sys
 from collections import defaultdict
 from collections.abc import Iterator
 from functools import cache
@@ -75,3 +77,12 @@ def test_the_reference_has_every_exported_name(package):
     missing = {name for name in module.__all__ if f"::: {package}.{name}\n" not in pages}
     errors = importlib.import_module("trilogue.actors.protocol.errors")
     assert missing <= {"Limits", "DEFAULT_LIMITS", *vars(errors)}  # These have generated pages.
+
+
+def test_every_command_in_the_manual_exists():
+    pages = [ROOT / "README.md", *(ROOT / "docs").glob("*.md")]
+    named = {name for page in pages for name in re.findall(r"(?:`|\$ )trilogue ([a-z][a-z-]*)", page.read_text())}
+    program = "from trilogue.cluster.commands.cli import main; main()"
+    listed = subprocess.check_output([sys.executable, "-c", program, "--help"], text=True)
+    assert "tail" in named
+    assert named - {*re.findall(r"^  ([a-z-]+) ", listed, re.MULTILINE)} == set()

@@ -242,41 +242,55 @@ class Connection(asyncio.Protocol):
         if self._is_held and answers < 0 and self._owed == self.answers_max - 1:
             self._loop.call_soon(self._resume_frames)
 
-    async def request(self, message_type: MessageType, *items: Any, timeout_ms: int | None = None) -> Any:
-        """Send a request and return its response.
+    async def request(self, message_type: MessageType, *items: Any, timeout_ms: int | None = None, urgent: bool = False) -> Any:
+        """Send a request and return its response. An `urgent` request does not wait for others to share its write (rule 8).
 
         Raises `Refused`, `Forbidden`, or `Unavailable` if no response arrived, in which case the request may have been
         executed.
         """
-        if self.closed:
-            raise Unavailable(f"the connection to {self.peer} is closed: {self._reason or 'try again'}")
-        if self.version < SINCE.get(message_type, 0):
-            raise Unavailable(f"{self.peer} is too old for {message_type.name}: upgrade trilogue there")
-        request_id = next(self._ids)
-        future: asyncio.Future[Any] = self._loop.create_future()
-        due_s = self._loop.time() + (timeout_ms or self._limits.request_timeout_ms) / 1000
-        self._requests[request_id] = future, message_type, due_s
-        self._late.at(due_s)
+        request_id, future = self._start_request(message_type, items, timeout_ms, urgent)
         try:
-            if len(self._requests) == 1 and not self._was_concurrent:
-                self.send([message_type, request_id, *items])
-            else:
-                self._was_concurrent = len(self._requests) > 1
-                if not self._gathered:
-                    self._loop.call_soon(self._flush)
-                self._gather(pack([message_type, request_id, *items]))
             return await future
         finally:
             self._requests.pop(request_id, None)
             del future  # break the cycle through the exception's traceback, which would keep `items` alive
 
+    def start_request(self, message_type: MessageType, *items: Any) -> asyncio.Future[Any]:
+        """Like `request`, for a caller that has no task: the future gets the response or the error."""
+        return self._start_request(message_type, items, None, False)[1]
+
+    def _start_request(
+        self, message_type: MessageType, items: tuple[Any, ...], timeout_ms: int | None, urgent: bool
+    ) -> tuple[int, asyncio.Future[Any]]:
+        if self.closed:
+            raise Unavailable(f"the connection to {self.peer} is closed: {self._reason or 'try again'}")
+        if self.version < SINCE.get(message_type, 0):
+            raise Unavailable(f"{self.peer} is too old for {message_type.name}: upgrade trilogue there")
+        request_id = next(self._ids)
+        packed = pack([message_type, request_id, *items])
+        future: asyncio.Future[Any] = self._loop.create_future()
+        due_s = self._loop.time() + (timeout_ms or self._limits.request_timeout_ms) / 1000
+        self._requests[request_id] = future, message_type, due_s
+        self._late.at(due_s)
+        is_alone = len(self._requests) == 1 and not self._was_concurrent
+        self._was_concurrent = len(self._requests) > 1
+        if urgent or is_alone:
+            self.send_packed(packed)
+        else:
+            if not self._gathered:
+                self._loop.call_soon(self._flush)
+            self._gather(packed)
+        return request_id, future
+
     def _fail_late_requests(self) -> None:
         """Fail the requests that have timed out. All share one timer, because separate timers would double a request's cost."""
         now_s = self._loop.time() + 0.001  # uvloop's timers have a resolution of 1 ms
-        for future, message_type, due_s in self._requests.values():
+        for request_id, (future, message_type, due_s) in [*self._requests.items()]:
             if due_s > now_s:
                 self._late.at(due_s)
-            elif not future.done():
+                continue
+            del self._requests[request_id]
+            if not future.done():
                 future.set_exception(
                     Unavailable(f"{self.peer} did not answer {message_type.name} in time: is it overloaded? try again")
                 )

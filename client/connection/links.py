@@ -194,6 +194,11 @@ class PartitionLink:
 
     # ------------------------------------------------------------------ requests
 
+    @property
+    def is_readable(self) -> bool:
+        """Whether `readable` would return at once."""
+        return self.connection is not None and self._readable.is_set()
+
     async def readable(self, deadline: float) -> Connection:
         """Return the connection once the SessionActor serves reads, which it also does while it waits for a store.
 
@@ -220,12 +225,40 @@ class PartitionLink:
             self._watch()
             response = await connection.request(message_type, *items)
         except Refused as refused:
-            if has_moved(refused.code):
-                self.leave(connection, refused.text)
-            error = error_of(refused.code, refused.text)
-            raise error if is_final(refused.code) else Unavailable(refused.text) from None
+            raise self._error_of(connection, refused) from None
         finally:
             self._requests -= 1
+        return self._read(connection, read, message_type, response)
+
+    def ask_now(
+        self, read: Read[Result], then: Callable[[Result | TrilogueError], object], message_type: MessageType, *items: Any
+    ) -> None:
+        """Like `ask`, without a task: `then` gets the result or the error. The link must be `is_readable`."""
+        connection = self.connection
+        assert connection is not None
+
+        def responded(response: asyncio.Future[Any]) -> None:
+            self._requests -= 1
+            outcome: Result | TrilogueError
+            try:
+                outcome = self._read(connection, read, message_type, response.result())
+            except Refused as refused:
+                outcome = self._error_of(connection, refused)
+            except TrilogueError as error:
+                outcome = error
+            if self._end is None:
+                then(outcome)
+
+        connection.start_request(message_type, *items).add_done_callback(responded)
+        self._requests += 1
+        self._watch()
+
+    def _error_of(self, connection: Connection, refused: Refused) -> TrilogueError:
+        if has_moved(refused.code):
+            self.leave(connection, refused.text)
+        return error_of(refused.code, refused.text) if is_final(refused.code) else Unavailable(refused.text)
+
+    def _read(self, connection: Connection, read: Read[Result], message_type: MessageType, response: Any) -> Result:
         self._heard_at = self._loop.time()
         self._proven = True
         try:
@@ -238,13 +271,14 @@ class PartitionLink:
             self.leave(connection, why)
             raise Unavailable(why) from None
 
-    async def poll(self, wait_ms: int, message_type: MessageType, *items: Any) -> Any:
+    async def poll(self, wait_ms: int, message_type: MessageType, *items: Any, urgent: bool = False) -> Any:
         """Send a long poll that may take `wait_ms`. A slow response triggers no route look-up. Raises like `ask`."""
         connection = await self.readable(self._loop.time() + self._limits.answer_s)
         self._polls += 1
         try:
             self._watch()
-            response = await connection.request(message_type, *items, timeout_ms=wait_ms + self._limits.request_timeout_ms)
+            timeout_ms = wait_ms + self._limits.request_timeout_ms
+            response = await connection.request(message_type, *items, timeout_ms=timeout_ms, urgent=urgent)
         except Refused as refused:
             raise error_of(refused.code, refused.text) if is_final(refused.code) else Unavailable(refused.text) from None
         finally:

@@ -38,6 +38,7 @@ from trilogue.client.ownership import CLOSED
 UNKNOWN = "may be stored (repeat the call to find out)"
 OnOutcome = Callable[[Written | TrilogueError], object]
 """A callback that receives a run's outcome, or the error that left the outcome unknown."""
+_Response = tuple[tuple[int, int, int], list[Written | TrilogueError]]
 
 
 class Writes:
@@ -47,7 +48,9 @@ class Writes:
         self._history, self._links, self._limits, self._tasks = history, history.links, history.links.limits, tasks
         self._waiting: defaultdict[int, deque[tuple[list[Any], OnOutcome]]] = defaultdict(deque)  # by partition
         self._in_flight: Counter[int] = Counter()
-        self._starting: set[int] = set()  # Partitions whose new WRITE task has not dequeued its message runs yet.
+        self._in_tasks: Counter[int] = Counter()  # The WRITEs in flight that need a task. Later ones must not overtake them.
+        self._due: set[int] = set()  # Partitions whose runs are sent in the next event loop iteration.
+        self._loop, self._is_closed = asyncio.get_running_loop(), False
         self._stored_on = 0, 0, 0  # The epoch, copies and machines of the response that is being dispatched.
         self._callers: set[asyncio.Future[Any]] = set()
 
@@ -78,13 +81,17 @@ class Writes:
 
     def post(self, partition: int, session: str, sender_id: str, first_n: int, bodies: list[Any], notify: OnOutcome) -> None:
         """Enqueue a run, as a list of `Content`, for a session of this partition. Its size must not exceed `body_bytes_max`."""
-        run = [session, sender_id, first_n, [time_ns() // 1000] * len(bodies), *run_columns(bodies, [])]
+        run = [session, sender_id, first_n, [time_ns() // 1000] * len(bodies), bodies]
+        if len(bodies) > 1 or type(bodies[0]) is not bytes:
+            run[4:] = run_columns(bodies, [])
         self._waiting[partition].append((run, notify))
-        if partition not in self._starting:
-            self._start(partition)
+        if partition not in self._due:
+            self._due.add(partition)
+            self._loop.call_soon(self._send_due, partition)
 
     def close(self) -> None:
         """Fail all pending calls. Call this after the tasks have stopped."""
+        self._is_closed = True
         for done in self._callers:
             self._resolve(done, ClientClosed(CLOSED))
 
@@ -101,17 +108,40 @@ class Writes:
         except (Unavailable, Forbidden) as error:
             raise Unavailable(f"{what} {UNKNOWN}: {error}") from None
 
-    def _start(self, partition: int) -> None:
-        has_room = self._in_flight[partition] < self._limits.writes_at_once_max
-        if has_room and self._waiting[partition] and partition not in self._starting:
-            self._starting.add(partition)
+    def send(self, partition: int) -> bool:
+        """Send the partition's posted runs now, as far as `writes_at_once_max` allows. Return whether any were sent."""
+        waiting, before = self._waiting[partition], self._in_flight[partition]
+        while waiting and self._in_flight[partition] < self._limits.writes_at_once_max and not self._is_closed:
+            runs, callbacks = self._take(waiting)
             self._in_flight[partition] += 1
-            self._tasks.spawn(self._ask(partition), "trilogue-write")
+            link = self._links.link(partition)
+            if link.is_readable and len(runs[0]) == RUN_ITEMS and not self._in_tasks[partition]:
+                link.ask_now(_read, partial(self._responded, partition, runs, callbacks), MessageType.WRITE, runs)
+            else:
+                self._ask_in_task(partition, runs, callbacks)
+        return self._in_flight[partition] > before
 
-    async def _ask(self, partition: int) -> None:
-        self._starting.remove(partition)
-        runs, callbacks = self._take(self._waiting[partition])
-        self._start(partition)
+    def _send_due(self, partition: int) -> None:
+        self._due.remove(partition)
+        self.send(partition)
+
+    def _responded(
+        self, partition: int, runs: list[list[Any]], callbacks: list[OnOutcome], response: _Response | TrilogueError
+    ) -> None:
+        if isinstance(response, Unavailable):
+            self._ask_in_task(partition, runs, callbacks)
+        elif isinstance(response, TrilogueError):
+            self._notify(partition, callbacks, [response] * len(runs))
+        else:
+            self._stored_on, outcomes = response
+            self._notify(partition, callbacks, outcomes)
+
+    def _ask_in_task(self, partition: int, runs: list[list[Any]], callbacks: list[OnOutcome]) -> None:
+        if not self._is_closed:
+            self._in_tasks[partition] += 1
+            self._tasks.spawn(self._ask(partition, runs, callbacks), "trilogue-write")
+
+    async def _ask(self, partition: int, runs: list[list[Any]], callbacks: list[OnOutcome]) -> None:
         outcomes: list[Written | TrilogueError]
         check = _HeadersCheck() if len(runs[0]) > RUN_ITEMS else None
         try:
@@ -120,10 +150,14 @@ class Writes:
             outcomes = [Written(Code.TOO_OLD, 0, False)] * len(runs)
         except TrilogueError as error:
             outcomes = [error] * len(runs)
+        self._in_tasks[partition] -= 1
+        self._notify(partition, callbacks, outcomes)
+
+    def _notify(self, partition: int, callbacks: list[OnOutcome], outcomes: list[Written | TrilogueError]) -> None:
         self._in_flight[partition] -= 1
         for notify, outcome in zip(callbacks, outcomes, strict=True):
             notify(outcome)
-        self._start(partition)
+        self.send(partition)
 
     def _take(self, waiting: deque[tuple[list[Any], OnOutcome]]) -> tuple[list[list[Any]], list[OnOutcome]]:
         """Dequeue the runs of the next WRITE, which holds at most one run per session and sender."""
@@ -156,7 +190,7 @@ class _HeadersCheck:
         self.was_sent = True
 
 
-def _read(response: Any) -> tuple[tuple[int, int, int], list[Written | TrilogueError]]:
+def _read(response: Any) -> _Response:
     epoch, copies, machines, items = response
     for code, _, _ in items:
         if code and code != Code.OUT_OF_ORDER and not is_final(code):

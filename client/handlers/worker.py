@@ -228,8 +228,10 @@ class _PartitionWorker:
                 self._now().consume_feed(above, upto, runs, are_old=True)
             else:
                 dispatcher.consume_feed(above, upto, chain.from_iterable(map(unpack_items, pages)))
-                self._run_effects()
-                await asyncio.sleep(0)  # Let the commits be sent before the next poll for messages.
+                self._context.run(self._run_effects)
+                # Sending now lets this partition's stores work while the worker handles other partitions.
+                if not self._access.writes.send(self._names.partition):
+                    await asyncio.sleep(0)  # Let async handlers commit before the next poll for messages.
 
     def _set_owner(self, is_owner: bool, upto: int) -> None:
         if is_owner != self._dispatcher.is_owner:
@@ -257,7 +259,7 @@ class _PartitionWorker:
         if link.connection is None and (slot.place - link.partition) % slot.places and not self._dispatcher.is_owner:
             await link.readable(self._access.links.deadline())
             await asyncio.sleep(self.limits.look_ms / 1000)  # After a failover, let the previous owner poll first.
-        return await link.poll(self.limits.feed_wait_ms, MessageType.FEED, above, *slot)
+        return await link.poll(self.limits.feed_wait_ms, MessageType.FEED, above, *slot, urgent=True)
 
     # ------------------------------------------------------------------ effects
 
@@ -281,9 +283,10 @@ class _PartitionWorker:
         try:
             dispatcher.tick()
             while effects or dispatcher.effects:
-                effects.extendleft(reversed(dispatcher.effects))  # Follow-up effects run before older effects.
-                dispatcher.effects.clear()
-                self._do(effects.popleft())
+                if len(dispatcher.effects) > 1:
+                    effects.extendleft(reversed(dispatcher.effects))
+                    dispatcher.effects.clear()
+                self._do(dispatcher.effects.pop() if dispatcher.effects else effects.popleft())  # Follow-up effects come first.
                 if clock() > end_s:
                     self._schedule()
                     return
@@ -295,9 +298,9 @@ class _PartitionWorker:
 
     def _do(self, effect: Effect) -> None:
         if isinstance(effect, WriteRunEffect):
-            session, names = effect.session, self._names
-            partition = names.partition if effect.sender_id == WRITER else partition_of(session, names.partitions)
-            self._access.writes.post(partition, *effect[:4], partial(self._written, effect))
+            session, sender_id, first_n, bodies, _, _, _ = effect
+            partition = self._names.partition if sender_id == WRITER else partition_of(session, self._names.partitions)
+            self._access.writes.post(partition, session, sender_id, first_n, bodies, partial(self._written, effect))
         elif isinstance(effect, CallHandlerEffect):
             if (effect.cell.handler.is_async and may_wait(effect)) or effect.claiming is Claiming.FIRST:
                 self._calls.start(*self._worker.permits.for_effect(effect))

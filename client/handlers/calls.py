@@ -164,7 +164,10 @@ class Group:
 
     def handler_of(self, session: str) -> Handler | None:
         """Return the first handler whose pattern matches the session, or None."""
-        return next((one for one in self.handlers if fnmatchcase(session, one.pattern)), None)
+        for one in self.handlers:
+            if fnmatchcase(session, one.pattern):
+                return one
+        return None
 
 
 def is_async_function(function: Callable[..., Any]) -> bool:

@@ -15,6 +15,7 @@ and any may stop at any point. Work is then duplicated, but takes effect once. R
    committed with an alarm. After the last attempt the session is parked, or the event is dead-lettered or its caller answered,
    in the commit that skips it. A session is also parked if its next message was trimmed.
 7. A session without a commit starts at its first untrimmed message, or at the first message after the group's starting frame.
+   If its very first message is in a frame that no other worker has seen, it has no commit, so none is loaded.
 8. Only commits below the newest one are trimmed. A commit keeps the results of its predecessor, unless that has archived them,
    which is one of its sends. Old commits are trimmed from time to time, and at once when a handler clears its `dict` state.
 
@@ -108,6 +109,8 @@ MEMORY_DELAY_S_MAX: Final = 3  # A longer retry delay is committed instead of ke
 ECHOES_MAX: Final = 100  # Warn after this many consecutive commits in which a handler only handles events that it caused.
 DUE_AT_ONCE_US: Final = 50_000
 SUPERSEDED_BYTES_MAX: Final = 512 * 1024  # Commits of about this total size are trimmed, even before `commits_kept_max`.
+_NO_COMMIT: Final = HandlerCommit(0)
+_new = tuple.__new__  # Twice as fast as a `NamedTuple`'s constructor, but it needs all fields.
 
 
 class Dispatcher:
@@ -134,6 +137,7 @@ class Dispatcher:
         self._names, self._patterns, self._handler_of, self._limits = names, patterns, handler_of, limits
         # checkpoints
         self._frame: int | None = None  # The last frame consumed from the feed, or None until a checkpoint is loaded.
+        self._unseen_after = NEVER  # No worker has seen the frames after this one (rule 7).
         self._begin = self._checkpoints = self._checkpoint_us = 0
         self._has_changed = False  # True if there was progress since the last checkpoint.
         self._checkpointing: Effect | None = None  # The checkpoint load or write in flight; other responses are stale.
@@ -150,8 +154,12 @@ class Dispatcher:
         if is_owner != self.is_owner:
             self.is_owner = is_owner
             self._idle.clear()
-            self._idle_bytes = 0
+            self._idle_bytes, self._unseen_after = 0, NEVER
             self._drop_checkpoint()
+
+    def owns_since(self, frame: int) -> None:
+        """Declare that handlers may run, and that `frame` was the last one when this worker gained the partition (rule 7)."""
+        self._unseen_after = max(frame, self._frame or 0)
 
     @property
     def feed_after(self) -> int | None:
@@ -181,6 +189,7 @@ class Dispatcher:
             return
         self._frame = upto
         self._has_changed |= are_old
+        is_unseen, self._unseen_after = above >= self._unseen_after and not are_old, max(self._unseen_after, upto)
         busy, touched = self.busy, dict[HandledSession, None]()
         for run in runs:
             self._has_changed = True
@@ -192,6 +201,8 @@ class Dispatcher:
             touched[cell] = None
             if cell.begins_after is None or run[4] <= cell.begins_after:
                 cell.begins_after = run[4] - 1
+                if run[4] == 1 and is_unseen and cell.commit is None and not (cell.awaited or cell.is_called):
+                    cell.commit, cell.is_new = _NO_COMMIT, True
             cell.head = max(cell.head, run[4] + len(run[7]) - 1)
             if not are_old:
                 self._keep(cell, run)
@@ -338,7 +349,7 @@ class Dispatcher:
         headers = headers_of(run) if len(run) > 8 else ()
         if headers:
             size += sum(map(len, headers))
-        waiting.append(PendingRun(run[4], sender_id, run[5], bodies, size, headers))
+        waiting.append(_new(PendingRun, (run[4], sender_id, run[5], bodies, size, headers)))
         cell.waiting_bytes += size
 
     # ------------------------------------------------------------------ what a session does next
@@ -399,7 +410,7 @@ class Dispatcher:
                 runs = [*takewhile(lambda run: run.stored_at_us <= due_us, runs)]
                 timer = "" if runs else first
         if timer or runs:
-            effect = CallHandlerEffect(cell, commit, timer, () if timer else runs)
+            effect = _new(CallHandlerEffect, (cell, commit, timer, () if timer else runs, Claiming.ON_DEMAND, 0))
             if claim is not None or self.is_careful or commit.cursor < cell.singly_upto:
                 effect = self._guarded(effect)
                 if effect.deaths >= DEATHS_MAX:
@@ -596,9 +607,8 @@ class Dispatcher:
         trail = last.trail if last.state else (last.cursor,)
         if steps_timer and timers is not last.timers:  # The timer's event has finished.
             trail = with_timer(trail, cursor, steps_timer, last.timers[steps_timer][0])
-        commit = HandlerCommit(
-            cursor, state, timers, last.alarm_us, steps, steps_timer, (), last.identity, last.next_n, trail=trail
-        )
+        handled = cursor, state, timers, last.alarm_us, steps, steps_timer, (), last.identity, last.next_n
+        commit = _new(HandlerCommit, (*handled, None, None, {}, (), trail, ()))
         if results or last.archive:
             commit = commit.with_results(last, results, cell.number + 1)
         if failure is not None:
@@ -662,7 +672,7 @@ class Dispatcher:
 
     def _write(self, cell: HandledSession, commit: HandlerCommit, waiter: Any = None) -> None:
         cell.awaited += 1
-        self.effects.append(WriteRunEffect(cell.name, WRITER, cell.number + 1, [pack(commit)], cell, commit, waiter))
+        self.effects.append(_new(WriteRunEffect, (cell.name, WRITER, cell.number + 1, [pack(commit)], cell, commit, waiter)))
 
     def _send(self, cell: HandledSession) -> None:
         sends, cell.unsent, cell.refused = cell.unsent, (), False

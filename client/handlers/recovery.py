@@ -29,6 +29,7 @@ async def recover(
     dispatcher.is_careful = unfinished > 0
     await retry_forever(partial(access.write_next, names.takeovers, number + 1, pack([unfinished + 1])))
     counted.set()
+    dispatcher.owns_since(backlog_upto)
     await asyncio.sleep(POLL_S)
     while not dispatcher.has_seen(backlog_upto):  # noqa: ASYNC110  # polling keeps this off the path of each message
         await asyncio.sleep(POLL_S)

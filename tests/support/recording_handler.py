@@ -65,12 +65,12 @@ def anomalies_of(
     messages: Mapping[str, Sequence[Any]],
     steps: Iterable[Sequence[str]],
     begins: Mapping[str, int] | None = None,
-    given_up: Collection[tuple[str, int]] = (),
+    given_up: Collection[tuple[str, int | str]] = (),
 ) -> list[str]:
     """Return the anomalies found after all messages should have been handled.
 
-    `begins` is the number of messages in each session that predate the group. `given_up` holds the sessions and seqs of dead
-    letters.
+    `begins` is the number of messages in each session that predate the group. `given_up` holds the session of each dead
+    letter, with its message's seq or its timer's body.
     """
     found: list[str] = []
     sent, arrived = defaultdict(list), defaultdict(list)
@@ -87,7 +87,8 @@ def anomalies_of(
             waiting |= timers
             for target, text in sends:
                 sent[f"@{group}/{session}", target].append(text)
-        found += [f"timer: {name} of {session} has not fired" for name, mark in waiting.items() if mark is not None]
+        due = [name for name, mark in waiting.items() if mark is not None and (session, mark) not in given_up]
+        found += [f"timer: {name} of {session} has not fired" for name in due]
     for target in (*diaries, *TARGETS):
         for one in messages.get(target, ()):
             if one.sender.startswith("@"):

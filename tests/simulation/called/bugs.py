@@ -14,39 +14,41 @@ from trilogue.client.handlers.dispatcher import Dispatcher
 BUGS = {
     # the worker
     "a commit omits the new results": Bug(0, Dispatcher, "_take_result", "(last, results,", "(last, {},"),
-    "a commit without new results drops the old ones": Bug(0, Dispatcher, "_take_result", "results or last.archive", "results"),
+    "a commit without new results drops the old ones": Bug(1, Dispatcher, "_take_result", "results or last.archive", "results"),
     "results are dropped before they are archived": Bug(0, HandlerCommit, "with_results", "if not is_archived:", "if False:"),
     "archived results reuse a number": Bug(2, HandlerCommit, "with_results", "n + is_due", "1"),
-    "a loaded commit is not archived": Bug(8, Dispatcher, "loaded", "commit.writes(self._names, cell.session)", "commit.sends"),
+    "a loaded commit is not archived": Bug(
+        10, Dispatcher, "loaded", "commit.writes(self._names, cell.session)", "commit.sends"
+    ),
     "an operator drops the results": Bug(2, HandlerCommit, "skipped", "_replace(", "_replace(results={}, "),
     "a call that fails after it returned keeps its value": Bug(
         16, HandlerCall, "_result", "results.pop(self.cursor + 1, None)", "pass",
     ),
     "a failed call keeps its state": Bug(
-        2, HandlerCall, "run", "self.outcome = self.end(",
+        1, HandlerCall, "run", "self.outcome = self.end(",
         "self._done_state = pack({'entries': [*map(str, context.state.entries)]}); self.outcome = self.end(",
     ),
     "a failed call keeps its schedules": Bug(2, HandlerCall, "_result", "self._done_timers", "self.timers"),
     "an error is not a result": Bug(1, Dispatcher, "_give_up", "results | answer.results", "results"),
-    "an error drops the results before it": Bug(10, Dispatcher, "_give_up", "results | answer.results", "answer.results"),
+    "an error drops the results before it": Bug(15, Dispatcher, "_give_up", "results | answer.results", "answer.results"),
     "an error is not sent to on_error": Bug(2, Dispatcher, "_give_up", "[*sends, *answer.sends]", "sends"),
     "a result is not sent to reply_to": Bug(3, ActorRunner, "_finish", "running.sender_id)[0]", "'')[0]"),
-    "an actor's own schedule is lost": Bug(0, ActorRunner, "schedule_own", "running.timers = ", ""),
+    "an actor's own schedule is lost": Bug(2, ActorRunner, "schedule_own", "running.timers = ", ""),
     # the SessionActor
     "a repeated call gets no lookup": Bug(10, ResultWaiters, "acked", "if duplicate:", "if False:"),
     "a late waiter gets no second lookup": Bug(15, ResultWaiters, "_resolve", "None and is_late", "None and False"),
     "a waiter is answered too early": Bug(1, ResultWaiters, "_resolve", "seq > cursor", "seq > cursor + 1"),
-    "late waiters stay unsorted": Bug(8, ResultWaiters, "_resolve", "if not actor.is_sorted:", "if False:"),
-    "a new call waits behind a later seq": Bug(210, ResultWaiters, "acked", "if actor.late:", "if False:"),
+    "late waiters stay unsorted": Bug(83, ResultWaiters, "_resolve", "if not actor.is_sorted:", "if False:"),
+    "a new call waits behind a later seq": Bug(277, ResultWaiters, "acked", "if actor.late:", "if False:"),
     "a full connection loses its result": Bug(4, ResultWaiters, "_resolve", "lookups.append(", "is_late and lookups.append("),
     "a closed connection ends the waits of others": Bug(2, ResultWaiters, "_remove", "if not sources:", "if True:"),
     "a lookup reads the archive first": Bug(
-        24, CallResults, "_find", "cursor, newest = ",
+        33, CallResults, "_find", "cursor, newest = ",
         "early = {seq: await self._archived(archive, seq) for seq in seqs}; cursor, newest = ",
         (("older = await self._archived(archive, seq)", "older = early[seq]"),),
     ),
-    "a lookup gives up on a trimmed commit": Bug(20, CallResults, "_newest_commit", "tried = head", "break"),
-    "a lookup reads only the newest archive": Bug(2, CallResults, "_archived", "found, high = results, at - 1", "break"),
+    "a lookup gives up on a trimmed commit": Bug(27, CallResults, "_newest_commit", "tried = head", "break"),
+    "a lookup reads only the newest archive": Bug(5, CallResults, "_archived", "found, high = results, at - 1", "break"),
     "an absent call is reported after its ack": Bug(
         44, CallResults, "_find", "await self._reads.load([session], lambda heads: self._answer_absent(lookup, heads[0]))",
         "head = await self._head(session); await self._newest_commit(commits); self._answer_absent(lookup, head)",

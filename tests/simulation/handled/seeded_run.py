@@ -320,7 +320,7 @@ class HandlerRun:
             diaries[session] = whole
         letters = [json.loads(one.body) for one in messages.get("dead", ())]
         found += self._judge_failures(messages, letters)
-        given_up = {(one["session"], one["seq"]) for one in letters}
+        given_up = {(one["session"], one["seq"] or one["body"]) for one in letters}
         return found + anomalies_of(GROUP, diaries, messages, self._diary.steps, self._begins, given_up)
 
     def _judge_failures(self, messages: dict[str, list[Any]], letters: list[dict[str, Any]]) -> list[str]:

@@ -271,7 +271,10 @@ class Shell:
             if self._worker.is_leaving:
                 self._worker.leave()
                 return
+            gains = fed.turn == FeedOwnership.ON and not dispatcher.is_owner
             self.happen(dispatcher.set_owner, fed.turn == FeedOwnership.ON)
+            if gains:
+                dispatcher.owns_since(fed.upto)
             if above is not None and fed.pages is None:
                 self.happen(dispatcher.consume_feed, above, *await self._home.frames(above, fed.upto), are_old=True)
             elif above is not None and fed.turn == FeedOwnership.ON:

@@ -20,6 +20,7 @@ from trilogue.client.client import tables_of
 from trilogue.client.handlers import operating
 from trilogue.client.handlers.access import PartitionAccess
 from trilogue.client.handlers.commits import GroupSessionNames
+from trilogue.client.handlers.dispatcher import Dispatcher
 from trilogue.client.handlers.states import StateCodec
 from trilogue.cluster import App, Context, Event
 from trilogue.cluster.locate import stop_workers
@@ -111,6 +112,19 @@ async def test_sessions_with_unusual_names_are_handled_and_listings_omit_commit_
     tables = tables_of(system.client)
     listed = [one.session for number in range(PARTITIONS) async for one in tables.sessions(tables.stores_of(number))]
     assert sorted(listed) == sorted([*sessions, "out"])
+
+
+@in_system
+async def test_a_commit_is_loaded_only_if_an_earlier_worker_may_have_seen_the_session(system: System) -> None:
+    calls, loaded, real = [], [], Dispatcher.loaded
+    app = app_of(lambda event, ctx: calls.append((event.session, event.seq)))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Dispatcher, "loaded", lambda self, cell, *more: loaded.append(cell.session) or real(self, cell, *more))
+        for session in ("s1", "s2"):  # The second worker reads the first one's messages again, from the last checkpoint.
+            async with system.working(app, limits=Limits(checkpoint_ms=3_600_000)):
+                await asyncio.sleep(1)
+                await handled(system, app, b"", session=session)
+    assert (calls, loaded) == ([("s1", 1), ("s2", 1)], ["s1"])
 
 
 @in_system

@@ -161,7 +161,7 @@ _NAMES: Final = (
     " SELECT (SELECT min(session) FROM parts WHERE segment = ?1 AND session > names.name) FROM names WHERE name IS NOT NULL"
     " LIMIT ?3) SELECT name FROM names WHERE name IS NOT NULL"
 )
-_NAMES_BETWEEN: Final = "SELECT session FROM parts WHERE segment = ? AND session >= ? AND session < ? ORDER BY session LIMIT ?"
+_NAMES_BETWEEN: Final = "SELECT session FROM {} WHERE segment = ? AND session >= ? AND session < ? ORDER BY session LIMIT ?"
 NAME_ROWS_FIRST, NAME_ROWS_MAX = 16, 1024
 LEVELS_MAX: Final = 3
 SLICE_ROWS: Final = 128
@@ -303,10 +303,10 @@ class DiskIndex:
         segments = [segment.id for segment in self.segments if segment.partition == partition]
         return [row[0] for segment in segments for row in self.database.execute(_NAMES, (segment, above, count))]
 
-    def names_between(self, segment: int, low: str, high: str) -> Iterator[str]:
-        """Yield the segment's session names from `low` up to, but excluding, `high`, in order and each once."""
-        count = NAME_ROWS_FIRST
-        while rows := self.database.execute(_NAMES_BETWEEN, (segment, low, high, count)).fetchall():
+    def names_between(self, segment: int, low: str, high: str, table: str = "parts") -> Iterator[str]:
+        """Yield the session names in a table of the segment from `low` up to, but excluding, `high`, in order and each once."""
+        count, query = NAME_ROWS_FIRST, _NAMES_BETWEEN.format(table)
+        while rows := self.database.execute(query, (segment, low, high, count)).fetchall():
             names = [name for (name,) in dict.fromkeys(rows)]
             yield from names
             if len(rows) < count:

@@ -20,7 +20,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator
 from functools import cache
 from heapq import merge, nsmallest
-from itertools import chain, islice, repeat
+from itertools import chain, groupby, islice, repeat
 from math import inf
 from typing import Any
 
@@ -228,6 +228,17 @@ class PartitionIndex:
         for name, age in merge(*sources):
             if name != previous:
                 yield (previous := name), segments[age : age + 1]
+
+    def known_names(self, start: str, count: int) -> list[Any]:
+        """Build the KNOWN response. A session that was created without messages has properties, but no entries."""
+        end, disk_index = ABOVE_ALL_NAMES, self._disk_index
+        sources: list[Iterable[str]] = [(name for name, _ in self.names_between(start, end))]
+        in_memory = filter(None, (self.leaving, self.recent))
+        sources += (nsmallest(count + 1, (name for name in one.properties if name >= start)) for one in in_memory)
+        segments = (one.id for one in disk_index.segments if one.partition == self.partition)
+        sources += (disk_index.names_between(one, start, end, "properties") for one in segments)
+        names = [*islice((name for name, _ in groupby(merge(*sources))), count + 1)]
+        return [names[:count], names[count] if len(names) > count else None]
 
     def newest_part(self, session: str, segments: list[int] | None = None) -> IndexPart | None:
         """Return the session's last index entries, or None if it has none. Passing `segments` saves the search for them."""

@@ -69,9 +69,15 @@ def _checked(text: object, what: str, bytes_max: int, refusal: type[UsageError])
     return text
 
 
+_new_hasher = hashlib.blake2b(digest_size=8).copy  # Copying skips the constructor's slow parsing of its arguments.
+
+
 def slot_of(session: str) -> int:
     """Return the session's hash slot: the 8-byte blake2b digest of its UTF-8 name, read as little-endian, modulo 4096."""
-    return int.from_bytes(hashlib.blake2b(session.encode(), digest_size=8).digest(), "little") % SLOTS
+    hasher = _new_hasher()
+    hasher.update(session.encode())
+    digest = hasher.digest()
+    return (digest[0] | digest[1] << 8) % SLOTS
 
 
 def partition_of(session: str, partitions: int) -> int:

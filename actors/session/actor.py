@@ -345,11 +345,11 @@ class SessionActor:
             if connection.principal is not None:
                 runs = self._allowed(connection, runs)
             self._counts.lookups += len(runs)
-            parked_bytes = sequencer.parked_bytes
+            parked_bytes, sessions = sequencer.parked_bytes, sequencer.hot_sessions
             if effects := submit(connection, runs, self._time.now_us()):
                 self._run_effects(effects)
-            if sequencer.parked_bytes > parked_bytes:  # a new sender costs ten times as much CPU as a known one
-                connection.yield_to_loop()
+            if sequencer.parked_bytes > parked_bytes or sequencer.hot_sessions > sessions:
+                connection.yield_to_loop()  # a new sender costs ten times as much CPU as a known one
             if self._log.is_idle:  # no frame is in flight, so send one now
                 self._cut_now()
             elif not self._cut_is_due:  # `_schedule_cut` inlined; the call would cost 0.1 µs, or 0.3 µs with cold caches
@@ -598,7 +598,7 @@ class SessionActor:
                 self._readers.changed(effect.session)
             elif isinstance(effect, LookupEffect):
                 self._counts.cold_lookups += len(effect.asked)
-                self._lookups.look_up(effect)
+                self._lookups.look_up(effect, self._sequencer.uncached_names)
             elif isinstance(effect, HeadsLoadedEffect):
                 effect.waiter(effect.heads)
             elif isinstance(effect, RecordCommittedEffect):

@@ -6,6 +6,7 @@
    submissions get a temporary refusal, so that they do not accumulate.
 4. Sessions are queried in name order, which halves the time a store needs to find thousands among a million.
 5. Results are applied in request order, because a client resends a message if only later ones are acknowledged.
+6. While lookups find new sessions, the names of the inherited log are read in the background (``uncached_names``).
 """
 
 from __future__ import annotations
@@ -15,13 +16,13 @@ import contextlib
 import math
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey
 from trilogue.actors.protocol.format.records import Properties
-from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.format.wire_messages import SINCE, MessageType
 from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.sequencing.sequencer_events import (
@@ -30,9 +31,12 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
     SessionStateQuery,
     StoredSessionState,
 )
+from trilogue.actors.protocol.sequencing.uncached_names import UncachedNames
 from trilogue.actors.protocol.timing.log_clock import Times
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.runtime.process import end_process, spawn
+
+PAGE_NAMES_MAX: Final = 1_024
 
 
 class Lookups:
@@ -54,12 +58,25 @@ class Lookups:
             _end(covered)
         return last_stored_at_us, jumps
 
-    def look_up(self, order: LookupEffect) -> None:
-        """Execute the lookup in the background."""
-        self._last = spawn(self._look_up(order, self._last), "look-up of sessions")
+    def look_up(self, order: LookupEffect, names: UncachedNames) -> None:
+        """Execute the lookup in the background, and add inherited names to the filter when that is due."""
+        self._last = spawn(self._look_up(order, names, self._last), "look-up of sessions")
 
-    async def _look_up(self, order: LookupEffect, before: asyncio.Task[None] | None) -> None:
+    async def _read_names(self, names: UncachedNames, upto: int, start: str | None) -> None:
+        while start is not None:
+            try:
+                page = await self._log.ask(MessageType.KNOWN, self._log.partition, upto, start, PAGE_NAMES_MAX)
+            except Unavailable:
+                names.page_read((), start)
+                return
+            names.page_read(*page)
+            start = names.page_due(0)
+
+    async def _look_up(self, order: LookupEffect, names: UncachedNames, before: asyncio.Task[None] | None) -> None:
         found = await self._ask_for_all(order.upto, sorted(order.asked))
+        new_sessions = sum(not state.last_seq for state in found.values())
+        if self._log.stores_version >= SINCE[MessageType.KNOWN] and (start := names.page_due(new_sessions)) is not None:
+            spawn(self._read_names(names, order.upto, start), "inherited names")
         if before is not None:
             await before
         answered = [one for one in order.asked if one.session in found]

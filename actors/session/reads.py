@@ -27,7 +27,7 @@ from trilogue.actors.protocol.errors import InvalidRange, InvalidSession, Protoc
 from trilogue.actors.protocol.format.headers import HEADERS_SINCE
 from trilogue.actors.protocol.format.records import TRIM, TrimRecord, Unnumbered, without_headers
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType
-from trilogue.actors.protocol.ids import check_session
+from trilogue.actors.protocol.ids import RESERVED, check_session
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.sequencing.message_cache import SessionTail, Tails
 from trilogue.actors.protocol.sequencing.sequencer_events import HeadsRequestedEvent
@@ -191,6 +191,8 @@ class Reads:
         if not 0 < before <= head + 1:
             raise InvalidRange(f"before={before}: session {session!r} has {head} messages, so 1 to {head + 1}")
         await self._note(TrimRecord(TRIM, session, before, self._now_us()))
+        if session.startswith(RESERVED):  # Workers trim their commits all the time, and do not need a store's exact answer.
+            return before
         page = await self._page(session, 0, 1, 1) if head else []
         return page if isinstance(page, int) else 1
 

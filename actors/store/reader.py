@@ -70,6 +70,7 @@ READS = (
     MessageType.EDITS,
     MessageType.NAMES,
     MessageType.TIMES,
+    MessageType.KNOWN,
     MessageType.SCAN,
     MessageType.ORIGIN,
 )
@@ -201,6 +202,8 @@ class StoreReader:
                 return lambda: self._ask(
                     partition, upto, lambda index, read: list_sessions(index, *page, _size_and_time_limit(most), read)
                 )
+            case MessageType.KNOWN, [int(partition), int(upto), str(start), int(size)] if size > 0:
+                return lambda: self._ask(partition, upto, lambda index, _: index.known_names(start, min(size, most)))
             case MessageType.TIMES, [int(partition), int(upto), sessions, int(time_us)] if _are_strings(sessions):
                 return lambda: self._ask(
                     partition, upto, lambda index, read: find_times(index, sessions, time_us, _size_and_time_limit(most), read)

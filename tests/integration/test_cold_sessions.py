@@ -93,6 +93,30 @@ def test_evicted_sessions_keep_their_order_and_deduplicate_retries(system: BareS
     asyncio.run(look())
 
 
+@pytest.mark.guarantee("G3")
+def test_after_a_takeover_new_sessions_soon_need_no_lookup_and_old_ones_continue(tmp_path: Path) -> None:
+    old = [f"old-{k}" for k in range(2_500)]
+
+    async def send(sessions: list[str]) -> set[int]:
+        async with asyncio.timeout(PATIENCE_S), system.client("alice") as client:
+            return {ack.seq for ack in await asyncio.gather(*(client.post(session, b"") for session in sessions))}
+
+    def lookups_for(sessions: list[str]) -> int:
+        before = system.status("session-1")["counts"]["cold_lookups"]
+        assert asyncio.run(send(sessions)) == {1}
+        return system.status("session-1")["counts"]["cold_lookups"] - before
+
+    with serving(tmp_path) as system:
+        assert asyncio.run(send(old)) == {1}
+        system.kill("session-0")
+        system.take("session-1", epoch=1)
+        system.until("session-1", state="open")
+        lookups = (lookups_for([f"new-{batch}-{k}" for k in range(100)]) for batch in range(100))
+        assert next(lookups) == 100
+        assert 0 in lookups
+        assert asyncio.run(send(old)) == {2}
+
+
 @pytest.mark.guarantee("G11")
 def test_unresponsive_store_does_not_delay_access_to_an_evicted_session(tmp_path: Path) -> None:
     """If the lookup waited for the paused store, sends and reads would block until `request_timeout_ms`."""

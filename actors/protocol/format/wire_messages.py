@@ -209,6 +209,9 @@ class MessageType(IntEnum):
     RECALL = 54
     # [id] -> [partition …]: the partitions for which the store has frames
     PARTITIONS = 55
+    # [id, partition, upto, start, count] -> [[session …], the next start or None]: the sessions from the name `start` on for
+    # which STATES can report anything, even if they have no messages. Since version 8
+    KNOWN = 140
     # [id, partition, upto, [[session, [sender_id …], [key …]] …]]
     # -> [last_stored_at_us, covered_upto, [state …], [[from_us, to_us] …]], with the states of as many sessions as fit, in
     # order. A state is [last_seq, {sender_id: last_n}, whole, {key: [seq, stored_at_us, digest]}, keys_whole]. If `whole`, the
@@ -302,6 +305,7 @@ SINCE: Final = {
     MessageType.FOLLOW: 7,
     MessageType.SCAN: 7,
     MessageType.ORIGIN: 7,
+    MessageType.KNOWN: 8,
 }
 """Requests that older peers do not support, with the wire version that introduced each."""
 

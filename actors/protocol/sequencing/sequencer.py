@@ -3,8 +3,9 @@
 Pure. It tracks each session's last seq and each sender's last number, `last_n`; ``session_cache`` decides which of these stay
 in memory. Rules, in the order in which they are applied:
 
-0. If the state of a session or sender is not in memory, it is requested from a store (`LookupEffect`). The submission and all
-   later ones for that session wait for the result. If no store responds, they are refused temporarily, with nothing numbered.
+0. If a session or sender is neither in memory nor known to be new, its state is requested from a store (`LookupEffect`). The
+   submission and all later ones for that session wait for the result. If no store responds, they are refused temporarily, with
+   nothing numbered.
 1. A run that starts at or below `last_n` is a retry; this check precedes all refusals. Once everything numbered before the
    retry is committed, it is compared with the stored messages: the same body gets the original's seq, and a different body
    `CONFLICTING_RETRY`. The part of the run above `last_n` is new. If the same source resubmits a run before it is committed,
@@ -123,6 +124,7 @@ class Sequencer:
     ) -> None:
         self._tails = Tails() if tails is None else tails
         self._states = SessionStates(limits, committed)
+        self.uncached_names = self._states.uncached  # The shell adds the names of the inherited log.
         self._partition, self._partitions, self._limits = partition, partitions, limits
         self._key_honoured_us = limits.key_honoured_ms * 1000
         self._run_bytes_max = limits.submit_bytes_max + limits.body_bytes_max + 64 * KIB
@@ -331,7 +333,7 @@ class Sequencer:
     def mutate(self, source: Source, mutation: Mutation, now_us: int) -> list[Effect]:
         """Apply or refuse a mutation whose names have already been validated."""
         states, session, sender_id = self._states, mutation.session, mutation.sender_id
-        state, size = states.hot.get(session), mutation.size_bytes + 3 * RECORD_OVERHEAD_BYTES
+        state, size = states.find(session), mutation.size_bytes + 3 * RECORD_OVERHEAD_BYTES
         if state is None or session in states.awaited or (sender_id and not state.whole and sender_id not in state.last_n):
             states.park(session, sender_id, source, mutation, size)
             return [*states.ask()]
@@ -351,7 +353,7 @@ class Sequencer:
     def place(self, source: Source, placement: Placement, now_us: int) -> list[Effect]:
         """Apply or refuse a validated placement. Its response is that of a mutation which only looks at the session."""
         states, session, size = self._states, placement.session, placement.size_bytes
-        state = states.hot.get(session)
+        state = states.find(session)
         unknown = [one for one in placement.sender_ids if state is None or not (state.whole or one in state.last_n)]
         if state is None or unknown or session in states.awaited:
             states.park(session, "", source, placement, size)
@@ -439,8 +441,8 @@ class Sequencer:
             refusals.append(refusal)
             return None
         states = self._states
-        state = states.hot.get(session)
-        if state is not None and session not in states.awaited and not states.lacks(state, keys):
+        state = states.find(session)
+        if state is not None and session not in states.awaited and not (keys and states.lacks(state, keys)):
             if sender_id in state.last_n:
                 return state
             if state.whole:

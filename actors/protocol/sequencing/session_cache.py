@@ -2,8 +2,8 @@
 
 A session is *hot* while its state is cached, and *cold* otherwise. Rules:
 
-1. An uncached session or sender may still exist; only a store can confirm that it is new. The exception is a `whole` state,
-   which has all of the session's senders, so any other sender is new.
+1. An uncached session or sender may still exist, so a store must confirm that it is new. There are two exceptions: a session
+   that the filter excludes (``uncached_names``), and a sender that is missing from a `whole` state, which has all senders.
 2. A state is evicted only when all its records are committed and nothing waits for it, least recently used first. If a session
    has too many senders, the oldest are evicted and the state is no longer whole.
 3. To serve a lookup, a store must have the log up to `covers_upto`, which covers all evicted sessions and senders.
@@ -31,9 +31,12 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
     Source,
     StoredSessionState,
 )
+from trilogue.actors.protocol.sequencing.uncached_names import UncachedNames
 
 PINNED_AT_ONCE = 64
 """An eviction pass stops after it has met this many session states that cannot be evicted."""
+HOT_PER_NEW_SESSION = 1_024
+"""A page of inherited names is read when lookups have found one new session for this many that the cache can hold."""
 
 
 class SessionState:
@@ -96,6 +99,7 @@ class SessionStates:
         self.full_of_keys: set[str] = set()  # sessions that exceed the key limit
         self.covers_upto = covers_upto
         self.parked_bytes = 0
+        self.uncached = UncachedNames(max(1, limits.sessions_hot_max // HOT_PER_NEW_SESSION))
         self._limits = limits
         self._senders = 0  # the total across all states
         self._keys = 0  # the total across all states
@@ -103,6 +107,13 @@ class SessionStates:
         self._asked_names = 0
 
     # ------------------------------------------------------------------ looking up cold sessions
+
+    def find(self, session: str) -> SessionState | None:
+        """Return the session's state if it is cached, or if the session is known to be new and the cache has room for it."""
+        state = self.hot.get(session)
+        if state is None and self.uncached.excludes(session) and session not in self.awaited and not self.too_many:
+            state = self.hot[session] = SessionState(0, {}, True, True)
+        return state
 
     def park(
         self, session: str, sender_id: str, source: Source, item: Any, size_bytes: int, keys: Iterable[str | None] = ()
@@ -121,7 +132,7 @@ class SessionStates:
 
     def want(self, waiter: Any, sessions: list[str]) -> list[HeadsLoadedEffect]:
         """Request each session's last readable seq for `waiter`. If any is uncached, `loaded` returns the result later."""
-        missing = [session for session in dict.fromkeys(sessions) if session not in self.hot]
+        missing = [session for session in dict.fromkeys(sessions) if self.find(session) is None]
         one = _Waiter(waiter, sessions)
         if not missing:
             return [self._loaded(one)]
@@ -337,6 +348,7 @@ class SessionStates:
                 hot[session] = state
                 passes -= 1
                 continue
+            self.uncached.add((session,))
             self._senders -= len(state.last_n)
             self._keys -= len(state.keys or ())
             if state.last_record:  # Otherwise the state has not changed since it was loaded from a store.

@@ -15,6 +15,7 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
     SessionStateQuery,
     StoredSessionState,
 )
+from trilogue.actors.protocol.sequencing.uncached_names import UncachedNames
 from trilogue.actors.protocol.timing.log_clock import Times
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.session import lookups
@@ -29,7 +30,7 @@ class Stores:
     """A fake `ReplicatedLog` that returns the given responses in order, and raises those that are exceptions."""
 
     def __init__(self, *answers: Any) -> None:
-        self.partition, self.committed = 3, 9
+        self.partition, self.committed, self.stores_version = 3, 9, 8
         self.answers = list(answers)
         self.asked: list[list[Any]] = []
 
@@ -54,14 +55,15 @@ def hurry(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return ended
 
 
-def look_up(stores: Stores, *orders: LookupEffect) -> list[LookupResultEvent]:
+def look_up(stores: Stores, *orders: LookupEffect, names: UncachedNames | None = None) -> list[LookupResultEvent]:
     told: list[LookupResultEvent] = []
 
     async def until_over() -> None:
         one = Lookups(cast(ReplicatedLog, stores), LIMITS, told.append, lambda: 7)
         for order in orders or [ORDER]:
-            one.look_up(order)
-        await asyncio.wait(asyncio.all_tasks() - {asyncio.current_task()})
+            one.look_up(order, names or UncachedNames(100))
+        while others := asyncio.all_tasks() - {asyncio.current_task()}:
+            await asyncio.wait(others)
 
     asyncio.run(until_over())
     return told
@@ -94,6 +96,25 @@ def test_sessions_are_queried_in_name_order_and_reported_in_request_order() -> N
 def test_large_lookup_result_is_reported_over_several_event_loop_iterations() -> None:
     states = [[seq, {}, True, {}, True] for seq in range(3)]
     assert [event.asked for event in look_up(Stores([1, 5, states, []]))] == [ORDER.asked[:2], ORDER.asked[2:]]
+
+
+def test_each_new_session_pays_for_a_page_of_names_and_a_failed_page_is_read_again() -> None:
+    names, new = UncachedNames(1), [1, 5, [[0, {}, True, {}, True]] * 3, []]
+    first = Stores(new, [["a"], "b"], Unavailable("no store"))
+    look_up(first, names=names)
+    assert [asked[:3] for asked in first.asked[1:]] == [[3, 5, ""], [3, 5, "b"]]
+    assert not names.excludes("new")
+    second = Stores(new, [["b"], None])
+    look_up(second, names=names)
+    assert second.asked[1][2] == "b"
+    assert [*map(names.excludes, ("a", "b", "new"))] == [False, False, True]
+
+
+def test_a_store_of_an_earlier_release_is_not_asked_for_names() -> None:
+    stores = Stores([1, 5, [[0, {}, True, {}, True]] * 3, []])
+    stores.stores_version = 7
+    look_up(stores, names=UncachedNames(1))
+    assert len(stores.asked) == 1
 
 
 @pytest.mark.guarantee("G8")

@@ -367,3 +367,31 @@ def test_sender_count_stays_correct_through_any_loads_and_evictions(steps: list[
         own[sender] = n
         assert [(ack[2], ack[3]) for ack in acked(writer.commit())] == [(n, sum(own.values()))]
         assert writer.machine.count().senders <= 4
+
+
+def test_a_new_session_needs_no_lookup_once_all_inherited_names_are_known(writer: Writer) -> None:
+    writer.machine.uncached_names.page_read(["inherited"], "j")
+    writer.store("early")
+    writer.machine.uncached_names.page_read([], None)
+    assert (writer.submit(("new", ALICE, 1)), writer.asked) == ([], [])
+    assert acked(writer.commit()) == [("new", ALICE, 1, 1)]
+
+
+@pytest.mark.guarantee("G3", "G5")
+@pytest.mark.parametrize("session", ["inherited", "evicted"])
+def test_the_filter_never_takes_an_existing_session_for_a_new_one(writer: Writer, session: str) -> None:
+    writer.machine.uncached_names.page_read(["inherited"], None)
+    for name in ("evicted", "b", "c"):
+        writer.submit((name, ALICE, 1))
+        writer.commit()
+    assert writer.asked == []
+    writer.submit((session, BOB, 1))
+    writer.tell(StoredSessionState(1, {ALICE: 1}, True))
+    assert acked(writer.commit()) == [(session, BOB, 1, 2)]
+
+
+def test_reads_of_new_sessions_do_not_overfill_the_cache(writer: Writer) -> None:
+    writer.machine.uncached_names.page_read([], None)
+    for k in range(50):
+        loaded = writer.do(HeadsRequestedEvent("reader", [f"s{k}"])) or writer.tell(NEW)
+        assert (loaded, writer.machine.count().sessions <= 3) == ([HeadsLoadedEffect("reader", [0])], True)

@@ -1,0 +1,70 @@
+"""A Bloom filter of a partition's uncached sessions, which shows without a store that a session is new.
+
+Pure. Rules:
+
+1. The filter gets the name of every session that is evicted from the cache, and of every session in the inherited log.
+2. The inherited names are read from a store a page at a time, one page for every few lookups that found a new session. So a
+   takeover does not wait for them, and reading them costs about as much as those lookups.
+3. Until the last page has arrived, the filter excludes nothing.
+4. The filter has a fixed size. Beyond a few million names, it excludes fewer and fewer, and sessions are looked up again.
+
+All bits of a name are in one word, so a check reads one number (Putze, Sanders & Singler, Cache-, Hash- and Space-Efficient
+Bloom Filters, 2007).
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Iterable
+from typing import Final
+
+FILTER_WORDS: Final = 1 << 18
+"""The filter takes 2 MiB. With a million names, it fails to exclude about 1 new session in 200."""
+
+
+class UncachedNames:
+    """The filter of one writer. A page is due after every `new_per_page` new sessions that needed a lookup."""
+
+    def __init__(self, new_per_page: int) -> None:
+        self._new_per_page, self._new = new_per_page, 0
+        self._words = array("Q")  # Allocated with the first name.
+        self._next_start: str | None = ""  # The name at which the next page starts, or None once all pages have arrived.
+        self._is_reading = False
+
+    def excludes(self, session: str) -> bool:
+        """Return True only if the session is neither in the inherited log nor was ever evicted."""
+        if self._next_start is not None:
+            return False
+        if not self._words:
+            return True
+        at, bits = word_and_mask(session)
+        return self._words[at % FILTER_WORDS] & bits != bits
+
+    def add(self, sessions: Iterable[str]) -> None:
+        """Add the names of sessions that exist, or may exist."""
+        for at, bits in map(word_and_mask, sessions):
+            if not self._words:
+                self._words = array("Q", [0]) * FILTER_WORDS
+            self._words[at % FILTER_WORDS] |= bits
+
+    def page_due(self, new_sessions: int) -> str | None:
+        """Count new sessions that a lookup has found. If a page must be read now, return the name at which it starts."""
+        self._new += new_sessions
+        if self._next_start is None or self._is_reading or self._new < self._new_per_page:
+            return None
+        self._new, self._is_reading = self._new - self._new_per_page, True
+        return self._next_start
+
+    def page_read(self, sessions: Iterable[str], next_start: str | None) -> None:
+        """Add a page of inherited names. If the read has failed, pass no names and the same start."""
+        self.add(sessions)
+        self._next_start, self._is_reading = next_start, False
+
+
+def word_and_mask(name: str) -> tuple[int, int]:
+    """Hash a session name into a number that selects a word of a Bloom filter, and a mask of four bits in that word.
+
+    The result differs between processes, so a filter must never be persisted.
+    """
+    h = hash(name)
+    return h >> 24, 1 << (h & 63) | 1 << (h >> 6 & 63) | 1 << (h >> 12 & 63) | 1 << (h >> 18 & 63)

@@ -20,7 +20,8 @@
     identity  mark: a string that identifies the store, incarnation, log and format (rule 1)
     segments  id -> partition, level, upto, frame_crc (of the frame at `upto`), last_stored_at_us, leaps (jumps of the log
               clock, as msgpack), floor and expiries (the fields of `Watermarks`; the latter as msgpack)
-    parts     (segment, session, first_seq, at) -> last_seq, entries: up to `PART_ENTRIES` packed entries (``entries``)
+    parts     (segment, session, first_seq, at) -> last_seq, entries: up to `PART_ENTRIES` packed entries (``entries``).
+              Since format 8, a session's last row in a flush has 8 more bytes after its entries: the time of `last_seq`
     senders   (segment, session, sender_id, first_n) -> last_n, and the `parts` row that holds these sender numbers
     keys      (segment, session, key, seq) -> stored_at_us, digest: the idempotency keys of the session's messages
     trims     (segment, session, before): the session's messages below this seq are trimmed
@@ -489,7 +490,8 @@ class DiskIndex:
         first_seq, at, last_seq, entries, crc = row
         if part_crc(session, first_seq, at, last_seq, entries) != crc:
             raise DiskIndexDamaged(f"a part of session {session!r} fails its CRC")
-        return IndexPart(entries, last_seq)
+        end = len(entries) - len(entries) % ENTRY_BYTES
+        return IndexPart(entries[:end], last_seq, int.from_bytes(entries[end:], "little", signed=True))
 
     @staticmethod
     def _last_n(session: str, row: tuple[Any, ...]) -> int:
@@ -697,7 +699,10 @@ def _part_rows(segment: int, session: str, entry: RecentSession) -> Iterator[tup
     for first in range(0, len(whole), PART_ENTRIES):
         start, end = first * ENTRY_BYTES, (first + PART_ENTRIES) * ENTRY_BYTES
         some = bytes(entries[start:end])
-        last_seq = seq_at(entries, end) - 1 if end < len(entries) else entry.last_seq
+        if end < len(entries):
+            last_seq = seq_at(entries, end) - 1
+        else:
+            last_seq, some = entry.last_seq, some + entry.last_stored_at_us.to_bytes(8, "little", signed=True)
         head = whole.place(first)
         key = session, head.first_seq, head.at, last_seq
         yield (segment, *key, some, part_crc(*key, some))

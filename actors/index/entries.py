@@ -75,6 +75,7 @@ class IndexPart(NamedTuple):
 
     entries: bytes | bytearray
     last_seq: int
+    last_stored_at_us: int = 0  # The time of the message `last_seq`, or 0 if only the journal has it.
 
     def __len__(self) -> int:
         return len(self.entries) // ENTRY_BYTES

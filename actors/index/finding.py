@@ -3,7 +3,8 @@
 1. A listing reads only the ranges of names that can match. It stops when its share of work is used up, even if it has found
    nothing, and reports where to continue.
 2. A session is listed if it exists (rule 1 of ``protocol.sequencing.mutations``), even if all of its messages are trimmed.
-3. The index holds no times. Log time never decreases, so a time is found by a binary search that reads one record per step.
+3. The index holds the time of a session's last message, so a listing rarely reads the journal. Log time never decreases, so
+   any other time is found by a binary search that reads one record per step.
 4. Only the records of available messages are read, because finding a compacted record means decoding its whole frame.
 """
 
@@ -49,6 +50,8 @@ def _describe(index: PartitionIndex, session: str, segments: list[int], read: Re
         raise DiskIndexDamaged(f"session {session!r} has a name in the index, but no entries")
     if first_seq > part.last_seq:
         return [session, first_seq, part.last_seq, None] if index.exists(session, part.last_seq) else None
+    if part.last_stored_at_us:
+        return [session, first_seq, part.last_seq, part.last_stored_at_us]
     last = part.place(len(part) - 1)
     if not last.messages:
         last = next(index.run_locator(session)(part.last_seq))

@@ -41,7 +41,7 @@ from trilogue.actors.protocol.messages import Edit
 from trilogue.actors.protocol.timing.log_clock import Times
 
 # Memory per indexed item, measured with tracemalloc on CPython 3.11, using names of 20 and 40 characters.
-SESSION_BYTES = 430
+SESSION_BYTES = 470
 SENDER_BYTES = 140
 RECORD_BYTES = ENTRY_BYTES + 8
 KEY_BYTES = 330
@@ -74,10 +74,11 @@ class TrimOrEdit(NamedTuple):
 class RecentSession:
     """One session's index entries in log order, and a map from each sender to the positions of its entries."""
 
-    __slots__ = ("entries", "keys", "last_seq", "senders")
+    __slots__ = ("entries", "keys", "last_seq", "last_stored_at_us", "senders")
 
     def __init__(self, last_seq: int) -> None:
         self.last_seq = last_seq
+        self.last_stored_at_us = 0
         self.entries = bytearray()
         self.senders: dict[str, array[int]] = {}
         self.keys: dict[str, KnownKey] | None = None  # Idempotency keys, or None until the first one is added.
@@ -95,7 +96,7 @@ class RecentSession:
     @property
     def part(self) -> IndexPart:
         """All entries of the session."""
-        return IndexPart(self.entries, self.last_seq)
+        return IndexPart(self.entries, self.last_seq, self.last_stored_at_us)
 
     def last_n(self, sender_id: str) -> int:
         """Return the `n` of the sender's last message. The sender must have an index entry in this session."""
@@ -173,8 +174,8 @@ class Recent:
             start, end = end, tell()
             crc = crc32(payload[start:end])
             record = unpack_record(item)
-            if record.stored_at_us > self.last_stored_at_us:
-                self.last_stored_at_us = record.stored_at_us
+            if (stored_at_us := record.stored_at_us) > self.last_stored_at_us:
+                self.last_stored_at_us = stored_at_us
             if isinstance(record, Run):
                 _, session, sender_id, first_n, first_seq, _, _, bodies = record if len(record) == 8 else record[:8]
                 messages = len(bodies)
@@ -193,7 +194,9 @@ class Recent:
                 size += SESSION_BYTES + 2 * len(session)
             if first_seq != entry.last_seq + 1:
                 violated("session {!r} has a gap at seq {}", session, first_seq)
-            entry.last_seq += messages
+            if messages:
+                entry.last_seq += messages
+                entry.last_stored_at_us = stored_at_us
             sender = sender_crcs.get(sender_id)
             if sender is None:
                 sender = sender_crcs[sender_id] = sender_id, sender_crc(sender_id)

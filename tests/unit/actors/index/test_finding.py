@@ -10,6 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from indexed_log import FOR_EVER, SENDERS, Log
+from trilogue.actors.index.disk_index import part_crc
 from trilogue.actors.index.finding import find_times, list_sessions
 from trilogue.actors.protocol.format.records import GONE, RUN, SKIP, TRIM
 from trilogue.actors.protocol.name_filter import NameFilter
@@ -86,6 +87,25 @@ def test_a_time_is_found_at_the_first_available_message_that_is_not_older(runs, 
     for time_us in range(max(own, default=0) + 2):
         seq = next((seq for seq, at in enumerate(own, 1) if at >= time_us and seq >= first), len(own) + 1)
         assert find_times(index, ["s", "t"], time_us, lambda _: True, log.read) == [[first, seq, len(own)], [1, 1, 0]]
+
+
+@pytest.mark.parametrize("flushes", [(), (20,), (101,)])
+def test_a_listing_reads_no_records(flushes):
+    log, index, _ = log_of([*(("long", 1, 1 + k) for k in range(100)), ("short", 2, 200), ("short", 0, 201)], flushes)
+    reads = []
+    page, _ = list_sessions(index, NameFilter("*"), "", 5, lambda _: True, lambda *at: reads.append(at) or log.read(*at))
+    assert (page, reads) == ([["long", 1, 100, 100], ["short", 1, 2, 200]], [])
+
+
+def test_a_listing_finds_the_time_in_the_journal_if_an_index_of_format_7_lacks_it():
+    log = Log([])
+    log.append([(RUN, "s", SENDERS[0], 1, 1, 17, [0], [b""])])
+    index = log.index(keeper := log.keeper())
+    keeper.tidy(FOR_EVER, rest=True)
+    database = keeper.catalogue.database
+    [(*key, entries)] = database.execute("SELECT session, first_seq, at, last_seq, entries FROM parts")
+    database.execute("UPDATE parts SET entries = ?, crc = ?", (entries[:40], part_crc(*key, entries[:40])))
+    assert list_sessions(index, NameFilter("*"), "", 5, lambda _: True, log.read) == [[["s", 1, 1, 17]], None]
 
 
 def test_a_search_reads_few_records_of_a_long_session():

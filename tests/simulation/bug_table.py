@@ -122,9 +122,10 @@ def table(rows: dict[str, str]) -> str:
     return "".join(parts) + f"Not planted:\n\n{absent}\n"
 
 
-def known_seeds(page: str) -> dict[str, int]:
+def known_seeds(page: str, without_invariants: bool = False) -> dict[str, int]:
     """Return the number of seeds that each bug needed, according to an existing page."""
-    seeds = {name: line.split(" | ")[3].partition(" ")[0] for name, line in rows_of(page).items()}
+    cells = {name: line.split(" | ")[-1 if without_invariants else 3] for name, line in rows_of(page).items()}
+    seeds = {name: cell.partition(" ")[0].removesuffix(":") for name, cell in cells.items()}
     return {name: int(seed) for name, seed in seeds.items() if seed.isdigit()}
 
 

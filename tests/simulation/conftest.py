@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
-from multiprocessing import get_context
+from multiprocessing import forkserver, get_context
 from pathlib import Path
 
 import pytest
@@ -17,6 +18,14 @@ PROCESSES = 2
 
 @pytest.fixture(scope="module")
 def pool() -> Iterator[ProcessPoolExecutor]:
-    """Yield a pool that runs each task in a new process, so that a planted bug cannot leak into the next task."""
-    with ProcessPoolExecutor(PROCESSES, mp_context=get_context("spawn"), max_tasks_per_child=1) as pool:
+    """Yield a pool that runs each task in a new process, so that a planted bug cannot leak into the next task.
+
+    The processes are forked from a server that has imported the simulations, because importing takes longer than most tasks.
+    """
+    context = get_context("forkserver")
+    context.set_forkserver_preload(["bug_table", "soak"])
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PYTHONPATH", os.pathsep.join(sys.path))  # Before Python 3.12.8, the server ignores our `sys.path`.
+        forkserver.ensure_running()
+    with ProcessPoolExecutor(PROCESSES, mp_context=context, max_tasks_per_child=1) as pool:
         yield pool

@@ -19,7 +19,7 @@ import os
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
 from concurrent.futures.process import BrokenProcessPool
 from functools import partial
@@ -100,6 +100,24 @@ KINDS = {
     " --calls": play_calls_chunk,
     " --features": play_features_chunk,
 }
+
+
+def play_until_covered(
+    pool: ProcessPoolExecutor, play: Callable[[int, int], SoakResult], wanted: Collection[str], seeds: int, seeds_max: int
+) -> SoakResult:
+    """Run the first `seeds` seeds, then further ones while something `wanted` has not occurred and no run has failed.
+
+    Any change to the product alters what each seed does, so no small fixed set of seeds keeps reaching the rare transitions.
+    """
+    covered: Counter[str] = Counter()
+    failed: list[tuple[int, str]] = []
+    played, count = 0, max(1, seeds // 10)
+    while played < seeds or (played < seeds_max and not failed and not all(covered[name] for name in wanted)):
+        for one in pool.map(play, (played, played + count), (count, count)):
+            played += one.seeds
+            covered.update(one.covered)
+            failed += one.failed
+    return SoakResult(played, covered, failed)
 
 
 def report(seeds: int, covered: Counter[str], failed: int, took_s: float) -> str:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from collections import Counter
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -20,32 +19,31 @@ from real_shells.gateways import GATEWAY_BUGS, GatewaySystemRun, LostResponsesRu
 from real_shells.handlers import HandlerSystemRun
 from real_shells.recent import CACHE_BUGS, RecentReadsRun, first_anomaly_with_cache_bug
 from real_shells.seeded_run import FAULTS, play
-from soak import play_real_chunk
+from soak import play_real_chunk, play_until_covered
 
 from batch_load import KINDS
+from sizes import sizes
 
-CHUNKS, CHUNK_SEEDS = 4, 7
+SEEDS, CHUNK_SEEDS = 28, 7
 HANDLERS_SEEDS = int(os.environ.get("TRILOGUE_SEEDS", "14"))
 REPLAY = Path(__file__).with_name("replay.py")
 EXPECTED_COVERAGE = ["takeover", "ack: 2 copies", "ack: 3 copies"]
 
 
 @pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5", "G6", "G7", "G8", "G9", "G10", "G11")
-def test_no_seeded_run_of_the_real_processes_violates_a_guarantee(
-    pool: ProcessPoolExecutor,
-) -> None:
-    covered: Counter[str] = Counter()
-    broken: list[str] = []
-    for played in pool.map(play_real_chunk, range(0, CHUNKS * CHUNK_SEEDS, CHUNK_SEEDS), [CHUNK_SEEDS] * CHUNKS):
-        covered.update(played.covered)
-        broken += [f"seed {seed}: {anomaly}\n    .venv/bin/python {REPLAY} {seed} --real" for seed, anomaly in played.failed]
+@sizes("seeds", ci=8, long=SEEDS)
+def test_no_seeded_run_of_the_real_processes_violates_a_guarantee(pool: ProcessPoolExecutor, seeds: int) -> None:
+    wanted = [*(f"fault: {fault}" for fault in FAULTS), *EXPECTED_COVERAGE]
+    played = play_until_covered(pool, play_real_chunk, wanted, seeds, SEEDS)
+    broken = [f"seed {seed}: {anomaly}\n    .venv/bin/python {REPLAY} {seed} --real" for seed, anomaly in played.failed]
     assert not broken, "\n" + "\n".join(broken)
-    assert [name for name in (*(f"fault: {fault}" for fault in FAULTS), *EXPECTED_COVERAGE) if not covered[name]] == []
+    assert [name for name in wanted if not played.covered[name]] == []
 
 
 @pytest.mark.guarantee("G5")
-def test_real_workers_handle_each_event_once_under_faults(pool: ProcessPoolExecutor) -> None:
-    outcomes = [*pool.map(partial(play, kind=HandlerSystemRun), range(HANDLERS_SEEDS), chunksize=CHUNK_SEEDS)]
+@sizes("seeds", ci=4, long=HANDLERS_SEEDS)
+def test_real_workers_handle_each_event_once_under_faults(pool: ProcessPoolExecutor, seeds: int) -> None:
+    outcomes = [*pool.map(partial(play, kind=HandlerSystemRun), range(seeds))]
     assert {one.seed: one.anomalies for one in outcomes if one.anomalies} == {}
     assert min(one.covered["events handled"] for one in outcomes) >= 80
 
@@ -65,16 +63,18 @@ def test_a_read_only_call_through_an_unconfirmed_former_writer_is_detected(pool:
 
 
 @pytest.mark.guarantee("G3", "G5", "G7", "G8")
-def test_real_gateways_match_their_model_under_faults(pool: ProcessPoolExecutor) -> None:
-    outcomes = [*pool.map(partial(play, kind=GatewaySystemRun), range(HANDLERS_SEEDS), chunksize=CHUNK_SEEDS)]
+@sizes("seeds", ci=2, long=HANDLERS_SEEDS)
+def test_real_gateways_match_their_model_under_faults(pool: ProcessPoolExecutor, seeds: int) -> None:
+    outcomes = [*pool.map(partial(play, kind=GatewaySystemRun), range(seeds))]
     assert {one.seed: one.anomalies for one in outcomes if one.anomalies} == {}
-    assert sum(one.covered["requests"] for one in outcomes) >= 100 * HANDLERS_SEEDS
+    assert sum(one.covered["requests"] for one in outcomes) >= 100 * seeds
 
 
 @pytest.mark.guarantee("G5")
-def test_real_gateways_match_their_model_when_responses_are_lost(pool: ProcessPoolExecutor) -> None:
-    outcomes = [*pool.map(partial(play, kind=LostResponsesRun), range(2))]
-    assert [one.anomalies for one in outcomes] == [[], []]
+@sizes("seeds", ci=1, long=2)
+def test_real_gateways_match_their_model_when_responses_are_lost(pool: ProcessPoolExecutor, seeds: int) -> None:
+    outcomes = [*pool.map(partial(play, kind=LostResponsesRun), range(seeds))]
+    assert [one.anomalies for one in outcomes] == [[]] * seeds
 
 
 @pytest.mark.guarantee("G19")
@@ -98,8 +98,9 @@ def test_each_bug_planted_in_mutations_is_detected(pool: ProcessPoolExecutor) ->
 
 
 @pytest.mark.guarantee("G7")
-def test_reads_of_recent_messages_reflect_edits_and_trims_under_faults(pool) -> None:
-    outcomes = [*pool.map(partial(play, kind=RecentReadsRun), range(HANDLERS_SEEDS // 4))]
+@sizes("seeds", ci=1, long=HANDLERS_SEEDS // 4)
+def test_reads_of_recent_messages_reflect_edits_and_trims_under_faults(pool, seeds: int) -> None:
+    outcomes = [*pool.map(partial(play, kind=RecentReadsRun), range(seeds))]
     assert {one.seed: one.anomalies for one in outcomes if one.anomalies} == {}
     assert sum(one.covered["recent reads"] for one in outcomes) >= 50 * len(outcomes)
     assert all(pool.map(first_anomaly_with_cache_bug, CACHE_BUGS))

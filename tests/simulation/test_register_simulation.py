@@ -15,7 +15,7 @@ from caspaxos.world import World
 CHUNKS, CHUNK_SEEDS = 4, 500
 
 
-@pytest.mark.parametrize("chunk", range(CHUNKS))
+@pytest.mark.parametrize("chunk", [0, *(pytest.param(chunk, marks=pytest.mark.long) for chunk in range(1, CHUNKS))])
 @pytest.mark.guarantee("G2", "G11")
 def test_no_schedule_breaks_the_register(chunk: int) -> None:
     seeds = range(chunk * CHUNK_SEEDS, (chunk + 1) * CHUNK_SEEDS)

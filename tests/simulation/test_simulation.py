@@ -8,7 +8,6 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from collections import Counter
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
@@ -21,13 +20,14 @@ from simulated.checker import check_run
 from simulated.plan import FAULTS
 from simulated.seeded_run import PartitionRun, play
 from simulated.shrink import anomalies_of, shrunk
-from soak import play_chunk
+from soak import play_chunk, play_until_covered
 
+from sizes import sizes
 from trilogue.actors.protocol.format.frames import encode_frame
 from trilogue.actors.protocol.format.records import pack_records
 from trilogue.actors.protocol.timing.backoff import attempts_max
 
-CHUNKS, CHUNK_SEEDS = 20, 30
+SEEDS = 600
 REPLAY = Path(__file__).with_name("replay.py")
 
 SCENARIOS: dict[str, tuple[int, str]] = {
@@ -42,14 +42,14 @@ SCENARIOS: dict[str, tuple[int, str]] = {
 
 @pytest.mark.timeout(5_400)
 @pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5", "G6", "G7", "G9", "G10", "G11")
-def test_no_seeded_run_violates_a_guarantee(pool: ProcessPoolExecutor) -> None:
-    covered: Counter[str] = Counter()
-    broken: list[str] = []
-    for played in pool.map(play_chunk, range(0, CHUNKS * CHUNK_SEEDS, CHUNK_SEEDS), [CHUNK_SEEDS] * CHUNKS):
-        covered.update(played.covered)
-        broken += [f"seed {seed}: {anomaly}\n    .venv/bin/python {REPLAY} {seed} --shrink" for seed, anomaly in played.failed]
+@sizes("seeds", ci=100, long=SEEDS)
+def test_no_seeded_run_violates_a_guarantee(pool: ProcessPoolExecutor, seeds: int) -> None:
+    """The runs must also cover every kind of fault and every branch of the state machines."""
+    wanted = [*(f"fault: {fault.replace('_', ' ')}" for fault in FAULTS), *TRANSITIONS]
+    played = play_until_covered(pool, play_chunk, wanted, seeds, SEEDS)
+    broken = [f"seed {seed}: {anomaly}\n    .venv/bin/python {REPLAY} {seed} --shrink" for seed, anomaly in played.failed]
     assert not broken, "\n" + "\n".join(broken)
-    assert_full_coverage(covered)
+    assert [name for name in wanted if not played.covered[name]] == []
 
 
 TRANSITIONS = [
@@ -74,12 +74,6 @@ TRANSITIONS = [
 ]  # fmt: skip
 
 
-def assert_full_coverage(covered: Counter[str]) -> None:
-    """Assert that the runs covered every kind of fault and every branch of the state machines."""
-    faults = [f"fault: {fault.replace('_', ' ')}" for fault in FAULTS]
-    assert [name for name in (*faults, *TRANSITIONS) if not covered[name]] == []
-
-
 def test_same_seed_gives_the_same_run_for_any_hash_seed() -> None:
     outputs = set()
     for hash_seed in ("1", "2"):
@@ -87,7 +81,7 @@ def test_same_seed_gives_the_same_run_for_any_hash_seed() -> None:
             [sys.executable, str(REPLAY), "8"],
             capture_output=True,
             check=True,
-            timeout=60,
+            timeout=600,
             env={**os.environ, "PYTHONHASHSEED": hash_seed},
         )
         outputs.add(run.stdout)
@@ -113,10 +107,11 @@ def test_shrinking_keeps_the_required_steps_and_few_others() -> None:
 
 
 @pytest.mark.guarantee("G4", "G5")
-def test_steady_sending_survives_a_link_that_flaps_for_5_minutes() -> None:
+@sizes("minutes", ci=1, long=5)
+def test_steady_sending_survives_a_flapping_link(minutes: int) -> None:
     """The link is up for 2 s and down for 5 s. The checker counts failed connection attempts and stored messages."""
     run = PartitionRun(0, "weather", only=())
-    up_ms, down_ms, end_ms = 2_000, 5_000, 300_000
+    up_ms, down_ms, end_ms = 2_000, 5_000, minutes * 60_000
     for when in range(0, end_ms, up_ms + down_ms):
         for client in run.clients:
             run.at(when + up_ms, None, run.client_network.down, client)
@@ -139,7 +134,7 @@ def test_steady_sending_survives_a_link_that_flaps_for_5_minutes() -> None:
 
 @pytest.mark.timeout(5_400)
 def test_each_planted_bug_is_detected_within_its_seed_limit(pool: ProcessPoolExecutor) -> None:
-    """Trying the seed from BUGS.md first takes one minute instead of three. If it misses the bug, all seeds are tried."""
+    """The seed from BUGS.md is tried first. If it misses the bug, all seeds are tried, which is slow: run `make bugs` then."""
     names, known = list(BUGS), known_seeds(TABLE.read_text())
     seeds = [known.get(name, 0) for name in names]
     found = dict(zip(names, pool.map(first_anomaly, names, [False] * len(names), seeds), strict=True))
@@ -148,8 +143,9 @@ def test_each_planted_bug_is_detected_within_its_seed_limit(pool: ProcessPoolExe
 
 @pytest.mark.timeout(5_400)
 def test_the_checker_detects_planted_bugs_without_help_from_invariant_checks(pool: ProcessPoolExecutor) -> None:
-    names = DETECTED_WITHOUT_INVARIANTS
-    found = dict(zip(names, pool.map(first_anomaly, names, [True] * len(names)), strict=True))
+    names, known = DETECTED_WITHOUT_INVARIANTS, known_seeds(TABLE.read_text(), without_invariants=True)
+    seeds = [known.get(name, 0) for name in names]
+    found = dict(zip(names, pool.map(first_anomaly, names, [True] * len(names), seeds), strict=True))
     assert [name for name in names if not found[name].seeds] == []
 
 

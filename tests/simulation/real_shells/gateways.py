@@ -146,10 +146,13 @@ GATEWAY_BUGS = {
     LOST_RESPONSE_BUG: (session_mutations, "resolve_duplicate", lambda _, duplicate, __: duplicate),
     "readers are not notified of revisions": (Readers, "changed", lambda *_: None),
 }
+KNOWN_SEEDS = {"the index's file has no properties": 1, "the index's file has no edits": 1, LOST_RESPONSE_BUG: 1}
+"""The seeds that detected these bugs last time, which are tried first. Seed 0 detected the others."""
 
 
 def first_anomaly_with(bug: str) -> str:
     """Plant the bug and try seeded runs. Return the first anomaly, or an empty string if there is none."""
     kind = LostResponsesRun if bug == LOST_RESPONSE_BUG else GatewaySystemRun
-    outcomes = (play(seed, patches=[GATEWAY_BUGS[bug]], kind=kind) for seed in range(60))
+    seeds = dict.fromkeys((KNOWN_SEEDS.get(bug, 0), *range(60)))
+    outcomes = (play(seed, patches=[GATEWAY_BUGS[bug]], kind=kind) for seed in seeds)
     return first_detection(anomaly for outcome in outcomes for anomaly in outcome.anomalies)

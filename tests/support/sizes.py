@@ -1,0 +1,19 @@
+"""Run a test at two sizes: a small one in CI, and the full one in `make fault`."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import settings
+
+FULL_EXAMPLES, CI_EXAMPLES = 100, 30
+"""The default number of examples of a property test, in the Hypothesis profiles `full` and `trilogue`."""
+
+
+def sizes(argument: str, *, ci: int, long: int) -> pytest.MarkDecorator:
+    """Parametrise a test's `argument`, such as its number of seeds. The second case is marked `long`."""
+    return pytest.mark.parametrize(argument, [ci, pytest.param(long, marks=pytest.mark.long)])
+
+
+def examples(full: int) -> int:
+    """Scale a property test's own number of examples as the current Hypothesis profile scales the default."""
+    return max(1, full * settings().max_examples // FULL_EXAMPLES)

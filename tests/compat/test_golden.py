@@ -10,6 +10,7 @@ import sys
 from contextlib import contextmanager
 from datetime import date
 from decimal import Decimal
+from types import SimpleNamespace
 
 import pyarrow.dataset
 import pytest
@@ -19,6 +20,9 @@ from golden_app import Basket, Invoice, app
 from local_system.system import COMMAND_TIMEOUT_S, LocalSystem
 from local_system.waiting import eventually
 from trilogue.client import ConflictingKey, ConflictingRetry, HistoryTrimmed, SyncClient
+from trilogue.cluster.admin.verify.stopped_system import verify_down
+
+WITH_BACKUP = [one for one in golden.RELEASES if (golden.FOLDER / one / "backup.tar.xz").exists()]
 
 
 class Opened:
@@ -79,7 +83,16 @@ def assert_histories_are_whole(opened):
         assert [(one.seq, one.sender, one.body, one.edit) for one in found] == sent, session
 
 
-@pytest.mark.parametrize("release", [one for one in golden.RELEASES if (golden.FOLDER / one / "backup.tar.xz").exists()])
+@pytest.mark.parametrize("release", WITH_BACKUP)
+def test_backup_is_intact_and_has_every_session(release, tmp_path):
+    files = golden.unpack(release, tmp_path, ("backup",))
+    report = verify_down(tmp_path / "backup", SimpleNamespace(advance=lambda *_: None))
+    assert report["problems"] == []
+    assert report["counts"]["sessions"] >= len(files.sessions)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("release", WITH_BACKUP)
 def test_backup_is_restored_completely(release):
     with started(release, "backup") as restored:
         assert_histories_are_whole(restored)

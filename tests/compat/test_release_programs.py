@@ -33,5 +33,6 @@ def test_programs_that_run_on_a_release_load_no_current_module(release, tmp_path
     assert [path for path in loaded if not path.is_relative_to(tmp_path)] == []
 
 
+@pytest.mark.long
 def test_programs_that_run_on_a_release_also_load_on_the_current_code():
     assert source_files_loaded({program for programs in releases.PROGRAMS.values() for program in programs})

@@ -137,10 +137,25 @@ def running(server):
         system.end()
 
 
+def kill_twenty_migrations(old):
+    for operations in (0, 1, 2, 3, 5, 1, 4, 2, 7, 3, 6, 1, 8, 2, 9, 4, 10, 3, 12, 2):
+        assert migrate_and_die(old.data, operations)
+
+
+def test_twenty_kills_do_not_change_the_result_of_a_migration(tmp_path, server):
+    old = OldSystem(tmp_path, server)
+    migrate_data(old.data)
+    expected = old.verified_counts()
+    old = OldSystem(tmp_path, server)
+    kill_twenty_migrations(old)
+    migrate_data(old.data)
+    assert (old.verified_counts(), old.old_keys()) == (expected, [])
+
+
+@pytest.mark.long
 def test_stores_in_files_and_on_redis_lose_nothing_after_twenty_kills_during_the_migration(server):
     with running(server) as (old, start_and_check):
-        for operations in (0, 1, 2, 3, 5, 1, 4, 2, 7, 3, 6, 1, 8, 2, 9, 4, 10, 3, 12, 2):
-            assert migrate_and_die(old.data, operations)
+        kill_twenty_migrations(old)
         start_and_check()
         assert old.old_keys() == []
 

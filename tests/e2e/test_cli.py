@@ -20,6 +20,7 @@ import pytest
 from local_system.waiting import eventually
 from public_surface import check_json
 from trilogue.actors.protocol.ids import partition_of
+from trilogue.client import SyncClient
 from trilogue.cluster.admin.verify.running_system import verify
 from trilogue.cluster.locate import LocatedSystem, locate
 from trilogue.cluster.on_ray.head import alive
@@ -50,6 +51,12 @@ class Shell:
         if code and arguments[0] not in ("up", "down"):
             assert len([line for line in done.stderr.splitlines() if line.startswith("trilogue: ")]) <= 1
         return done
+
+    def fill(self, session: str, count: int) -> None:
+        """Store "text 1" and so on from alice, without starting a process for each message."""
+        with SyncClient("alice", address=",".join(self.run_file["addresses"]), token=self.data / "token") as client:
+            for number in range(1, count + 1):
+                client.send(session, b"text %d" % number)
 
     @property
     def run_file(self) -> dict[str, Any]:
@@ -129,8 +136,7 @@ def test_an_export_is_readable_by_duckdb_grows_incrementally_and_can_be_verified
 
 
 def test_tail_honours_after_and_limit(running: Shell) -> None:
-    for number in range(1, 5):
-        running("send", "tailed", f"text {number}", "--sender", "alice")
+    running.fill("tailed", 4)
     after = running("tail", "tailed", "--after", "1", "--limit", "2", "--json").stdout.splitlines()
     assert [(json.loads(line)["seq"], json.loads(line)["text"]) for line in after] == [(2, "text 2"), (3, "text 3")]
     newest = running("tail", "tailed", "--limit", "1").stdout.splitlines()
@@ -153,8 +159,7 @@ def test_tail_follow_prints_new_messages(running: Shell) -> None:
 
 def test_readers_of_a_trimmed_session_start_at_the_first_available_seq(running: Shell) -> None:
     """G8: a reader is always notified of a gap."""
-    for number in range(1, 6):
-        running("send", "trimmed", f"text {number}", "--sender", "alice")
+    running.fill("trimmed", 5)
     beyond = running("trim", "trimmed", "--before", "7", code=2).stderr
     assert "before=7: session 'trimmed' has 5 messages, so 1 to 6" in beyond
     assert running("trim", "trimmed", "--before", "1").stdout == "trimmed begins with message 1: nothing is gone\n"
@@ -359,8 +364,7 @@ def test_send_to_stopped_stores_reports_that_the_message_may_have_been_stored_an
 @pytest.mark.guarantee("G2")
 def test_a_backup_of_a_running_system_is_complete_and_starts_a_new_system(running: Shell, tmp_path: Path) -> None:
     """Messages sent during the backup may be missing. All earlier ones are present, and seqs continue after them."""
-    for number in range(1, 4):
-        running("send", "kept", f"text {number}", "--sender", "alice")
+    running.fill("kept", 3)
     copy = ("--data", str(tmp_path / "copy"))
     assert "`trilogue up --data COPY`" in running("backup", "--to", copy[1]).stdout
     running("send", "kept", "later")

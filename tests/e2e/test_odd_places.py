@@ -24,6 +24,7 @@ def may_be_another_user() -> bool:
 
 
 @pytest.mark.timeout(800)
+@pytest.mark.long
 def test_up_and_the_commands_it_suggests_work_in_a_minimal_environment() -> None:
     """No HOME or PATH, a nameless uid, PYTHONOPTIMIZE, `/` as the working directory, and a data path that needs quoting."""
     root = directory_on_disk("trilogue-odd-")

@@ -14,9 +14,9 @@ from urllib.parse import quote, urlencode
 import pytest
 from playwright.sync_api import Browser, BrowserContext, Locator, Page, Playwright, expect, sync_playwright
 
+from local_system.bare import TOKEN, BareSystem, serving
 from local_system.gateway import LocalGateway, token_of
 from local_system.proxy import BadHttpNetwork
-from local_system.system import LocalSystem
 from local_system.waiting import eventually
 from redis_server import missing
 from trilogue.bench.harness.redis_process import find_server
@@ -97,7 +97,8 @@ def chromium() -> dict[str, Any]:
 
 
 @pytest.fixture(scope="module")
-def playwright() -> Iterator[Playwright]:
+def playwright(system: BareSystem) -> Iterator[Playwright]:
+    """Playwright occupies this thread's event loop, which the system needs for its start."""
     expect.set_options(timeout=DEADLINE_S * 1000)
     with sync_playwright() as playwright:
         yield playwright
@@ -110,21 +111,21 @@ def browser(playwright: Playwright) -> Iterator[Browser]:
 
 
 @pytest.fixture(scope="module")
-def system() -> Iterator[LocalSystem]:
+def system(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BareSystem]:
     chromium()
-    with LocalSystem(partitions=1) as system:
+    with serving(tmp_path_factory.mktemp("page")) as system:
         yield system
 
 
 @pytest.fixture(scope="module")
-def gateway(system: LocalSystem) -> Iterator[LocalGateway]:
+def gateway(system: BareSystem) -> Iterator[LocalGateway]:
     with LocalGateway(system, has_key=True) as gateway:
         yield gateway
 
 
 @pytest.fixture(scope="module")
-def client(system: LocalSystem) -> Iterator[SyncClient]:
-    with SyncClient(address=system.run_file()["addresses"][0], token=system.token) as client:
+def client(system: BareSystem) -> Iterator[SyncClient]:
+    with SyncClient(address=",".join(system.addresses), token=TOKEN) as client:
         yield client
 
 
@@ -404,7 +405,7 @@ def test_hostile_html_and_odd_values_are_shown_as_text(device: Device, room: Roo
 
 
 def test_keyboard_and_accessible_names_suffice_to_sign_in_join_write_and_edit(
-    new_device: Callable[..., Device], system: LocalSystem, client: SyncClient, room: Room
+    new_device: Callable[..., Device], system: BareSystem, client: SyncClient, room: Room
 ) -> None:
     with LocalGateway(system) as without_key:
         page = new_device(without_key).tab(session="")

@@ -11,7 +11,6 @@ import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -26,8 +25,9 @@ TEXT = "".join((ROOT / name).read_text() for name in PAGES)
 BLOCKS = re.findall(r"^```(sh|python)\n(.*?)^```", TEXT, re.MULTILINE | re.DOTALL)
 [BANK_TEST] = [text for _, text in BLOCKS if "from bank import" in text]
 PROGRAMS = [text for language, text in BLOCKS if language == "python" and text != BANK_TEST]
-EMBEDDED = [text for text in PROGRAMS if "launch(" in text]
-WHILE_UP = {re.search(r'(?:App\(|sender=)"(\w+)"', text)[1]: text for text in PROGRAMS if text not in EMBEDDED}
+EMBEDDED = {re.search(r"[a-z]+-data", text)[0]: text for text in PROGRAMS if "launch(" in text}
+"""The programs that launch their own system, by the name of their data directory."""
+WHILE_UP = {re.search(r'(?:App\(|sender=)"(\w+)"', text)[1]: text for text in PROGRAMS if "launch(" not in text}
 """The programs that use the system of `trilogue up`, by the name of their app or sender."""
 QUICK_START = [line for line in BLOCKS[0][1].splitlines() if line.startswith("trilogue ")]
 OUTPUT_WHILE_UP = {
@@ -45,6 +45,8 @@ EXPECTED_OUTPUT = {
     "table-data": ["ann said 2", "bob said 2", "3 pairs, such as", "'reply': 'no, thanks'", "me, please\\nwith milk?"],
     "agent-data": ["I remember 0 messages\nI remember 2 messages\n"],
 }
+WITHOUT_LAUNCH = "import contextlib, trilogue.cluster; trilogue.cluster.launch = lambda **_: contextlib.nullcontext()\n"
+"""Makes a program that would launch its own system use the one of `trilogue up`."""
 GATED_MODEL = """
 import os
 
@@ -146,6 +148,11 @@ class TestWhileTheSystemIsUp:
     def test_each_example_runs_unchanged(self, user: Newcomer, name: str) -> None:
         assert user.run(sys.executable, "-c", WHILE_UP[name]) == OUTPUT_WHILE_UP[name]
 
+    @pytest.mark.parametrize("name", [name for name, text in EMBEDDED.items() if "import ray" not in text])
+    def test_each_program_that_needs_no_ray_of_its_own_also_works_on_this_system(self, user: Newcomer, name: str) -> None:
+        output = user.run(sys.executable, "-c", WITHOUT_LAUNCH + EMBEDDED[name])
+        assert [line for line in EXPECTED_OUTPUT[name] if line not in output] == []
+
     def test_a_streamed_answer_survives_a_reload_and_the_death_of_its_worker(self, agent_url: str, tmp_path: Path) -> None:
         from playwright.sync_api import expect, sync_playwright
 
@@ -200,19 +207,10 @@ def test_the_http_example_stores_a_message_and_follows_it(newcomer: Newcomer) ->
     assert '{"text":"the roses are out"}' in output
 
 
-def _named(program: str) -> Any:
-    """Name the test case after the program's data directory. Ray Data and Ray Serve take long to start."""
-    name = re.search(r"[a-z]+-data", program)
-    assert name is not None
-    return pytest.param(program, id=name[0], marks=[pytest.mark.long] * (name[0] in ("table-data", "serve-data")))
-
-
-@pytest.mark.parametrize("program", [_named(program) for program in EMBEDDED])
-def test_each_documented_program_runs_unchanged(newcomer: Newcomer, program: str) -> None:
-    if "import serve" in program:
+@pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.long] * (name != "chat-data")) for name in EMBEDDED])
+def test_each_documented_program_runs_unchanged(newcomer: Newcomer, name: str) -> None:
+    if "import serve" in EMBEDDED[name]:
         pytest.importorskip("ray.serve", exc_type=ImportError)
-    output = newcomer.run(sys.executable, "-c", program.replace("8000", str(free_port())))
-    name = re.search(r"[a-z]+-data", program)
-    assert name is not None
-    for line in EXPECTED_OUTPUT[name[0]]:
+    output = newcomer.run(sys.executable, "-c", EMBEDDED[name].replace("8000", str(free_port())))
+    for line in EXPECTED_OUTPUT[name]:
         assert line in output

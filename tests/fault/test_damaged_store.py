@@ -155,6 +155,7 @@ def building(system: LocalSystem) -> Building:
 
 
 @pytest.mark.guarantee("G2", "G11")
+@pytest.mark.long
 def test_damaging_each_store_at_a_different_location_while_stopped_or_running_loses_nothing(
     building: Building,
 ) -> None:

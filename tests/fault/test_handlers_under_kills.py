@@ -60,9 +60,8 @@ class RestartingWorker:
         self._process.communicate()
 
 
-@pytest.mark.parametrize(
-    ("sessions", "kills", "stops", "actors"), [(100, 10, 2, 1), pytest.param(3_000, 200, 40, 20, marks=pytest.mark.long)]
-)
+@pytest.mark.long
+@pytest.mark.parametrize(("sessions", "kills", "stops", "actors"), [(100, 10, 2, 1), (3_000, 200, 40, 20)])
 @pytest.mark.guarantee("G5")
 def test_handler_effects_are_stored_exactly_once_while_processes_are_killed(
     sessions: int, kills: int, stops: int, actors: int

@@ -34,6 +34,7 @@ def place() -> Iterator[Path]:
 
 
 @pytest.mark.parametrize("redis_binary", ["redis-server"], indirect=True)
+@pytest.mark.long
 def test_redis_recipe_loses_messages_only_if_killed_between_setnx_and_xadd(
     redis_binary: Path, place: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -154,6 +154,7 @@ def dying(parts: list[Any], mark: str, trims: str | None = None) -> Any:
     return Dying(parts, ["seq"])
 
 
+@pytest.mark.long
 def test_export_of_a_running_system_is_read_by_ray_data_and_by_duckdb(system: Any, tmp_path: Path) -> None:
     import duckdb
     import ray.data

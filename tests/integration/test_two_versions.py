@@ -60,7 +60,9 @@ def send_with(system: BareSystem, code: Path, body: str) -> list[bytes]:
     return [text.encode() for text in json.loads(done.stdout)]
 
 
-@pytest.mark.parametrize("first_is_later", [False, True], ids=["the old one first", "the new one first"])
+@pytest.mark.parametrize(
+    "first_is_later", [False, pytest.param(True, marks=pytest.mark.long)], ids=["the old one first", "the new one first"]
+)
 @pytest.mark.guarantee("G1", "G2", "G3")
 def test_processes_of_two_versions_work_together_across_takeovers(tmp_path: Path, later: Path, first_is_later: bool) -> None:
     versions = [later, None] if first_is_later else [None, later]

@@ -1,7 +1,8 @@
-"""Run gateway processes in front of a `LocalSystem`, and create tokens as an application back end would."""
+"""Run gateway processes in front of a `LocalSystem` or a `BareSystem`, and create tokens as an application back end would."""
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 import time
@@ -10,6 +11,7 @@ from typing import Any
 import httpx
 import jwt
 
+from local_system.bare import TOKEN, BareSystem
 from local_system.system import COMMAND_TIMEOUT_S, LocalSystem
 
 SECRET = "the secret of the application's back end"
@@ -24,10 +26,17 @@ def token_of(name: str, valid_s: float = 7200, secret: str = SECRET, **rights: A
 class LocalGateway:
     """Runs `trilogue gateway` as a context manager. Fails on exit if the gateway printed a traceback."""
 
-    def __init__(self, system: LocalSystem, *options: str, has_key: bool = False) -> None:
-        self._system, self._log = system, system.root / f"gateway-{id(self)}.log"
+    def __init__(self, system: LocalSystem | BareSystem, *options: str, has_key: bool = False) -> None:
+        self._log = system.root / f"gateway-{id(self)}.log"
         (key := system.root / "gateway.key").write_text(SECRET)
-        self._options = [*options, *(("--key", str(key)) if has_key else ()), "--data", str(system.data)]
+        self._options = [*options, *(("--key", str(key)) if has_key else ())]
+        if isinstance(system, BareSystem):
+            (token_file := system.root / "token").write_text(TOKEN)
+            self._options += ["--address", ",".join(system.addresses)]
+            self._environment = {**os.environ, "TRILOGUE_TOKEN_FILE": str(token_file)}
+        else:
+            self._options += ["--data", str(system.data)]
+            self._environment = system.environment
         self.port = 0
 
     def __enter__(self) -> LocalGateway:
@@ -42,9 +51,7 @@ class LocalGateway:
         """Start the gateway. A restart reuses the previous port."""
         command = [sys.executable, "-m", "trilogue.cluster", "gateway", "--port", str(self.port), *self._options]
         with self._log.open("a") as log:
-            self.process = subprocess.Popen(
-                command, env=self._system.environment, stdout=subprocess.PIPE, stderr=log, text=True
-            )
+            self.process = subprocess.Popen(command, env=self._environment, stdout=subprocess.PIPE, stderr=log, text=True)
         line = self.process.stdout.readline()
         assert "http://" in line, self._log.read_text()
         self.url = line.split()[-1]

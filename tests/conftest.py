@@ -6,8 +6,10 @@ not import Ray either, because that takes a second.
 
 from __future__ import annotations
 
+import gc
 import signal
 import sys
+from collections.abc import Generator
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -16,16 +18,29 @@ from hypothesis import HealthCheck, settings
 
 from guarantees import GUARANTEES
 from redis_server import new_server, redis_binary  # noqa: F401  (fixtures for all test levels)
+from sizes import CI_EXAMPLES, FULL_EXAMPLES
 
 # Machines are shared, so a slow example is not a failure. Runs are derandomised and use no database, so results are the same in
 # a fresh clone.
 settings.register_profile(
-    "trilogue", deadline=None, database=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow]
-)
+    "full", max_examples=FULL_EXAMPLES, deadline=None, database=None, derandomize=True,
+    suppress_health_check=[HealthCheck.too_slow],
+)  # fmt: skip
+settings.register_profile("trilogue", settings.get_profile("full"), max_examples=CI_EXAMPLES)
 settings.load_profile("trilogue")
 
 WITHOUT_RAY = [Path(__file__).parent / level for level in ("unit", "model", "simulation")]
 WHERE = "Ray is not allowed on this test level: move the test to tests/integration (see tests/README.md)"
+
+SLOWEST_GROUPS = [
+    "e2e/test_cli", "fault/test_gateway_under_kills", "e2e/test_gateway", "fault/test_kills", "e2e/test_guarded_system",
+    "compat/test_golden", "e2e/test_readme", "fault/test_infrastructure_faults", "e2e/test_page", "ray",
+    "e2e/test_handlers_cli", "integration/test_rescue", "integration/test_test_system",
+]  # fmt: skip
+"""With `--dist loadgroup`, these start first, so that no process is left with a slow group at the end.
+
+The shared Ray is late in the list because it keeps running, and using CPU time, until its process ends.
+"""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -39,21 +54,38 @@ def pytest_configure() -> None:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep the garbage collector away from the imported modules and the collected tests, which live until the end."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+def group_of(item: pytest.Item) -> str:
+    """Each file's tests run in one process, and so do all tests that share the Ray instance of `integration`."""
+    return "ray" if "users_ray" in getattr(item, "fixturenames", ()) else f"{item.path.parent.name}/{item.path.stem}"
+
+
 def guarantees_of(item: pytest.Item) -> set[str]:
     return {name for mark in item.iter_markers("guarantee") for name in mark.args}
 
 
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Apply `--guarantee`, and group the tests for `--dist loadgroup`.
-
-    Each file's tests run in one process, and so do all tests that share the Ray instance of `integration`.
-    """
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Generator[None, None, None]:
+    """Apply `--guarantee`, and group and order the tests for `--dist loadgroup`."""
     if wanted := set(config.getoption("guarantee") or ()):
         config.hook.pytest_deselected(items=[item for item in items if not wanted & guarantees_of(item)])
         items[:] = [item for item in items if wanted & guarantees_of(item)]
     for item in items:
-        shares_ray = "users_ray" in getattr(item, "fixturenames", ())
-        item.add_marker(pytest.mark.xdist_group("ray" if shares_ray else item.path.stem))
+        item.add_marker(pytest.mark.xdist_group(group_of(item)))
+    yield
+    if config.getoption("loadgroup", False):  # xdist sets this in its workers.
+        ranks = {group: rank for rank, group in enumerate(SLOWEST_GROUPS)}
+        items.sort(key=lambda item: ranks.get(group_of(item), len(ranks)))
 
 
 class RayIsRefused:

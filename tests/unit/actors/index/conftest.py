@@ -9,7 +9,7 @@ import pytest
 from trilogue.actors.index import disk_index
 
 
-@pytest.fixture(autouse=True, scope="session")
+@pytest.fixture(autouse=True, scope="module")
 def small_segments() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         for name, value in {

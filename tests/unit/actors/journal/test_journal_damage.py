@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 
 from journal_backends import Files, number_of, segment_name
 from journal_harness import LOG_ID, Store, fence, with_bytes
+from sizes import examples
 from trilogue.actors.journal import scan
 from trilogue.actors.protocol.errors import Corrupt, DataError
 from trilogue.actors.protocol.format.frames import encode_frame
@@ -89,7 +90,7 @@ def test_any_mix_of_damage_leaves_a_correct_log(log: Store) -> None:
     places = st.tuples(st.sampled_from(range(len(whole))), st.integers(0, 2000))
     damages = st.lists(st.tuples(places, st.integers(1, 200), st.sampled_from(["flip", "zeros", "noise"])), max_size=5)
 
-    @settings(max_examples=100 // min(log.place.step, 20), deadline=None)
+    @settings(max_examples=examples(100 // min(log.place.step, 20)), deadline=None)
     @given(damages)
     def check(mix: list[tuple[tuple[int, int], int, str]]) -> None:
         segments = {segment_name(number): bytearray(data) for number, data in whole}

@@ -11,6 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_stat
 
 from journal_backends import Place, segment_name
 from journal_harness import Store
+from sizes import examples
 from trilogue.actors.journal.control_records import FenceRecord
 
 PARTITIONS = 3
@@ -112,7 +113,7 @@ def test_any_history_replays_as_it_was_appended(make_store: Callable[..., Store]
     run_state_machine_as_test(
         Machine,
         settings=settings(
-            max_examples=60 // min(one.place.step, 10),
+            max_examples=examples(60 // min(one.place.step, 10)),
             stateful_step_count=30,
             deadline=None,
             suppress_health_check=[HealthCheck.too_slow],

@@ -11,6 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from journal_backends import CLUSTER, Place
+from sizes import examples
 from trilogue.actors.journal.control_records import IncarnationRaised
 from trilogue.actors.journal.identity import open_identity
 from trilogue.actors.journal.journal import Journal
@@ -154,7 +155,7 @@ class Opened:
 
 @pytest.mark.guarantee("G2")
 def test_replay_restores_the_frames_and_positions_of_the_running_store(new_place: Callable[[], Place]) -> None:
-    @settings(max_examples=300 // new_place().step, deadline=None)
+    @settings(max_examples=examples(300 // new_place().step), deadline=None)
     @given(STEPS)
     def check(steps: list[tuple[Any, ...]]) -> None:
         play(new_place(), steps)

@@ -12,6 +12,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
+from sizes import examples
 from trilogue.actors.protocol.errors import GivenUp, MessageTooLarge, OutboxDiskFull, TrilogueError
 from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
@@ -461,6 +462,6 @@ class FileMachine(MemoryMachine):
 
 
 TestOutboxInMemory = MemoryMachine.TestCase
-TestOutboxInMemory.settings = settings(max_examples=100, stateful_step_count=50)
+TestOutboxInMemory.settings = settings(max_examples=examples(100), stateful_step_count=50)
 TestOutboxInFile = FileMachine.TestCase
-TestOutboxInFile.settings = settings(max_examples=100, stateful_step_count=50)
+TestOutboxInFile.settings = settings(max_examples=examples(100), stateful_step_count=50)

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from sizes import examples
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cluster.control.assignment import (
     NO_PARTITION,
@@ -366,7 +367,7 @@ steps = st.one_of(
 )
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=examples(200), deadline=None)
 @given(st.lists(steps, max_size=40))
 def test_no_spare_gets_two_partitions_and_all_partitions_are_eventually_served(course: list[tuple[str, int]]) -> None:
     """G11, with actors that obey orders at once, die, pause, and return as spares."""

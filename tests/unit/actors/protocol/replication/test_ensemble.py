@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from sizes import examples
 from trilogue.actors.protocol.replication.ensemble import (
     ReplicationOptions,
     choose_replicas,
@@ -281,7 +282,7 @@ def situations(draw: Any) -> dict[str, Any]:
     }
 
 
-@settings(max_examples=400)
+@settings(max_examples=examples(400))
 @given(situations())
 def test_every_choice_of_replicas_obeys_all_rules(it: dict[str, Any]) -> None:
     members, up, failed = set(it["members"]), set(it["up"]), set(it["failed"])
@@ -311,7 +312,7 @@ def test_every_choice_of_replicas_obeys_all_rules(it: dict[str, Any]) -> None:
         assert up - failed - members - leaving <= found, "every usable store was chosen"
 
 
-@settings(max_examples=300)
+@settings(max_examples=examples(300))
 @given(situations())
 def test_ensemble_changes_converge_without_further_events(it: dict[str, Any]) -> None:
     """A failed replica is replaced first, then slow replicas. No store is added and removed forever."""

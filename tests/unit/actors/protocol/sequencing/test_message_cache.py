@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from sizes import examples
 from trilogue.actors.protocol.format.records import FLOOR, TRIM, LowWatermark, TrimRecord
 from trilogue.actors.protocol.ids import producer_id_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
@@ -137,7 +138,7 @@ STEPS = st.one_of(
 )  # fmt: skip
 
 
-@settings(max_examples=200)
+@settings(max_examples=examples(200))
 @given(st.lists(STEPS, min_size=15, max_size=40), st.integers(1, 8), st.sampled_from([NO_LIMIT, 100]), st.booleans())
 @pytest.mark.guarantee("G7")
 def test_every_hit_matches_the_log_whatever_happens_while_a_page_is_in_flight(steps, limit, size_bytes, is_small):

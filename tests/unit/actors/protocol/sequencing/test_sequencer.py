@@ -11,6 +11,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
+from sizes import examples
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.frames import HEADER_BYTES
 from trilogue.actors.protocol.format.records import RUN, SKIP, Record, pack_records, unpack_records
@@ -669,7 +670,7 @@ def _bodies(record: Record) -> list[bytes]:
 
 
 TestAgainstAModel = AgainstAModel.TestCase
-TestAgainstAModel.settings = settings(max_examples=150, stateful_step_count=40)
+TestAgainstAModel.settings = settings(max_examples=examples(150), stateful_step_count=40)
 
 
 @pytest.mark.guarantee("G7")

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from sizes import examples
 from trilogue.actors.journal.control_records import ChainBroken, FenceRecord, FrameFilled, FrameFound, JoinRecord, Position
 from trilogue.actors.protocol.format.frames import Header, decode_frame, encode_frame
 from trilogue.actors.protocol.format.wire_messages import FenceResponse, TailEntry
@@ -137,7 +138,7 @@ STEPS = st.lists(
 )
 
 
-@settings(max_examples=400)
+@settings(max_examples=examples(400))
 @given(STEPS)
 @pytest.mark.guarantee("G2")
 def test_any_sequence_of_appends_fences_joins_damage_and_backfills_matches_the_model(steps: list[Any]) -> None:

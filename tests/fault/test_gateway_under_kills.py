@@ -108,6 +108,7 @@ def test_the_conformance_suite_passes_while_writers_are_killed(system: LocalSyst
 
 
 @pytest.mark.guarantee("G4", "G5", "G7")
+@pytest.mark.long
 def test_the_official_client_loses_and_duplicates_nothing_in_failovers(system: LocalSystem, gateway: LocalGateway) -> None:
     [session], pipes = system.sessions_of(0, 1), {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with gateway.http() as http, node("official_client.mjs", f"{gateway.url}/v1/stream/{session}", **pipes) as process:

@@ -21,6 +21,8 @@ COME_BACK_S = 300.0
 # Ray reads these on import. They bind all its ports to loopback and disable usage statistics.
 os.environ.setdefault("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER", "0")
 os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
+# At Ray's default niceness, the tests that run at the same time would starve the actors.
+os.environ.setdefault("RAY_worker_niceness", "0")
 
 
 @pytest.fixture(scope="session")

@@ -16,6 +16,10 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND: Final = timedelta(microseconds=1)
 _TYPES: Final = [str, int, int, int, str, str]
 UNSET: Final = -1
+_CRON_NICKNAMES: Final = {  # The nicknames of crontab(5), which cronsim lacks.
+    "@hourly": "0 * * * *", "@daily": "0 0 * * *", "@midnight": "0 0 * * *", "@weekly": "0 0 * * 0", "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *", "@annually": "0 0 1 1 *",
+}  # fmt: skip
 
 Duration = float | timedelta
 """A number of seconds, or a `timedelta`."""
@@ -69,6 +73,7 @@ def new_schedule(
     if cron is None and timezone != "UTC":
         raise UsageError(f"timezone={timezone!r} applies only to cron=")
     if cron is not None:
+        cron = _CRON_NICKNAMES.get(str(cron), cron)
         _check_cron(cron, timezone)
     return Schedule(
         "" if name is None else check_schedule_name(name),

@@ -32,6 +32,15 @@ def test_an_interval_keeps_its_phase_and_leaves_out_missed_times():
     assert hourly.next_us(us(2030, 1, 1, 0, 1), us(2030, 1, 3, 7, 30)) == us(2030, 1, 3, 8, 1)
 
 
+@pytest.mark.parametrize(
+    ("nickname", "first"),
+    [("@hourly", (2026, 3, 4, 6)), ("@daily", (2026, 3, 5)), ("@weekly", (2026, 3, 8)), ("@monthly", (2026, 4, 1)),
+     ("@yearly", (2027, 1, 1))],
+)  # fmt: skip
+def test_a_cron_nickname_is_due_at_the_start_of_its_period(nickname, first):
+    assert schedule(cron=nickname).first_us(us(2026, 3, 4, 5, 30)) == us(*first)
+
+
 def test_cron_follows_its_time_zone():
     weekdays = schedule(cron="0 9 * * MON-FRI", timezone="Europe/Paris")
     assert times(weekdays, us(2030, 3, 28, 12), 2) == [us(2030, 3, 29, 8), us(2030, 4, 1, 7)]

@@ -101,6 +101,8 @@ class ActorRoutes:
         """Call a method."""
         request, rights, target = admitted.request, admitted.rights, _target_of(admitted, "actor/CLASS/ID/METHOD")
         pairs = query_of(request)
+        if b"message-headers" in request.headers:
+            raise BadRequest(400, "a call cannot have Message-Headers: pass the values as arguments")
         is_one_way = request.method == "POST" and _is_one_way(pairs)
         check_member_may(rights, Mutation(target.session, APPEND if is_one_way else LOOK))
         described, arguments = await self._with_catalogue(partial(_checked, admitted, target, pairs))

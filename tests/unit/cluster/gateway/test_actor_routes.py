@@ -254,6 +254,7 @@ async def test_wrong_arguments_are_refused_with_their_cause_before_anything_is_s
             assert (await http(method, f"actor/{path}")).status == status, path
         for header in ({"idempotency_key": ""}, {"idempotency_key": "k" * 256}, {"prefer": "wait=soon"}):
             assert (await http("POST", "actor/Account/ann/who", **header)).status == 400
+        assert (await http("POST", "actor/Account/ann/who", message_headers='{"a": "b"}')).status == 400
         assert (await http("POST", "actor/Account/ann/show", {"anything": "x" * (3 << 20)})).status == 413
         assert "`thing` has no JSON Schema" in (await http("POST", "actor/Account/ann/opaque", {"thing": 1})).json["detail"]
         assert await system.bodies("Account/ann") == []

@@ -22,10 +22,10 @@ Result = TypeVar("Result")
 LONG: Final = "long"
 PAGE_SESSIONS: Final = 100
 PROBES: Final = 300
-BATCH_MESSAGES: Final = 1_024
-IN_FLIGHT_MESSAGES_MAX: Final = 4_096
-"""Enough for the client, the SessionActor and the stores to work at the same time."""
-LONG_SENDERS: Final = 128
+BATCH_MESSAGES: Final = 256
+IN_FLIGHT_MESSAGES_MAX: Final = 1_024
+"""Enough to keep all processes working, and few enough that a slow machine acks them before the client sends them again."""
+LONG_SENDERS: Final = 32
 """The long session has many senders, so that its runs are short, as in a chat."""
 BODY: Final = bytes(64)
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)

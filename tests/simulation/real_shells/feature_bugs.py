@@ -7,7 +7,6 @@ from typing import Any
 
 from planting import Patch
 
-from real_shells.batches import BATCH_BUGS
 from real_shells.features import FeaturesRun
 from real_shells.finding import FINDING_BUGS
 from real_shells.seeded_run import play
@@ -19,6 +18,7 @@ from trilogue.actors.session import retention
 from trilogue.actors.session.finding import Finding
 from trilogue.actors.session.log_time import LogTime
 from trilogue.actors.store import pattern_scan
+from trilogue.client import Client
 from trilogue.client.reading import following
 from trilogue.client.reading.pattern_source import PatternSource
 
@@ -36,6 +36,10 @@ def _seeks_later(self: Any, sessions: Any, time_us: int, is_age: bool, seek: Any
 def _keeps_first_rules(self: Any, config: Any, change: Any = retention.Retention.change) -> None:
     if not self._policy.rules:
         change(self, config)
+
+
+async def _sends_one_by_one(self: Client, session: str, bodies: list[bytes], headers: list[Any], **_: Any) -> list[Any]:
+    return [await self.send(session, body, headers=own) for body, own in zip(bodies, headers, strict=True)]
 
 
 class _KeepsOneLess(ExpiryRule):
@@ -58,8 +62,8 @@ FEATURE_BUGS: dict[str, tuple[str, Patch]] = {
     "new rules replace the old watermarks": ("returned", (watermarks, "_supersedes", lambda *_: True)),
     "a search starts too late": ("since", (Finding, "_seek", _seeks_later)),
     "a listing shows deleted sessions": ("listing", FINDING_BUGS["a listing shows deleted sessions"]),
-    "a batch is split across frames": ("partial", BATCH_BUGS["a batch is split across frames"]),
-    "a repeated batch gets new numbers": ("seqs", BATCH_BUGS["a repeated call gets new numbers"]),
+    "a batch is sent as single messages": ("partial", (Client, "send_batch", _sends_one_by_one)),
+    "a repeated key is stored again": ("seqs", (Client, "send", lambda self, session, body, **_: self.post(session, body))),
 }
 """Each bug with the kind of anomaly that it must cause."""
 

@@ -65,9 +65,9 @@ class FeatureLoad:
         return [*self._found, *check(self.record), *(f"kept: {name} has expired messages" for name in overdue)]
 
     async def _pause(self, times: float = 1) -> bool:
-        """Pause, and return whether to continue."""
+        """Pause, and return whether to continue. After a wrong seq, the writers could not predict the next ones."""
         await asyncio.sleep(self._rng.uniform(0, times * self._pause_s))
-        return not self._is_over()
+        return not self._is_over() and not self._found
 
     # ------------------------------------------------------------------ writing
 

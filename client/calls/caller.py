@@ -266,7 +266,9 @@ class Caller:
     def _timeout(self, wait: _Wait) -> CallTimeout:
         if wait.seq:
             text = f"call {wait.seq} to {wait.session!r} has not returned within {wait.timeout_s:g} s, and may still run"
-            return CallTimeout(f"{text}: {ADVICE}", wait.seq)
+            link = self._links.link(partition_of(wait.session, self._links.routes.partitions or 1))
+            why = "its SessionActor is too old for calls, so upgrade trilogue there" if link in self._outdated else ADVICE
+            return CallTimeout(f"{text}: {why}", wait.seq)
         text = f"a call to {wait.session!r} was not acked within {wait.timeout_s:g} s, and may still run"
         return CallTimeout(f"{text}: {self._links.trouble or 'repeat a call only with the same key'}")
 

@@ -15,8 +15,10 @@ import pytest
 import next_version
 import releases
 from local_system.bare import NEW, PATIENCE_S, TOKEN, BareSystem
-from trilogue.client import Client, Unavailable, VersionMismatch
+from trilogue.client import CallTimeout, Client, Unavailable, VersionMismatch
+from trilogue.client.client import caller_of
 from trilogue.cluster import App, read_only
+from trilogue.cluster.export.datasets import plan_after
 
 HEADERS, HOUR = {"tenant": "acme"}, timedelta(hours=1)
 NEED_A_NEW_STORE = {
@@ -70,6 +72,18 @@ async def with_an_old_writer(client: Client) -> None:
     assert await client.heads(["room", "Tally/a"]) == {"room": 0, "Tally/a": 0}
 
 
+async def with_a_first_call_to_an_old_writer(client: Client, system: BareSystem) -> None:
+    """A call that opens the connection is stored before the client knows the writer's version."""
+    handle = asyncio.ensure_future(client.actor(Tally, "first").add.options(timeout_s=None)())
+    await anext(client.subscribe("Tally/first", after=0))
+    await client.flush()
+    caller_of(client).time_out_acked()
+    with pytest.raises(CallTimeout, match=r"may still run: .* too old for calls"):
+        await handle
+    parts, _, cursor = await plan_after(None, None, ",".join(system.addresses), TOKEN)
+    assert (len(parts), cursor) == (1, None)
+
+
 async def with_an_old_store(client: Client) -> None:
     assert await not_refused(client) == {}
     assert [ack.seq for ack in await client.send_batch("room", [b"1", b"2"])] == [1, 2]
@@ -113,6 +127,7 @@ def test_new_features_are_refused_until_the_upgrade_and_then_do_not_disturb_an_o
         system.take("session-0")
         system.until("session-0", state="open")
         use(with_an_old_writer)
+        use(with_a_first_call_to_an_old_writer, system)
         system.kill("session-0")
         system.take("session-1", epoch=1)
         system.until("session-1", state="open")

@@ -643,12 +643,13 @@ class Links:
         message_type: MessageType,
         *items: Any,
         check: Callable[[Connection], None] | None = None,
+        deadline: float | None = None,
     ) -> Result:
         """Retry a request to the SessionActor of a session or partition until `read` accepts the response; return its result.
 
-        `check` is called with the connection before each attempt, and may raise.
+        `check` is called with the connection before each attempt, and may raise. Pass `deadline` to continue earlier attempts.
         """
-        deadline = self.deadline()
+        deadline = deadline or self.deadline()
 
         async def once() -> Result:
             partitions = await self.partitions(deadline)

@@ -13,7 +13,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 from functools import partial
 from time import time_ns
-from typing import Any
+from typing import Any, NamedTuple
 
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import (
@@ -39,6 +39,15 @@ UNKNOWN = "may be stored (repeat the call to find out)"
 OnOutcome = Callable[[Written | TrilogueError], object]
 """A callback that receives a run's outcome, or the error that left the outcome unknown."""
 _Response = tuple[tuple[int, int, int], list[Written | TrilogueError]]
+
+
+class _Write(NamedTuple):
+    """One WRITE, with a callback for each run. `deadline` is in event loop time."""
+
+    partition: int
+    runs: list[list[Any]]
+    callbacks: list[OnOutcome]
+    deadline: float
 
 
 class Writes:
@@ -112,52 +121,52 @@ class Writes:
         """Send the partition's posted runs now, as far as `writes_at_once_max` allows. Return whether any were sent."""
         waiting, before = self._waiting[partition], self._in_flight[partition]
         while waiting and self._in_flight[partition] < self._limits.writes_at_once_max and not self._is_closed:
-            runs, callbacks = self._take(waiting)
+            write = _Write(partition, *self._take(waiting), self._links.deadline())
             self._in_flight[partition] += 1
             link = self._links.link(partition)
-            if link.is_readable and len(runs[0]) == RUN_ITEMS and not self._in_tasks[partition]:
-                link.ask_now(_read, partial(self._responded, partition, runs, callbacks), MessageType.WRITE, runs)
+            if link.is_readable and len(write.runs[0]) == RUN_ITEMS and not self._in_tasks[partition]:
+                link.ask_now(_read, partial(self._responded, write), MessageType.WRITE, write.runs)
             else:
-                self._ask_in_task(partition, runs, callbacks)
+                self._ask_in_task(write)
         return self._in_flight[partition] > before
 
     def _send_due(self, partition: int) -> None:
         self._due.remove(partition)
         self.send(partition)
 
-    def _responded(
-        self, partition: int, runs: list[list[Any]], callbacks: list[OnOutcome], response: _Response | TrilogueError
-    ) -> None:
+    def _responded(self, write: _Write, response: _Response | TrilogueError) -> None:
         if isinstance(response, Unavailable):
-            self._ask_in_task(partition, runs, callbacks)
+            self._ask_in_task(write)
         elif isinstance(response, TrilogueError):
-            self._notify(partition, callbacks, [response] * len(runs))
+            self._notify(write, [response] * len(write.runs))
         else:
             self._stored_on, outcomes = response
-            self._notify(partition, callbacks, outcomes)
+            self._notify(write, outcomes)
 
-    def _ask_in_task(self, partition: int, runs: list[list[Any]], callbacks: list[OnOutcome]) -> None:
+    def _ask_in_task(self, write: _Write) -> None:
         if not self._is_closed:
-            self._in_tasks[partition] += 1
-            self._tasks.spawn(self._ask(partition, runs, callbacks), "trilogue-write")
+            self._in_tasks[write.partition] += 1
+            self._tasks.spawn(self._ask(write), "trilogue-write")
 
-    async def _ask(self, partition: int, runs: list[list[Any]], callbacks: list[OnOutcome]) -> None:
+    async def _ask(self, write: _Write) -> None:
+        partition, runs, _, deadline = write
         outcomes: list[Written | TrilogueError]
         check = _HeadersCheck() if len(runs[0]) > RUN_ITEMS else None
         try:
-            self._stored_on, outcomes = await self._links.ask(partition, _read, MessageType.WRITE, runs, check=check)
+            response = await self._links.ask(partition, _read, MessageType.WRITE, runs, check=check, deadline=deadline)
+            self._stored_on, outcomes = response
         except _TooOld:
             outcomes = [Written(Code.TOO_OLD, 0, False)] * len(runs)
         except TrilogueError as error:
             outcomes = [error] * len(runs)
         self._in_tasks[partition] -= 1
-        self._notify(partition, callbacks, outcomes)
+        self._notify(write, outcomes)
 
-    def _notify(self, partition: int, callbacks: list[OnOutcome], outcomes: list[Written | TrilogueError]) -> None:
-        self._in_flight[partition] -= 1
-        for notify, outcome in zip(callbacks, outcomes, strict=True):
+    def _notify(self, write: _Write, outcomes: list[Written | TrilogueError]) -> None:
+        self._in_flight[write.partition] -= 1
+        for notify, outcome in zip(write.callbacks, outcomes, strict=True):
             notify(outcome)
-        self.send(partition)
+        self.send(write.partition)
 
     def _take(self, waiting: deque[tuple[list[Any], OnOutcome]]) -> tuple[list[list[Any]], list[OnOutcome]]:
         """Dequeue the runs of the next WRITE, which holds at most one run per session and sender."""

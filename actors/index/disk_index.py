@@ -162,7 +162,8 @@ _NAMES: Final = (
     " SELECT (SELECT min(session) FROM parts WHERE segment = ?1 AND session > names.name) FROM names WHERE name IS NOT NULL"
     " LIMIT ?3) SELECT name FROM names WHERE name IS NOT NULL"
 )
-_NAMES_BETWEEN: Final = "SELECT session FROM {} WHERE segment = ? AND session >= ? AND session < ? ORDER BY session LIMIT ?"
+_NAMES_BETWEEN: Final = "SELECT session FROM parts WHERE segment = ? AND session >= ? AND session < ? ORDER BY session LIMIT ?"
+_REVISED_BETWEEN: Final = _NAMES_BETWEEN.replace("parts", "properties")
 NAME_ROWS_FIRST, NAME_ROWS_MAX = 16, 1024
 LEVELS_MAX: Final = 3
 SLICE_ROWS: Final = 128
@@ -304,9 +305,12 @@ class DiskIndex:
         segments = [segment.id for segment in self.segments if segment.partition == partition]
         return [row[0] for segment in segments for row in self.database.execute(_NAMES, (segment, above, count))]
 
-    def names_between(self, segment: int, low: str, high: str, table: str = "parts") -> Iterator[str]:
-        """Yield the session names in a table of the segment from `low` up to, but excluding, `high`, in order and each once."""
-        count, query = NAME_ROWS_FIRST, _NAMES_BETWEEN.format(table)
+    def names_between(self, segment: int, low: str, high: str, *, by_properties: bool = False) -> Iterator[str]:
+        """Yield the segment's session names from `low` up to, but excluding, `high`, in order and each once.
+
+        These are the sessions that have entries, or with `by_properties`, those that have properties.
+        """
+        count, query = NAME_ROWS_FIRST, _REVISED_BETWEEN if by_properties else _NAMES_BETWEEN
         while rows := self.database.execute(query, (segment, low, high, count)).fetchall():
             names = [name for (name,) in dict.fromkeys(rows)]
             yield from names

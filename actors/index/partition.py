@@ -236,7 +236,7 @@ class PartitionIndex:
         in_memory = filter(None, (self.leaving, self.recent))
         sources += (nsmallest(count + 1, (name for name in one.properties if name >= start)) for one in in_memory)
         segments = (one.id for one in disk_index.segments if one.partition == self.partition)
-        sources += (disk_index.names_between(one, start, end, "properties") for one in segments)
+        sources += (disk_index.names_between(one, start, end, by_properties=True) for one in segments)
         names = [*islice((name for name, _ in groupby(merge(*sources))), count + 1)]
         return [names[:count], names[count] if len(names) > count else None]
 

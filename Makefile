@@ -62,13 +62,12 @@ fasttests: $(READY)  ## run the tests that start no system
 realtests: $(READY)  ## run the tests that start a system, except fault tests
 	$(REAL) $(REAL_LEVELS)
 
-# Real systems often wait, and they have timeouts. Everything else runs at the same time, with a lower priority.
+# mypy and mkdocs use one core each, so they run in parallel with the fast tests. The real tests run alone: Ray starts its
+# processes with a low priority, and they time out beside other work.
 test: $(READY)   ## run the checks, build the manual, and run all tests except fault tests and long runs
 	$(COMPILE_SOURCE)
-	$(MAKE) --no-print-directory --jobs=2 --output-sync=target realtests in-background
-
-in-background:
-	nice $(MAKE) --no-print-directory check docs fasttests
+	$(MAKE) --no-print-directory --jobs=2 fasttests check docs
+	$(MAKE) --no-print-directory realtests
 
 shortfaults: $(READY)  ## inject one fault of each kind into real processes
 	$(REAL) tests/fault

@@ -144,7 +144,7 @@ def anomalies_between(logs: Sequence[ActorLog], issued: Collection[str], beats: 
                 timed[tag] += beats if method == "beat" else 1
             elif method == "plan":
                 timed[f"{tag}@"] += 1
-            elif method == "ask":
+            elif method == "ask" and not log.was_given_up(seq):
                 wanted[f"{tag}>"] += 1
             elif tag.endswith(">") and tag[:-1] in askers:
                 value = log.returned_by(tag)

@@ -78,7 +78,8 @@ class ResultWaiters:
             elif self._counts[source] + count <= WAITERS_MAX:
                 self._counts[source] += count
                 actor = self._actor(group, session)
-                if actor.late:  # A late waiter may have named a seq above these, before that call existed.
+                # A frame's acks are grouped by source, and a late waiter may name a call that does not exist yet.
+                if actor.waiters and first_seq < next(reversed(actor.waiters)):
                     actor.is_sorted = False
                 for seq in range(first_seq, first_seq + count):
                     actor.waiters.setdefault(seq, []).append(source)

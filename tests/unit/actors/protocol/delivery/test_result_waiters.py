@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import msgpack
+from hypothesis import given
+from hypothesis import strategies as st
 
 from trilogue.actors.protocol.delivery.result_waiters import ResultWaiters
 
@@ -19,3 +21,14 @@ def test_a_call_gets_its_result_while_another_caller_waits_for_a_later_seq() -> 
     assert waiters.committed(commit(1, {})) == ({}, [])
     waiters.acked("caller", [("Account/ann", "sender", 1, 1, 2, False)])
     assert waiters.committed(commit(2, {2: b"two"})) == ({"caller": [("Account/ann", 2, b"two")]}, [])
+
+
+@given(st.permutations(range(1, 7)), st.lists(st.sampled_from("abc"), min_size=7, max_size=7))
+def test_each_call_gets_its_result_in_whatever_order_the_callers_are_acked(seqs: list[int], callers: list[str]) -> None:
+    """A frame's acks are grouped by connection, so they can be out of seq order. Each commit here has archived all others."""
+    waiters = ResultWaiters(lambda _: True)
+    for seq in seqs:
+        waiters.listen(callers[seq], {"Account": "bank"})
+        waiters.acked(callers[seq], [("Account/ann", callers[seq], 1, 1, seq, False)])
+    for seq in sorted(seqs):
+        assert waiters.committed(commit(seq, {seq: b"%d" % seq})) == ({callers[seq]: [("Account/ann", seq, b"%d" % seq)]}, [])

@@ -23,6 +23,7 @@ from soak import play_real_chunk, play_until_covered
 
 from batch_load import KINDS
 from sizes import sizes
+from virtual_time import virtual_time
 
 SEEDS, CHUNK_SEEDS = 28, 7
 HANDLERS_SEEDS = int(os.environ.get("TRILOGUE_SEEDS", "14"))
@@ -126,8 +127,10 @@ def test_first_ack_after_a_store_is_dropped_reports_the_actual_number_of_copies(
     assert any(one.covered.get("ack: 2 copies") and one.covered.get("ack: 3 copies") for one in outcomes)
 
 
-def test_same_seed_gives_the_same_run_of_the_real_processes_for_any_hash_seed() -> None:
-    last_lines = set()
+def test_same_seed_gives_the_same_run_for_any_hash_seed_and_after_unit_tests(monkeypatch: pytest.MonkeyPatch) -> None:
+    with virtual_time(monkeypatch):  # As in every unit test, this replaces the modules' clocks permanently.
+        pass
+    last_lines = {b"%d" % play(8).fingerprint}
     for hash_seed in ("1", "2"):
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
         run = subprocess.run([sys.executable, str(REPLAY), "8", "--real"], capture_output=True, check=True, env=environment)

@@ -27,7 +27,7 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Set
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -221,7 +221,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
 
 _clock: Clock | None = None
-_taught = {__name__}
+_visited: set[str] = set()  # The modules that have the virtual clock. Skipping them saves time in every test.
 _sleep, _monotonic, _monotonic_ns, _SimpleQueue = time.sleep, time.monotonic, time.monotonic_ns, queue.SimpleQueue
 
 
@@ -246,15 +246,14 @@ def sleep(seconds: float) -> None:
         raise AssertionError(NO_SLEEP)
 
 
-def give_modules(instead: Mapping[Callable[..., Any], Any]) -> None:
+def give_modules(instead: Mapping[Callable[..., Any], Any], skipped: Set[str] = frozenset()) -> None:
     """Permanently replace these functions in the project's modules, the tests, `time` and `queue`."""
-    for name in sys.modules.keys() - _taught:
+    for name in sys.modules.keys() - skipped - {__name__}:
         module = sys.modules[name]
         if module in (time, queue) or name.startswith("trilogue.") or TESTS in (getattr(module, "__file__", None) or ""):
             for old, new in instead.items():
                 if module.__dict__.get(old.__name__) is old:
                     setattr(module, old.__name__, new)
-        _taught.add(name)
 
 
 @contextmanager
@@ -266,7 +265,8 @@ def virtual_time(monkeypatch: pytest.MonkeyPatch) -> Iterator[Clock]:
     def new_loop() -> VirtualLoop:
         return VirtualLoop(clock)
 
-    give_modules({_monotonic: monotonic, _monotonic_ns: monotonic_ns, _SimpleQueue: queue.Queue})
+    give_modules({_monotonic: monotonic, _monotonic_ns: monotonic_ns, _SimpleQueue: queue.Queue}, _visited)
+    _visited.update(sys.modules)
     monkeypatch.setattr(time, "sleep", sleep)
     for place in (asyncio, asyncio.events, uvloop):
         monkeypatch.setattr(place, "new_event_loop", new_loop)

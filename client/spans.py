@@ -1,7 +1,7 @@
 """Creates OpenTelemetry spans, and carries their context in the W3C headers `traceparent` and `tracestate`. Rules:
 
-1. A send's parent is the current span. If there is none, it is the trace that the message's own headers name.
-2. A handler's parent is the send of its message, never a span that happens to be current in the worker.
+1. The parent of a send's span is the current span or, if there is none, the trace in the message's own headers.
+2. The parent of a handler's span is the span that sent its message, never a span that happens to be current in the worker.
 3. Tracing does not make a message too large: if the trace's headers do not fit, the message is sent without them.
 """
 

@@ -53,7 +53,7 @@ class _Exploration:
         self._apps = [*self._first._apps.values()]  # A fixture may have started these.
 
     def points(self) -> Iterator[CrashPoint | None]:
-        """Yield None for the first run, and then the points that it has passed."""
+        """Yield None for the first run, and then each crash point that the first run passed."""
         yield None
         if not (passed := [*self._first._plan.passed]):
             raise UsageError("the test has passed no crash point: start an app, and send it a message")

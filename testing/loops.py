@@ -67,13 +67,13 @@ class LoopThread:
         prepare()
         with contextlib.closing(self.loop):
             while not self._is_over:
-                # These come from a task, whose waiter also receives them, so keep the loop running.
+                # A task that raises one of these also passes it to its waiter, so keep the loop running.
                 with contextlib.suppress(SystemExit, KeyboardInterrupt):
                     self.loop.run_forever()
 
 
 class ActorLoop(asyncio.SelectorEventLoop):
-    """A loop that runs the work for other threads itself. In memory, none of that work blocks."""
+    """A loop that runs executor jobs inline instead of in threads. With in-memory storage, none of them blocks."""
 
     def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
         future: asyncio.Future[T] = self.create_future()
@@ -120,7 +120,7 @@ class WorkerLoop(asyncio.SelectorEventLoop):
     def __init__(self) -> None:
         self._idle_selector = _Selector()
         super().__init__(self._idle_selector)
-        self.jobs = 0  # Work that handlers are waiting for, and that is not visible in the selector.
+        self.jobs = 0  # Number of jobs that handlers are waiting for and that the selector cannot see.
         self._wake_up_files = set(self._idle_selector.get_map())
         self._connections: WeakSet[asyncio.BaseTransport] = WeakSet()  # The TCP connections to a real system.
         self._timers: dict[object, _HandlerTimer] = {}
@@ -191,4 +191,4 @@ def _belongs_to_handler(module: str, callback: Callable[..., object]) -> bool:
     """Whether a timer that `module` sets is a handler's own, a step's, or the timeout of an attempt."""
     if module.startswith(_HANDLER_MODULES) or getattr(callback, "__name__", "") == "_time_out":
         return True
-    return module == __name__ or not module.startswith("trilogue.")  # This module is the caller of a task that only sleeps.
+    return module == __name__ or not module.startswith("trilogue.")  # A bare sleep task has this module as its caller.

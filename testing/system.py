@@ -52,7 +52,7 @@ class TestSystem:
         real: Start a real system on Ray, with its data in a temporary directory. The workers still run in this process, on the
             virtual clock. The stores keep the real time, so `advance` expires no idempotency key there.
         partitions: The number of partitions, at most 16.
-        timeout_s: The real time that the handlers get to settle, at each time at which the clock stops. None means no limit.
+        timeout_s: How long, in real time, the handlers may take to settle at each stop of the clock. None means no limit.
     """
 
     __test__ = False  # Stops pytest from collecting this class.
@@ -163,7 +163,7 @@ class TestSystem:
         """Move the clock forward by a duration, or `to` a time with a time zone, and `settle`.
 
         Timers, schedules and retries fire in order, each at its own time, including those that are due exactly at the end.
-        Raises the errors of `settle`, but not for an event that a retry has handled by the end.
+        Raises the errors of `settle`, except for a failed event whose retry succeeds before the end.
         """
         __tracebackhide__ = True
         step = self._step(seconds, minutes, hours, days, to)

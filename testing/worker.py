@@ -78,7 +78,7 @@ class ProbedPartition(_PartitionWorker):
     def __init__(self, worker: ProbedWorker, names: GroupSessionNames) -> None:
         super().__init__(worker, names)
         self._seen = worker.seen
-        self._checked = 0  # The frames up to this one have no work that the dispatcher has not seen.
+        self._checked = 0  # The dispatcher has seen all work in the frames up to this one.
 
     # ------------------------------------------------------------------ progress
 
@@ -149,7 +149,7 @@ class ProbedPartition(_PartitionWorker):
         super()._do(effect)
 
     def _on_virtual_clock(self, run: PendingRun) -> PendingRun:
-        """Replace a real system's timestamp with the virtual time of the run's first call, because schedules count from it."""
+        """On a real system, set the run's timestamp to the virtual time of its first handling: schedules count from it."""
         if (times := self._seen.virtual_us) is None:
             return run
         return run._replace(stored_at_us=times.setdefault(run.stored_at_us, self.now_us()))

@@ -3,7 +3,7 @@
 1. The clock is frozen. `advance` moves it from one alarm to the next, and settles at each.
 2. The workers have *settled* when no session is busy, and every dispatcher has seen all committed messages.
 3. While they are settling, a handler's sleep ends as soon as nothing else can happen. It takes no time on the clock.
-4. A retry does not wait longer than it would in production: after its delay in real time, the clock advances to it.
+4. A retry waits no longer than in production: once its delay has passed in real time, the clock advances to its due time.
 """
 
 from __future__ import annotations

@@ -67,7 +67,7 @@ class SharedValues:
                 self._references.popitem(last=False)
 
     async def share(self, client: Client, thread: Thread, entry: CheckpointEntry, unchanged: set[str]) -> CheckpointEntry:
-        """Return the entry without the large values that its parent checkpoint has stored. References replace those values."""
+        """Return the entry with references in place of the large values that its parent checkpoint has already stored."""
         parent = self._references.get((thread.session, entry.ns, entry.parent), {})
         by_digest = {one.digest: one for one in parent.values()}
         shared = {}

@@ -56,7 +56,7 @@ async def append(
 
 
 async def append_for_run(thread: Thread, entry: CheckpointEntry, view: View | None, mark: str) -> RecordSpan | None:
-    """Store one entry of a graph run, tolerating the race of rule 5. Return None for an interrupt that was already resumed."""
+    """Store a graph run's entry, even if it races with an interrupt (rule 5). Return None for an already resumed interrupt."""
     try:
         return await append(thread, [entry], view, mark=mark)
     except ConflictingRetry:
@@ -73,7 +73,7 @@ async def append_for_run(thread: Thread, entry: CheckpointEntry, view: View | No
 
 
 async def _written_by_others(view: View, records: AsyncIterator[ThreadRecord]) -> list[CheckpointEntry] | None:
-    """Return the entries stored since this graph run last read or wrote, or None if the thread was trimmed past that."""
+    """Return the entries stored since this graph run last read or wrote, or None if that point has been trimmed."""
     others: list[CheckpointEntry] = []
     async for record in records:
         if record.writer == view.writer or record.n == view.n:

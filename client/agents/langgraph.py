@@ -167,7 +167,7 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
         checkpoint_id: str | None,
         serialize: Callable[[RunnableConfig], tuple[CheckpointEntry, set[str]]],
     ) -> Iterator[Work[RunnableConfig]]:
-        """Yield a function that stores an entry. Register the write before serializing, so that this process's reads wait."""
+        """Yield a function that stores an entry. The write counts as pending before serialization, so local reads wait."""
         with pending_writes(self._prefix + _place(config)[0]).writing(checkpoint_id or "") as finish:
             entry, unchanged = serialize(config)
 

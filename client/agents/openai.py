@@ -52,7 +52,7 @@ class TrilogueSession:
         self._thread = lru_cache(1)(partial(Thread, session=prefix + session_id))
         self._view = View(new_id(), None)
         self._cache: tuple[int, list[str]] = 0, []  # The seq of the last cached record, and all items up to that record.
-        # A summary covers the items up to this object's last write. Without a write, it covers those read for summarizing.
+        # A summary covers the items up to this object's last write or, if it has not written, the items read for the summary.
         self._last_change_n: int | None = None
         self._not_summarized: list[str] = []  # Items from other clients that the last compaction kept.
         self._compaction_read_n: int | None = None
@@ -121,7 +121,7 @@ class TrilogueSession:
         return _CompactionSnapshot(items, len(newest) <= limit, replace_suffix)
 
     async def _atomic_replace_items(self, items: list[TResponseInputItem]) -> bool:
-        """For manual compaction, store the summary, followed by any items from other clients that it may not cover.
+        """For manual compaction, store the summary, followed by other clients' items that the summary might not cover.
 
         Raises `ConflictingRetry`, and changes nothing, if another client has removed or compacted items meanwhile.
         """

@@ -53,7 +53,7 @@ class PendingWrites:
     async def read_after(self, read: Callable[[], Awaitable[Result]], id_of_now: Callable[[], str]) -> Result:
         """Repeat `read` until no write overlaps it, and return its last result.
 
-        This does not wait for a graph run that is still creating checkpoints, which shows in ids above `id_of_now()`.
+        This does not wait for a graph run that is still active, meaning that it writes checkpoint ids above `id_of_now()`.
         """
         deadline, reads_of_active_run = monotonic() + WAIT_S_MAX, 0
         is_busy = bool(self._in_flight)

@@ -58,7 +58,7 @@ class RecordPart(NamedTuple):
 
 
 class ThreadRecord(NamedTuple):
-    """A decoded record. `mark` is the highest `mark` argument of `Thread.append` so far; a backward scan uses it to stop."""
+    """A decoded record. `mark` is the highest mark passed to `Thread.append` so far, and tells a backward scan when to stop."""
 
     span: RecordSpan
     n: int  # The number of the record's last message.

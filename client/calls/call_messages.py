@@ -1,7 +1,7 @@
 """The stored form of a call: the body of an ordinary message in the actor's session, `CLASS/ID`.
 
 A body is the msgpack array ``[kind, method, {parameter: value}, is_json, detail]``. A value is the bytes of the value codec, or
-JSON text if `is_json` is true. Such a call also gets its result as JSON. Later versions may append items. `detail` depends on
+JSON text if `is_json` is true, in which case the result is JSON too. Later versions may append items. `detail` depends on
 the kind:
 
     CALL        None. The outcome is stored as a result
@@ -31,12 +31,12 @@ COMPARE: Final = 5
 
 Arguments = Mapping[str, bytes | str]
 _TYPES: Final = [int, str, dict, bool]
-_pack = msgpack.Packer().pack  # It runs no Python code for these types, so threads can share it.
+_pack = msgpack.Packer().pack  # Threads can share this packer, because it runs no Python code for these types.
 _new = tuple.__new__
 
 
 class ReplyTarget(NamedTuple):
-    """The method that receives a one-way call's result or error, as the argument `parameter`. That is "" if it takes none."""
+    """The method that receives a one-way call's result or error. `parameter` names its parameter, or is "" if it has none."""
 
     session: str
     method: str
@@ -71,13 +71,13 @@ def unpack_call(body: bytes) -> CallMessage | None:
 
 
 def pack_comparison(first: bytes, second: bytes) -> bytes:
-    """Encode the question whether two bodies are equal calls."""
+    """Encode a comparison, which asks the worker whether two bodies are equal calls."""
     body: bytes = _pack((COMPARE, first, second))
     return body
 
 
 def unpack_comparison(body: bytes) -> tuple[CallMessage, CallMessage] | None:
-    """Return the two calls of a comparison, or None if the body is none."""
+    """Return the two calls of a comparison, or None if the body is not a comparison."""
     with contextlib.suppress(ValueError, TypeError, msgpack.UnpackException):
         kind, *bodies = msgpack.unpackb(body)
         first, second = map(unpack_call, bodies)

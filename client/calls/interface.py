@@ -36,11 +36,11 @@ class MethodInterface:
         self.signature = inspect.Signature(parameters)
         self.required = [one.name for one in parameters if one.default is _Kind.empty]
         self._positional = [one.name for one in parameters if one.kind is _Kind.POSITIONAL_OR_KEYWORD]
-        # The numbers of positional arguments that need no further check.
+        # A call with this many positional arguments needs no further check against the signature.
         self._complete = range(len(self.required), len(self._positional) + 1) if {*self.required} <= {*self._positional} else ()
 
     def __getstate__(self) -> dict[str, Any]:
-        """Resolve the hints before pickling, because a function that is pickled by value loses the names that only they use."""
+        """Resolve the hints first: pickling a function by value drops the global names that appear only in its hints."""
         return {**{name: value for name, value in vars(self).items() if name not in _CODECS}, "hints": self.hints}
 
     @cached_property
@@ -119,7 +119,7 @@ class MethodInterface:
         return JSON + self.result.dump_json(self.result.load(packed)) if is_json else VALUE + packed
 
     def reply_of(self, value: Any) -> bytes:
-        """Encode a return value with its types, as the argument of a method whose hint is unknown here. Raises `UsageError`."""
+        """Encode a return value for a `reply_to` method. Its hint is unknown here, so include types. Raises `UsageError`."""
         return self._untyped.dump(self.result.load(self.result.dump(value)))
 
     def value_of(self, outcome: bytes) -> Any:

@@ -26,7 +26,7 @@ class OneWaySender(Protocol):
 
 
 class _NoResult:
-    """The return value of a one-way call, which explains the mistake of awaiting it."""
+    """The return value of a one-way call. Awaiting it raises an error that explains the mistake."""
 
     def __await__(self) -> Generator[Any, None, NoReturn]:
         raise UsageError("a call from an actor is one-way: remove the `await`, and use options(reply_to=…) to get its result")

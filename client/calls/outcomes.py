@@ -23,7 +23,7 @@ VALUE: Final = b"\x00"
 JSON: Final = b"\x01"
 ERROR: Final = b"\x02"
 ARE_EQUAL: Final = JSON + b"true"
-"""The outcome of a comparison (``call_messages``) of two equal calls."""
+"""The outcome of a comparison (see ``call_messages``) if the two calls are equal."""
 MESSAGE_CHARACTERS_MAX: Final = 2_000
 ATTRIBUTES_BYTES_MAX: Final = 4_096
 _NEVER_INHERITED: Final = (StopIteration, StopAsyncIteration, BaseExceptionGroup)  # Python gives these a special meaning.
@@ -69,7 +69,7 @@ def failure_in(outcome: bytes) -> Failure | None:
 
 
 def error_of_failure(failure: Failure) -> CallFailed:
-    """Build the exception for the caller. It also inherits from the original's most specific class that is loaded here."""
+    """Build the caller's `CallFailed`. It also inherits from the original exception's class, or its nearest loaded base."""
     error: CallFailed = CallFailed(failure.message)
     for name in failure.classes:
         with contextlib.suppress(BadValue, TypeError):  # The class is not loaded, or cannot be subclassed.

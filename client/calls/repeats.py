@@ -31,7 +31,7 @@ async def original_body(
     judge: MethodInterface | Query,
     timeout_s: float | None,
 ) -> bytes:
-    """Return the body of the call that has used the key, if `body` repeats that call. Otherwise raise `conflict`.
+    """If `body` repeats the call that first used the idempotency key, return that call's body. Otherwise raise `conflict`.
 
     Raises `CallTimeout` if the calls could not be compared in time.
     """
@@ -41,7 +41,7 @@ async def original_body(
             if found and await _is_repeat(found[0].body, body, judge):
                 return found[0].body
     except (Forbidden, HistoryTrimmed, MessageTooLarge):
-        pass  # Only the digests can be compared.
+        pass  # The arguments cannot be compared, so the conflict stands.
     except (TimeoutError, Unavailable):
         why = "could not be compared with this one in time, and may still run: is a worker running?"
         raise CallTimeout(f"the earlier call to {session!r} with this key {why}") from None

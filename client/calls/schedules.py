@@ -54,7 +54,7 @@ class Schedule(NamedTuple):
         from cronsim import CronSim
 
         for time in CronSim(self.cron, (_EPOCH + now_us * _MICROSECOND).astimezone(_zone(self.timezone))):
-            if (time_us := (time - _EPOCH) // _MICROSECOND) > now_us:  # A repeated hour may yield an earlier time first.
+            if (time_us := (time - _EPOCH) // _MICROSECOND) > now_us:  # When DST ends, a past time may come first.
                 return time_us
         return None
 

@@ -1,9 +1,9 @@
 """Atomic batches and deletions, which are sent as mutations (``protocol.sequencing.mutations``). Rules:
 
 1. A call first waits for the outcomes of the messages that this client has posted to the session under the same sender.
-2. A batch with a key is the only mutation of a producer that is named after the key, so any process can repeat it.
-3. A batch without a key uses a channel. If the call ends without a response, the channel is kept for the next call with the
-   same arguments, which therefore repeats the batch under the same numbers.
+2. A batch with an idempotency key is sent as the only mutation of a producer named after the key, so any process can repeat it.
+3. A batch without a key uses a channel (see ``mutation_requests``). If the call ends without a response, the next call with the
+   same arguments reuses that channel, and so repeats the batch under the same numbers.
 """
 
 from __future__ import annotations
@@ -50,14 +50,14 @@ from trilogue.client.direct.mutation_requests import Channel, MutationSender
 from trilogue.client.outbox.outbox import Outbox, as_bytes
 
 UNANSWERED_BATCHES_MAX: Final = 1_024
-"""How many batches without a key and without a response a client remembers (rule 3)."""
+"""The maximum number of keyless batches that a client remembers because they got no response (rule 3)."""
 
 BatchHeaders = Headers | Sequence[Headers | None] | None
-"""The headers of all messages of a batch, or a list with those of each message."""
+"""One set of headers for all messages of a batch, or a list with one set per message."""
 
 
 def bodies_of(bodies: Iterable[bytes]) -> list[bytes]:
-    """Copy a batch's bodies into a list, reading at most one more than a batch may have. Raises `TypeError`."""
+    """Copy a batch's bodies into a list, stopping as soon as there are too many. Raises `TypeError`."""
     if isinstance(bodies, bytes | bytearray | memoryview | str | Mapping | Set) or not isinstance(bodies, Iterable):
         raise TypeError(f"a batch must be a list of bodies, not {type(bodies).__name__}: pass [body, …]")
     return [*map(as_bytes, islice(bodies, BATCH_MESSAGES_MAX + 1))]
@@ -167,7 +167,7 @@ class Batches:
         except BaseException:
             self._unanswered.append((call or _digest_of_call(mutation, sender), channel))
             raise
-        if earlier is None and result.outcome == MutationOutcome.DUPLICATE:  # Only an automatic retry can have caused it.
+        if earlier is None and result.outcome == MutationOutcome.DUPLICATE:  # Caused by this call's own retry.
             result = result._replace(outcome=MutationOutcome.DONE)
         return channel.sender_id(sender), result
 

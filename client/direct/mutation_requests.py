@@ -3,8 +3,8 @@
 1. Like any request, a mutation is retried until its deadline. This is safe because each number is applied only once.
 2. If the caller supplies no number, the mutation uses a *channel*: a random sender id with one mutation in flight at a time,
    each in a new producer epoch. The client therefore does not need to know any session's numbers.
-3. A session's `life` is its generation, which changes on deletion. Its *creator* is the sender that has used a number of the
-   producer `_CREATOR` in this generation. The log keeps senders' numbers permanently, so no separate record is needed.
+3. A session's `life` is its generation, which changes on deletion. Its *creator* is the sender that has stored a mutation as
+   the producer `_CREATOR` in this generation. The log keeps senders' numbers permanently, so no separate record is needed.
 """
 
 from __future__ import annotations

@@ -145,7 +145,7 @@ class PartitionAccess:
         return {session.removeprefix(CHECKPOINTS).rpartition("~")[0]: body != REMOVED for session, (_, body) in found}
 
     async def named(self, prefix: str, *, reserved: bool = True) -> AsyncGenerator[SessionBounds, None]:
-        """Yield the sessions whose names extend `prefix`. Internal `$trilogue/` sessions are included only with `reserved`."""
+        """Yield the sessions whose names are `prefix` plus a suffix. Include `$trilogue/` sessions only with `reserved`."""
         async with aclosing(self._bulk.sessions(self._bulk.stores_of(self._partition), prefix, reserved=reserved)) as sessions:
             async for bounds in sessions:
                 if not bounds.session.startswith(prefix):

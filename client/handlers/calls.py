@@ -45,7 +45,7 @@ logger = logging.getLogger(__name__)
 A = TypeVar("A")
 
 SEND_OVERHEAD_BYTES: Final = 32
-BODIES_CHECKED_MAX: Final = 16  # A call with more messages runs in a task, which then costs less than checking them.
+BODIES_CHECKED_MAX: Final = 16  # With more messages, starting a task is cheaper than checking whether one is needed.
 LATER_S_MAX: Final = 100 * 365 * 86_400
 _WRAPPERS: Final = (f"{__package__}.classes.", "trilogue.client.spans")  # The modules between a call and its handler.
 _new = tuple.__new__
@@ -68,7 +68,7 @@ class Event(NamedTuple):
 
     @property
     def headers(self) -> dict[str, str]:
-        """The message's headers, as a new dict. A timer has none. They are not a field, so the tuple keeps its length."""
+        """The message's headers as a new dict, empty for a timer. This is a property, so it does not lengthen the tuple."""
         return {}
 
 
@@ -106,7 +106,7 @@ class Handler(NamedTuple):
     runner: MethodRunner | None = None
 
     def __reduce__(self) -> tuple[type[Handler], tuple[object, ...]]:
-        """Omit the defaults, so that a worker of a release without these fields can load the handler."""
+        """Omit fields that have their defaults, so that an older worker that lacks those fields can unpickle the handler."""
         return Handler, self[:] if self.runner else self[:4] if self.retry == DEFAULT_RETRY else self[:5]
 
 
@@ -365,7 +365,7 @@ class HandlerCall:
         self.timers: Timers = commit.timers
         self.sends: list[tuple[str, Content]] = []
         self.results: dict[int, bytes] = {}  # The outcomes of an actor's awaited calls. They count towards `sends_bytes`.
-        self.sender_id = ""  # That of the current event, if it is a message.
+        self.sender_id = ""  # The current event's sender id, if the event is a message.
         self.is_answered = False  # True if a failure of the current event is reported to its caller.
         self.sends_bytes = self._done_sends = 0
         self._steps: Mapping[str, bytes] = commit.steps
@@ -436,7 +436,7 @@ class HandlerCall:
 
     @property
     def can_claim(self) -> bool:
-        """Whether the call is running, has not claimed the session for this event, and is allowed to claim it."""
+        """Whether the call is running, is allowed to claim the session, and has not yet claimed it for this event."""
         return not self.is_over and self._claimed_at != self.cursor and self._effect.claiming is not Claiming.NEVER
 
     async def claim(self) -> None:
@@ -521,8 +521,7 @@ class HandlerCall:
 
 
 def may_wait(effect: CallHandlerEffect) -> bool:
-    """Return whether the call of an async handler can suspend. A call of an actor cannot if it has only plain methods to
-    run."""
+    """Return whether this call of an async handler can suspend. An actor's call cannot if it runs only plain methods."""
     if (runner := effect.cell.handler.runner) is None:
         return True
     if effect.timer:

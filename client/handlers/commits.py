@@ -8,8 +8,8 @@
     $trilogue/takeovers/GROUP~K          how many workers in a row took the partition and did not finish its backlog
     $trilogue/workers/GROUP~K            each worker's patterns and warnings; only in partition 0
 
-K is the lowest number that maps the name to the partition of the sessions that it describes. Retention removes superseded
-commits and checkpoints, and leaves the other sessions to their writers' trims (``actors.session.retention``).
+K is the lowest number that puts the internal session in the same partition as the sessions that it describes. Retention removes
+superseded commits and checkpoints. The other sessions are trimmed by the code that writes them (``actors.session.retention``).
 
 All workers write commits and checkpoints under one sender id, `WRITER`. A worker that has read number k writes k + 1, so only
 one of them succeeds. Later versions may append fields to these records.
@@ -43,10 +43,10 @@ REMOVED: Final = b""
 """The body of the checkpoint that marks a group as removed."""
 RESULTS_MAX: Final = 32
 RESULTS_BYTES_MAX: Final = 2_048
-"""A commit with at least this many results, or bytes of results, archives them."""
+"""When a commit's results reach this count or size, they are *archived*: moved to the results session."""
 
 FORGETTING: Final = "it is being forgotten: if that was interrupted, repeat `trilogue forget`"
-"""The reason of the paused commit that holds a session while it is being forgotten."""
+"""The `Parked.reason` of a session that is paused while it is being forgotten."""
 
 Timers = Mapping[str, Sequence[Any]]
 """{name: [due_us, body]}"""
@@ -103,9 +103,9 @@ class HandlerCommit(NamedTuple):
     parked: Parked | None = None
     claim: Claim | None = None
     results: Results = {}  # noqa: RUF012  # The outcomes of an actor's latest awaited calls.
-    # (identity, n, is_due) of the last message to the results session. If it is due, it has `results` and is sent like `sends`.
+    # (identity, n, is_due) of the last message to the results session. With `is_due`, this commit sends `results` as message n.
     archive: Sequence[Any] = ()
-    trail: Sequence[Any] | None = None  # A `Trail`, or None if there is no state or an earlier release has written it.
+    trail: Sequence[Any] | None = None  # A `Trail`, or None if there is no state or an earlier release wrote the state.
     # [target, identity, first_n, [packed headers …]] for each run in `sends` or `parked.refused` that has headers. They are not
     # a part of `Send`, so that a worker of an earlier release can still deliver the bodies.
     headers: Sequence[Sequence[Any]] = ()
@@ -132,7 +132,7 @@ class HandlerCommit(NamedTuple):
         return commit._with_separate_headers() if has_headers or self.headers else commit
 
     def _with_separate_headers(self) -> HandlerCommit:
-        """Move the headers of the new `sends` to `headers`, which also keeps those of refused sends."""
+        """Move the headers of the new `sends` to the `headers` field, and keep that field's entries for refused sends."""
         refused = [[*send[:3]] for send in self.parked.refused] if self.parked is not None else []
         runs = [(send[:3], *split(send[3])) for send in self.sends]
         kept = [one for one in self.headers if [*one[:3]] in refused]
@@ -140,13 +140,12 @@ class HandlerCommit(NamedTuple):
         return self._replace(sends=[(*numbers, bodies) for numbers, bodies, _ in runs], headers=[*kept, *new])
 
     def contents_of(self, sends: Iterable[Send]) -> list[list[Any]]:
-        """Return the messages of each of these runs of the commit, as a list of `Content`."""
+        """Rejoin the bodies of this commit's sends with their headers. Return a list of `Content` for each send."""
         headers = {(target, identity, first_n): column for target, identity, first_n, column in self.headers}
         return [joined(bodies, headers.get((target, identity, first_n), ())) for target, identity, first_n, bodies in sends]
 
     def with_results(self, last: HandlerCommit, results: Results, number: int) -> HandlerCommit:
-        """Return a copy with the new `results`, and those that `last` has not archived. It will be stored as commit
-        `number`."""
+        """Return a copy, to be stored as commit `number`, with the new `results` plus the unarchived results of `last`."""
         identity, n, is_archived = last.archive or (number, 0, False)
         if not is_archived:
             results = {**last.results, **results}
@@ -211,7 +210,7 @@ class Checkpoint(NamedTuple):
 
 
 def checkpoint_of(body: bytes | None, now_us: int) -> Checkpoint:
-    """Deserialize a checkpoint. If an earlier release's retention deleted it, along with the handled messages, start at 0."""
+    """Deserialize a checkpoint, or start at frame 0 if an earlier release's retention deleted it with the handled messages."""
     if not body:
         return Checkpoint(0, now_us // SPAN_US, {}, (), 0)
     return Checkpoint._make(unpack(body)[: len(Checkpoint._fields)])

@@ -19,7 +19,7 @@ class PendingRun(NamedTuple):
     stored_at_us: int
     bodies: list[bytes]
     size_bytes: int
-    headers: Sequence[bytes] = ()  # The packed headers of each message, if any has some.
+    headers: Sequence[bytes] = ()  # The packed headers of each message; empty if no message has headers.
 
 
 class CallResult(NamedTuple):
@@ -51,7 +51,7 @@ class Claiming(Enum):
 
     ON_DEMAND = auto()  # Before the first step, or when the call turns out to be slow.
     FIRST = auto()  # Before the handler runs, because it may kill the worker.
-    NEVER = auto()  # Another worker has the claim. It is unresponsive but may still finish, so the first commit wins.
+    NEVER = auto()  # An unresponsive worker holds the claim and may still finish. The first of the two commits wins.
 
 
 class HandledSession:
@@ -87,7 +87,7 @@ class HandledSession:
         self.watched: tuple[int, int] | None = None  # (number of a commit claimed by another worker, time first seen)
         self.dead_claim = self.expired_claim = -1  # Commit numbers whose claiming worker died or timed out, respectively.
         self.singly_upto = 0  # Messages up to this seq may have killed a worker, so they get one call each.
-        self.echoes = 0  # Consecutive commits in which the handler only handled events that it caused.
+        self.echoes = 0  # Number of consecutive commits whose events were all caused by the handler itself.
 
 
 class LoadCommitEffect(NamedTuple):

@@ -42,7 +42,7 @@ from trilogue.client.reading.bulk import SeqRange
 
 Order = Literal["retry", "skip", "pause", "resume"]
 PATIENCE_US: Final = 4_000_000
-"""`state` keeps waiting for a failed event if its next retry is due at most this long after its first failure."""
+"""`App.state` keeps waiting for a failed event while the next retry is due within this time of the first failure."""
 HUNG_US: Final = 1_000_000
 """After a handler call has run this long, the `skip` command treats it as hung and may skip its event."""
 OVERDUE_US: Final = 10_000_000
@@ -342,7 +342,7 @@ async def forget_unparked(client: Client, group: str) -> None:
 async def review_parked(access: PartitionAccess, names: GroupSessionNames) -> None:
     """Trim obsolete entries from the start of the list of parked sessions, and wake sessions whose wake-up may have been lost.
 
-    A wake-up is lost if an operator command is interrupted before scheduling it, or if an older worker consumes a retry's.
+    A wake-up is lost if an operator command is interrupted before scheduling it, or an older worker consumes a retry's wake-up.
     """
     if not (noted := await _noted(access, names)):
         return

@@ -31,7 +31,7 @@ async def recover(
     counted.set()
     dispatcher.owns_since(backlog_upto)
     await asyncio.sleep(POLL_S)
-    while not dispatcher.has_seen(backlog_upto):  # noqa: ASYNC110  # polling keeps this off the path of each message
+    while not dispatcher.has_seen(backlog_upto):  # noqa: ASYNC110  # polling avoids a check for each message
         await asyncio.sleep(POLL_S)
     backlog = [(cell, cell.head) for cell in dispatcher.busy.values()]
     while backlog := [(cell, head) for cell, head in backlog if _may_kill_unnoticed(dispatcher, cell, head)]:  # noqa: ASYNC110

@@ -139,7 +139,7 @@ class RunningCalls:
     async def _run_permitted(
         self, effect: CallHandlerEffect, one: _Running, permit: contextlib.AbstractAsyncContextManager[None]
     ) -> None:
-        """Wait for the permit without a slot, a claim or a timeout. Keep it until the handler has really ended."""
+        """Run the call, holding the permit until the handler ends. A waiting call has no slot, claim or timeout yet."""
         if not self._host.is_owner:
             self._finish(one, None)
             return
@@ -232,7 +232,7 @@ class Children:
         self._tasks: set[asyncio.Task[Any]] = set()
 
     def add(self, task: asyncio.Task[Any], module: str) -> None:
-        """Track a task that code in this module has created."""
+        """Track a task that was created by code in `module`, unless that is a library."""
         package, handler = module.partition(".")[0], self._cell.handler
         function = handler.function if handler.runner is None else handler.state
         handler_package = str(getattr(getattr(function, "func", function), "__module__", "")).partition(".")[0]

@@ -14,10 +14,10 @@ TIMERS_MAX: Final = 16
 
 
 class Trail(NamedTuple):
-    """The state was new after message `after`, and has seen every later message except the skipped ones."""
+    """The state began empty after message `after`, and reflects every later message except the skipped ones."""
 
     after: int
-    skipped: Sequence[Sequence[int]] = ()  # [first seq, last seq] of the first messages that were handled without effect.
+    skipped: Sequence[Sequence[int]] = ()  # The earliest ranges [first seq, last seq] that were handled without effect.
     more_skipped: int = 0  # A digest of the ranges that `skipped` has no room for, or 0 if there are none.
     timers: Sequence[Sequence[Any]] | None = ()  # [cursor, name, due_us or 0 if skipped] in order; None if too many.
 

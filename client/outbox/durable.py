@@ -1,14 +1,14 @@
 """The durable outbox: decides which messages go into which commit, and when they can be deleted from the file. Pure.
 
-The shell executes each commit that is passed to `start`, and then calls `committed`. Messages that are committed together form
-a *batch*. A `SenderQueue` is the queue of one sender in one session. Rules:
+``sqlite_file`` executes each commit that is passed to `start`, and then calls `committed`. Messages that are committed together
+form a *batch*. A message is *settled* once it has an outcome. A `SenderQueue` is the queue of one sender in one session. Rules:
 
 1. A message is submitted only after its commit has returned, so a number is never reused for another body after a crash (G5).
 2. One commit is in flight at a time. Messages that are enqueued meanwhile go into the next commit. There is no timer.
 3. A batch is deleted once all its messages are settled, in or after the transaction that records the numbers of its queues.
    Deletes join the next commit. If there is nothing to save, they get their own commit after a short delay.
 4. A number that was given up is recorded in or after the commit of its message, and before its waiter gets the error.
-5. When a queue is renumbered, a single commit has all its messages and the end of the old numbering.
+5. When a queue is renumbered, a single commit saves all its messages under the new numbers and retires the old numbering.
 6. A commit that finds the disk full is retried until there is space, and its messages wait. From the fourth failure on, all
    messages that are not in the file are refused: no copy of them is stored, and their numbers can be reused (G8).
 7. A reader's cursor never moves backwards: the higher of two confirmations is written.
@@ -142,7 +142,7 @@ class GivenUpNumbers:
         return tuple(rows)
 
     def notify_unsaved(self) -> None:
-        """On a full disk, notify the waiters of unsaved given-up messages now: a later commit would save them as given up."""
+        """On a full disk, notify the waiters of unsaved given-up messages now. Any commit that saves one marks it given up."""
         for entries in (self._waiting, self._in_flight):
             for at, (queue, place, notify) in enumerate(entries):
                 if place - queue.shift >= queue.first_n + queue.saved:
@@ -198,7 +198,7 @@ class FileOutbox(Outbox):
         self._released: list[FileBatch] = []  # Batches whose messages the next commit stores under new numbers.
         self._renamed: set[SenderQueue] = set()  # Renumbered sender queues for the next commit.
         self._renaming: set[SenderQueue] = set()  # Renumbered sender queues in the commit in flight.
-        self._partly_settled: dict[FileBatch, bool] = {}  # For each such batch, whether `prune` has seen it.
+        self._partly_settled: dict[FileBatch, bool] = {}  # The value is whether `prune` has already seen the batch.
         self._prunable: list[FileBatch] = []  # Batches that the next commit rewrites.
         self._deletable: list[FileBatch] = []
         self._deletable_queues: dict[SenderQueue, None] = {}
@@ -289,7 +289,7 @@ class FileOutbox(Outbox):
             self._begin(tidying=True)
 
     def prune(self) -> bool:
-        """Apply rule 8. Call this regularly while it returns True, and some time after each commit."""
+        """Rewrite partly settled batches (rule 8). Call it some time after each commit, and regularly while it returns True."""
         self._prunable += [batch for batch, is_seen in self._partly_settled.items() if is_seen]
         self._partly_settled = {batch: True for batch, is_seen in self._partly_settled.items() if not is_seen}
         if self._prunable:
@@ -346,7 +346,7 @@ class FileOutbox(Outbox):
         self._start(commit)
 
     def _take_dirty(self, batch: FileBatch) -> tuple[list[QueueSlice], int]:
-        """Select about `outbox_commit_bytes_max` of unsaved messages. Return them, and the number of queues they exhaust."""
+        """Select about `outbox_commit_bytes_max` of unsaved messages. Return them, and the number of queues fully taken."""
         saving: list[QueueSlice] = []
         room = self.limits.outbox_commit_bytes_max
         dirty, done = self.dirty, 0
@@ -505,7 +505,7 @@ class FileOutbox(Outbox):
         batches, first_n = queue.batches, queue.first_n
         while batches and batches[0][0] < first_n:
             self._settle_part(batches.popleft()[1])
-        if batches and isinstance(batch := batches[0][1], FileBatch):  # Its first messages may be among the settled ones.
+        if batches and isinstance(batch := batches[0][1], FileBatch):  # The next batch may now be partly settled.
             self._partly_settled.setdefault(batch, False)
 
     def _settle_part(self, batch: Any) -> None:

@@ -13,12 +13,12 @@ and executes the commits that ``durable`` prepares. Rules:
 5. A batch's CRC is checked before its messages are used.
 6. Only `close` closes a connection. If garbage collection closed it in a forked child, the parent's WAL (``FILE-wal``) would be
    truncated.
-7. If the file or its WAL is removed, the next commit recreates it. The file stays in WAL mode until it is closed, so a file in
-   WAL mode without ``FILE-wal`` has lost it. No number may then be reused; `log_is_lost` marks this while old numbers remain.
+7. If the file or its WAL is removed, the next commit recreates it. Closing ends WAL mode, so a file in WAL mode without
+   ``FILE-wal`` has lost its WAL. No number may then be reused; `log_is_lost` marks this while old numbers remain.
 8. After a failed fsync the disk contents are unknown, and the outbox accepts nothing more. On a full disk it waits for space.
 9. A file in an earlier format is migrated when it is opened (``actors.migrations.outbox``).
-10. Settled messages leave the disk. Deleted batches are overwritten with zeros, and a *scrub* empties the WAL within `SCRUB_S`.
-    A batch that still has pending messages loses its settled ones (``durable``, rule 8).
+10. Settled messages are wiped from disk: deleted batches are zeroed, and a *scrub* empties the WAL within `SCRUB_S`.
+    A batch that still has pending messages is rewritten without its settled ones (``durable``, rule 8).
 11. The file has format 4 from its first message with headers until it is closed without messages. Otherwise it has format 3,
     which an earlier release can open.
 
@@ -143,7 +143,7 @@ class OutboxFile:
                 execute("DELETE FROM batches WHERE id IN (SELECT value FROM json_each(?))", (f"[{numbers}]",))
             for number in commit.prune:
                 self._prune(number)
-            if commit.batch_id:  # After the deletes, so that it reuses their pages and few zeros have to be written.
+            if commit.batch_id:  # Insert after the deletes, so that freed pages are reused instead of zeroed.
                 self._put_batch(commit.batch_id, commit.runs, "INSERT")
                 if _HEADED_RUN_ITEMS in map(len, commit.runs):
                     execute(f"PRAGMA user_version = {_KIND.extended_format}")
@@ -169,7 +169,7 @@ class OutboxFile:
         self._database.execute(f"{verb} INTO batches VALUES (?, ?, ?)", (number, payload, crc32(payload)))
 
     def _prune(self, number: int) -> None:
-        """Remove the settled messages from a batch, which `lanes` identifies (rule 2)."""
+        """Remove a batch's settled messages, which are those below their queue's `next_n` in `lanes` (rule 2)."""
         execute, left = self._database.execute, list[StoredRun]()
         for payload, crc in execute("SELECT payload, crc FROM batches WHERE id = ?", (number,)).fetchall():
             if crc32(payload) != crc:
@@ -461,7 +461,7 @@ class OutboxOnDisk:
             self._scrubbing.after(SCRUB_S)
 
     def _scrub(self) -> None:
-        """Apply rule 10. The I/O thread runs the scrub after all commits that were submitted before it."""
+        """Empty the WAL to wipe deleted messages (rule 10). The I/O thread does so after all earlier commits."""
         outbox = self.outbox
         if outbox.failed is not None:
             return

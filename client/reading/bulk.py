@@ -348,7 +348,7 @@ class BulkReader:
     ) -> tuple[list[Edit], tuple[str, int] | None]:
         """Return a page of current edits, and the `after` of the next page (None at the end). `after` is (session, revision).
 
-        Without `above`, only that session is read. With `above`, later sessions are read too, but only from later frames.
+        Without `above`, only that session is read. With it, later sessions are read too, but only from frames after `above`.
         """
 
         def read(response: Any) -> tuple[list[Edit], tuple[str, int] | None]:

@@ -1,7 +1,7 @@
 """The text form of a cursor, which is a position in every partition of one system.
 
 A cursor is "c1" followed by unpadded URL-safe base64 of a msgpack array and its CRC-32 (4 bytes, big-endian). The array has a
-digest of the system's id, and then the two numbers of each partition's `LogPosition`.
+digest of the system's id, and then `frame` and `passed` of each partition's `LogPosition`.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ def cursor_text(cluster: str, positions: Sequence[Position]) -> str:
 
 
 def parse_cursor(text: object) -> Cursor:
-    """Parse a cursor, ignoring surrounding whitespace. Raises `InvalidRange` if it is incomplete, altered or no cursor."""
+    """Parse a cursor, ignoring surrounding whitespace. Raises `InvalidRange` if it is incomplete or invalid."""
     if isinstance(text, str) and (stripped := text.strip()).startswith(_PREFIX):
         with contextlib.suppress(ValueError):
             raw = base64.urlsafe_b64decode(stripped.removeprefix(_PREFIX) + "==")

@@ -32,7 +32,7 @@ from trilogue.client.reading.pattern_source import LogSpan, MessagePage, Pattern
 OnTrimmed = Callable[[HistoryTrimmed], object] | None
 
 Step = tuple[int, Position, Message | HistoryTrimmed | None]
-"""A partition, its position after this step, and what the program gets. With None, only the position advances."""
+"""(partition, its position after this step, item for the program). If the item is None, only the position advances."""
 
 
 def steps_of(partition: int, page: MessagePage) -> list[Step]:
@@ -57,7 +57,7 @@ def steps_of(partition: int, page: MessagePage) -> list[Step]:
 class PatternSubscription:
     """The messages of all sessions that match a pattern: an async iterator and a context manager. See `Client.follow`.
 
-    A cancelled wait consumes no message. After `HistoryTrimmed`, the iteration can continue behind the removed messages. Any
+    A cancelled wait consumes no message. After `HistoryTrimmed`, the iteration can continue after the removed messages. Any
     other error ends the subscription, and a new one can resume from `cursor`.
     """
 
@@ -142,7 +142,7 @@ class PatternSubscription:
         self._stop()
 
     def _take(self) -> Message | None:
-        """Perform the next step. No call follows the change of the position, so a signal cannot lose the message."""
+        """Perform the next step. It calls nothing after advancing the position, so a signal cannot lose the message."""
         partition, position, item = self._steps[0]
         if isinstance(item, HistoryTrimmed):
             if self._on_trimmed is not None:

@@ -32,7 +32,7 @@ class _PartitionScan:
 async def list_sessions(
     links: Links, wanted: NameFilter, after: str, limit: int, on_long_scan: Callable[[], None] = lambda: None
 ) -> list[SessionInfo]:
-    """Implement `Client.sessions`. `on_long_scan` is called for each request that a store ended at its limit of work."""
+    """Implement `Client.sessions`. `on_long_scan` is called whenever a store cuts a response short at its work limit."""
     check_listing(wanted.pattern, wanted.prefix, after)
     check_count("limit", limit, 1, LIMIT_MAX)
     scans = [_PartitionScan(partition, after) for partition in range(await links.partitions())]

@@ -17,7 +17,7 @@ from trilogue.client.reading.pattern_source import LogSpan, PatternSource, open_
 FIRST_WINDOW_FRAMES: Final = 8
 WINDOW_FRAMES_MAX: Final = 4096
 PROBE_BYTES: Final = 16 * 1024
-"""The page size for one step of the search for a time."""
+"""The page size for one probe of the binary search by time."""
 
 
 async def newest_matches(links: Links, bulk: BulkReader, patterns: list[str], count: int) -> tuple[list[Message], str]:
@@ -46,7 +46,7 @@ async def cursor_before(links: Links, bulk: BulkReader, patterns: list[str], tim
     """Return a cursor before all matching messages stored at or after `time_us`. A few older ones may follow it too."""
     positions = list[LogPosition]()
     for source, span in await open_sources(links, bulk, [patterns], NOW, PROBE_BYTES * await bulk.partitions()):
-        low, high = (await source.origin())[0], span.last  # The matching messages in frames up to `low` are older.
+        low, high = (await source.origin())[0], span.last  # Matches in frames up to `low` are older than `time_us`.
         while high - low > 1:
             middle = (low + high) // 2
             frame, stored_at_us = await _first_match(source, middle, high) or (middle, time_us)
@@ -56,7 +56,7 @@ async def cursor_before(links: Links, bulk: BulkReader, patterns: list[str], tim
 
 
 async def _first_match(source: PatternSource, above: int, last: int) -> tuple[int, int] | None:
-    """Return the frame before the first matching message in the frames from `above` + 1 to `last`, and that message's time."""
+    """Find the first matching message in frames `above` + 1 to `last`. Return (the preceding frame, the message's time)."""
     async with aclosing(source.stored(LogSpan(LogPosition(above), last))) as pages:
         async for page in pages:
             for frame, _, run in page.entries:

@@ -30,7 +30,7 @@ Entry = TypeVar("Entry")
 
 
 class PatternPage(NamedTuple, Generic[Entry]):
-    """Entries and gaps in log order, each after the two numbers of the position before it. `end` follows all of them."""
+    """Entries and gaps in log order, as (frame, passed, item) with the position before the item. `end` is after the last."""
 
     entries: list[tuple[int, int, Entry | Gap]]
     end: LogPosition
@@ -40,7 +40,7 @@ MessagePage = PatternPage[list[Message]]
 
 
 class LogSpan(NamedTuple):
-    """Where a reader starts in a partition, and the last frame with records at that time. See ``store.pattern_scan``."""
+    """A reader's start in a partition, and the last frame that had records then. ``store.pattern_scan`` explains `baseline`."""
 
     start: LogPosition
     last: int
@@ -106,7 +106,7 @@ class PatternSource:
         return LogSpan(LogPosition(last) if start == NOW else position, last)
 
     async def origin(self) -> tuple[int, list[int]]:
-        """Return the frame up to which retention has removed all messages, and the current baseline."""
+        """Return the frame up to which retention has removed all messages, and the current `LogSpan.baseline`."""
         stores = self._bulk.stores_of(self._partition, self._host)
         return await stores.ask(lambda response: (response[0], response[1]), MessageType.ORIGIN)
 

@@ -14,8 +14,8 @@ at the partition's SessionActor and fills the buffer. Rules:
 4. When one PartitionReader fails permanently, all stop. The program gets the buffered messages and then the error.
 5. A subscription is closed when the program drops its last reference; its tasks do not keep it alive.
 6. A cancelled wait consumes no message.
-7. With `since`, a session that has no message from that time on starts at its end. The time may be in the future, so messages
-   are dropped until the first that is not older.
+7. With `since`, a session that has no message from that time on starts at its end. `since` may be in the future, so new
+   messages are dropped until one arrives that is not older than it.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ StartSeqs = Mapping[str, int | None]
 NotBefore = dict[str, int]
 """Maps sessions to the log time before which their messages are dropped (rule 7)."""
 Starts = Callable[[NotBefore], Awaitable[StartSeqs]]
-"""Determines where a subscription starts, and may add to its `NotBefore`."""
+"""A function that resolves a subscription's starting seqs, and may add entries to its `NotBefore`."""
 
 _numbers = itertools.count(1)
 
@@ -80,7 +80,7 @@ class Inbox:
 
     def __init__(self, after: int, early_messages_max: int) -> None:
         self.at = after  # The last delivered seq.
-        self._early: dict[int, Run] | None = None  # Out-of-order runs. Lazy, since a client may follow ten thousand sessions.
+        self._early: dict[int, Run] | None = None  # Out-of-order runs. Created lazily: a client may follow 10,000 sessions.
         self._early_messages = 0
         self._early_messages_max = early_messages_max
         self._seen_upto = after

@@ -17,9 +17,9 @@ _CONTAINER_BYTES = frozenset((*range(0x80, 0xA0), 0xC1, *range(0xDC, 0xE0)))  # 
 
 
 class TypedValue:
-    """The values of one type hint. Equal values have equal bytes in every process, apart from the order of a dict's items.
+    """The codec for one type hint. Equal values have equal bytes in every process, apart from the order of a dict's items.
 
-    `name` is used in errors, which are all `BadValue`. With `package`, encoded values are untrusted (see `Memory`).
+    All errors are `BadValue`, and mention `name`. If `package` is set, encoded values are treated as untrusted (see `Memory`).
     """
 
     def __init__(self, hint: Any, name: str, package: str | None = None) -> None:

@@ -26,7 +26,7 @@ _UNCOMPRESSED_MARK_BYTES_MAX: Final = 256
 _MARK_BYTES_MAX: Final = 64 << 20
 
 pack_exact = msgpack.Packer(strict_types=True).pack
-"""Packs exact built-in types only. It runs no Python code, so threads can share it."""
+"""Packs built-in types, but not their subclasses. It runs no Python code, so threads can share it."""
 
 
 class BadValue(UsageError):

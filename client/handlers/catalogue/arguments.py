@@ -40,7 +40,7 @@ _Errors = Iterator[ValidationError]
 
 
 def encode_json(described: ClassDescription, method: str, text: str | bytes) -> dict[str, str]:
-    """Encode the arguments in a JSON object. Empty text means none. Raises `InvalidArguments` or `NotInCatalogue`."""
+    """Encode arguments given as a JSON object, or as empty text for none. Raises `InvalidArguments` or `NotInCatalogue`."""
     described.method(method)
     values = parse(text) if text.strip() else {}
     if type(values) is not dict:
@@ -81,7 +81,7 @@ class _Check:
     def __init__(self, described: ClassDescription, method: str, name: str) -> None:
         self._label, self._schema = f"{described.name}.{method}: {name}", described.methods[method].parameters[name]
         self._definitions = described.definitions
-        self.branches: dict[tuple[int, int], Schema | ValidationError] = {}  # By the ids of a value and its union (rule 4).
+        self.branches: dict[tuple[int, int], Schema | ValidationError] = {}  # Cached by (id(value), id(union)); rule 4.
 
     def encode(self, value: Any) -> str:
         self.branches.clear()
@@ -117,7 +117,7 @@ class _Check:
         return schema if type(schema) is dict else {}
 
     def _exact(self, value: Any, schema: Any) -> Any:
-        """Apply rule 3 to a valid value."""
+        """In a valid value, rewrite the numbers that would change if pydantic read them as floats (rule 3)."""
         if type(value) not in (Number, list, dict) or not (schema := self.resolved(schema)):
             return value
         if type(value) is Number and schema.get(SCALAR, {}).get("type") == "decimal":
@@ -135,7 +135,7 @@ class _Check:
         return value
 
 
-_running: ContextVar[_Check] = ContextVar("the running check")  # jsonschema passes no state of ours to its keywords.
+_running: ContextVar[_Check] = ContextVar("the running check")  # jsonschema cannot pass our state to the keyword functions.
 
 
 # ---------------------------------------------------------------------- keywords
@@ -154,7 +154,7 @@ def _union(validator: Any, union: list[Schema], value: Any, _: Schema) -> _Error
                 known[key] = branch
                 return
             errors.append(error)
-        # The branch that the caller meant has the right type and tag, and gets furthest.
+        # Report the branch that the caller probably meant: its tag and type match, and its error is the deepest.
         known[key] = max(errors, key=lambda one: (one.validator != "const", len(one.path), one.validator != "type"))
     if isinstance(found := known[key], ValidationError):
         yield ValidationError(found.message, path=found.path, validator=found.validator)
@@ -208,7 +208,7 @@ def _multiple(_: Any, factor: float, value: Any, schema: Schema) -> _Errors:
 
 
 def _unique(_: Any, is_required: bool, value: Any, __: Schema) -> _Errors:
-    """Compare texts, because jsonschema compares all pairs of items that it cannot sort."""
+    """Compare the items as JSON text, because jsonschema takes quadratic time for items that it cannot sort."""
     if is_required and type(value) is list and len({*map(canonical, value)}) < len(value):
         yield ValidationError("the items of a set must differ")
 

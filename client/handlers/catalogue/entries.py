@@ -19,9 +19,9 @@ from trilogue.client.handlers.commits import unpack
 
 CATALOGUE: Final = f"{RESERVED}classes"
 DEFINITIONS: Final = "#/$defs/"
-"""The prefix of a schema's references to the `definitions` of its class."""
+"""The prefix of a `$ref` that points into `ClassDescription.definitions`."""
 SCALAR: Final = "x-trilogue-scalar"
-"""A schema keyword with pydantic's own schema of a scalar, which has the rules that JSON Schema cannot express."""
+"""A custom keyword that holds pydantic's own schema of a scalar, for the rules that JSON Schema cannot express."""
 
 Schema = dict[str, Any]
 Entries = dict[str, list[Any]]
@@ -43,7 +43,7 @@ class MethodDescription(NamedTuple):
 
 
 class ClassDescription(NamedTuple):
-    """An actor class. `definitions` has the schemas that those of its methods refer to."""
+    """An actor class. `definitions` holds the shared schemas to which its methods' schemas refer."""
 
     name: str
     group: str
@@ -97,12 +97,12 @@ class Catalogue:
 
 
 async def catalogue_access(client: Client) -> PartitionAccess:
-    """Return the access to the catalogue's partition."""
+    """Return a `PartitionAccess` for the catalogue's partition."""
     return PartitionAccess(client, partition_of(CATALOGUE, await partitions_of(client)))
 
 
 async def read_catalogue(client: Client, known: Catalogue | None = None) -> Catalogue:
-    """Return the current catalogue, which is `known` if that has not changed. Raises `Unavailable` or `Forbidden`."""
+    """Return the current catalogue, reusing `known` if it is up to date. Raises `Unavailable` or `Forbidden`."""
     access = await catalogue_access(client)
     if known is not None and (await access.heads([CATALOGUE]))[CATALOGUE] == known.number:
         return known

@@ -84,6 +84,6 @@ async def _change(client: Client, changed: Callable[[Entries], Entries]) -> None
         if (entries := changed(current.entries)) == current.entries:
             return
         if await access.write_next(CATALOGUE, current.number + 1, pack(entries)):
-            with contextlib.suppress(TrilogueError):  # The next change trims these messages too.
+            with contextlib.suppress(TrilogueError):  # If the trim fails, the next change makes up for it.
                 await access.history.trim(CATALOGUE, current.number + 1)
             return

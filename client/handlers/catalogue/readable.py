@@ -52,7 +52,7 @@ def _readable(data: Any, mark: Mark) -> Any:
     if kind is list:
         return _items(data, marks)
     if kind is dict:
-        by_position = [None, dict(enumerate(map(marks.get, data)))] if type(marks) is dict else marks  # A record has names.
+        by_position = [None, dict(enumerate(map(marks.get, data)))] if type(marks) is dict else marks  # Key marks by position.
         return _mapping([*data], [*data.values()], by_position)
     if kind is bytes:
         try:

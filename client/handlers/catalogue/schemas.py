@@ -45,7 +45,7 @@ class _Generator(GenerateJsonSchema):
 
     def dict_schema(self, schema: Any) -> Schema:
         generated = super().dict_schema(schema)
-        for pattern, values in generated.pop("patternProperties", {}).items():  # That keyword would allow all other keys.
+        for pattern, values in generated.pop("patternProperties", {}).items():  # It would allow keys that do not match.
             generated["additionalProperties"] = values
             generated["propertyNames"] = {**generated.get("propertyNames", {}), "pattern": pattern}
         keys = schema.get("keys_schema", {})

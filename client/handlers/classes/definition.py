@@ -24,7 +24,7 @@ _RETRY: Final = "__trilogue_retry__"
 
 
 def read_only(method: F) -> F:
-    """Mark an actor's method as read-only. Its calls write nothing to the log, and see every call that had returned before.
+    """Mark an actor's method as read-only. Its calls write nothing to the log, and see the effects of all completed calls.
 
     They run on the newest committed state, without waiting for the actor's running call. Changing the state raises
     `UsageError`, and so does any use of `ctx` other than `ctx.id` and `ctx.session`.

@@ -1,8 +1,8 @@
 """A worker's side of the caps on concurrent calls. ``protocol.delivery.permits`` describes the table that grants the permits.
 
 1. Each call of an async method waits for its own permit, in order of arrival, and returns it to the table when it ends.
-2. A plain method needs no permit, and waits for none unless an earlier call of its actor does.
-3. A running call is never interrupted for a lost permit. Its permit is declared again on the next connection.
+2. A plain method needs no permit. It waits only if an earlier call of the same actor is waiting for one.
+3. A running call is never interrupted for a lost permit. The worker reports the permit as held when it reconnects.
 """
 
 from __future__ import annotations
@@ -38,12 +38,12 @@ class _CappedClass:
     name: str
     cap: int
     held: int = 0
-    received: int = 0  # On the current connection.
+    received: int = 0  # Permits granted on the current connection.
     waiting: OrderedDict[asyncio.Future[None], None] = field(default_factory=OrderedDict)
 
 
 class Permits:
-    """One worker's permits, for all its partitions. `link` leads to the table, and `token` identifies the worker there."""
+    """One worker's permits, for all its partitions. `link` connects to the permit table, where `token` is the worker's id."""
 
     def __init__(
         self, group: Group, link: PartitionLink, token: bytes, limits: Limits, tasks: Tasks, warn: Callable[[str, str], None]
@@ -56,7 +56,7 @@ class Permits:
         }
         self._by_name = {one.name: one for one in self._by_pattern.values()}
         self._loop = asyncio.get_running_loop()
-        self._connection: Connection | None = None  # The one to which the `received` counters belong.
+        self._connection: Connection | None = None  # The connection to which the `received` counters apply.
         self._changed: set[_CappedClass] = set()
         self._is_wanted = asyncio.Event()
         if self._by_name:
@@ -69,7 +69,7 @@ class Permits:
         return self._permit(capped) if capped and handler.runner and handler.runner.may_wait(body) else None
 
     def for_effect(self, effect: CallHandlerEffect) -> tuple[CallHandlerEffect, Permit | None]:
-        """Return the handler call with its permit. If it begins with plain methods, it is cut to those, and needs none."""
+        """Return the handler call and its permit. A call that begins with plain methods is cut after them, and gets None."""
         handler, cursor = effect.cell.handler, effect.commit.cursor
         if (runner := handler.runner) is None or runner.concurrency is None:
             return effect, None
@@ -84,7 +84,7 @@ class Permits:
         return effect._replace(runs=_up_to(effect.runs, cursor + plain)), None
 
     def declare_changes(self) -> None:
-        """Send the declarations that have changed. Without a connection they are dropped, because they are repeated anyway."""
+        """Send the changed permit counts to the table. Without a connection, skip them: all counts are resent periodically."""
         changed, self._changed = self._changed, set()
         if (connection := self._link.connection) is None or not changed:
             return
@@ -120,7 +120,7 @@ class Permits:
             if not (waiter := capped.waiting.popitem(last=False)[0]).done():
                 waiter.set_result(None)
                 capped.held, permits = capped.held + 1, permits - 1
-        if permits:  # Their calls were cancelled meanwhile.
+        if permits:  # The calls that requested the remaining permits were cancelled.
             self._note_change(capped)
 
     def _note_change(self, capped: _CappedClass) -> None:
@@ -136,7 +136,7 @@ class Permits:
                 connection = await link.readable(self._loop.time() + self._limits.answer_s)
                 for one in self._by_name.values():
                     self._note_change(one)
-                # Only while a response is due does the link quickly notice that the partition has moved.
+                # Ping, because the link detects a moved partition quickly only while it waits for a response.
                 await link.ask(connection, lambda _: None, MessageType.PING)
                 if not any(one.held or one.waiting for one in self._by_name.values()):
                     self._is_wanted.clear()

@@ -142,7 +142,7 @@ class ActorRunner:
     def answer_failure(
         self, seq: int, sender_id: str, body: bytes, error: BaseException | None, reason: str
     ) -> FailureAnswer | None:
-        """Return what reports an event's final failure to its caller, or None if nobody waits for it."""
+        """Return the result or send that reports an event's final failure to its caller, or None if no caller expects one."""
         call = unpack_call(body)
         if call is None or call.kind == CALL:
             return FailureAnswer({seq: _failure(error, reason).to_outcome()}, [])
@@ -200,7 +200,7 @@ def _invoke(method: MethodInterface, context: Context, arguments: dict[str, Any]
 
 
 def _check_unchanged(method: MethodInterface, state: Any, committed: bytes) -> None:
-    """Raise `UsageError` if the state differs from the committed one, which another version of the class may have written."""
+    """Raise `UsageError` if the method changed the state. Bytes may also differ because another class version wrote them."""
     if (packed := StateCodec(method.cls).save(state)[0]) != committed:
         first, second = (StateCodec(method.cls).load(committed) for _ in range(2))
         is_comparable = first == second  # A default may differ each time, such as a new UUID.

@@ -27,9 +27,9 @@ def changed_by(timers: Timers, call: CallMessage, body: bytes, stored_at_us: int
     name = f"{call.method}:{schedule.name}"
     if not schedule.repeats:
         body = _occurrence(call)
-        if not schedule.name:  # No given name contains a control character.
+        if not schedule.name:  # The tab avoids collisions, because a user's name cannot contain one.
             name = next(unused for k in count(len(timers)) if (unused := f"{name}\t{event_us}.{k}") not in timers)
-    elif name in timers and timers[name][1] == body:  # A program that sets its schedules at each start must not delay them.
+    elif name in timers and timers[name][1] == body:  # Setting the same schedule again must not postpone it.
         return timers
     if (due_us := schedule.first_us(stored_at_us)) is None:
         raise UsageError(f"cron={schedule.cron!r} matches no future time")
@@ -37,7 +37,7 @@ def changed_by(timers: Timers, call: CallMessage, body: bytes, stored_at_us: int
 
 
 def after_due(timers: Timers, name: str, call: CallMessage, body: bytes, due_us: int, now_us: int) -> Timers:
-    """Return the timers after the timer of a repeating call has fired: its occurrence is due, and its next time is set."""
+    """Return the timers after a repeating call's timer has fired: add one for this occurrence, and one for the next time."""
     timers = {**timers, f"!{name}": (due_us, _occurrence(call))}
     next_us = schedule_of(call.detail).next_us(due_us, now_us)
     return timers if next_us is None else {**timers, name: (next_us, body)}

@@ -2,8 +2,8 @@
 
 1. Each group's commit is first replaced by an empty, paused one, the *hold*. No commit that builds on the old state can follow
    it, and no worker reads the session while its messages disappear.
-2. The sends of a commit are stored before the hold replaces it. They have taken effect, so they must not be lost. The same
-   goes for the archiving of its results, which a slow worker could otherwise do after their deletion.
+2. The sends of a commit are stored before the hold replaces it. They have taken effect, so they must not be lost. Results
+   that are due for archiving are stored first too, or a slow worker could archive them after they were deleted.
 3. Messages, results and commits are *deleted* (``protocol.sequencing.mutations``), which makes the stores erase their bodies.
 4. The last commit has an empty state, and the session's last deleted seq as its cursor. Commit numbers continue, so the next
    send gets a sender id that was never used.
@@ -82,7 +82,7 @@ class _Forgetting:
         head = (await access.heads([session]))[session]
         hold = HandlerCommit(head, parked=Parked(FORGETTING, wall_us(), head, is_paused=True))
         is_stored = await access.write_next(name, number + 1, pack(hold))
-        await access.wake(names, session)  # This cancels a running call, and delays the worker for the next attempt.
+        await access.wake(names, session)  # Cancels a running call and delays the worker, which helps our next attempt.
         if not is_stored:
             raise Unavailable(f"a worker of {names.group} kept changing the session concurrently")
         await access.note(names.parked, session.encode())  # If this call is interrupted, the group's status shows the hold.

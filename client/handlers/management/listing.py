@@ -1,7 +1,7 @@
 """Lists the sessions for which a handler has a state.
 
-The scan follows the names of the handled sessions, which the stores keep even when all messages are trimmed. The names of the
-commits would not do, because they contain only a digest of a long or unprintable name.
+It scans the names of the handled sessions, which the stores keep even when all messages are trimmed. It cannot scan the commit
+sessions instead, because their names contain only a digest if the handled session's name is long or unprintable.
 """
 
 from __future__ import annotations
@@ -105,7 +105,7 @@ async def _sessions(access: PartitionAccess, names: GroupSessionNames, selection
         return not session.startswith(HIDDEN) and group.handler_of(session) is handler
 
     prefix = only or re.split(r"[*?\[]", handler.pattern, maxsplit=1)[0]
-    # The scan begins after the prefix, which may be a session's name itself.
+    # The scan excludes the prefix itself, which may also be a session's name.
     is_name = 0 < len(prefix.encode()) <= SESSION_BYTES_MAX
     if is_name and is_selected(prefix) and partition_of(prefix, names.partitions) == names.partition:
         yield prefix

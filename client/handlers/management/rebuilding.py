@@ -1,9 +1,9 @@
 """Rebuilds states by replaying stored messages through the current handlers. No worker is needed. Rules:
 
 1. The commit's `Trail` determines the events: where the state began, which messages had no effect, and when timers fired.
-2. A replay has no effect but its state. Its sends and timers are discarded, and a step only gets the result that an old commit
-   still holds.
-3. A session is *refused*, and keeps its state, unless every event that took effect is replayed and no other one is.
+2. A replay produces only a state. Its sends and timers are discarded. A step does not run: it can only return a result that an
+   old commit still holds.
+3. Exactly the events that originally took effect must be replayed. Otherwise the session is *refused*, and keeps its state.
 4. The new state is written as the next commit, with all other fields unchanged. If a worker commits first, the replay continues
    up to that commit. It waits while a call claims the session, because a new commit would cancel the call and repeat its step.
 """
@@ -49,11 +49,11 @@ class RebuildReport(NamedTuple):
 
 
 class _Refusal(BaseException):
-    """The session cannot be rebuilt. This is no `Exception`, so that a handler does not mistake it for a failed step."""
+    """The session cannot be rebuilt. It is not an `Exception`, so that a handler does not mistake it for a failed step."""
 
 
 class _Busy(Unavailable):
-    """A worker is in the way of the new commit."""
+    """The new commit cannot be written, because a worker is running the session's handler or keeps committing."""
 
 
 async def rebuild(client: Client, selection: Selection) -> RebuildReport:

@@ -124,7 +124,7 @@ class _BatchBuilder:
             if len(rows) == 1:
                 text = f"the field {name!r} of {rows[0][0]!r} does not fit an Arrow column of type {column.type}"
                 raise UsageError(f"{text} ({type(error).__name__}): read that state with `app.state`") from error
-            return pa.concat_arrays([self._array(name, column, [row]) for row in rows])  # This finds the row to name.
+            return pa.concat_arrays([self._array(name, column, [row]) for row in rows])  # Find the row that fails.
 
 
 def _inferred(states: list[Any]) -> dict[str, pa.Array]:

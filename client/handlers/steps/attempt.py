@@ -3,8 +3,8 @@
 1. A result is committed before the handler sees it, and the step never runs again. If the result cannot be stored, that fact is
    committed instead, and every attempt fails.
 2. A name that has a result, or whose step is running, may be used again only for the same function with equal arguments.
-3. A failure is committed when a different step is requested after it, and before that step runs. Later attempts get a name's
-   committed failures in order, and then its result. A cancellation, as by a time-out, counts as a failure.
+3. If the handler requests another step after a failure, the failure is committed before that step runs. Later attempts get a
+   name's committed failures in order, and then its result. A cancellation, such as a timeout, counts as a failure.
 4. Once its committed failures have been replayed, a step without a result runs whenever it is requested.
 
 The records map each name to its result. The empty name holds ``[{name: type annotation}, {name: [[count, failure] …]}]``.

@@ -17,7 +17,7 @@ _values = ValueCodec()
 
 
 def describe(error: BaseException) -> list[Any]:
-    """Return ``[class and its bases, text, args, {attribute: value}, members of a group]``, omitting unstorable values."""
+    """Return ``[class and its bases, text, args, {attribute: value}, sub-exceptions]``, omitting unstorable values."""
     attributes = {name: _stored(one) for name, one in [*attributes_of(error).items()][:_PARTS_MAX] if one is not None}
     members = error.exceptions[:_PARTS_MAX] if isinstance(error, BaseExceptionGroup) else ()
     text = type(error).__name__

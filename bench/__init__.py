@@ -7,6 +7,6 @@ A command (``cli``) calls the function of the same name in ``scenarios``. That f
 load in a subprocess (``load``, ``scenarios.loads``) between two baseline measurements, checks what is read back, and returns
 what to print and plot (``output``).
 
-``scenarios.chat`` and ``peers`` run the same workloads on any log (``load.endpoint``): ``harness.trial`` directs the client
-processes (``load.callers``), which check what they read back against their ``load.receipts``.
+``scenarios.chat`` and ``peers`` run the same workloads on any log system (``load.endpoint``). ``harness.trial`` directs the
+client processes (``load.callers``), which compare what they read back with what they sent (``load.receipts``).
 """

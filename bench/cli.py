@@ -102,8 +102,8 @@ class VictimRole(StrEnum):
 def _benchmark(module: str, without: Sequence[str] = ()) -> Callable[[Declaration], object]:
     """Register a command that runs the function of the same name in `module`.
 
-    The decorated function declares the command's help and own options, and may return values that override them. The
-    `COMMON_OPTIONS` follow its own, except those named in `without`.
+    The decorated function declares the command's help and specific options, and may return overrides for their values. The
+    `COMMON_OPTIONS` are appended, except those named in `without`.
     """
 
     def register(declaration: Declaration) -> object:
@@ -319,7 +319,7 @@ def finding(
     ] = 1_000_000,
     partitions: Partitions = None,
 ) -> None:
-    """Measure listing 100 of a million sessions by prefix, and finding a time among a million messages.
+    """Measure the time to list 100 of a million sessions by prefix, and to seek to a timestamp among a million messages.
 
     Both are compared with a plain send, and with a tenth as many sessions and messages.
     """

@@ -72,7 +72,7 @@ IDLE_TIMEOUT_S: Final = 600.0
 SLOW_MESSAGES: Final = 1_000  # each takes 0.5 s to handle, so together they outlast the latency measurement
 PROBES_PER_ROUND: Final = 50
 PROBES_BEFORE_A_KILL: Final = 200
-ALONE_SHARE: Final = 0.25  # for each timed message, this many more are timed on an idle system
+ALONE_SHARE: Final = 0.25  # extra messages timed on an idle system, as a fraction of the regular ones
 ALONE_GAP_S: Final = 0.01  # pause before each message that is timed on an idle system
 
 # the gateway
@@ -99,5 +99,5 @@ REPLICAS_TIMEOUT_S: Final = 30.0
 CALLER_PROCESSES_MAX: Final = 64
 WORKLOAD_S_MAX: Final = 600
 START_NOTICE_NS: Final = 5_000_000  # client processes are told their common start time this long in advance
-OPEN_LOOP_REQUESTS_MAX: Final = 16_384  # most requests in flight; further requests wait, which adds to their latency
+OPEN_LOOP_REQUESTS_MAX: Final = 16_384  # limit on requests in flight; further requests wait, which adds to their latency
 PEER_POLL_S: Final = 0.25  # interval between readiness checks while a compared system is starting

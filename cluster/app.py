@@ -73,12 +73,12 @@ class App:
 
         Args:
             cls: The class.
-            name: The class's name in sessions and routes, by default its own. Set it to keep the states after a renaming.
+            name: The class's name in sessions and routes, by default its own. Set it to keep the states after a rename.
             retry: The policy that applies when a one-way or scheduled call raises.
-            concurrency: The most calls of the class's async methods that run at once, over all its actors and all workers.
-                Other calls wait, which does not count towards a `RetryPolicy`'s `timeout_s`. The cap can be exceeded in two
-                cases. A worker that is paused, blocked or cut off from partition 0 for 3 s loses its permits, but not its
-                running calls. And work that a call leaves behind, such as a step's thread after a timeout, has no permit.
+            concurrency: The limit on concurrent calls of the class's async methods, across all its actors and all workers.
+                Other calls wait; the wait does not count towards a `RetryPolicy`'s `timeout_s`. The limit can be exceeded by
+                work that is no longer counted: the running calls of a worker that is paused, blocked or cut off from partition
+                0 for 3 s, and work that outlives its call, such as a step's thread after a timeout.
         """
 
         def add(cls: type[A]) -> type[A]:

@@ -236,7 +236,7 @@ def record_of(fields: Mapping[str, Any]) -> ClusterRecord | None:
 
 
 def _record_of(fields: Mapping[str, Any]) -> ClusterRecord:
-    """Build a record, or raise what `record_of` catches. Ray stores pickles that name this function: do not rename it."""
+    """Like `record_of`, but raises for invalid fields. Ray stores pickles that name this function: do not rename it."""
     values: dict[str, Any] = {name: tuple(value) if isinstance(value, list) else value for name, value in fields.items()}
     places = made_of(Places, {**fields["places"]}) if fields["places"] is not None else None
     later = {name: value for name, value in fields.items() if name not in ClusterRecord._fields}

@@ -18,7 +18,7 @@ from trilogue.actors.protocol.errors import Unavailable
 SIOCSIFFLAGS: Final = 0x8914
 IFF_UP: Final = 1
 READY: Final = "ready\n"
-# The options of `unshare`, and of `nsenter`. The first pair needs privileges, and the second needs user namespaces.
+# Pairs of (`unshare` options, `nsenter` options). The first pair needs privileges, and the second needs user namespaces.
 OPTIONS: Final = (
     (("--net",), ("--net",)),
     (("--net", "--map-root-user"), ("--net", "--user", "--preserve-credentials")),

@@ -1,4 +1,4 @@
-"""Runs workloads on one running log through client processes, and combines their samples into measurements."""
+"""Runs workloads on one running log system through client processes, and combines their samples into measurements."""
 
 from __future__ import annotations
 

@@ -74,8 +74,8 @@ class CounterShare(TimedShare):
 async def serve(parent: Parent, connect: CounterEndpoint, process: int, processes: int) -> dict[str, Verdict]:
     """Run the parent's jobs, then read every counter with a new client. Return a `Verdict` for each job's prefix.
 
-    A read-only job uses the counters of the job before it, because new ones have no state to read. Raises `Unavailable` if a
-    call fails.
+    A read-only job uses the counters of the job before it, because new counters have no state to read. Raises `Unavailable` if
+    a call fails.
     """
     tallies, verdicts = dict[str, Tally](), dict[str, Verdict]()
     try:

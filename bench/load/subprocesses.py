@@ -99,7 +99,7 @@ class Parent:
 class BenchSubprocess:
     """Runs ``await work(parent, *arguments, **options)`` in a subprocess. `work` must be a module-level function.
 
-    `launcher` is a command that replaces itself with the interpreter, such as `nsenter`.
+    `launcher` is a command prefix, such as `nsenter`, that execs the interpreter.
     """
 
     def __init__(

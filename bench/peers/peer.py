@@ -91,7 +91,7 @@ class PeerServer:
 
 @contextmanager
 def server(command: Sequence[str | Path], log: Path, launcher: Sequence[str] = ()) -> Iterator[PeerServer]:
-    """Run a server until the `with` block ends. `launcher` is a command that replaces itself with the server."""
+    """Run a server until the `with` block ends. `launcher` is a command prefix that execs the server."""
     started = PeerServer(command, log, launcher)
     try:
         yield started

@@ -228,7 +228,7 @@ class Faults:
         yield True
 
     def _signal_next(self, worker: BenchSubprocess, index: int) -> Fault:
-        """Signal the next actor. Retry if the status is still stale from the last fault, and lists no such live actor."""
+        """Signal the next actor. Retry while the status, which may be stale after the last fault, lists no live victim."""
         for is_last in self._polls(worker):
             try:
                 victim = choose(self._system.status(), self._kind, index)

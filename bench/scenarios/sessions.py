@@ -82,7 +82,7 @@ def sessions(bench: Bench, *, sessions: int, body_bytes: int) -> BenchOutcome:
 
 
 def finding(bench: Bench, *, sessions: int) -> BenchOutcome:
-    """Measure listings and searches for a time beside plain sends, first at a tenth of the full size, on an idle system."""
+    """Compare listings and seeks by time with plain sends on an idle system, at a tenth of the size and then at full size."""
     sizes, runs = (sessions // 10, sessions), []
     bench.progress.print_lines()
     with bench.system() as system:

@@ -40,7 +40,7 @@ def throughput(
 
 
 def _follower_figures(report: FollowedReport) -> tuple[dict[str, Any], list[Row]]:
-    """Return the pattern reader's keys of the result, and its rows."""
+    """Return the pattern reader's figures as JSON fields and as table rows."""
     reader, lag = report.follower, Latency.of(report.follower.lags_ns)
     start_mb, max_mb = round(reader.rss_start_bytes / 1e6, 1), round(reader.rss_max_bytes / 1e6, 1)
     figures = {

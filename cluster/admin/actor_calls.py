@@ -27,7 +27,7 @@ Mode = Literal["wait", "start", "one-way"]
 
 
 class CommandLineCall(NamedTuple):
-    """A call. `words` is one JSON object, or any number of NAME=VALUE."""
+    """A call to an actor. `words` holds its arguments: one JSON object, or any number of NAME=VALUE."""
 
     class_name: str
     actor_id: str
@@ -38,7 +38,7 @@ class CommandLineCall(NamedTuple):
 
 
 async def call(system: LocatedSystem, wanted: CommandLineCall, timeout_s: float) -> dict[str, Any]:
-    """Make a call. The report has its `result` or `error`, or its `seq` if it is stored and has not returned.
+    """Make a call. The report has the call's `result` or `error`, or its `seq` if the call is stored but has not returned.
 
     Raises `UsageError` if nothing was stored, and `CallTimeout` if it is unknown whether the call is stored.
     """
@@ -103,7 +103,7 @@ async def _calling(system: LocatedSystem) -> AsyncIterator[Client]:
     try:
         yield client
     finally:
-        with contextlib.suppress(Unsent):  # The call's own error reports this.
+        with contextlib.suppress(Unsent):  # The call's error already reports the unsent message.
             await client.close()
 
 

@@ -1,4 +1,4 @@
-"""The logic of the commands that list sessions, and that send, print and delete the messages of one.
+"""The logic of the commands that list sessions, and that send, print and delete a session's messages.
 
 A timeout error states that the message may have been stored, why there was no ack, and what to do.
 """
@@ -135,7 +135,7 @@ async def sessions(
     limit: int | None,
     on_page: Callable[[list[SessionInfo]], None],
 ) -> int:
-    """Pass `on_page` up to `limit` sessions, or all, and return their number. Raises the errors of `Client.sessions`."""
+    """Pass up to `limit` sessions (None: all) to `on_page`, and return their number. Raises the errors of `Client.sessions`."""
     check_listing(pattern, prefix, after)
     count, most = 0, sys.maxsize if limit is None else limit
     async with client_of(system) as client:
@@ -159,7 +159,7 @@ async def tail(
     follow: bool,
     since: Since | None = None,
 ) -> None:
-    """Pass `on_page` up to `limit` messages: those after seq `after` and from the time `since` on, or else the newest.
+    """Pass up to `limit` messages to `on_page`, starting after seq `after` and at time `since`. By default, pass the newest.
 
     With `follow`, wait for new messages too. If some of the newest were trimmed, `on_trimmed` gets the first remaining seq.
     """
@@ -204,18 +204,18 @@ async def is_pattern(system: LocatedSystem, text: str) -> bool:
 
 
 class PatternTail:
-    """Passes matching messages to `on_message`, each with the cursor after it, or None for the newest stored messages."""
+    """Calls `on_message` with each matching message and the cursor after it (None for the initial list of newest messages)."""
 
     def __init__(self, on_message: Callable[[Message, str | None], None], on_trimmed: Callable[[HistoryTrimmed], None]) -> None:
         self._on_message, self._on_trimmed = on_message, on_trimmed
-        self.cursor = ""  # Resumes after the messages that were passed on so far. It is empty until it is known.
+        self.cursor = ""  # The position after the messages delivered so far. Empty until it is known.
 
     async def run(
         self, system: LocatedSystem, pattern: str, cursor: str | None, limit: int | None, *, follow: bool, since: Since | None
     ) -> None:
-        """Read up to `limit` messages: those after `cursor` and from `since` on, or else the newest."""
+        """Read up to `limit` messages, starting after `cursor` and at time `since`. By default, read the newest."""
         patterns = check_patterns(pattern)
-        if "[" in pattern:  # Such a text does not match itself, and a session of this name may still be created.
+        if "[" in pattern:  # Also match the literal name: the pattern does not, and such a session may be created later.
             patterns += check_patterns(glob.escape(pattern))
         since_us, is_age = (0, False) if since is None else check_since(since)
         since_us = time.time_ns() // 1000 - since_us if is_age else since_us

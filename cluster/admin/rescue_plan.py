@@ -3,11 +3,11 @@
 The metadata quorum is not consulted, because it may be stale without its majority. Every surviving store was fenced above every
 epoch before it reported its log, so no writer can get another ack. A `Range` is a span of frames with its replicas. Rules:
 
-1. A message was acked only when *all* its replicas had it. So if fewer stores are lost than the smallest replica set had, a
-   surviving store has every acked message. A store that cut off the damaged end of its log counts as lost.
+1. A message was acked only when *all* its replicas had it. So if every replica set was larger than the number of lost stores,
+   a surviving store has every acked message. A store that cut off the damaged end of its log counts as lost.
 2. The partition resumes from one store, the source. Among the stores that have the highest frame known to be committed, the
    source is the store whose last frame has the highest (epoch, index).
-3. A frame after the committed ones that another store has and the source lacks is in doubt: it may have been acked.
+3. A frame after the committed ones is in doubt if the source lacks it but another store has it: it may have been acked.
 4. Frames before the source's first frame come from stores whose CRC chain leads to that frame. Frames that no such store has
    are lost: their `Range` lists only a vacancy (a placeholder replica).
 5. If the last `Range` has fewer than `min_copies` stores, it also lists a vacancy: nothing is acked until a store fills it.
@@ -26,8 +26,8 @@ VACANT: Final = "nobody-"
 
 
 class SurvivingLog(NamedTuple):
-    """What one fenced store has of the partition's log. `base_prev` is the `prev_crc` of its first frame. `links` maps frame
-    index to CRC, for each of its frames that directly precedes another store's first frame."""
+    """What one fenced store has of the partition's log. `base_prev` is the `prev_crc` of its first frame. `links` has the CRC,
+    by index, of each frame in this store that directly precedes another store's first frame."""
 
     member: Replica
     answer: FenceResponse

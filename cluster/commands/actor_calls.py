@@ -105,7 +105,7 @@ def classes(
 
 
 def _end_call(report: dict[str, Any], json: bool, fetched_with: tuple[object, ...] | None) -> None:
-    """Print a call's report. `fetched_with` has the arguments of `trilogue result` that precede the seq."""
+    """Print a call's report. `fetched_with` holds the arguments, except the seq, for a suggested `trilogue result`."""
     is_ok = not report.keys() & {"error", "timeout"}
     if json or "result" in report:
         end_with(report, json, json_text(report.get("result"), indent=1), is_ok)

@@ -66,7 +66,7 @@ def send(
     end_with(ack._asdict(), json, summary)
 
 
-@app.command(help="Store several messages under consecutive seqs, all or none. Exit code 1: the error says which.")
+@app.command(help="Store several messages under consecutive seqs, all or none. Exit code 1: see the error for the outcome.")
 def send_batch(
     session: Session,
     texts: Annotated[
@@ -134,7 +134,7 @@ def tail(
     cursor: Annotated[str | None, option("CURSOR", "For a pattern: begin at start, now, or a cursor.", "--cursor")] = None,
     pattern: Annotated[
         bool | None,
-        flag("How to take SESSION. Default: as a pattern if it has wildcards and is no session's id.", "--pattern/--literal"),
+        flag("How to read SESSION. Default: as a pattern if it has wildcards and names no session.", "--pattern/--literal"),
     ] = None,
 ) -> None:
     if (pattern or cursor is not None) and (pattern is False or after is not None):

@@ -108,8 +108,8 @@ def spread_over(number: int, nodes: Iterable[RayNode], others: Sequence[str] = (
 
 
 def session_actor_to_rebalance(at: Mapping[str, str], machines: Collection[str], spares: Collection[str]) -> list[str]:
-    """Pick at most one SessionActor to move, preferably a spare. Its machine must run at least two more SessionActors than some
-    other machine. `at` maps actors to machines. Nothing moves unless a spare exists to take over the partition."""
+    """Pick at most one SessionActor to move, preferably a spare, from a machine that runs at least two more SessionActors than
+    another machine. `at` maps actors to machines. Nothing moves unless a spare exists to take over the partition."""
     count = Counter(at.values())
     if not spares or not count.keys() <= {*machines}:
         return []

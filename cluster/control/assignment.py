@@ -263,7 +263,7 @@ class Assignment:
             if partition.ordered == event.name:
                 partition.begun = True
         elif actor.ordered != NO_PARTITION and self._partitions[actor.ordered].begun:
-            self._fail_order(actor.ordered, event.name, f"{event.name} has tried to take it over, and has given up")
+            self._fail_order(actor.ordered, event.name, f"{event.name} has given up its takeover")
         return True
 
     def _on_lost(self, name: str) -> None:
@@ -272,16 +272,16 @@ class Assignment:
             return
         actor.detector, actor.partition, actor.epoch = None, NO_PARTITION, 0
         self._stopped_ms.pop(name, None)
-        self._fail_order(actor.ordered, name, f"{name} was lost while it took it over")
+        self._fail_order(actor.ordered, name, f"{name} was lost during its takeover")
 
     def _on_tick(self) -> None:
         for number, partition in enumerate(self._partitions):
             if not partition.ordered:
                 continue
             if not self._is_responsive(self._actors[partition.ordered]):
-                self._fail_order(number, partition.ordered, f"{partition.ordered} fell silent while it took it over")
+                self._fail_order(number, partition.ordered, f"{partition.ordered} stopped responding during its takeover")
             elif self._now_ms - partition.ordered_ms >= (take_ms := self._limits.supervisor_take_ms):
-                self._fail_order(number, partition.ordered, f"{partition.ordered} did not get it within {take_ms // 1000} s")
+                self._fail_order(number, partition.ordered, f"{partition.ordered} did not take over within {take_ms // 1000} s")
 
     def _raise_epoch(self, number: int, epoch: int) -> None:
         if 0 <= number < len(self._partitions):

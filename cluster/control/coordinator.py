@@ -81,7 +81,7 @@ class Coordinator:
             connection.send([MessageType.PLAN, *plan, record.copies, record.min_copies, *self._retention_for(connection)])
 
     def _retention_for(self, connection: Connection) -> list[Any]:
-        """Return the retention items of a PLAN (rule 3)."""
+        """Return the retention settings for a PLAN message. [0, 0] tells the SessionActor to delete nothing (rule 3)."""
         rules, *limits = self._state.desired.record.retention
         if not self._state.is_current.is_set() or (rules and connection.version < RULES_SINCE):
             return [0, 0]

@@ -1,11 +1,11 @@
 """Changes a running system: its settings, its tokens, and the machines that its actors run on.
 
-1. Each machine with stores persists every new ClusterRecord. Ray restarts a Supervisor with its original record, so it fetches
-   the newest one from the machines before creating anything.
+1. Each machine with stores persists every new ClusterRecord. Ray restarts a Supervisor with its original record, so the
+   Supervisor fetches the newest one from the machines before creating anything.
 2. The token file changes together with the record. Tokens travel only through Ray. A machine that was down gets the new tokens
    as soon as one of its actors is seen again.
-3. An actor is stopped only to evacuate a machine, to rebalance, or to scale down: SessionActors one at a time, and a store once
-   neither a partition nor the voter set needs it. Until then a lost store is recreated.
+3. An actor is stopped only to evacuate a machine, to rebalance, or to scale down. SessionActors are stopped one at a time. A
+   store is stopped once neither a partition nor the voter set needs it; until then, it is recreated if it is lost.
 """
 
 import asyncio
@@ -122,7 +122,7 @@ class Reconfigurer:
                 state.problem = ""
             except TrilogueError as error:
                 state.tokens_may_be_stale |= were_stale
-                state.problem = f"what is desired now cannot be looked up: {error}"
+                state.problem = f"cannot fetch the current settings: {error}"
             return not state.problem
 
     async def _check_machines(self) -> None:

@@ -1,4 +1,4 @@
-"""Maintains the register's voter set (`VoterSet`), replacing stores that are lost.
+"""Maintains the voter set (`VoterSet`) of the register (the metadata quorum), replacing stores that are lost.
 
 `VoterSetWatch` is pure and makes the decisions. `RegisterKeeper` polls the stores over the Supervisor's connections and changes
 the voter set. A mistake is harmless: a needless change leaves the register intact, and an unfinished change is completed by the
@@ -10,7 +10,7 @@ next writer that needs the register, or by the next Supervisor.
 2. The voter set never shrinks: a lost voter stays until a store can replace it. A set of one or two voters grows to three as
    soon as enough stores exist.
 3. The voter set changes only while a majority of the voters responds. Without a majority, `trilogue rescue` is needed.
-4. After each change, all keys are copied to the new voters. From then on the previous voters may be lost.
+4. After each change, all keys are copied to the new voters. From then on, losing the previous voters is harmless.
 5. A store with an outdated voter set is sent the newest one, so that it does not vote under the old one.
 6. A store that is being evacuated is replaced, and never chosen as a replacement.
 7. Voters are on different machines if possible. A store on a machine without a voter is preferred, and once it has been up for

@@ -3,8 +3,8 @@
 1. One task reads each partition, so a session's messages arrive in order, each once. The task runs on a node with a store of
    the partition if one is available, and partitions are balanced over those nodes.
 2. The dataset has every message acked before it was created, and no later one.
-3. Its cursor separates the same messages from the later ones. Without `after`, the sessions are listed, which may show later
-   messages too, so the seq ranges are then cut back to the cursor. With `after`, the tasks read the frames since that cursor.
+3. The dataset's cursor marks exactly that boundary. Without `after`, the seq ranges come from a listing of the sessions, which
+   may include later messages, so they are truncated at the cursor. With `after`, the tasks read the frames that follow `after`.
 4. One client does all the planning. During a failover, two clients could reach different writers, and the listing would then
    not match the cursor.
 
@@ -92,7 +92,7 @@ async def plan_after(
     *,
     skips_trimmed: bool = False,
 ) -> tuple[Sequence[AnyPart], dict[int, list[str]], str | None]:
-    """Like `plan`, for the messages after `start` (a cursor or `NOW`) or for all if it is None. Also return the next cursor."""
+    """Like `plan`, but only for the messages after `start` (a cursor, `NOW`, or None for all). Also return the next cursor."""
     found = await find(address, token)
     located = ",".join(found.addresses)
     async with Client(address=located, token=found.token, tls=found.tls) as client:
@@ -122,7 +122,7 @@ async def plan_after(
 
 
 def _by_partition(sessions: list[str] | None, partitions: int) -> dict[int, frozenset[str] | None]:
-    """Return the partitions to read, each with its sessions or with None for all."""
+    """Map each partition to read to its selected sessions, or to None for all its sessions."""
     if sessions is None:
         return dict.fromkeys(range(partitions))
     key = partial(partition_of, partitions=partitions)

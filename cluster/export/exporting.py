@@ -364,8 +364,8 @@ _NUMBERS: Final = ["seq", "n", "sent_at", "stored_at"]
 
 
 def _parquet(stream: Any) -> Any:
-    """Return a Parquet writer with zstd level 1: every reader supports it, chat text is a third smaller than with snappy, and
-    it takes at most half of the write time. Names are dictionary-encoded; numbers and times are delta-encoded."""
+    """Return a Parquet writer. Every reader supports zstd; at level 1 it makes chat text a third smaller than snappy does, and
+    takes at most half of the write time. Names are dictionary-encoded; numbers and times are delta-encoded."""
     return pq.ParquetWriter(
         stream,
         SCHEMA,

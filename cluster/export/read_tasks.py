@@ -2,8 +2,8 @@
 
 1. A block ends after `part_rows_max` messages, or with the message that brings its bodies and headers to `part_bytes`. A
    retried task therefore returns the same blocks, and Ray may keep those of the first attempt.
-2. Messages trimmed in the meantime are skipped, or after a cursor only with `skips_trimmed`. A retried task cannot know which
-   blocks Ray has kept, so it fails if any message that it should read is gone.
+2. Messages trimmed in the meantime are skipped. A read from a cursor fails instead, unless `skips_trimmed` is set. A retried
+   task cannot know which blocks Ray has kept, so it fails if any message that it should read is gone.
 3. A task reads in an event loop on its own thread, so that connections stay open while Ray processes a block. Meanwhile one
    finished block is buffered and the next is being read.
 """

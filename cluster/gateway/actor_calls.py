@@ -2,9 +2,9 @@
 
 1. Rights are checked before the catalogue, so a refusal does not reveal which classes exist. Arguments are checked before
    anything is stored.
-2. The cached catalogue is checked for changes after `CATALOGUE_FRESH_S`, and before it causes a refusal. While its partition
-   does not respond, the cached one serves valid calls.
-3. A call goes through the gateway's outbox in memory, under the member's name. After a 503 or 504 it may still run.
+2. The cached catalogue is refreshed when it is older than `CATALOGUE_FRESH_S`, and before a call is refused because of it.
+   While the catalogue's partition does not respond, valid calls are served with the cached copy.
+3. A call goes through the gateway's in-memory outbox, under the member's name. After a 503 or 504 it may still run.
 4. A traceback is shown only to a member that may read the actor's commits, which contain it anyway.
 """
 
@@ -66,7 +66,7 @@ T = TypeVar("T")
 
 CATALOGUE_FRESH_S: Final = 1.0
 CATALOGUE_PATIENCE_S: Final = 0.25
-"""How long a request waits for the check of a cached catalogue."""
+"""How long a request waits for the cached catalogue to be refreshed."""
 WAIT_S_MIN: Final = 0.25
 WAIT_S_MAX: Final = 240.0
 INLINE_BYTES_MAX: Final = 8 * KIB
@@ -94,7 +94,7 @@ class ActorRoutes:
         self._checked_s = -math.inf
 
     def end_waits(self) -> None:
-        """Let the requests that wait for a stored call respond with its location, so that the server can stop."""
+        """End all waits for the results of stored calls, so that the server can stop. Each response has the result's URL."""
         self._caller.time_out_acked()
 
     async def call(self, admitted: AdmittedRequest) -> HttpResponse:
@@ -192,7 +192,7 @@ class ActorRoutes:
     async def _responded(
         self, responding: Awaitable[HttpResponse], late: Callable[[int | None], HttpResponse] | None = None
     ) -> HttpResponse:
-        """Return the response, or the one for its error. `late` gets the call's seq after a timeout."""
+        """Await the response, and convert errors to responses. After a timeout, `late` builds one from the call's seq."""
         try:
             return await responding
         except ConflictingKey:
@@ -218,7 +218,7 @@ def _accepted(results: str, seq: int | None) -> HttpResponse:
 
 
 def _timed_out(results: str | None, seq: int | None) -> HttpResponse:
-    """`results` is None for a read-only call."""
+    """Return the response to a timed-out call. `results` is the path of the actor's results, or None for a read-only call."""
     if results is None:
         return problem(504, "the read-only call has not returned in time: repeat it, and check that its app is running")
     if seq is None:

@@ -74,7 +74,7 @@ def batch_of(request: Request, limits: Limits, *, is_traced: bool = False) -> tu
 
 
 def _element_texts(array: str, count: int) -> list[bytes]:
-    """Return the source text of each element of a valid JSON array. Encoding the values again could change their numbers."""
+    """Return the source text of each element of a valid JSON array. Re-encoding an element could alter numbers in it."""
     texts, end = [], 0
     for _ in range(count):
         separator = _SEPARATOR.match(array, end)

@@ -1,4 +1,4 @@
-"""The HTTP forms of finding: `GET /v1/sessions`, and the parameter `since` of a read. No I/O."""
+"""Listing sessions (`GET /v1/sessions`) and reading from a point in time (the parameter `since`) over HTTP. No I/O."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
 """`GET /v1/follow`: the messages of all sessions that match a pattern, as one page or as server-sent events. Rules:
 
-1. Each request has its own `PatternSubscription`, limited to the sessions that the member may read. It is read only when the
+1. Each request has its own `PatternSubscription`, limited to the sessions that the member may read. It advances only when the
    socket has room, so a slow reader builds no queue.
 2. Every event's id is the cursor after it, so a browser resumes exactly with `Last-Event-ID`.
-3. Removed messages are reported in a page's `trimmed`, and the page's cursor lies behind them.
+3. Removed messages are reported in a page's `trimmed`, and the page's cursor points past them.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Authenticates requests, and applies each member's limits. Rules:
 
 1. A *member* (an end user) proves its name and its `Rights` with a JWT from the application's back end or identity provider.
-   The key determines the algorithm, never the token. ``protocol.rights`` checks each request, as on every port.
+   The key, never the token, determines the algorithm. ``protocol.rights`` checks each request, as on every port.
 2. A gateway without a key accepts any name, so it serves only this machine: no proxy, and no web page of another origin.
 3. In each gateway, all tokens with the same name share their limits. A request above a limit waits in a FIFO queue, because the
    official clients lose data or stop on 429. It gets 429 only if the queue is too long or too slow.
@@ -112,7 +112,7 @@ class Members:
             token, key.value, [key.algorithm], options, audience=[*audiences] or None, issuer=[*issuers] or None,
             leeway=EARLY_S if leeway_s is None else leeway_s,
         )  # fmt: skip
-        # An identity provider uses one key for many applications, so `aud` matters. A shared secret serves only one.
+        # An identity provider uses one key for many applications, so `aud` matters. A shared secret serves one application.
         if claims.get("aud") and not audiences and not key.is_secret:
             raise UsageError("it has an audience, and this gateway was started without --audience")
         return claims

@@ -85,7 +85,7 @@ def document(catalogue: Catalogue, rights: Rights, root: str, has_keys: bool) ->
 
 
 def _matches_some_id(patterns: Sequence[str], class_name: str) -> bool:
-    """Return whether a glob matches the session of some actor: a part of it matches `CLASS/`, and the rest takes the id."""
+    """Return whether any glob can match an actor of this class: its start must match `CLASS/`, and its remainder some id."""
     for parts in map(_GLOB_PART.findall, patterns):
         for end in range(1, len(parts) + 1):
             if (end < len(parts) or parts[-1] == "*") and fnmatchcase(f"{class_name}/", "".join(parts[:end])):
@@ -153,7 +153,7 @@ class _ClassPaths:
         return schema.get("type", "object") not in ("object", "array")
 
     def _converted(self, item: Any) -> Any:
-        """Return part of a schema without our own keyword, and with its references pointing into the components."""
+        """Copy part of a schema, dropping trilogue's `SCALAR` keyword and pointing its references at the OpenAPI components."""
         if type(item) is dict:
             return {key: self._converted(value) for key, value in item.items() if key != SCALAR}
         if type(item) is list:
@@ -168,5 +168,5 @@ class _ClassPaths:
 
 
 def _escaped(name: str) -> str:
-    """Return a name with only the characters that a component's key allows, and without the dot that joins two names."""
+    """Escape the characters that an OpenAPI component key forbids, and also dots, which separate the names in a key."""
     return re.sub(r"[^A-Za-z0-9_-]", lambda found: f"-{ord(found[0]):x}-", name)

@@ -49,7 +49,7 @@ class BadRequest(Exception):
 
 
 def problem(status: int, detail: str, *headers: Header, **more: Any) -> HttpResponse:
-    """Return an RFC 9457 error response. `detail` tells the client what to do next, and `more` has further members."""
+    """Return an RFC 9457 error response. `detail` tells the client what to do next, and `more` adds JSON fields."""
     body = json_of({"status": status, "title": HTTPStatus(status).phrase, "detail": detail, **more})
     return HttpResponse(status, [(b"content-type", b"application/problem+json"), NO_STORE, *headers], body + b"\n")
 
@@ -99,7 +99,7 @@ def decoded(body: bytes, encoding: bytes, bytes_max: int) -> bytes:
 
 
 def query_of(request: Request, known: Sequence[str] | None = None) -> list[tuple[str, str]]:
-    """Parse the query. Raises `BadRequest`, also for a parameter that is not among `known`, if that is given."""
+    """Parse the query. Raises `BadRequest` if it is invalid, or if `known` is given and does not list a parameter."""
     try:
         pairs = parse_qsl(request.query.decode(), keep_blank_values=True, errors="strict")
     except UnicodeDecodeError:
@@ -110,7 +110,7 @@ def query_of(request: Request, known: Sequence[str] | None = None) -> list[tuple
 
 
 def idempotency_key_of(request: Request) -> str | None:
-    """Return the Idempotency-Key, which may be quoted as a structured field's string. Raises `InvalidKey`."""
+    """Return the Idempotency-Key, which may be quoted as an HTTP structured-field string. Raises `InvalidKey`."""
     if (raw := request.headers.get(b"idempotency-key")) is None:
         return None
     key = raw.decode(errors="surrogateescape").strip(" \t")

@@ -93,9 +93,9 @@ PROXY_HEADERS: Final = frozenset((
 ))  # fmt: skip
 """Headers that indicate a proxy, in addition to all that start with X-Forwarded."""
 LIST_HEADERS: Final = frozenset((b"content-encoding", b"prefer"))
-"""Headers whose occurrences form one list."""
+"""Headers that may be repeated. Their values are joined into one list."""
 STOPPING_S: Final = 120
-"""Seconds for which new streams are also closed after a stop signal. The server may still accept requests in that time."""
+"""For this many seconds after a stop signal, new streams are closed too, because the server may still accept requests."""
 
 
 Route = Callable[[AdmittedRequest], Awaitable[HttpResponse | None]]
@@ -187,7 +187,7 @@ class Gateway:
         client, reporter = self._client, self._reporter
         await self._tasks.end(ClientClosed("this gateway is shutting down"))
         await reporter.report(STOPPED)
-        with contextlib.suppress(Unsent):  # The requests of these calls were answered with 503.
+        with contextlib.suppress(Unsent):  # The requests for the unsent calls have already received a 503.
             await client.close()
 
     async def _open_on_demand(self) -> None:
@@ -242,7 +242,7 @@ class Gateway:
         headers = dict(scope["headers"])
         for listed in headers.keys() & LIST_HEADERS:
             headers[listed] = b",".join(text for name, text in scope["headers"] if name == listed)
-        if b"message-headers" in headers:  # Joined, several occurrences are invalid, rather than dropped.
+        if b"message-headers" in headers:  # Join repeated headers, so that they fail validation instead of being dropped.
             headers[b"message-headers"] = b",".join(text for name, text in scope["headers"] if name == b"message-headers")
         self._counts["requests"] += 1
         try:
@@ -457,7 +457,7 @@ class Gateway:
             edits, more = await self._bulk.edits(stores, (session, query.revision))
             return streams.edits_read(state, edits, more[1] if more else None)
         if query.after > state.head:
-            return problem(400, "this offset is behind the session's end: begin again with offset=-1")
+            return problem(400, "this offset is past the session's end: begin again with offset=-1")
         if query.live == "sse":
             await self._send_events(call, query, await self._first_page(session, query, state))
             return None
@@ -497,7 +497,7 @@ class Gateway:
     def _live_reader(self, call: AdmittedRequest, seconds: float) -> Iterator[LiveReader]:
         """Register a live reader that ends after `seconds`, when its token expires, or when its connection closes."""
         reader = LiveReader()
-        disconnect = asyncio.ensure_future(call.receive())  # After the body, the only event is the disconnect.
+        disconnect = asyncio.ensure_future(call.receive())  # After the body, the only ASGI event is a disconnect.
         disconnect.add_done_callback(reader.end)
         timer = self._loop.call_later(min(seconds, call.rights.expires_s - time.time()), reader.end)
         try:

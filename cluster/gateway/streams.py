@@ -7,7 +7,7 @@
 5. Messages can be erased, so caches must always revalidate. The ETag includes the session's revision.
 6. The official producers retry at once after a 403, and after a 409 that looks like a gap. A producer therefore gets 403 only
    for a stale epoch, and every 409 carries a Producer-Expected-Seq.
-7. A content type keeps its charset and no other parameter. JSON is always UTF-8, so it keeps none.
+7. Of a content type's parameters, only the charset is stored. JSON is always UTF-8, so its charset is dropped too.
 8. A message's headers arrive as a JSON object in Message-Headers. They are returned only inside JSON, never as HTTP headers.
 """
 
@@ -404,7 +404,7 @@ def read(request: Request, query: StreamReadQuery, page: StreamPage, cursor: int
 
 
 def edits_read(state: MutationResult, edits: list[Edit], upto: int | None) -> HttpResponse:
-    """Return the response for `view=edits`. `upto` is the revision after which more edits follow, or None if none do."""
+    """Return the response for `view=edits`. If more edits remain, `upto` is the revision to resume after; otherwise None."""
     rows = ((one.seq, _content(state, one.body or b"", "erased" if one.body is None else "replaced")) for one in edits)
     revision = b"%d" % (state.properties.revision if upto is None else upto)
     headers = [(b"content-type", JSON.encode()), NO_STORE, (b"stream-revision", revision), *[UP_TO_DATE] * (upto is None)]

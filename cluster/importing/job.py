@@ -27,11 +27,11 @@ PROGRESS_INTERVAL_S: Final = 1.0
 
 @dataclass(frozen=True, slots=True)
 class ImportReport:
-    """The result of `import_messages`. The input's `messages` are the sum of `stored` and `already_present`.
+    """The result of `import_messages`. `messages` is the sum of `stored` and `already_present`.
 
     Attributes:
         messages: The number of messages in the input, without the excluded ones.
-        sessions: The number of their sessions.
+        sessions: The number of sessions with such messages.
         stored: The messages that this call stored.
         already_present: The messages that the system had received before.
         edited: The already present messages that were replaced or erased to match the export.
@@ -119,7 +119,7 @@ class _Meter:
 
 @dataclass(slots=True)
 class _RowReader:
-    """Turns the records of files into the rows to import, and reports the others to the findings."""
+    """Converts the records of files into rows to import. Invalid and excluded records are reported to `findings`."""
 
     parser: RowParser
     excluded: list[str]

@@ -1,12 +1,12 @@
-"""Stores a staged input in a system, as placements (``protocol.sequencing.placements``). Rules:
+"""Stores a staged input in a system, as *placements*: appends at given seqs (``protocol.sequencing.placements``). Rules:
 
-1. The system is the only record of an import's progress. A session continues after its last seq if it has the marker of the
-   input's fingerprint at that seq. A session without that marker is read and compared with the input.
+1. Progress is recorded only in the system: each placement leaves a *marker*, derived from the input's fingerprint. If a session
+   has the marker for its last seq, the import resumes after that seq. Otherwise the session is compared with the input.
 2. Every session is checked before anything is stored. A session with other messages is a *conflict*.
-3. A session has one placement in flight. If another writer gets between two placements, the rest of that session is a conflict,
-   and the other sessions continue.
-4. In an export, a message with the same seq, sender and send time is the same message. If its body differs, it was edited after
-   an earlier import, and the edit is repeated here. A replacement does not override an edit that was made here.
+3. A session has one placement in flight. If another client writes between two placements, the rest of that session is a
+   conflict, and the other sessions continue.
+4. An export's message matches a stored one with the same seq, sender and send time. A different body means an edit since the
+   last import, which is then applied to this system too. A replacement never overrides an edit made in this system.
 """
 
 from __future__ import annotations
@@ -133,7 +133,7 @@ class Loader:
                     yield message
 
     def _is_same(self, stored: Message, expected: StagedMessage) -> bool:
-        """Return whether both are the same message. If its body is outdated, stage the edit (rule 4)."""
+        """Return whether `stored` matches `expected`. If the stored body is outdated, stage the edit (rule 4)."""
         if expected.sender is None:
             return self._is_export or stored.edit == "erased"
         if stored.sender != expected.sender or expected.sent_at_us not in (None, stored.sent_at_us):

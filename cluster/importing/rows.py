@@ -1,7 +1,7 @@
 """Converts the records of any input format into rows. A *record* maps the input's column names to values.
 
-Column names match without regard to case and surrounding spaces, and "Sent At" is `sent_at`.
-`Findings` collects what the user must be told.
+Column names match regardless of case and surrounding spaces; for example, "Sent At" matches `sent_at`.
+`Findings` collects the errors and notes for the user.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class Row(NamedTuple):
     session: str
     seq: int | None
     sender: str
-    is_written: bool  # True if `Client.write` stored the original, so that later writes must continue its numbers.
+    is_written: bool  # True if `Client.write` stored the original, so later writes must continue its numbering.
     sent_at_us: int | None
     body: bytes | None  # None for an erased message
     headers: bytes = b""  # packed
@@ -65,7 +65,7 @@ class Findings:
             self._problems.append(f"{where}: {text}")
 
     def note(self, text: str, rows: int = 0) -> None:
-        """Record a note. The `rows` of equal notes are added up."""
+        """Record a note. If the same note is repeated, its `rows` counts are summed."""
         if text not in self._notes and len(self._notes) >= NOTES_MAX and not rows:
             text = "there are more notes than are shown"
         self._notes[text] = self._notes.get(text, 0) + rows
@@ -145,7 +145,7 @@ class RowParser:
         if _NUMBER.fullmatch(text):
             number, is_exact = Decimal(text), field == "sent_at_us" or isinstance(value, Microseconds)
             time_us = int(number if is_exact else number * next(unit for below, unit in _EPOCH_UNITS if number < below))
-            if not is_exact and 0 < number < 10**8:  # This may be a year, a date such as 20240131, or a spreadsheet's days.
+            if not is_exact and 0 < number < 10**8:  # This may be a year, a date such as 20240131, or a spreadsheet date.
                 time_us = -1
         else:
             time_us = self._iso_time_us(text)

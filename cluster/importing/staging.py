@@ -23,7 +23,7 @@ from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, RELAYED
 from trilogue.cluster.importing.rows import Findings, Row
 
 IMPORT_SENDER: Final = "import"
-"""The sender of fillers, markers and edits."""
+"""The sender of fillers, and of the markers and edits that ``loading`` stores."""
 FILLERS_PER_SESSION_MAX: Final = 100_000
 SESSIONS_PER_QUERY: Final = 1024
 _FINGERPRINT_BYTES: Final = (OUTBOX_ID_HEX_DIGITS - len(RELAYED)) // 2
@@ -94,7 +94,7 @@ class Staging:
         [(self.session_count,)] = database.execute("SELECT count(*) FROM sessions")
 
     def _numbered(self, session: str, rows: Iterable[Any], on_message: Callable[[], object]) -> Iterator[tuple[Any, ...]]:
-        # Markers in existing logs depend on this hash, so it must never change.
+        # The import markers (``loading``) in existing logs depend on this hash, so it must never change.
         chain = hashlib.blake2b(digest_size=_FINGERPRINT_BYTES)
         last_seq, fillers, previous, has_seqs = 0, 0, "", None
         for rowid, file, number, _, given_seq, sender, _, sent_at_us, body, headers in rows:

@@ -1,8 +1,8 @@
-"""Reads JSON Lines and CSV as people and programs save them, one line at a time. Rules:
+"""Reads JSON Lines and CSV, in their common variants, one line at a time. Rules:
 
 1. The encoding is UTF-8, UTF-16 or UTF-32, with or without a byte order mark, unless the caller names another one.
-2. The CSV header is the first line that has all required columns with one of the `DELIMITERS`. Lines above it are titles.
-3. A record is named by its first line. Titles and empty lines are the only lines that are skipped, and they are noted.
+2. The CSV header is the first line with all required columns when split at one of the `DELIMITERS`. Earlier lines are titles.
+3. A record is identified by the number of its first line. Only titles and empty lines are skipped, with a note to the user.
 4. A body is never changed: a JSON value keeps its spelling, and a quoted CSV field keeps its line ends.
 """
 
@@ -35,7 +35,7 @@ class Unreadable(Exception):
 
 def lines_of(stream: IO[bytes], encoding: str) -> Iterator[str]:
     """Yield the decoded lines with their line ends. Raises `Unreadable`."""
-    # Invalid bytes become surrogates, because the decoder reads ahead and so could not name their line.
+    # Decode invalid bytes as surrogates. The decoder reads ahead, so a decoding error would not identify their line.
     errors = "surrogatepass" if encoding.startswith(("utf-16", "utf-32")) else "surrogateescape"
     invalid = f"it is not valid {encoding.upper()}: save the file as UTF-8, or name its encoding, as in --encoding cp1252"
     with io.TextIOWrapper(stream, encoding, errors, newline="") as text:

@@ -54,8 +54,8 @@ WAIT_THEN_EXEC: Final = ("/bin/sh", "-c", 'read -r _ && exec "$@" </dev/null', "
 QUIET: Final = {"RAY_USAGE_STATS_ENABLED": "0", "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0"}
 OWN_RAY_ENVIRONMENT: Final = {
     **QUIET,
-    # Ray binds to loopback only if it believes that the machine cannot form clusters, which this switch declares (the default
-    # on macOS). Otherwise all its ports are open to the network, protected only by the token.
+    # This switch tells Ray that the machine cannot form clusters (the default on macOS). Only then does Ray bind to
+    # loopback. Otherwise all its ports are open to the network, protected only by the token.
     "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",
     # Ray runs its workers at niceness 15. Any busy program would starve them, and each message waits for three stores.
     "RAY_worker_niceness": "0",

@@ -1,6 +1,6 @@
-"""Starts a Ray node without the processes that trilogue's own Ray never uses. Run as a program, it is Ray's command line.
+"""Starts a Ray node without the processes that trilogue's own Ray never uses. As a program, this module acts as `ray`.
 
-Each of these processes imports Ray again, and startup waits for the first of them:
+Each omitted process would import Ray again, and startup would wait for the API server. They are:
 
 - The API server. Without a dashboard it only reports usage statistics, which are off.
 - The autoscaler's monitor. Our Ray has one node.

@@ -34,7 +34,7 @@ from trilogue.cluster.machines import free_resources
 logger = logging.getLogger(__name__)
 
 PREFIX: Final = "worker/"
-WORKER_OPTIONS: Final = ACTOR_OPTIONS | {"get_if_exists": False, "scheduling_strategy": "SPREAD"}  # The user may override them.
+WORKER_OPTIONS: Final = ACTOR_OPTIONS | {"get_if_exists": False, "scheduling_strategy": "SPREAD"}  # Defaults for `ray_options`.
 FIXED_OPTIONS: Final = {"name", "namespace", "max_concurrency", "max_task_retries", "get_if_exists"}
 
 # A dataclass defined in `__main__` is pickled by value. `MISSING` must be pickled by name: a copy would count as a default.

@@ -1,4 +1,4 @@
-"""The load of `bench finding`: many sessions and one long session, then listings, searches for times and plain sends."""
+"""The load of `bench finding`: many sessions and one long session, then listings, seeks by time and plain sends."""
 
 import asyncio
 import random
@@ -33,7 +33,7 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FindingReport(Report):
-    """The latencies of listings and of searches for a time. The plain sends are in the fields of `Report`."""
+    """The latencies of listings and of seeks by time. The plain sends are in the fields of `Report`."""
 
     pages_ns: Ints
     seeks_ns: Ints
@@ -64,7 +64,7 @@ async def grow(parent: Parent, target: LoadTarget, before: int, size: int, seed:
 
 
 async def probe(parent: Parent, target: LoadTarget, size: int, seed: int) -> FindingReport:
-    """Alternate between a plain send, a page by a random prefix, and a read from a random time. Check every response."""
+    """Alternate between a plain send, a listing by a random prefix, and a read from a random time. Check every response."""
     rng, verdict = random.Random(seed), Verdict()
     sends, pages, seeks = (list[tuple[int, int]]() for _ in range(3))
     async with target.client() as client:
@@ -89,7 +89,7 @@ async def _list_page(client: Client, first: int, times: list[tuple[int, int]], v
     if [one[:3] for one in page] != [(name_of(first + k), 1, 1) for k in range(PAGE_SESSIONS)]:
         verdict.found("lost", f"{pattern} gave {len(page)} sessions, starting with {page[:2]}")
     elif page[-1].last_stored_at_us != (await client.history(page[-1].session))[0].stored_at_us:
-        verdict.found("reordered", f"{page[-1]} has another time than its message")
+        verdict.found("reordered", f"{page[-1]} differs in time from its message")
 
 
 async def _find_time(client: Client, seq: int, times: list[tuple[int, int]], verdict: Verdict) -> None:

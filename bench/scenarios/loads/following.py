@@ -71,7 +71,7 @@ class _ArrivalChecker:
             bodies.append(message.body)
         self.received += len(numbers)
         if bodies != (expected := self._workload.bodies(numbers)):
-            self.verdict.found("lost", "the pattern reader got other bodies", sum(map(bytes.__ne__, bodies, expected)))
+            self.verdict.found("lost", "the pattern reader got wrong bodies", sum(map(bytes.__ne__, bodies, expected)))
 
 
 async def read_pattern(parent: Parent, target: LoadTarget, workload: Workload, prefix: str, warm_up: int) -> FollowerResult:
@@ -86,7 +86,7 @@ async def read_pattern(parent: Parent, target: LoadTarget, workload: Workload, p
                 async with asyncio.timeout(limits.STUCK_S / 2):
                     batch = await messages.batch()
             except TimeoutError:
-                checker.verdict.found("lost", "the pattern reader waited in vain", workload.messages - checker.received)
+                checker.verdict.found("lost", "the pattern reader timed out", workload.messages - checker.received)
                 break
             last_ns = time.monotonic_ns()
             if checker.received + len(batch) > warm_up:

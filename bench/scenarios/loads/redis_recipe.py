@@ -236,7 +236,7 @@ def rows_in(entries: Sequence[StreamEntry]) -> MessageColumns:
 
 
 class SenderJob(NamedTuple):
-    """A request to send messages `first` to `last`, halting at step `halt_step` of message `halt_at` (never, if that is 0)."""
+    """A request to send messages `first` to `last`, halting at step `halt_step` of message `halt_at` (0: never halt)."""
 
     url: str
     replicas: int

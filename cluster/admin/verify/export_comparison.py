@@ -193,7 +193,7 @@ class _Comparison:
                 ours = await _extended(ours, stored, bounds, rows.num_rows + (batch is None))
                 text = _difference(rows, ours.slice(0, rows.num_rows))
                 if batch is None and ours.num_rows:
-                    text = "the stores have messages of its ranges that it lacks"
+                    text = "it lacks stored messages within its seq ranges"
                 if not text:
                     break
                 again = await self._bounds(self._tables.stores_of(file.partition), file, ranges)

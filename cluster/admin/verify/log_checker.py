@@ -10,8 +10,8 @@
    `(sender_id, n)` occurs once. Each session is in the partition that its name maps to.
 5. For trimmed messages a store may keep only the numbers (`TrimmedRun`), which are checked too. A trim record must cover them.
    That record may come after the checked frames, because a running system can trim during the check.
-6. Within its lifetime, an idempotency key belongs to one message of its session. An alias refers to such a message and has the
-   same body.
+6. Within its lifetime, an idempotency key belongs to one message of its session. An alias (a deduplicated send) refers to such
+   a message and has the same body.
 7. A session's revisions are 1, 2, 3 …, and no message follows its close. Mutation numbers may jump to a later epoch.
 
 Memory use: all sessions and senders, the unexpired keys, and the CRCs of frames that only some stores have delivered so far.
@@ -336,7 +336,7 @@ class TrimChecker:
         self._later.pop(record.session, None)
 
     def later_run(self, index: int, record: Run | TrimmedRun) -> None:
-        """Record a run that may follow its session's last deleted run. A rule that keeps the last messages needs such runs."""
+        """Record a run if its session has an earlier deleted run. Checking a `last:N` retention rule needs these runs."""
         if (session := record.session) in self._gone:
             count = len(record.bodies) if isinstance(record, Run) else record.messages
             self._later[session] = self._later.get(session, (index,))[0], record.first_seq + count - 1

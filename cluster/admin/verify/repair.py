@@ -84,7 +84,7 @@ def _losses(report: dict[str, Any]) -> list[dict[str, str]]:
 
 
 def _refusal(data: Path, report: dict[str, Any], *, accept_loss: bool, was_migrated: bool) -> str:
-    """Return the reason why the system must not be started for a repair, or an empty string if it may be."""
+    """Return the reason why the system must not be started for a repair, or an empty string if there is none."""
     record = read_record(data)
     if record is not None and record.places is not None and record.places.machines > 1:
         return "the stores are on several machines; `trilogue up --ray-address ADDRESS` backfills them over the network"

@@ -56,7 +56,7 @@ def pytest_configure() -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
-    """Keep the garbage collector away from the imported modules and the collected tests, which live until the end."""
+    """Exempt the imported modules and the collected tests from garbage collection, because they live until the end."""
     gc.disable()
     try:
         return (yield)

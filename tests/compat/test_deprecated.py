@@ -65,7 +65,7 @@ def test_command_lines_of_the_first_release_are_accepted(line):
 
 
 @pytest.mark.parametrize(("name", "default"), DEPRECATED_LIMITS.items())
-def test_a_deprecated_limit_is_accepted_readable_and_replaceable(name, default):
+def test_setting_a_deprecated_limit_works_and_gives_a_warning(name, default):
     assert getattr(dataclasses.replace(DEFAULT_LIMITS, look_ms=DEFAULT_LIMITS.look_ms + 1), name) == default
     with pytest.warns(FutureWarning, match=f"Limits.{name} is deprecated") as notices:
         made = Limits(**{name: default}), dataclasses.replace(DEFAULT_LIMITS, **{name: 20})
@@ -97,7 +97,8 @@ def test_the_deprecated_limits_check_method_only_warns():
         {"frame_bytes_max": 12 << 20, "wire_bytes_max": 16 << 20},
     ],
 )
-def test_limits_of_the_first_release_are_compatible_with_fields_added_later(fields):
+def test_limit_values_that_the_first_release_accepted_are_still_accepted(fields):
+    """Fields that were added later must not conflict with these values."""
     assert fields.items() <= dataclasses.asdict(Limits(**fields)).items()
 
 
@@ -111,7 +112,7 @@ def test_limits_of_the_first_release_are_compatible_with_fields_added_later(fiel
         ((), {"first_available": 7}, {"room": 7}),
     ],
 )
-def test_history_trimmed_error_can_be_created_without_the_first_gone_argument(args, kwargs, gone):
+def test_history_trimmed_error_can_be_created_without_first_gone(args, kwargs, gone):
     with pytest.warns(FutureWarning, match="HistoryTrimmed"):
         error = HistoryTrimmed("room", *args, **kwargs)
     for one in (error, pickle.loads(pickle.dumps(error))):  # noqa: S301

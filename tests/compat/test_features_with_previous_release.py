@@ -1,4 +1,4 @@
-"""Real actors of the previous release cause clear refusals of what they lack, and its client reads what newer actors store."""
+"""Features that actors of the previous release lack are refused clearly. Its client can read what newer actors store."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ async def not_refused(client: Client) -> dict[str, object]:
 
 
 async def with_an_old_writer(client: Client) -> None:
-    for call in (client.actor(Tally, "a").get, client.actor(Tally, "a").add):  # The first opens the connection.
+    for call in (client.actor(Tally, "a").get, client.actor(Tally, "a").add):  # The first call opens the connection.
         with pytest.raises(Unavailable, match=r"nothing was stored: .* too old for calls"):
             await call()
     assert await not_refused(client) == {}
@@ -112,7 +112,9 @@ async def with_an_old_reader(client: Client, system: BareSystem, released: Path)
 
 
 @pytest.mark.guarantee("G20")
-def test_new_features_are_refused_until_the_upgrade_and_then_do_not_disturb_an_old_client(tmp_path: Path) -> None:
+def test_new_features_are_refused_until_the_actors_are_upgraded(tmp_path: Path) -> None:
+    """After the upgrade, an old client still reads messages that were sent with headers or in batches."""
+
     def use(work, *arguments) -> None:
         async def with_a_new_client() -> None:
             async with asyncio.timeout(PATIENCE_S), system.client("ann") as client:

@@ -26,8 +26,7 @@ WITH_BACKUP = [one for one in golden.RELEASES if (golden.FOLDER / one / "backup.
 
 
 class Opened:
-    """A system that the current code runs on a release's files. Tests append to its sessions, so `heads` are the initial
-    heads."""
+    """The current code, running on a release's files. `heads` holds each session's head before any test appended to it."""
 
     def __init__(self, system, files):
         self.system, self.files = system, files
@@ -124,7 +123,8 @@ def test_idempotency_keys_are_honoured(opened):
             opened.client.send(session, b"another body", key=key)
 
 
-def test_outbox_sends_its_messages_once_and_keeps_its_cursor(opened):
+def test_an_outbox_of_a_release_sends_its_messages_once(opened):
+    """The outbox also keeps its cursor."""
     files = opened.files
     lost_acks = shutil.copytree(files.outbox.parent, files.root / "lost-acks") / files.outbox.name
     for outbox in (files.outbox, lost_acks):

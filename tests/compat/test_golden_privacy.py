@@ -30,7 +30,8 @@ def private_details(name, content):
 
 
 @pytest.mark.parametrize("path", ARCHIVES, ids=lambda path: f"{path.parent.name}/{path.name}")
-def test_archive_has_no_path_address_owner_or_real_secret(path):
+def test_archives_contain_no_private_data(path):
+    """Private data means a path, an address, a file owner or a real secret."""
     with tarfile.open(path, "r:xz") as archive:
         for member in archive:
             assert (member.uid, member.gid, member.uname, member.gname) == (0, 0, "", "")
@@ -51,7 +52,8 @@ def test_the_privacy_check_detects_each_kind_of_private_data(name, content):
 
 
 @pytest.mark.parametrize("release", golden.RELEASES)
-def test_each_release_has_all_its_archives_and_no_private_data_in_expected_json(release):
+def test_expected_json_contains_no_private_data(release):
+    """Each release must also have all its archives."""
     record = (golden.FOLDER / release / "expected.json").read_bytes()
     assert private_details("expected.json", record) == []
     parts = {"data", "outbox", "export"} | ({"backup"} & set(json.loads(record)["features"]))

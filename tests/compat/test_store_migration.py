@@ -153,7 +153,7 @@ def test_twenty_kills_do_not_change_the_result_of_a_migration(tmp_path, server):
 
 
 @pytest.mark.long
-def test_stores_in_files_and_on_redis_lose_nothing_after_twenty_kills_during_the_migration(server):
+def test_a_system_loses_nothing_when_its_migration_is_killed_twenty_times(server):
     with running(server) as (old, start_and_check):
         kill_twenty_migrations(old)
         start_and_check()
@@ -293,7 +293,7 @@ def test_a_system_with_a_damaged_store_starts_with_all_its_messages(server, kind
 
 
 @pytest.mark.parametrize("stage", ["repair", "repaired"])
-def test_an_interrupted_repair_of_the_earlier_release_is_completed_first(old, stage):
+def test_migration_first_completes_a_repair_that_the_earlier_release_began(old, stage):
     store = old.data / "store-3"
     repaired = store / f"{stage}-20260101"
     repaired.mkdir()

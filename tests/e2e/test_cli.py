@@ -96,7 +96,7 @@ def running(shell: Shell) -> Iterator[Shell]:
     shell("down", "--data", str(shell.data))
 
 
-def test_sent_messages_are_read_back_however_the_system_is_located(running: Shell) -> None:
+def test_sending_and_reading_work_with_each_way_of_locating_the_system(running: Shell) -> None:
     """G1, G3: through the user's run file, through the data directory, and through an address with a token."""
     assert running("send", "ways", "hello", "--sender", "alice").stdout == "ways 1: stored on 3 stores\n"
     assert "ways 2" in running("send", "ways", "again", "--data", str(running.data)).stdout
@@ -115,7 +115,8 @@ def test_send_stores_standard_input_unchanged(running: Shell) -> None:
     assert running("tail", "piped").stdout.endswith(r"  \xff\x00two\r\nlines\n" + "\n")
 
 
-def test_an_export_is_readable_by_duckdb_grows_incrementally_and_can_be_verified(running: Shell, tmp_path: Path) -> None:
+def test_a_second_export_adds_only_the_new_messages(running: Shell, tmp_path: Path) -> None:
+    """DuckDB can read the export, and `verify --export` notices a missing file."""
     import duckdb
 
     place = str(tmp_path / "export")
@@ -229,8 +230,8 @@ def seen_from(running: Shell, address: str) -> dict[str, Any]:
     return what_stays(asyncio.run(gather(LocatedSystem([address], token, None))))
 
 
-def test_status_is_the_same_through_every_address_including_a_store_that_missed_a_failover(running: Shell) -> None:
-    """G9."""
+def test_status_is_the_same_through_every_address(running: Shell) -> None:
+    """G9: this includes the address of a store that missed a failover."""
 
     def here() -> dict[str, Any]:
         return what_stays(asyncio.run(gather(locate(None, running.data))))
@@ -256,7 +257,8 @@ def test_status_is_the_same_through_every_address_including_a_store_that_missed_
     eventually(lambda: not here()["missing"] and is_the_same(away), DEADLINE_S, "no actor is missing, and the statuses agree")
 
 
-def test_with_json_each_command_prints_one_object_and_a_refusal_prints_nothing(running: Shell, tmp_path: Path) -> None:
+def test_the_json_option_makes_each_command_print_one_object(running: Shell, tmp_path: Path) -> None:
+    """A refused command prints nothing to standard output."""
     data = ("--data", str(running.data))
     export, copy = str(tmp_path / "export"), str(tmp_path / "copy")
     fine = {
@@ -284,7 +286,8 @@ def test_with_json_each_command_prints_one_object_and_a_refusal_prints_nothing(r
         assert (printed.stdout, "token" in printed.stderr) == ("", True), command
 
 
-def test_a_second_up_reports_already_running_and_refuses_settings_that_cannot_change(running: Shell) -> None:
+def test_a_second_up_reports_that_the_system_is_already_running(running: Shell) -> None:
+    """It also refuses settings that cannot change while the system runs."""
     before = running.run_file
     assert "is already running" in running("up", "--data", str(running.data)).stdout
     assert running.run_file == before
@@ -342,7 +345,7 @@ def test_bad_input_gives_a_one_line_error_that_names_the_cause(
     assert len(printed.splitlines()) == 1
 
 
-def test_send_to_stopped_stores_reports_that_the_message_may_have_been_stored_and_why(running: Shell, tmp_path: Path) -> None:
+def test_sending_to_paused_stores_reports_an_unknown_outcome_and_its_cause(running: Shell, tmp_path: Path) -> None:
     """G8: a timeout reports an unknown outcome. The next send delivers the outbox's message (G10), exactly once (G5)."""
     outbox = str(tmp_path / "alice.db")
     pids = [running.run_file["processes"][name] for name in ("store-2", "store-4")]  # one more store than there are spares
@@ -362,7 +365,7 @@ def test_send_to_stopped_stores_reports_that_the_message_may_have_been_stored_an
 
 
 @pytest.mark.guarantee("G2")
-def test_a_backup_of_a_running_system_is_complete_and_starts_a_new_system(running: Shell, tmp_path: Path) -> None:
+def test_a_new_system_can_be_started_from_the_backup_of_a_running_system(running: Shell, tmp_path: Path) -> None:
     """Messages sent during the backup may be missing. All earlier ones are present, and seqs continue after them."""
     running.fill("kept", 3)
     copy = ("--data", str(tmp_path / "copy"))
@@ -382,7 +385,7 @@ def test_a_backup_of_a_running_system_is_complete_and_starts_a_new_system(runnin
 
 
 @pytest.mark.long
-def test_up_after_kill_9_of_every_process_has_all_acked_messages(running: Shell) -> None:
+def test_acked_messages_survive_kill_9_of_every_process(running: Shell) -> None:
     """G2, G3, G11: the raylet and the GCS are killed too."""
     for number in range(1, 4):
         running("send", "survivor", f"text {number}", "--sender", "alice")
@@ -407,8 +410,8 @@ def test_up_after_kill_9_of_every_process_has_all_acked_messages(running: Shell)
     assert json.loads(running("verify", "--json").stdout)["ok"]
 
 
-def test_verify_reports_a_frame_damaged_on_one_store_and_the_store_restores_it_from_a_peer(running: Shell) -> None:
-    """G2: the other stores serve the frame in the meantime."""
+def test_a_store_restores_a_damaged_frame_from_another_store(running: Shell) -> None:
+    """G2: in the meantime, `verify` reports the damage and the other stores serve the frame."""
     body = "a body that is easy to find"
     running("send", "damaged", body)
     partition = partition_of("damaged", 2)
@@ -435,7 +438,8 @@ class Quiet:
         pass
 
 
-def test_up_with_new_settings_changes_the_running_system_persistently(running: Shell) -> None:
+def test_running_up_with_new_settings_changes_the_running_system(running: Shell) -> None:
+    """The new settings survive a restart of the Supervisor."""
     changed = running("up", "--data", str(running.data), "--stores", "5", "--min-copies", "2", "--keep-for", "7d").stdout
     assert "is already running: 5 stores" in changed
     assert "--keep-for 7d (before: --keep-for 30d)" in changed
@@ -458,7 +462,8 @@ def test_up_with_new_settings_changes_the_running_system_persistently(running: S
     assert "each message needs 2: add a machine" in running("drain", machine[0]["machine"], code=1).stderr
 
 
-def test_down_stops_everything_keeps_the_data_and_exits_zero_when_nothing_runs(running: Shell) -> None:
+def test_down_stops_every_process_and_keeps_the_data(running: Shell) -> None:
+    """A second `down` finds nothing running and exits with code 0."""
     temp_dir = Path(running.run_file["ray"]["temp_dir"])
     processes = running.ray_processes()
     assert processes

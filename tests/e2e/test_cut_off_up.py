@@ -110,7 +110,8 @@ def check_down_finds_everything(user: CutOff, *options: str) -> None:
     assert not (user.data / "run.json").exists()
 
 
-def test_down_without_options_stops_a_ray_that_a_killed_up_was_starting(user: CutOff) -> None:
+def test_down_needs_no_options_to_stop_ray_after_up_is_killed(user: CutOff) -> None:
+    """`up` is killed while it is starting Ray."""
     starting = user.start()
     noted = Path(user.environment["HOME"]) / ".local/state/trilogue/run.json"  # written last, just before Ray starts
     eventually(lambda: noted.exists() and user.runs("trilogue.cluster.on_ray.ray_start"), DEADLINE_S, "`ray start` runs")
@@ -129,7 +130,7 @@ def test_down_without_options_stops_a_ray_that_a_killed_up_was_starting(user: Cu
         ("all actors are up", "terminate-then-kill"),
     ],
 )
-def test_an_interrupted_up_leaves_no_process_that_down_cannot_find(user: CutOff, moment: str, how: str) -> None:
+def test_down_finds_every_process_after_up_is_interrupted(user: CutOff, moment: str, how: str) -> None:
     starting = user.start()
     eventually(lambda: MOMENTS[moment](user) or starting.poll() is not None, DEADLINE_S, moment)
     assert starting.poll() is None, user.output.read_text()

@@ -43,7 +43,8 @@ def status_of(url: str) -> int:
     return 0
 
 
-def test_up_manages_a_gateway_that_serves_the_documented_curl_commands(system: LocalSystem) -> None:
+def test_the_documented_curl_commands_work_on_a_gateway_started_by_up(system: LocalSystem) -> None:
+    """Ray restarts this gateway after a kill, and `up` can reconfigure or stop it."""
     url = json.loads(system.try_up("--http", "0", "--json").stdout)["http"]
     session = re.search(r"```console\n.*?\n(.*?)\$ curl -N", DOCUMENT, re.DOTALL)[1].replace("http://127.0.0.1:4437", url)
     script = "\n".join(line[2:] for line in session.splitlines() if line.startswith("$ "))
@@ -60,7 +61,8 @@ def test_up_manages_a_gateway_that_serves_the_documented_curl_commands(system: L
     eventually(lambda: status_of(url) == 0, COMMAND_TIMEOUT_S, "it has ended")
 
 
-def test_invalid_options_get_a_one_line_error_and_ctrl_c_stops_the_gateway_and_its_streams(system: LocalSystem) -> None:
+def test_ctrl_c_stops_the_gateway_and_its_streams(system: LocalSystem) -> None:
+    """Before that, `trilogue gateway` must reject each invalid option with a one-line error."""
     with LocalGateway(system) as gateway, gateway.http() as http:
         for options, why in (
             (("--listen", "0.0.0.0"), "give it a key"), (("--key", "/dev/null"), "has no key"),
@@ -102,7 +104,9 @@ def test_erased_message_is_removed_from_the_disks_and_the_export(system: LocalSy
     system.verify()
 
 
-def test_upgrade_header_is_ignored_and_the_gateway_is_in_the_status_until_sigterm(system: LocalSystem) -> None:
+def test_the_gateway_ignores_an_http_upgrade_header(system: LocalSystem) -> None:
+    """`trilogue status` also lists the gateway, until SIGTERM stops it."""
+
     def listed() -> list[dict[str, object]]:
         return [one for one in json.loads(system.run("status", "--json").stdout)["gateways"] if one["url"] == gateway.url]
 
@@ -176,8 +180,8 @@ def abuse(port: int) -> dict[str, set[int]]:
 
 
 @pytest.mark.guarantee("G11")
-def test_each_abuse_gets_one_clear_refusal_while_a_normal_member_is_still_served(system: LocalSystem) -> None:
-    """The normal member's latency is printed (`-s`), not asserted."""
+def test_a_normal_member_is_served_while_abusive_requests_are_refused(system: LocalSystem) -> None:
+    """Each kind of abuse gets its own expected status. The normal member's latency is printed (`-s`), not asserted."""
 
     def wait_ms() -> float:
         began_s = time.perf_counter()

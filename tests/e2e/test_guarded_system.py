@@ -150,9 +150,7 @@ def running(system: LocalSystem, line: str) -> Iterator[str]:
             process.terminate()
 
 
-def test_prometheus_finds_every_series_of_the_dashboard_and_the_alerts_through_both_exporters(
-    system: LocalSystem, trilogue: Any
-) -> None:
+def test_both_exporters_provide_every_metric_that_the_dashboard_and_alerts_use(system: LocalSystem, trilogue: Any) -> None:
     trilogue("metrics --grafana grafana")
     trilogue("send room-1 hello")
     rules, board = system.root / "grafana/trilogue-alerts.yml", Path("grafana/trilogue-dashboard.json").read_text()
@@ -225,7 +223,7 @@ def test_the_alert_for_an_unresponsive_system_fires_until_it_recovers(tmp_path: 
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_secrets_are_in_no_output_log_argument_or_environment(system: LocalSystem, trilogue: Any) -> None:
+def test_no_secret_leaks_into_output_logs_arguments_or_the_environment(system: LocalSystem, trilogue: Any) -> None:
     for line in ("status --json", "logs --json --last 2000", "metrics", "doctor --json"):
         trilogue(line, codes=(0, 1))
     places = {f"output {number}": text for number, text in enumerate(printed)}

@@ -25,8 +25,12 @@ def may_be_another_user() -> bool:
 
 @pytest.mark.timeout(800)
 @pytest.mark.long
-def test_up_and_the_commands_it_suggests_work_in_a_minimal_environment() -> None:
-    """No HOME or PATH, a nameless uid, PYTHONOPTIMIZE, `/` as the working directory, and a data path that needs quoting."""
+def test_the_command_line_works_in_a_minimal_environment() -> None:
+    """Run `up` and the commands that it suggests.
+
+    There is no HOME or PATH, the uid has no name, PYTHONOPTIMIZE is set, the working directory is `/`, and the data path
+    needs quoting.
+    """
     root = directory_on_disk("trilogue-odd-")
     data = root / "it's my data"
     trilogue = root / "trilogue"

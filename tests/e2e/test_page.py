@@ -242,7 +242,8 @@ def test_a_message_whose_ack_is_lost_is_sent_again_and_stored_once(device: Devic
     assert room.texts() == ["once", "next"]
 
 
-def test_two_tabs_share_one_outbox_and_one_continues_when_the_other_closes(device: Device, room: Room) -> None:
+def test_two_tabs_share_one_outbox(device: Device, room: Room) -> None:
+    """When one tab closes, the other keeps sending and receiving."""
     tabs, texts = [device.signed_in(), device.tab()], ["one", "two", "three", "four"]
     device.go_offline()
     for n, text in enumerate(texts):
@@ -298,7 +299,7 @@ def test_messages_written_offline_recreate_a_session_that_was_deleted_meanwhile(
     assert room.texts(after=1) == ["one", "two"]
 
 
-def test_messages_of_an_earlier_system_at_this_address_are_forgotten(
+def test_page_discards_the_messages_of_an_earlier_system_at_the_same_address(
     device: Device, room: Room, client: SyncClient, gateway: LocalGateway
 ) -> None:
     room.post("old", "older")
@@ -337,9 +338,10 @@ def test_next_member_in_the_same_browser_sees_no_data_of_the_previous_member(dev
 # ---------------------------------------------------------------------- reading
 
 
-def test_messages_are_unread_until_shown_and_then_their_sender_gets_a_receipt(
+def test_sender_gets_a_receipt_once_the_messages_are_shown_to_the_reader(
     device: Device, new_device: Callable[..., Device], client: SyncClient, room: Room
 ) -> None:
+    """Until then, the reader's page counts them as unread."""
     phone = new_device(viewport={"width": 390, "height": 780})
     sender, reader = device.signed_in(), phone.signed_in()
     reader.get_by_role("link", name="All sessions").click()
@@ -354,7 +356,7 @@ def test_messages_are_unread_until_shown_and_then_their_sender_gets_a_receipt(
     assert client.unread(phone.member) == {}
 
 
-def test_edits_reach_both_an_online_member_and_one_who_was_offline(new_device: Callable[..., Device], room: Room) -> None:
+def test_edits_reach_online_members_and_members_who_were_offline(new_device: Callable[..., Device], room: Room) -> None:
     devices = [new_device() for _ in range(3)]
     pages = [device.signed_in(read=[room.name], write=[room.name]) for device in devices]  # no receipts
     write(sender := pages[0], "tae?", "my password")
@@ -404,9 +406,10 @@ def test_hostile_html_and_odd_values_are_shown_as_text(device: Device, room: Roo
     expect(page.locator("b, img[src=x]")).to_have_count(0)
 
 
-def test_keyboard_and_accessible_names_suffice_to_sign_in_join_write_and_edit(
+def test_page_can_be_used_with_only_the_keyboard_and_accessible_names(
     new_device: Callable[..., Device], system: BareSystem, client: SyncClient, room: Room
 ) -> None:
+    """The member signs in, joins a session, writes a message and edits it."""
     with LocalGateway(system) as without_key:
         page = new_device(without_key).tab(session="")
 

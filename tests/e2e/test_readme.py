@@ -61,7 +61,7 @@ async def model(talk, documented=model):
         yield f"{word}-{os.getpid()} "
 
 """
-"""Replaces the agent example's model. Each token waits for a file, and names its worker, so no two attempts answer alike."""
+"""Replaces the agent example's model. Each token waits for a file, and includes the worker's pid, so attempts differ."""
 
 
 @dataclass
@@ -95,7 +95,7 @@ def newcomer(tmp_path_factory: pytest.TempPathFactory) -> Newcomer:
 
 @pytest.fixture(scope="class")
 def user(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Newcomer]:
-    """A newcomer who has run the quick start's first command, and finally runs its last one."""
+    """A newcomer who has run the quick start's first command, `up`. Its last command, `down`, runs at teardown."""
     up, *_, down = QUICK_START
     assert (up.split()[1], down.split()[1]) == ("up", "down")
     user = new_user(tmp_path_factory)
@@ -118,7 +118,7 @@ def is_listening(port: int) -> bool:
 
 @pytest.fixture
 def agent_url(user: Newcomer, tmp_path: Path) -> Iterator[str]:
-    """Run the agent example with `GATED_MODEL`, whose gates are files in `tmp_path`. Stop it with Ctrl-C."""
+    """Run the agent example with `GATED_MODEL`, which waits for files in `tmp_path`. Stop it with Ctrl-C."""
     pytest.importorskip("playwright")  # `make versions` installs no development tools.
     port, model = free_port(), GATED_MODEL.replace("GATES", repr(str(tmp_path)))
     program = WHILE_UP["assistant"].replace("8000", str(port)).replace("with app.start(", f"{model}with app.start(")
@@ -149,7 +149,7 @@ class TestWhileTheSystemIsUp:
         assert user.run(sys.executable, "-c", WHILE_UP[name]) == OUTPUT_WHILE_UP[name]
 
     @pytest.mark.parametrize("name", [name for name, text in EMBEDDED.items() if "import ray" not in text])
-    def test_each_program_that_needs_no_ray_of_its_own_also_works_on_this_system(self, user: Newcomer, name: str) -> None:
+    def test_programs_that_do_not_import_ray_also_work_on_a_system_started_by_up(self, user: Newcomer, name: str) -> None:
         output = user.run(sys.executable, "-c", WITHOUT_LAUNCH + EMBEDDED[name])
         assert [line for line in EXPECTED_OUTPUT[name] if line not in output] == []
 
@@ -188,7 +188,7 @@ class TestWhileTheSystemIsUp:
             expect(answers.first).to_have_text(re.compile(r"^one-(\d+) two-\1 three-\1 $"))
 
 
-def test_the_banks_test_passes_without_a_system(newcomer: Newcomer) -> None:
+def test_the_test_of_the_bank_example_passes_without_a_system(newcomer: Newcomer) -> None:
     (newcomer.folder / "bank.py").write_text(WHILE_UP["bank"])
     (newcomer.folder / "test_bank.py").write_text(BANK_TEST)
     assert "1 passed" in newcomer.run(sys.executable, "-m", "pytest", "test_bank.py")

@@ -1,4 +1,4 @@
-"""Every kind of process is killed while callers use a bank. Money is conserved, and all results match one order per account."""
+"""Every kind of process is killed while callers use a bank. Money is conserved, and results fit a serial order per account."""
 
 from __future__ import annotations
 
@@ -135,7 +135,7 @@ class Bank(contextlib.ExitStack):
 
     @contextlib.contextmanager
     def _at_full_speed(self) -> Iterator[None]:
-        """Make the callers hurry, so that a kill hits calls in flight. Their usual pace leaves CPU time for restarts."""
+        """Make the callers skip their pauses, so that a kill hits calls in flight. The pauses leave CPU time for restarts."""
         (hurry := self._system.root / HURRY).touch()
         self._await_progress()
         yield

@@ -30,7 +30,7 @@ def bench(arguments):
     return result
 
 
-def test_bench_chat_runs_every_workload_in_two_processes():
+def test_the_chat_benchmark_runs_every_workload_in_two_processes():
     result = bench("chat --processes 2")
     lone, callers, *_ = result["workloads"]
     assert [one["workload"] for one in result["workloads"]] == ["lone", "callers", "new-sessions", "history"]
@@ -42,7 +42,8 @@ def test_bench_chat_runs_every_workload_in_two_processes():
     assert result["p99_at_half_load_over_lone_p50"] == pytest.approx(ratio, abs=0.01)
 
 
-def test_bench_calls_runs_every_workload_and_compares_with_restate_if_installed():
+def test_the_calls_benchmark_runs_every_workload():
+    """If Restate is installed, the benchmark also compares trilogue with it."""
     restate = shutil.which("restate-server")
     result = bench("calls --processes 2" + (f" --restate {restate}" if restate else ""))
     assert [one["system"] for one in result["systems"]] == ["trilogue", *(["Restate"] if restate else [])]
@@ -55,7 +56,7 @@ def test_bench_calls_runs_every_workload_and_compares_with_restate_if_installed(
 
 
 @pytest.mark.parametrize("peer", PEERS, ids=lambda peer: peer.name)
-def test_bench_peers_runs_every_supported_workload_in_each_configuration(peer):
+def test_the_peers_benchmark_runs_every_supported_workload_in_each_configuration(peer):
     if advice := peer.missing():
         pytest.skip("; ".join(advice))
     systems = bench(f"peers --peers {peer.name} --warm-up 1")["systems"]

@@ -22,7 +22,7 @@ MESSAGES_EACH = 120
 SECTOR_BYTES = 512
 ONE_FRAME = ("flip", "zero", "head")
 A_WHOLE_STORE = ("cut", "delete", "store.json", "index.db")
-"""Damage that only one store at a time may suffer, because one intact copy of each frame must remain."""
+"""Kinds of damage that may hit only one store at a time, because one intact copy of each frame must remain."""
 
 
 class Building:
@@ -156,9 +156,10 @@ def building(system: LocalSystem) -> Building:
 
 @pytest.mark.guarantee("G2", "G11")
 @pytest.mark.long
-def test_damaging_each_store_at_a_different_location_while_stopped_or_running_loses_nothing(
+def test_nothing_is_lost_when_each_store_is_damaged_at_a_different_location(
     building: Building,
 ) -> None:
+    """The stores are damaged once while the system runs, and once while it is stopped."""
     system = building.system
     building.write()
     building.damage(("flip", "flip", "flip", "flip"))
@@ -189,7 +190,8 @@ def test_every_kind_of_damage_is_repaired_even_after_a_second_crash(building: Bu
 
 
 @pytest.mark.long
-def test_verify_repair_repairs_a_stopped_system_and_leaves_it_stopped(building: Building) -> None:
+def test_verify_with_the_repair_option_fixes_a_stopped_system(building: Building) -> None:
+    """The system is still stopped afterwards."""
     system = building.system
     building.write()
     system.down()

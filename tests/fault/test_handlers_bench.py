@@ -15,7 +15,7 @@ from local_system.system import directory_on_disk
 
 @pytest.mark.long
 @pytest.mark.guarantee("G5")
-def test_bench_handlers_kills_a_worker_and_verifies_every_state() -> None:
+def test_the_handlers_benchmark_verifies_every_state_despite_a_killed_worker() -> None:
     place = directory_on_disk("trilogue-handlers-")
     kept = {key: value for key, value in os.environ.items() if not key.startswith(("RAY_", "TRILOGUE_", "XDG_"))}
     options = "--messages 5000 --probes 50 --kills 1 --seconds 1 --data data --json all.json --plot all.png"

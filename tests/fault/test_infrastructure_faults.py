@@ -75,7 +75,7 @@ def until_backfilled(system: BareSystem, *replicas: str, writer: str = WRITER) -
 
 
 def replace_with_the_spare(system: BareSystem, load: Load) -> None:
-    """Start the spare for the failed store-2. Started earlier, it might have replaced a store that was merely slow."""
+    """Start the spare, which replaces the failed store-2. If started earlier, it might replace a store that is only slow."""
     system.start(SPARE_STORE)
     load.until_acked()
     until_backfilled(system, "store-1", "store-3", SPARE_STORE)
@@ -91,7 +91,7 @@ def use_store_2_again(system: BareSystem) -> None:
 
 
 @pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5", "G11")
-def test_a_store_replaced_for_a_full_disk_is_used_again_once_space_is_freed(tmp_path: Path) -> None:
+def test_a_store_whose_disk_was_full_is_used_again_once_space_is_freed(tmp_path: Path) -> None:
     large = [bytes([k]) * MIB for k in range(10)]
     with (
         small_disk(tmp_path / "store-2", size_bytes=128 * MIB, free_bytes=14 * MIB) as ballast,  # Room for one journal file.
@@ -114,7 +114,7 @@ def test_a_store_replaced_for_a_full_disk_is_used_again_once_space_is_freed(tmp_
 
 
 @pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5", "G11")
-def test_a_store_replaced_after_a_redis_crash_is_used_again_once_redis_is_back(new_server: NewServer, tmp_path: Path) -> None:
+def test_a_store_whose_redis_server_crashed_is_used_again_once_redis_is_back(new_server: NewServer, tmp_path: Path) -> None:
     server = new_server(**DURABLE)
     with BareSystem(tmp_path, stores=4, urls={"store-2": server.url}) as system:
         system.start(*FIRST_REPLICAS, WRITER)
@@ -156,8 +156,11 @@ def test_actors_of_the_previous_release_are_upgraded_one_by_one_under_load(tmp_p
 
 
 @pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5", "G11")
-def test_messages_are_acked_again_and_none_is_lost_after_a_machine_loses_power() -> None:
-    """Unlike a killed process, a lost machine closes no connection, so its peers must detect the loss by timeouts."""
+def test_no_message_is_lost_when_a_machine_loses_power() -> None:
+    """Acks must also resume.
+
+    Unlike a killed process, a lost machine closes no connection, so its peers must detect the loss by timeouts.
+    """
     with Machines(3) as machines:
         for machine in machines.addresses:
             machines.start_ray(machine)

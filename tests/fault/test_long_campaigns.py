@@ -73,7 +73,7 @@ def test_store_directories_deleted_one_after_another_are_backfilled(campaign: Ca
 
 @pytest.mark.parametrize("process", ["raylet", "gcs_server"])
 @pytest.mark.guarantee("G2", "G5", "G11")
-def test_up_recovers_from_a_killed_ray_process(campaign: Campaign, process: str) -> None:
+def test_running_up_recovers_the_system_after_a_ray_process_is_killed(campaign: Campaign, process: str) -> None:
     campaign.until_acked(50)
     campaign.kill_part_of_ray(process)
 
@@ -107,8 +107,8 @@ def test_a_paused_client_misses_no_message(campaign: Campaign) -> None:
 
 
 @pytest.mark.guarantee("G2", "G3", "G5", "G9", "G11")
-def test_spares_do_not_depose_a_live_writer_and_an_isolated_writer_acks_nothing(campaign: Campaign) -> None:
-    """The writer is unknown to the Supervisor, and its link to each store can be cut."""
+def test_a_live_writer_is_deposed_only_when_it_is_cut_off_from_all_stores(campaign: Campaign) -> None:
+    """The writer is unknown to the Supervisor, and its link to each store can be cut. Once isolated, it must ack nothing."""
     system = campaign.system
     seed = campaign.random.randrange(1 << 32)
     with contextlib.ExitStack() as stack:
@@ -210,10 +210,10 @@ def test_a_client_survives_connection_resets_dropped_acks_delays_and_stalls(camp
 
 
 @pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5", "G10", "G11")
-def test_killing_all_processes_twenty_times_during_replica_changes_loses_nothing(
+def test_killing_all_processes_during_replica_changes_loses_nothing(
     campaign: Campaign,
 ) -> None:
-    """Each kill interrupts a membership change, which is triggered by killing, pausing or emptying a store."""
+    """Each of the twenty kills interrupts a replica change, which is triggered by killing, pausing or emptying a store."""
     system, rng = campaign.system, campaign.random
     for kill in range(KILLS_OF_EVERYTHING):
         campaign.until_acked(rng.randrange(150))

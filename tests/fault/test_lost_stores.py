@@ -105,7 +105,8 @@ def test_rescue_recovers_from_quorum_loss_in_a_running_system(system: LocalSyste
 
 
 @pytest.mark.guarantee("G2", "G8", "G11")
-def test_quorum_loss_in_a_stopped_system_is_reported_by_up_and_fixed_by_rescue(system: LocalSystem) -> None:
+def test_rescue_recovers_from_quorum_loss_in_a_stopped_system(system: LocalSystem) -> None:
+    """Before the rescue, `up` fails and suggests `trilogue rescue`."""
     send(system, *TEXTS)
     system.down()
     for store in ("store-1", "store-2"):

@@ -186,7 +186,8 @@ def test_a_permanently_lost_machine_does_not_block_startup(machines: Machines) -
 
 
 @pytest.mark.guarantee("G1", "G2", "G3", "G5")
-def test_only_nodes_that_match_the_placement_options_are_used_and_others_are_drained() -> None:
+def test_only_nodes_that_match_the_placement_options_are_used() -> None:
+    """A node that no longer matches is drained."""
     with Machines(4) as machines:
         machines.start_ray(1)
         for machine in (2, 3, 4):

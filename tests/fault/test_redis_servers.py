@@ -189,7 +189,8 @@ def test_a_store_is_backfilled_after_its_redis_server_is_restored_under_load(
 
 
 @pytest.mark.guarantee("G2", "G8", "G11")
-def test_a_store_on_a_full_redis_server_is_replaced_and_returns_when_memory_is_freed(campaign: Campaign) -> None:
+def test_a_store_on_a_full_redis_server_recovers_once_memory_is_freed(campaign: Campaign) -> None:
+    """In the meantime, the store is replaced."""
     campaign.until_acked(50)
     store = make_members(campaign)
     client = servers_of(campaign).client_of(store)
@@ -204,7 +205,8 @@ def test_a_store_on_a_full_redis_server_is_replaced_and_returns_when_memory_is_f
 
 
 @pytest.mark.guarantee("G1", "G2")
-def test_verify_reads_all_stores_and_no_password_is_leaked_to_files(campaign: Campaign) -> None:
+def test_verify_reads_the_stores_on_redis_whether_or_not_the_system_runs(campaign: Campaign) -> None:
+    """The Redis password must not leak into any file or into the output of `status`."""
     system = servers_of(campaign)
     campaign.rest()
     campaign.checked_history()

@@ -32,7 +32,8 @@ async def order(event, ctx):
 
 
 @pytest.mark.long
-def test_20_rolling_deploys_under_load_never_run_a_one_second_step_twice() -> None:
+def test_rolling_deploys_under_load_never_run_a_step_twice() -> None:
+    """There are 20 deploys, and each step takes one second."""
     workers: list[subprocess.Popen[str]] = []
     app, sent = App("shop"), []
     app.on("order-*")(lambda event, ctx: None)

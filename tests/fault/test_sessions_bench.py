@@ -30,7 +30,7 @@ def place() -> Iterator[Path]:
 
 
 @pytest.mark.guarantee("G2", "G3", "G5", "G11")
-def test_bench_sessions_restarts_all_processes_and_loses_nothing(place: Path) -> None:
+def test_the_sessions_benchmark_loses_nothing_when_it_restarts_all_processes(place: Path) -> None:
     kept = {key: value for key, value in os.environ.items() if not key.startswith(("RAY_", "TRILOGUE_", "XDG_"))}
     done = subprocess.run(
         [sys.executable, "-m", "trilogue.cluster", "bench", "sessions", "--sessions", str(SESSIONS),

@@ -76,7 +76,9 @@ def the_net_is_no_hole(one: TrimmedSystem, contents: list[StoreContents], member
 
 
 @pytest.mark.guarantee("G2", "G3", "G5", "G8")
-def test_trims_and_kills_lose_no_untrimmed_message_and_reclaim_disk_space() -> None:
+def test_trimming_during_kills_deletes_only_the_trimmed_messages() -> None:
+    """Their disk space must also be reclaimed."""
+
     async def scenario(one: TrimmedSystem) -> None:
         await one.until_written(2 * MIB)
         await one.kill_owner()
@@ -90,7 +92,7 @@ def test_trims_and_kills_lose_no_untrimmed_message_and_reclaim_disk_space() -> N
 
 @pytest.mark.long
 @pytest.mark.guarantee("G2", "G3", "G5", "G8")
-def test_a_minute_of_trims_and_kills_loses_nothing_that_was_not_trimmed() -> None:
+def test_a_minute_of_trimming_during_kills_deletes_only_the_trimmed_messages() -> None:
     async def scenario(one: TrimmedSystem) -> None:
         faults: list[Callable[[], Awaitable[object]]] = [one.kill_owner, one.kill_store] * 8 + [one.lose_directory] * 3
         one.random.shuffle(faults)

@@ -144,7 +144,7 @@ def test_saver_passes_the_conformance_suite(bare: BareSystem) -> None:
 
 @DURABILITIES
 @pytest.mark.parametrize("kind", ["invoke", "ainvoke", "ainvoke with a SyncClient"])
-def test_another_saver_resumes_parallel_branches_without_repeating_any(
+def test_another_saver_resumes_a_graph_without_repeating_its_parallel_branches(
     bare: BareSystem, client: SyncClient, thread: Any, kind: str, durability: str
 ) -> None:
     branches = ["outer"].pop, nested(["inner"].pop, ask), nested(["beside"].pop)  # Each `pop` fails if it runs twice.
@@ -175,7 +175,7 @@ def test_pruning_keeps_the_state_of_a_thread_written_by_two_savers(
     assert "".join(graphs[0].invoke({"said": ["4"]}, thread)["said"]) == "0ok1ok2ok3ok4ok"
 
 
-def test_delta_channel_with_trimmed_ancestors_raises(client: SyncClient, thread: Any, name: str) -> None:
+def test_reading_a_delta_channel_raises_if_earlier_checkpoints_were_trimmed(client: SyncClient, thread: Any, name: str) -> None:
     graph = graph_of(saver_on(client), state=state_of_deltas())
     graph.invoke({"said": ["1"]}, thread)
     head = client.heads([f"langgraph/{name}"])[f"langgraph/{name}"]
@@ -251,7 +251,7 @@ def test_thread_can_be_forked_from_an_old_checkpoint(client: SyncClient) -> None
     assert graph.get_state(thread).values == {"said": ["hi", "edit", "ok"]}
 
 
-def test_writes_that_were_stored_before_their_checkpoint_are_found(client: SyncClient, thread: Any, name: str) -> None:
+def test_pending_writes_are_found_even_if_stored_before_their_checkpoint(client: SyncClient, thread: Any, name: str) -> None:
     saver = saver_on(client)
     saver.put_writes({"configurable": {"thread_id": name, "checkpoint_id": "2"}}, [("said", "early")], "task")
     saver.put(saver.put(thread, {"id": "1"}, {}, {}), {"id": "2"}, {}, {})
@@ -265,7 +265,8 @@ def test_new_saver_reads_only_the_end_of_a_thread(client: SyncClient, thread: An
     assert min(seqs_read) > max(seqs_read) / 2
 
 
-def test_large_thread_is_deleted_from_the_stores_and_used_again(client: SyncClient, thread: Any, name: str) -> None:
+def test_deleting_a_large_thread_removes_its_data_from_the_stores(client: SyncClient, thread: Any, name: str) -> None:
+    """The thread can be used again afterwards."""
     graph = graph_of(saver_on(client))
     graph.invoke({"said": [LARGE]}, thread, durability="exit")
     assert graph.get_state(thread).values == {"said": [LARGE, "ok"]}
@@ -283,7 +284,7 @@ def chain_that_asks(saver):
 
 @DURABILITIES
 @pytest.mark.parametrize("sync_client", [False, True])
-def test_new_saver_resumes_as_soon_as_the_stream_yields_the_interrupt(bare, client, thread, sync_client, durability):
+def test_new_saver_can_resume_a_graph_as_soon_as_the_interrupt_is_streamed(bare, client, thread, sync_client, durability):
     async def run():
         async with bare.client("test") as own:
             first, second = (chain_that_asks(saver_on(client if sync_client else own)) for _ in range(2))
@@ -302,7 +303,7 @@ def test_sync_graph_can_be_resumed_while_its_stream_is_being_iterated(client, th
 
 
 @pytest.mark.parametrize("arrives", ["after the read", "after the run"])
-def test_late_write_of_an_interrupt_does_not_conflict_with_its_answer(client, thread, arrives):
+def test_interrupt_that_is_stored_late_does_not_conflict_with_its_answer(client, thread, arrives):
     first, second, late = saver_on(client), saver_on(client), []
     put_writes, get_tuple = first.put_writes, second.get_tuple
     first.put_writes = lambda *call: late.append(call) if call[1][0][0] == "__interrupt__" else put_writes(*call)
@@ -337,13 +338,14 @@ def test_async_calls_finish_while_the_default_thread_pool_is_full(client, thread
 
 
 @pytest.mark.parametrize("version", ["9", "v3", "00000000000000000000000000000009.0.25", 1.5, 7])
-def test_next_channel_version_is_higher_whichever_saver_made_the_previous_version(client, version):
+def test_next_channel_version_is_higher_for_each_version_format(client, version):
+    """The previous version may come from another kind of saver."""
     for _ in range(12):
         previous, version = version, saver_on(client).get_next_version(version, None)
         assert version > previous
 
 
-def test_thread_from_another_saver_continues(client, name):
+def test_thread_copied_from_another_saver_can_be_continued(client, name):
     from langgraph.checkpoint.memory import InMemorySaver
 
     old, new, thread = InMemorySaver(), saver_on(client), {"configurable": {"thread_id": name, "checkpoint_ns": ""}}
@@ -413,7 +415,8 @@ def test_value_that_a_node_changes_in_place_is_stored(client, thread):
     assert counter_on(saver_on(client)).get_state(thread).values["image"][1:] == [0, 1, 2]
 
 
-def test_value_shared_by_checkpoints_survives_copying_and_pruning_the_thread(client, thread, name):
+def test_shared_value_survives_when_its_thread_is_copied_or_pruned(client, thread, name):
+    """Several checkpoints share the value."""
     saver, copy = saver_on(client), {"configurable": {"thread_id": f"{name}-copy"}}
     counter_on(saver).invoke({"image": IMAGE, "count": 0}, thread)
     client.send(f"langgraph/{name}-copy", b"This shifts the seqs of the copy.")
@@ -436,7 +439,8 @@ def state_after_the_first_turn_is_trimmed(client, thread, saver):
     return counter_on(saver).get_state(thread).values
 
 
-def test_checkpoint_whose_value_was_trimmed_raises_until_the_thread_is_deleted(client, thread, name):
+def test_reading_a_checkpoint_raises_if_its_value_was_trimmed(client, thread, name):
+    """Deleting the thread makes it usable again."""
     with pytest.raises(UsageError, match="has removed channel values"):
         state_after_the_first_turn_is_trimmed(client, thread, saver := saver_on(client))
     assert [*saver.list(thread)] == []
@@ -444,7 +448,8 @@ def test_checkpoint_whose_value_was_trimmed_raises_until_the_thread_is_deleted(c
     assert counter_on(saver).invoke({"count": 0}, thread) == {"count": 3}
 
 
-def test_whole_checkpoints_option_writes_format_1_checkpoints_that_survive_a_trim(client, thread, name):
+def test_checkpoints_that_are_stored_whole_survive_a_trim(client, thread, name):
+    """With `whole_checkpoints=True`, the saver writes format 1."""
     saver = saver_on(client, whole_checkpoints=True)
     assert state_after_the_first_turn_is_trimmed(client, thread, saver) == {"image": IMAGE, "count": 6}
     assert {message.body[1] for message in client.history(f"langgraph/{name}", last=100)} == {1}
@@ -519,7 +524,7 @@ def test_runner_is_refused_after_another_runner_wrote_to_its_session(client: Syn
     assert asyncio.run(turn(one, "c")) == [*"abBc"]
 
 
-def test_only_one_of_the_racing_writes_succeeds_even_with_equal_items(bare: BareSystem, name: str) -> None:
+def test_only_one_racing_write_succeeds_even_if_all_add_the_same_items(bare: BareSystem, name: str) -> None:
     async def race() -> None:
         async with bare.client("one") as one, bare.client("other") as other:
             sessions = [TrilogueSession(name, client) for client in (one, other) * 3]
@@ -532,7 +537,9 @@ def test_only_one_of_the_racing_writes_succeeds_even_with_equal_items(bare: Bare
 
 
 @pytest.mark.parametrize("cache_bytes_max", [0, 1000])
-def test_reader_sees_the_pops_and_clears_of_another_session_object(client: SyncClient, name: str, cache_bytes_max: int) -> None:
+def test_reader_notices_when_another_session_object_pops_or_clears_items(
+    client: SyncClient, name: str, cache_bytes_max: int
+) -> None:
     writer, reader = TrilogueSession(name, client), TrilogueSession(name, client, cache_bytes_max=cache_bytes_max)
     asyncio.run(writer.add_items(items("secret", "b", "c")))
     assert held(reader) == ["secret", "b", "c"]
@@ -554,7 +561,7 @@ def test_session_reads_only_new_or_requested_items(client: SyncClient, name: str
     assert min(seqs_read) > 10
 
 
-def test_thread_continues_after_a_foreign_message_and_after_a_full_trim(client: SyncClient, name: str) -> None:
+def test_session_still_works_after_an_unrelated_message_and_a_full_trim(client: SyncClient, name: str) -> None:
     session = TrilogueSession(name, client)
     asyncio.run(session.add_items(items("a")))
     stray = client.send(f"openai/{name}", b"stray")
@@ -685,7 +692,7 @@ def test_manual_compaction_summarizes_the_earlier_turns_of_other_workers(client,
     assert held(TrilogueSession(name, client)) == ["[aAbBcC]"]
 
 
-def test_summary_of_a_response_never_replaces_later_turns(client, name):
+def test_compacting_by_response_id_never_replaces_later_turns(client, name):
     async def run():
         await turn(wrapper := compacting(TrilogueSession(name, client), False, mode="auto"), "a")
         await turn(TrilogueSession(name, client), "b")

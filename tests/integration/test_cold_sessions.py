@@ -94,7 +94,8 @@ def test_evicted_sessions_keep_their_order_and_deduplicate_retries(system: BareS
 
 
 @pytest.mark.guarantee("G3")
-def test_after_a_takeover_new_sessions_soon_need_no_lookup_and_old_ones_continue(tmp_path: Path) -> None:
+def test_new_sessions_stop_needing_a_lookup_soon_after_a_takeover(tmp_path: Path) -> None:
+    """Existing sessions continue with their next seq."""
     old = [f"old-{k}" for k in range(2_500)]
 
     async def send(sessions: list[str]) -> set[int]:

@@ -35,7 +35,7 @@ if __name__ == "__main__":
 
 
 class Service:
-    """Responds after a moment. While it `hangs`, a request of the kind "h" lasts until its client has gone."""
+    """Responds after 50 ms. While `hangs` is true, the request "h" stays open until its client disconnects."""
 
     active = peak = served = 0
     hangs = True

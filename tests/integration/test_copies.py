@@ -34,9 +34,10 @@ def frames_of(system: BareSystem, store: str, last: int) -> list[tuple[int, int]
 
 
 @pytest.mark.guarantee("G1", "G2", "G3")
-def test_with_min_copies_two_acks_report_two_copies_until_the_lost_store_returns(
+def test_acks_report_two_copies_until_the_lost_store_returns(
     tmp_path: Path,
 ) -> None:
+    """The system has three stores, no spare and `min_copies=2`."""
     with BareSystem(tmp_path, stores=3, record=NEW._replace(min_copies=2)) as system:
         system.start(*system.stores, "session-0")
         system.take("session-0")
@@ -62,7 +63,8 @@ def test_with_min_copies_two_acks_report_two_copies_until_the_lost_store_returns
 
 
 @pytest.mark.guarantee("G1", "G8")
-def test_writes_wait_for_a_lost_store_if_all_copies_are_required_and_there_is_no_spare(tmp_path: Path) -> None:
+def test_writes_wait_for_a_lost_store_if_all_copies_are_required(tmp_path: Path) -> None:
+    """There is no spare to replace the store."""
     with BareSystem(tmp_path, stores=2, record=NEW._replace(copies=2, min_copies=2)) as system:
         system.start(*system.stores, "session-0")
         system.take("session-0")

@@ -85,7 +85,7 @@ async def test_export_after_an_interrupted_export_leaves_no_duplicate_rows(s3, d
 
 
 @in_loop
-async def test_credentials_for_one_prefix_can_export_and_verify(s3):
+async def test_credentials_limited_to_one_prefix_suffice_to_export_and_verify(s3):
     s3.denies = lambda _, key, query: not (key or query.get("prefix", [""])[0]).startswith(f"{PREFIX}/")
     s3.hides_missing = True
     actor, known = await system_with_ten_messages()

@@ -53,7 +53,8 @@ def refused_to_child() -> str:
     return f"UsageError: this client belongs to process {os.getpid()}: make a new one after the fork"
 
 
-def test_every_call_in_a_forked_child_names_the_owning_process_and_the_parent_keeps_working(actor: FakeSessionActor) -> None:
+def test_an_inherited_client_refuses_every_call_in_a_forked_child(actor: FakeSessionActor) -> None:
+    """The error names the process that owns the client. The client keeps working in the parent."""
     with opened(actor, limits=Limits(questions_kept_ms=3_600_000)) as client:  # No idle connection closes on a slow machine.
         for body in (b"1", b"2", b"3"):
             client.send("room", body)
@@ -102,7 +103,8 @@ def test_forking_while_other_threads_post_does_not_hang_the_child(actor: FakeSes
 
 
 @in_loop
-async def test_every_call_after_a_fork_inside_the_event_loop_names_the_owning_process() -> None:
+async def test_an_inherited_async_client_refuses_every_call_in_a_forked_child() -> None:
+    """The fork happens inside the event loop. The error names the process that owns the client."""
     with threaded_actor() as actor:
         async with Client("ann", address=actor.server.address, token=TOKEN) as client:
             for body in (b"1", b"2", b"3"):
@@ -129,9 +131,10 @@ async def test_every_call_after_a_fork_inside_the_event_loop_names_the_owning_pr
 
 
 @pytest.mark.guarantee("G2")
-def test_clients_opened_after_a_fork_work_and_their_identical_messages_are_both_stored(
+def test_a_client_opened_after_a_fork_works_in_both_processes(
     actor: FakeSessionActor,
 ) -> None:
+    """The parent and the child send identical messages, and both are stored."""
     client = opened(actor)
 
     def send() -> int:
@@ -156,9 +159,10 @@ client.post("room", b"2")
 
 
 @pytest.mark.parametrize("outbox", ["", "ann.db"])
-def test_a_forking_program_that_never_closes_its_client_sends_everything_and_exits(
+def test_a_program_that_forks_exits_cleanly_without_closing_its_client(
     actor: FakeSessionActor, tmp_path: Path, outbox: str
 ) -> None:
+    """All its messages are sent."""
     path = str(tmp_path / outbox) if outbox else ""
     command = [sys.executable, "-c", PROGRAM, actor.server.address, TOKEN, path]
     ended = subprocess.run(command, check=True, timeout=CHILD_ENDS_AFTER_S, capture_output=True, text=True)

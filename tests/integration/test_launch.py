@@ -24,7 +24,7 @@ from trilogue.cluster.status import healthy
 from .conftest import PARTITIONS, run
 
 
-def test_message_is_on_three_stores_before_it_is_acked_and_readers_see_it(system: Any) -> None:
+def test_acked_messages_have_three_copies_and_can_be_read(system: Any) -> None:
     """G1, G3, G7: the client connects through the Supervisor, which a process on Ray finds automatically."""
 
     async def talk() -> None:
@@ -79,7 +79,8 @@ def test_launch_succeeds_only_if_ray_can_reserve_the_requested_resources(system:
         eventually(lambda: ray.available_resources().get("CPU", 0) == 0.5, 300.0, "six actors have a quarter of a CPU each")
 
 
-def test_another_data_directory_is_refused_on_the_same_ray_and_not_created(system: Any, tmp_path: Path) -> None:
+def test_launching_another_data_directory_on_the_same_ray_is_refused(system: Any, tmp_path: Path) -> None:
+    """The directory is not created."""
     with pytest.raises(SettingsDiffer, match="already runs the system of"):
         launch(data=tmp_path / "other")
     assert not (tmp_path / "other").exists()
@@ -90,7 +91,7 @@ def test_ray_address_other_than_the_connected_ray_is_refused(system: Any) -> Non
         launch(data=system.data, ray_address="127.0.0.1:1")
 
 
-def test_data_in_use_by_a_running_system_is_refused_before_anything_starts(system: Any) -> None:
+def test_data_directory_of_a_running_system_is_refused_before_anything_starts(system: Any) -> None:
     from trilogue.cluster.on_ray.startup import check_free
 
     with pytest.raises(DirectoryInUse, match="is in use by the running system"):
@@ -141,7 +142,8 @@ def test_cluster_handle_lists_all_addresses_and_its_repr_hides_the_token(system:
     assert len(system.addresses) == 4 + PARTITIONS + 1 + 1
 
 
-def test_status_has_a_stable_shape_and_describes_the_survivable_losses(system: Any) -> None:
+def test_status_has_the_expected_keys_and_values(system: Any) -> None:
+    """It also reports which losses the system can survive."""
     status = system.status()
     assert [one["state"] for one in status["partitions"]] == ["open"] * PARTITIONS
     assert [one["name"] for one in status["stores"]] == ["store-1", "store-2", "store-3", "store-4"]
@@ -163,10 +165,10 @@ def test_status_has_a_stable_shape_and_describes_the_survivable_losses(system: A
     }  # fmt: skip
 
 
-def test_store_directory_of_another_cluster_fails_the_start_with_a_one_line_error(
+def test_store_refuses_the_directory_of_another_cluster_with_a_one_line_error(
     users_ray: None, system: Any, tmp_path: Path
 ) -> None:
-    """The store refuses the directory, and its error passes through Ray intact."""
+    """The store's error passes through Ray intact."""
     import shutil
 
     import ray
@@ -207,7 +209,7 @@ def _ray_address() -> str:
     return str(ray.get_runtime_context().gcs_address)
 
 
-def test_head_ports_avoid_the_ports_that_ray_reserves_for_its_other_components() -> None:
+def test_ports_of_the_ray_head_avoid_the_ports_of_other_ray_components() -> None:
     from ray._private import ray_constants
 
     from trilogue.cluster.on_ray.head import HEAD_PORTS

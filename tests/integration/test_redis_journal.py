@@ -103,7 +103,8 @@ def test_appended_records_are_read_back_in_order_after_kill_9_of_the_server(stor
     assert store.open() == store.book
 
 
-def test_single_frames_frame_ranges_and_byte_ranges_are_read_by_position(store: RedisStore) -> None:
+def test_stored_data_can_be_read_by_its_position(store: RedisStore) -> None:
+    """The test reads single frames, ranges of frames and ranges of bytes."""
     frames = [store.frame(3, bytes(range(k, k + 100))) for k in range(5)]
     positions = store.append(*frames)
     assert [store.opened.read(position) for position in positions] == frames
@@ -137,7 +138,7 @@ def test_a_log_can_be_read_without_taking_ownership_and_damage_is_reported(store
     assert store.opened.reason_to_end() == "", "it is still its owner's"
 
 
-def test_the_checkers_independent_reader_sees_the_records_and_the_damage(server: RedisServer, tmp_path: Path) -> None:
+def test_the_independent_parser_of_the_checker_finds_records_and_damage(server: RedisServer, tmp_path: Path) -> None:
     store, client, records = RedisStore(server, tmp_path / "store-1"), client_of(server), msgpack.packb(["a record"])
     store.open()
     store.append(fence(0, 1), *(store.frame(0, records) for _ in range(3)), fence(3, 2), store.frame(3, records))
@@ -198,7 +199,8 @@ def test_a_non_durable_server_is_refused_with_a_specific_message(
     ("name", "wrong", "right"), [("appendfsync", "everysec", "always"), ("no-appendfsync-on-rewrite", "yes", "no")]
 )
 @pytest.mark.guarantee("G1")
-def test_no_append_succeeds_once_the_server_stops_syncing_and_nothing_is_lost(store, name, wrong, right):
+def test_appends_fail_once_the_server_stops_syncing(store, name, wrong, right):
+    """No earlier record is lost."""
     acked = list(store.book)
     client_of(store.server).config_set(name, wrong)
     with pytest.raises(JournalBroken, match=f"`{name} {wrong}`"):
@@ -361,7 +363,7 @@ def test_a_store_gets_a_higher_incarnation_after_its_server_is_restored_from_a_b
 
 
 @pytest.mark.guarantee("G2", "G11")
-def test_a_partition_rejoined_after_data_loss_stays_trusted_across_restarts(store: RedisStore, tmp_path: Path) -> None:
+def test_a_partition_that_rejoined_after_data_loss_is_still_trusted_after_a_restart(store: RedisStore, tmp_path: Path) -> None:
     (store.directory / "witness.json").unlink()
     store.open()
     incarnation = store.opened.incarnation
@@ -380,9 +382,10 @@ def flush(server: RedisServer) -> None:
 
 @pytest.mark.parametrize("end", [RedisServer.kill, flush], ids=["unreachable", "emptied"])
 @pytest.mark.guarantee("G2")
-def test_loss_of_writes_acked_in_the_last_second_is_detected_after_any_exit_reason(
+def test_a_store_detects_the_loss_of_its_most_recent_writes(
     store: RedisStore, tmp_path: Path, end: Callable[[RedisServer], None]
 ) -> None:
+    """The writes were acked in the last second before the store exited, whatever the reason for the exit."""
     assert store.opened.reason_to_end() == ""
     store.server.stop()
     shutil.copytree(store.server.directory, tmp_path / "replica")
@@ -399,9 +402,10 @@ def test_loss_of_writes_acked_in_the_last_second_is_detected_after_any_exit_reas
 
 
 @pytest.mark.guarantee("G2")
-def test_an_append_during_a_failing_server_check_is_recorded_locally_or_refused(
+def test_an_append_that_races_with_a_failing_server_check_is_recorded_locally(
     store: RedisStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Later appends are refused."""
     journal, ask_all = store.opened, RedisConnection.ask_all
     wrote, watched = threading.Event(), threading.Thread(target=journal.reason_to_end)
 
@@ -464,7 +468,7 @@ def test_a_store_that_lost_its_local_record_of_the_log_takes_an_unused_incarnati
 def test_possible_data_loss_is_remembered_until_the_incarnation_is_raised(
     store: RedisStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise, after a crash in between, the store would find itself as the owner and assume that nothing was lost."""
+    """Otherwise, a store that crashed before raising it would still own the log, and assume that nothing was lost."""
     store.server.stop()
     shutil.copytree(store.server.directory, tmp_path / "backup")
     store.server.start()
@@ -513,7 +517,7 @@ def test_the_last_process_to_open_a_log_owns_it_exclusively(store: RedisStore, t
 
 
 @pytest.mark.guarantee("G9")
-def test_the_server_refuses_an_append_at_an_unexpected_end_of_the_log(store: RedisStore) -> None:
+def test_the_server_refuses_an_append_if_the_log_ends_at_an_unexpected_position(store: RedisStore) -> None:
     client, key = client_of(store.server), segment_key(store.server)
     client.hincrby(KEY, "changes", 1)
     with pytest.raises(JournalBroken, match="its log does not end where this process left it"):
@@ -647,9 +651,8 @@ def until_it_works(*servers: RedisServer) -> None:
 
 @pytest.mark.parametrize("redis_binary", SERVERS[:1], indirect=True)
 @pytest.mark.guarantee("G2", "G11")
-def test_a_store_on_a_redis_cluster_survives_a_failover_even_if_the_node_in_its_url_is_gone(
-    new_server: NewServer, tmp_path: Path
-) -> None:
+def test_a_store_survives_a_redis_cluster_failover(new_server: NewServer, tmp_path: Path) -> None:
+    """This holds even if the node that its URL names is gone."""
     seed, replica = new_cluster(new_server, (0, 16383), None)
     store = RedisStore(seed, tmp_path / "store-1")
     store.open()

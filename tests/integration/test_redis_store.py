@@ -45,10 +45,11 @@ def server(new_server: NewServer) -> RedisServer:
 
 
 @pytest.mark.guarantee("G1", "G2", "G11")
-def test_acked_messages_survive_kill_9_of_the_server_and_a_flushed_server_is_backfilled(
-    server: RedisServer, tmp_path: Path
-) -> None:
-    """Without Ray, the test itself must restart a store that exits because of its server."""
+def test_acked_messages_survive_when_the_server_is_killed_or_flushed(server: RedisServer, tmp_path: Path) -> None:
+    """After the flush, the store is backfilled.
+
+    Without Ray, the test itself must restart a store that exits because of its server.
+    """
     url = f"redis://{server.address}/0"
     with BareSystem(tmp_path, stores=3, urls={"store-3": url}) as system:
         system.start(*system.stores, *system.sessions)
@@ -94,7 +95,7 @@ def test_a_store_with_damaged_data_on_the_server_opens_and_is_backfilled(server:
         assert read(system) == [b"one", b"two"]
 
 
-def test_an_unusable_server_is_reported_and_then_used_once_it_is_fixed(new_server: NewServer, tmp_path: Path) -> None:
+def test_a_store_reports_a_misconfigured_server_until_it_is_fixed(new_server: NewServer, tmp_path: Path) -> None:
     server = new_server(**{**DURABLE, "maxmemory_policy": "allkeys-lru"})
     with BareSystem(tmp_path, stores=3, urls={"store-3": f"redis://{server.address}/0"}) as system:
         system.start("store-3")

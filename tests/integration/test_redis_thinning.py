@@ -73,9 +73,7 @@ def test_trimming_frees_server_memory_and_leaves_other_messages_intact(store: St
 
 
 @pytest.mark.guarantee("G2")
-def test_a_log_with_compacted_frames_reopens_in_the_same_state_even_after_kill_9_of_the_server(
-    store: Store, server: RedisServer
-) -> None:
+def test_a_compacted_log_is_unchanged_after_kill_9_of_the_server(store: Store, server: RedisServer) -> None:
     store.append((TRIM, "s", LAST // 2, 9))
     store.thin()
     assert store.journal.freed_bytes > 2**20
@@ -98,9 +96,10 @@ def test_a_log_with_compacted_frames_reopens_in_the_same_state_even_after_kill_9
 
 
 @pytest.mark.guarantee("G2")
-def test_connection_loss_during_segment_replacement_stops_the_store_and_the_log_stays_readable(
+def test_a_log_stays_readable_if_the_connection_is_lost_during_compaction(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The connection is lost while a segment is being replaced, which stops the store."""
     other = store.runs("t", 0)
     store.append((TRIM, "s", LAST + 1, 9))
     ask_all = RedisConnection.ask_all
@@ -121,7 +120,7 @@ def test_connection_loss_during_segment_replacement_stops_the_store_and_the_log_
     assert again.originals("s", 1, LAST) == {n: n for n in range(1, LAST + 1)}
 
 
-def test_the_checkers_independent_reader_understands_compacted_frames(server: RedisServer, store: Store) -> None:
+def test_the_independent_parser_of_the_checker_understands_compacted_frames(server: RedisServer, store: Store) -> None:
     store.append((TRIM, "s", LAST + 1, 9))
     store.thin()
     assert is_compacted(store.frame(1))

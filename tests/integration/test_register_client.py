@@ -143,7 +143,9 @@ def test_concurrent_bootstraps_agree(tmp_path: Path) -> None:
     run_scenario(tmp_path, scenario)
 
 
-def test_write_takes_two_rounds_and_read_takes_one_round_without_writing(tmp_path: Path) -> None:
+def test_a_write_takes_two_rounds_and_a_read_takes_one(tmp_path: Path) -> None:
+    """The read writes nothing."""
+
     async def scenario(system: System) -> None:
         client = system.client()
         await client.voter_set()
@@ -159,9 +161,8 @@ def test_write_takes_two_rounds_and_read_takes_one_round_without_writing(tmp_pat
 @pytest.mark.guarantee("G11")
 def test_dead_or_unresponsive_acceptor_does_not_delay_operations(tmp_path: Path) -> None:
     async def scenario(system: System) -> None:
-        client = system.client(
-            Limits(register_round_ms=20_000, register_wait_ms=40_000, register_move_ms=40_000)
-        )  # No timeout may be needed.
+        # The timeouts are long, because the operations must finish without waiting for one.
+        client = system.client(Limits(register_round_ms=20_000, register_wait_ms=40_000, register_move_ms=40_000))
         await client.voter_set()
         system.stores["store-1"].silent = True
         assert await client.compare_and_set("k", 0, b"a") == ValueWritten(1)
@@ -173,7 +174,9 @@ def test_dead_or_unresponsive_acceptor_does_not_delay_operations(tmp_path: Path)
     run_scenario(tmp_path, scenario)
 
 
-def test_quorum_loss_is_reported_and_the_write_outcome_is_unknown(tmp_path: Path) -> None:
+def test_write_without_a_quorum_reports_an_unknown_outcome(tmp_path: Path) -> None:
+    """The error names the voters that are unavailable."""
+
     async def scenario(system: System) -> None:
         client = system.client(QUICK)
         await client.voter_set()

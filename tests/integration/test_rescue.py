@@ -132,7 +132,8 @@ def test_without_enough_stores_the_rescued_partition_waits_for_them(tmp_path: Pa
         assert [(ack.seq, ack.copies) for ack in send(system, b"3")] == [(3, 3)]
 
 
-def test_rescue_refuses_a_healthy_register_and_a_store_whose_state_is_intact(tmp_path: Path) -> None:
+def test_rescue_is_refused_when_its_preconditions_are_not_met(tmp_path: Path) -> None:
+    """It is refused if the register has a quorum, a store declared lost is intact, or another store does not respond."""
     with started(tmp_path) as system:
         send(system, b"1")
         for lost in ((), ("store-4",)):
@@ -162,7 +163,8 @@ def test_an_emptied_store_that_is_not_declared_lost_is_detected(tmp_path: Path) 
 
 
 @pytest.mark.guarantee("G8")
-def test_losing_min_copies_stores_is_reported_as_possible_data_loss(tmp_path: Path) -> None:
+def test_rescue_reports_possible_data_loss_if_too_many_stores_are_lost(tmp_path: Path) -> None:
+    """The number of lost stores equals `min_copies`."""
     with started(tmp_path, min_copies=2) as system:
         send(system, b"1")
         lose(system, "store-2", "store-3")

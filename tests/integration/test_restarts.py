@@ -81,8 +81,8 @@ def test_a_killed_writer_swaps_roles_with_the_spare(system: Any, kill: Callable[
     assert status["spare_sessions"] == [owner]
 
 
-def test_a_killed_replica_is_replaced_by_the_spare_store_which_is_backfilled(system: Any, kill: Callable[[str], int]) -> None:
-    """G1, G2, G11: the killed store becomes the next spare."""
+def test_the_spare_store_replaces_a_killed_replica(system: Any, kill: Callable[[str], int]) -> None:
+    """G1, G2, G11: the spare is backfilled, and the killed store becomes the next spare."""
     about = well(system)["partitions"][0]
     (spare,), victim = about["spares"], about["stores"][0]
     pid, seqs, _ = run(_send_through_a_kill(_session_of("member"), lambda: kill(victim)))
@@ -113,7 +113,7 @@ def test_the_supervisor_recreates_an_actor_that_ray_no_longer_restarts(system: A
     eventually(back(system, "session-1", pid), "session-1 was created again")
 
 
-def test_the_run_file_follows_an_actor_to_its_new_process(system: Any, kill: Callable[[str], int]) -> None:
+def test_the_run_file_lists_the_new_process_of_a_restarted_actor(system: Any, kill: Callable[[str], int]) -> None:
     pid = kill("session-0")
     eventually(back(system, "session-0", pid), "session-0 is back")
 

@@ -47,7 +47,7 @@ def test_each_new_writer_deletes_only_what_its_rules_allow(tmp_path: Path, kills
 
 
 @pytest.mark.long
-def test_rules_wait_for_a_store_of_the_previous_release(tmp_path: Path) -> None:
+def test_retention_rules_wait_until_an_old_store_is_upgraded(tmp_path: Path) -> None:
     async def firsts(*, sends: bool) -> list[int]:
         async with asyncio.timeout(PATIENCE_S), system.client("ann") as client:
             for session in ("order-1", "other") * sends:

@@ -30,7 +30,7 @@ async def first_available(client: Client, session: str) -> int:
 
 
 async def expire_everything(client: Client) -> None:
-    """Wait until retention has passed everything that is stored now."""
+    """Wait until retention has processed every message that is stored now."""
     seq = (await client.send("filler", b"")).seq
     while await first_available(client, "filler") <= seq:
         await client.send("filler", b"")
@@ -53,7 +53,9 @@ def shop() -> App:
     return app
 
 
-def test_only_the_newest_state_its_timer_and_read_positions_outlive_retention(tmp_path: Path) -> None:
+def test_retention_keeps_the_newest_handler_state_and_deletes_older_states(tmp_path: Path) -> None:
+    """It also keeps that state's timer, read positions and recent results."""
+
     async def work() -> None:
         app = shop()
         async with asyncio.timeout(PATIENCE_S), system.client("ann") as client:
@@ -90,7 +92,8 @@ def test_only_the_newest_state_its_timer_and_read_positions_outlive_retention(tm
 
 
 @pytest.mark.long
-def test_during_an_upgrade_retention_loses_no_state_and_reports_that_it_waits(tmp_path: Path) -> None:
+def test_retention_loses_no_state_during_an_upgrade(tmp_path: Path) -> None:
+    """The status reports that retention waits for the store of the previous release."""
     old = releases.install(releases.PREVIOUS, tmp_path / "old")
 
     async def expire_and_store_a_position() -> None:

@@ -55,7 +55,7 @@ def settled_sizes(store: Path) -> dict[str, int]:
 @pytest.mark.long
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("calls", [100_000, 1_000_000])
-def test_calls_to_actors_with_large_states_leave_under_500_mb(tmp_path: Path, calls: int) -> None:
+def test_many_calls_with_large_states_use_under_500_mb_after_compaction(tmp_path: Path, calls: int) -> None:
     async def work() -> None:
         async with system.client("caller") as client, working(system, app):
             await asyncio.gather(*(call_repeatedly(client, f"a{number}", calls // ACTORS) for number in range(ACTORS)))

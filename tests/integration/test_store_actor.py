@@ -154,9 +154,11 @@ def test_a_store_serves_discovery_even_if_it_cannot_open_its_journal(run: Callab
 
 
 @pytest.mark.guarantee("G2")
-def test_joined_store_eventually_holds_and_serves_the_whole_log_even_after_a_crash(
+def test_store_that_joins_late_serves_the_whole_log_once_it_is_backfilled(
     run: Callable[[Scenario], None],
 ) -> None:
+    """The store still serves the whole log after a crash."""
+
     async def scenario(world: World) -> None:
         await world.start()
         writer = await world.writer()
@@ -231,7 +233,7 @@ def test_damaged_store_keeps_its_intact_frames_while_it_is_backfilled(
 
 
 @pytest.mark.guarantee("G9")
-def test_join_and_backfill_from_a_deposed_writer_are_refused(run: Callable[[Scenario], None]) -> None:
+def test_deposed_writer_can_neither_join_nor_backfill_a_store(run: Callable[[Scenario], None]) -> None:
     async def scenario(world: World) -> None:
         await world.start()
         old, new = await world.writer(), await world.writer()
@@ -384,7 +386,7 @@ def test_new_store_knows_no_session(run: Callable[[Scenario], None]) -> None:
     run(scenario)
 
 
-def test_register_is_served_while_the_journal_is_refused_or_full(
+def test_store_serves_the_register_even_if_its_journal_is_full_or_too_new(
     run: Callable[[Scenario], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(*_: Any) -> None:
@@ -431,9 +433,11 @@ def test_store_exits_if_its_directory_is_removed_or_replaced(run: Callable[[Scen
     run(scenario)
 
 
-def test_store_that_failed_to_open_exits_when_its_directory_is_moved_and_restarts_empty(
+def test_store_that_failed_to_open_exits_when_its_directory_is_moved(
     run: Callable[[Scenario], None],
 ) -> None:
+    """It then restarts as a new, empty store."""
+
     async def scenario(world: World) -> None:
         await world.start()
         first = (await world.store.status())["store"]

@@ -45,7 +45,7 @@ def test_table_matches_the_session_history_for_all_senders_and_keys(system: Any)
     run(talk())
 
 
-def test_table_and_session_list_report_the_first_seq_of_a_trimmed_session(system: Any) -> None:
+def test_first_available_seq_of_a_trimmed_session_is_reported_by_tables_and_listings(system: Any) -> None:
     async def talk() -> None:
         async with Client(sender="ann") as client:
             await asyncio.gather(*(client.send("trimmed-table", b"%d" % k) for k in range(10)))
@@ -61,7 +61,7 @@ def test_table_and_session_list_report_the_first_seq_of_a_trimmed_session(system
     run(talk())
 
 
-def test_each_partition_lists_its_sessions_in_order_and_no_session_is_missing(system: Any) -> None:
+def test_each_partition_lists_all_its_sessions_in_order(system: Any) -> None:
     async def talk() -> None:
         names = [f"listed-{k}" for k in range(30)]
         async with Client(sender="ann") as client:
@@ -107,7 +107,8 @@ def test_ray_dataset_has_every_message_once_in_order_within_its_session(system: 
 
 
 @pytest.mark.guarantee("G3", "G8")
-def test_ray_dataset_survives_a_killed_task_and_fails_if_the_data_was_trimmed_meanwhile(system: Any, tmp_path: Path) -> None:
+def test_ray_dataset_survives_a_killed_task(system: Any, tmp_path: Path) -> None:
+    """The dataset fails instead if its messages were trimmed before the task was retried."""
     import ray.data
 
     async def talk() -> None:

@@ -78,7 +78,7 @@ def test_trimmed_messages_are_hidden_from_all_readers_and_no_seq_changes(system:
 
 
 @pytest.mark.guarantee("G5", "G8")
-def test_trims_survive_a_takeover_and_old_messages_expire_automatically(system: BareSystem) -> None:
+def test_old_messages_expire_automatically_after_a_trim_and_a_takeover(system: BareSystem) -> None:
     """The next writer has a retention of one second. It expires all messages, but still deduplicates their retries."""
 
     async def before() -> list[Ack]:
@@ -111,7 +111,9 @@ def test_trims_survive_a_takeover_and_old_messages_expire_automatically(system: 
 
 
 @pytest.mark.guarantee("G8")
-def test_a_new_writer_delays_trims_and_erasures_until_the_old_writers_cache_expires(tmp_path):
+def test_a_new_writer_delays_deletions_until_the_cache_of_the_old_writer_expires(tmp_path):
+    """This applies to both trims and erasures."""
+
     async def remove_after_takeover(system, writer, successor, remove):
         async with asyncio.timeout(PATIENCE_S), system.client("dan") as client:
             began_s = time.monotonic()

@@ -110,7 +110,8 @@ def test_large_bodies_are_refused_until_the_stores_are_upgraded(tmp_path: Path) 
         assert send_with(system, released, "read") == [b"small", large, b"again", b"read"]
 
 
-def test_objects_passed_through_ray_load_in_both_versions_despite_an_added_field(later: Path) -> None:
+def test_both_versions_can_load_objects_passed_through_ray(later: Path) -> None:
+    """The next version has added a field to these objects."""
     store = StoreConfig("store-1", "/data/store-1", "c", 7, 1, TOKEN, "127.0.0.1:0")
     session = SessionConfig("session-0", 1, "c", 7, ("store-1",), 1, 1, TOKEN, "127.0.0.1:0")
     desired = Desired(NEW._replace(places=Places({}, {})), "/data", TOKEN, "127.0.0.1", ())

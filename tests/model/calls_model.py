@@ -57,7 +57,7 @@ class Worker(NamedTuple):
 class Observer(NamedTuple):
     step: str = "begin"
     seq: int = 0  # The call to fetch, or the last call that had returned when the read-only call began.
-    is_waiting: bool = False  # True while the writer matches its commits with `seq`.
+    is_waiting: bool = False  # True while the writer checks each new commit for the result of call `seq`.
     read: Results | Commit | int | None = None  # What the previous step has read.
     epoch: int = 0  # The writer that serves the read-only call.
     must_look_again: bool = False
@@ -91,7 +91,7 @@ Steps = Iterator[tuple[str, State]]
 
 
 class Model:
-    """The steps of all processes, following every rule except `left_out`."""
+    """Generates the possible steps of all processes. They obey every rule except `left_out`."""
 
     def __init__(self, calls: int, left_out: str) -> None:
         self._calls = calls

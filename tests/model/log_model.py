@@ -282,7 +282,7 @@ class Store:
     # ------------------------------------------------------------------ the disk
 
     def open(self) -> None:
-        """Replay the disk. Unreadable records before the last STATE can only have cost frames."""
+        """Replay the disk. If a record before the last STATE is unreadable, at most a frame is lost."""
         self.frames, self.state, self.answers = {}, State(0, 0, 0, START, 0), []
         cannot_tell = True
         for record in self.disk:

@@ -30,7 +30,7 @@ def test_callers_and_late_fetchers_get_the_committed_result_in_every_interleavin
 
 
 @pytest.mark.guarantee("G14")
-def test_a_read_only_call_sees_every_returned_call_in_every_interleaving() -> None:
+def test_a_read_only_call_always_sees_the_effects_of_calls_that_have_returned() -> None:
     states = explore(Model.reader, 2)
     assert any(one.observer.step == "run" and one.observer.epoch < one.epoch for one in states)
 

@@ -105,7 +105,7 @@ KINDS = {
 def play_until_covered(
     pool: ProcessPoolExecutor, play: Callable[[int, int], SoakResult], wanted: Collection[str], seeds: int, seeds_max: int
 ) -> SoakResult:
-    """Run the first `seeds` seeds, then further ones while something `wanted` has not occurred and no run has failed.
+    """Run the first `seeds` seeds. Then continue until every `wanted` event has occurred, a run fails or `seeds_max` is hit.
 
     Any change to the product alters what each seed does, so no small fixed set of seeds keeps reaching the rare transitions.
     """

@@ -12,7 +12,8 @@ MUST_OCCUR = ["ack: duplicate", "ack: repeated key", "calls skipped", "lookup: r
 
 
 @pytest.mark.guarantee("G12", "G13")
-def test_each_call_counts_once_and_its_callers_get_the_committed_result() -> None:
+def test_each_call_takes_effect_once() -> None:
+    """Its callers get the committed result."""
     played = play_calls_chunk(0, 30)
     assert played.failed == []
     assert [name for name in (*(f"fault: {fault}" for fault in FAULTS), *MUST_OCCUR) if not played.covered[name]] == []

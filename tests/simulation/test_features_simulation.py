@@ -78,5 +78,6 @@ class FailoverWhilePlanningRun(SystemRun):
 
 
 @pytest.mark.guarantee("G17")
-def test_datasets_have_each_message_once_if_the_writer_changes_while_the_first_is_planned() -> None:
+def test_a_failover_during_dataset_planning_loses_and_duplicates_nothing() -> None:
+    """The failover hits the first of two consecutive datasets. Together they must have each message once."""
     assert play(0, Plan(3, 3, DEFAULT_LIMITS, []), kind=FailoverWhilePlanningRun).anomalies == []

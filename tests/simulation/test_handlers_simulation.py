@@ -13,7 +13,8 @@ EFFECTS = [
 MUST_OCCUR = [*EFFECTS, "written: code 20", "written: code 0, duplicate"]
 
 
-def test_each_message_timer_and_send_takes_effect_once_and_step_results_never_change() -> None:
+def test_handler_effects_happen_exactly_once_under_faults() -> None:
+    """Each message, timer and send takes effect once, and the result of a step never changes."""
     played = play_handlers_chunk(0, 400)
     assert played.failed == []
     assert [name for name in (*(f"fault: {fault}" for fault in FAULTS), *MUST_OCCUR) if not played.covered[name]] == []

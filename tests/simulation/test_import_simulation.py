@@ -88,7 +88,7 @@ def test_interrupted_imports_store_each_row_once_at_its_seq(seed: int) -> None:
 
 
 @pytest.mark.long
-def test_simulation_detects_a_placement_that_ignores_the_last_seq() -> None:
+def test_simulation_detects_an_import_that_ignores_the_head_of_a_session() -> None:
     def append_anywhere(placement, head, *more):
         moved = placement._replace(after=head, first_seq=head + 1) if head else placement
         return placements.decide_placement(moved, head, *more)

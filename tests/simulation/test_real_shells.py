@@ -50,15 +50,18 @@ def test_real_workers_handle_each_event_once_under_faults(pool: ProcessPoolExecu
 
 
 @pytest.mark.guarantee("G12", "G13", "G14")
-def test_real_callers_get_one_result_and_read_only_calls_see_it_under_faults(pool: ProcessPoolExecutor) -> None:
-    """The first run strands a former writer, and the others have random faults."""
+def test_real_calls_keep_their_guarantees_under_faults(pool: ProcessPoolExecutor) -> None:
+    """Each call has one result, which later read-only calls see.
+
+    In the first run, a writer is isolated with its worker and then replaced. The other runs have random faults.
+    """
     plans = [STRANDED["paused"], *[None] * (HANDLERS_SEEDS // 14)]
     outcomes = [*pool.map(partial(play, kind=CallsSystemRun), range(len(plans)), plans, chunksize=CHUNK_SEEDS)]
     assert {one.seed: one.anomalies for one in outcomes if one.anomalies} == {}
     assert sum(min(one.covered["calls returned"], one.covered["read-only calls"]) for one in outcomes) >= 30 * len(plans)
 
 
-def test_a_read_only_call_through_an_unconfirmed_former_writer_is_detected(pool: ProcessPoolExecutor) -> None:
+def test_stale_reads_are_detected_if_read_only_calls_trust_a_former_writer(pool: ProcessPoolExecutor) -> None:
     found = pool.map(first_anomaly_without_confirmation, STRANDED.values(), chunksize=len(STRANDED))
     assert [anomaly.partition(":")[0] for anomaly in found] == ["stale"] * len(STRANDED)
 
@@ -115,19 +118,20 @@ def test_listings_and_reads_from_a_time_match_a_model_under_faults(pool) -> None
 
 
 @pytest.mark.long
-def test_planted_bugs_of_listings_are_found(pool) -> None:
+def test_each_bug_planted_in_listings_is_detected(pool) -> None:
     assert all(pool.map(first_anomaly_with_finding_bug, FINDING_BUGS))
 
 
 @pytest.mark.guarantee("G1", "G8")
-def test_first_ack_after_a_store_is_dropped_reports_the_actual_number_of_copies(pool: ProcessPoolExecutor) -> None:
-    """With some seeds the store returns before the writer drops it."""
+def test_acks_report_the_actual_number_of_copies_after_a_store_is_dropped(pool: ProcessPoolExecutor) -> None:
+    """This includes the first ack after the drop. With some seeds, the store returns before the writer drops it."""
     outcomes = [*pool.map(play, range(3), [A_STORE_IS_DROPPED] * 3)]
     assert [one.anomalies for one in outcomes] == [[], [], []]
     assert any(one.covered.get("ack: 2 copies") and one.covered.get("ack: 3 copies") for one in outcomes)
 
 
-def test_same_seed_gives_the_same_run_for_any_hash_seed_and_after_unit_tests(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_same_seed_always_gives_the_same_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Neither PYTHONHASHSEED nor earlier unit tests in the same process may change the run."""
     with virtual_time(monkeypatch):  # As in every unit test, this replaces the modules' clocks permanently.
         pass
     last_lines = {b"%d" % play(8).fingerprint}
@@ -139,7 +143,8 @@ def test_same_seed_gives_the_same_run_for_any_hash_seed_and_after_unit_tests(mon
 
 
 @pytest.mark.timeout(5_400)
-def test_each_bug_planted_in_the_real_processes_is_detected_within_its_seed_limit(pool: ProcessPoolExecutor) -> None:
+def test_each_bug_planted_in_the_real_processes_is_detected(pool: ProcessPoolExecutor) -> None:
+    """It must be detected within its seed limit."""
     known = known_seeds(TABLE.read_text())
     found = dict(
         zip(REAL_BUGS, pool.map(first_real_anomaly, REAL_BUGS, [known.get(name, 0) for name in REAL_BUGS]), strict=True)

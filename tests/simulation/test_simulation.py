@@ -74,7 +74,7 @@ TRANSITIONS = [
 ]  # fmt: skip
 
 
-def test_same_seed_gives_the_same_run_for_any_hash_seed() -> None:
+def test_same_seed_gives_the_same_run_regardless_of_pythonhashseed() -> None:
     outputs = set()
     for hash_seed in ("1", "2"):
         run = subprocess.run(
@@ -102,7 +102,7 @@ def test_removing_steps_from_a_seeded_run_leaves_its_other_steps_unchanged() -> 
     assert {step.what for step in steps if not step.who} <= set(FAULTS)
 
 
-def test_shrinking_keeps_the_required_steps_and_few_others() -> None:
+def test_shrinking_keeps_only_the_steps_that_cause_the_failure() -> None:
     assert shrunk(list(range(100)), lambda only: {7, 93} <= only) == [7, 93]
 
 

@@ -87,7 +87,7 @@ class BatchLoad:
             last_seq = seqs[-1]
 
     async def _store(self, clients: list[Client], bodies: list[bytes], expected_seq: int | None, key: str | None) -> list[int]:
-        """Repeat the batch until it has an outcome. With a key, any client repeats it. Some calls are cancelled early."""
+        """Repeat the batch until it has an outcome. With a key, each attempt uses a random client. Some are cancelled early."""
         if len(bodies) == 1:
             return [(await clients[0].send(SESSION, bodies[0])).seq]
         while True:

@@ -23,7 +23,7 @@ async def first_available(client: Client, session: str) -> int:
 
 
 class RetentionModel:
-    """Knows each session's last seq and first available seq. No message becomes an hour old, and each exceeds one byte."""
+    """Tracks each session's head and first available seq. It assumes that messages are under an hour old and over one byte."""
 
     def __init__(self, seed: int) -> None:
         self.dice = Random(seed)

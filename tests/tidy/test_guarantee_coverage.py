@@ -94,7 +94,7 @@ def test_the_guarantee_option_selects_the_tests_with_that_marker(marked: list[tu
     assert "deselected" in listed
 
 
-def test_each_fault_of_the_table_names_a_test_that_exists() -> None:
+def test_each_row_of_the_fault_table_names_an_existing_test() -> None:
     assert len(FAULTS) > 15
     for fault, cell in FAULTS:
         names = re.findall(r"`([^`]+)`", cell)

@@ -25,7 +25,8 @@ INSTALLS_BY_NAME = re.compile(
 )
 
 
-def test_no_page_message_or_deployment_file_installs_trilogue_by_name():
+def test_no_file_installs_trilogue_by_name():
+    """This covers the documentation, the messages in the source and the deployment files."""
     paths = [path for pattern in PATTERNS for path in ROOT.glob(pattern) if path.is_file() and path.suffix != ".pyc"]
     found = {str(path.relative_to(ROOT)): INSTALLS_BY_NAME.findall(path.read_text(errors="replace")) for path in paths}
     assert "README.md" in found
@@ -52,7 +53,7 @@ def test_installing_by_name_is_distinguished_from_installing_a_file_or_a_url(tex
 
 
 @pytest.mark.parametrize("extra", sorted(set(EXTRAS) - {"dev"}))
-def test_advice_for_an_extra_installs_its_packages_into_this_python(extra):
+def test_advice_for_an_extra_installs_its_packages_into_the_running_interpreter(extra):
     words = shlex.split(install_advice(extra))
     assert words[:4] == [sys.executable, "-m", "pip", "install"]
     assert list(map(Requirement, words[4:])) == list(map(Requirement, EXTRAS[extra]))
@@ -78,6 +79,6 @@ def test_advice_names_the_checkout_if_trilogue_has_no_package_metadata(monkeypat
         ("langchain_core", "import trilogue.client.agents.langgraph", "agents"),
     ],
 )
-def test_error_for_a_missing_extra_gives_the_command(missing, program, extra):
+def test_error_for_a_missing_extra_gives_the_install_command(missing, program, extra):
     code = f"import sys; sys.modules[{missing!r}] = None; {program}"
     assert install_advice(extra) in subprocess.run([sys.executable, "-c", code], capture_output=True, text=True).stderr

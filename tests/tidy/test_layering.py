@@ -50,7 +50,7 @@ def test_each_module_has_a_docstring(path: Path) -> None:
     assert ast.get_docstring(ast.parse(path.read_text()))
 
 
-def test_no_init_file_makes_the_namespace_a_package() -> None:
+def test_the_namespace_package_has_no_init_file() -> None:
     assert not (ROOT / "__init__.py").exists()
     assert not list((ROOT / "tests").rglob("__init__.py")) or all(
         "tests/support" in str(path) or "tests/simulation" in str(path) for path in (ROOT / "tests").rglob("__init__.py")
@@ -79,7 +79,7 @@ def test_there_is_no_import_cycle() -> None:
         pytest.fail(f"an import cycle: {' imports '.join(reversed(error.args[1]))}", pytrace=False)
 
 
-def test_no_new_module_can_escape_the_layers_of_import_linter() -> None:
+def test_the_import_linter_layers_cover_every_module() -> None:
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]
     assert settings["root_packages"] == [f"trilogue.{folder}" for folder in FOLDERS]
     assert settings["contracts"][0]["layers"] == settings["root_packages"][::-1]

@@ -140,7 +140,7 @@ def test_modules_and_paths_that_a_document_mentions_exist(document: Path) -> Non
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: path.name)
 def test_links_in_a_document_point_to_existing_files_and_headings(document: Path) -> None:
-    prose = re.sub(r"```.*?```|`[^`\n]*`", "", document.read_text(), flags=re.DOTALL)  # `actor[method](x)` is no link.
+    prose = re.sub(r"```.*?```|`[^`\n]*`", "", document.read_text(), flags=re.DOTALL)  # `actor[method](x)` is not a link.
     for path, heading in re.findall(r"\]\((?!https?:)([^)#]*)#?([^)]*)\)", prose):
         target = (document.parent / path) if path else document
         assert target.exists(), path

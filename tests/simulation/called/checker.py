@@ -101,10 +101,11 @@ class ActorLog:
                 yield "result", "took effect after the commit that handled it"
 
     def was_given_up(self, seq: int) -> bool:
-        """Whether the call has failed because its workers died, which is right only if four of them had claimed it."""
+        """Return whether the call failed because its workers died, and at least four workers had claimed it."""
         workers = {one.claimed_by for one in self.commits if one.cursor == seq - 1 and one.claimed_by}
         tag, result = self.calls[seq].tag, self.result_of(seq) or b""
-        has_failed = tag not in self.tags if tag.endswith(">") else DEATHS.encode() in result  # A ">" call reports to `failed`.
+        # A tag that ends in ">" marks a call from another actor. Its error goes to that actor's method `failed`.
+        has_failed = tag not in self.tags if tag.endswith(">") else DEATHS.encode() in result
         return has_failed and len(workers) >= 4
 
     def _missing_results(self) -> Iterator[str]:

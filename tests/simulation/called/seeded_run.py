@@ -42,7 +42,7 @@ class CallsRun(HandlerRun):
         self._doings = ["add", "add", *dice.sample(DOINGS, dice.randint(1, 4)), *["deadly"] * (dice.random() < 0.05)]
         self._requests: list[Request] = []
         self._tags: list[str] = []
-        self._skips: dict[tuple[str, int, bytes], int] = {}  # The seq that each (session, number, body) of an operator skips.
+        self._skips: dict[tuple[str, int, bytes], int] = {}  # an operator's commit (session, n, body) -> the seq it skips
 
     def play(self) -> list[str]:
         Ledger.run = self

@@ -81,7 +81,7 @@ class RegisterChecker:
             self.reported_never_chosen(own)
 
     def reported_never_chosen(self, own: bytes) -> None:
-        """Record that a compare-and-set was promised that its own data was never chosen and never will be."""
+        """Record that the register reported the data `own` as not chosen. That data must never be chosen, before or after."""
         self.never.add(own)
         if any(own in versions.values() for versions in self.chosen.values()):
             self.anomalies.append(f"denied: {own!r} was reported as never applied, but was chosen")

@@ -217,7 +217,7 @@ class HandlerRun:
         self.world.spawn(self._operate(self.dice.choice(self.sessions), pauses=True))
 
     def unpark(self) -> None:
-        """Unpark sessions as an operator would, who learns of them only from their notes."""
+        """Unpark sessions as an operator would, finding them only through the stored list of parked sessions."""
         for number, one in enumerate(self.world.partitions):
             name = self._names(number).parked
             for session in sorted({body for frame in one.records for run in frame if run[1] == name for body in run[7]}):

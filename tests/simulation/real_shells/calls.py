@@ -62,7 +62,7 @@ class CallsSystem(System):
         return self.world.now < BEGIN_S + FAULTS_END_S and not self.world.problems
 
     async def _run_program(self, name: str) -> None:
-        is_rival = self._compete and name == CLIENTS[1]  # It has its own feed, so it gets no read-only calls.
+        is_rival = self._compete and name == CLIENTS[1]  # A rival has its own feed, so it gets no read-only calls.
         limits, slot = Limits(commits_kept_max=3), WorkerSlot("rival" if is_rival else "g", name, CLIENTS.index(name), 2)
         client = Client(name, address=f"{SUPERVISOR}:{PORT}", token=TOKEN, limits=limits, connect_timeout_s=100)
         async with client:
@@ -124,7 +124,7 @@ class CallsSystemRun(SystemRun):
         return [*world.problems, *(f"count: {call} ran {stored[call]} times" for call in (stored - wanted) + (wanted - stored))]
 
     def strand(self, how: str, for_s: float, _dice: Random) -> None:
-        """Leave a partition's worker alone with its writer, which gets replaced. The writer is "cut off", or also "paused"."""
+        """Cut a writer and its worker off from all others, so that the writer is replaced. "paused" also pauses the writer."""
         system, partition = self.system, partition_of(f"Tally/{ACTORS[0]}", self.system.record.partitions)
         writer, worker = system.writer_of(partition), CLIENTS[partition]
         for other in (name for name in system.processes if name not in (writer, worker)):
@@ -143,7 +143,7 @@ async def _confirmed(_log: ReplicatedLog) -> None:
 
 
 def first_anomaly_without_confirmation(plan: Plan) -> str:
-    """Plant the bug that read-only calls trust their writer. Return the first anomaly, or an empty string if there is none."""
+    """Plant a bug: read-only calls do not confirm that their writer is current. Return the first anomaly, if any."""
     patches = [(ReplicatedLog, "confirm_epoch", _confirmed)]
     outcomes = (play(seed, plan, patches=patches, kind=CallsSystemRun) for seed in range(10))
     return first_detection(anomaly for outcome in outcomes for anomaly in outcome.anomalies)

@@ -34,7 +34,7 @@ LIMITS_OF_RULES = ((0, 0), (3_600, 0), (1, 0), (3, 0), (0, 3), (0, 12), (1, 4))
 
 
 class ChangingDeployment(Deployment):
-    """Keeps the newest record where a restarted Supervisor finds it, as the machines do."""
+    """Saves the newest cluster record for a restarted Supervisor, as real machines do."""
 
     def change(self, record: ClusterRecord, token: str = "") -> Desired:
         self._system.newest_record = record._replace(changes=record.changes + 1)
@@ -88,7 +88,7 @@ class FeaturesRun(SystemRun):
         return anomalies
 
     async def _change_rules(self, record: Record) -> None:
-        """Only orders are kept forever throughout. The two rules for logs and tokens overlap with the one for `*-1`."""
+        """Change the rules repeatedly. Only `order-*` is always kept forever. `log-*` and `token-*` overlap with `*-1`."""
         rng = self.world.rng
         while await asyncio.sleep(rng.uniform(0.5, 4)) or not self._is_over():
             rules = [

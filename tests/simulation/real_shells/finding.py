@@ -20,7 +20,7 @@ class FindingRun(RecentReadsRun):
             await _answer(client.sessions, f"*{prefix}", limit=self.world.rng.randint(1, 9))
 
     async def _own(self, client, prefix):
-        rng, heads, times = self.world.rng, {}, {}  # `times` has each existing session's available messages by seq
+        rng, heads, times = self.world.rng, {}, {}  # times: session -> {seq: storage time} of its available messages
         while await self._should_continue():
             what, session = rng.choice("sssssstd"), f"{prefix}{rng.randrange(8)}"
             if what == "s" or not times.get(session):

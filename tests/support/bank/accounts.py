@@ -21,7 +21,7 @@ class Account:
         return self.statement()
 
     def withdraw(self, id: str, amount: int) -> tuple[int, int]:
-        """Change the state before the check, so that a refusal depends on the rollback."""
+        """Change the balance before checking it, so that a refused withdrawal has to be rolled back."""
         version, balance = self.statement()
         result = self.deposit(id, -amount)
         if self.balance < 0:

@@ -37,7 +37,7 @@ RETRY_S = 0.05
 HOT_ACCOUNTS = 5  # These get a tenth of the calls, so that callers compete and results are archived.
 METHODS = ("deposit", "withdraw", "transfer", "transfer", "statement")
 HURRY, STOP = "hurry", "stop"
-"""The names of the files that make callers omit their pauses, and finish their calls and exit."""
+"""File names. While HURRY exists, callers skip their pauses. Once STOP exists, they finish their calls and exit."""
 
 Outcome = tuple[int, int, bool]
 """(version, balance, whether the account refused the call)"""

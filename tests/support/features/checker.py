@@ -1,7 +1,7 @@
 """Compares what readers saw with what writers did (G15 and G17 to G20). It imports nothing from the product.
 
 Each session has one writer, so every message's seq is known before it is sent. An operation takes effect between the times
-`began` and `done`. A reader must see what was done before it asked, and may see what had begun before it got its response.
+`began` and `done`. A reader must see what was done before its request, and may see what had begun before the response.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class Removal:
 
 @dataclass
 class Policy:
-    """Retention rules as (pattern, keep_s, last), and the age limit of other sessions. No writer has them after `ended`."""
+    """Retention rules as (pattern, keep_s, last), and the age limit of other sessions. No writer uses them after `ended`."""
 
     rules: Sequence[Sequence]
     keep_s: int
@@ -51,7 +51,7 @@ class Session:
 
     messages: list[list[Version]] = field(default_factory=list)
     removals: list[Removal] = field(default_factory=list)
-    inside_batches: set[int] = field(default_factory=set)  # the seqs that the next message of their batch follows
+    inside_batches: set[int] = field(default_factory=set)  # the seqs of each batch, except its last
 
     def begun(self, at: float) -> int:
         return sum(versions[0].began <= at for versions in self.messages)
@@ -86,14 +86,13 @@ class Reading:
 
     pattern: str
     began: float
-    start: str  # "cursor", "now", or "start" if it may silently omit what was removed until `opened`
+    start: str  # "cursor", "now" or "start". With "start", it may silently omit messages that were removed before `opened`.
     opened: float = math.inf
     ended: float = math.inf
     items: list[Seen | Gone] = field(default_factory=list)
     is_complete: bool = False  # whether it was read to its end
-    is_current: bool = (
-        False  # whether that end must follow all earlier acks: it has the writers' client, or the faults are over
-    )
+    # Whether it must include every message acked before it began. True if it uses the writers' client or the faults are over.
+    is_current: bool = False
 
 
 class Listing(NamedTuple):
@@ -128,7 +127,7 @@ class Record:
     gone: list[Gone] = field(default_factory=list)  # from all readers, listings and refused edits
 
     def expired(self, name: str, policy: Policy, at: float) -> int:
-        """Return the last seq that the policy allows retention to delete until the time `at`."""
+        """Return the last seq that retention may have deleted under this policy by the time `at`."""
         rule = next((one for one in policy.rules if fnmatchcase(name, one[0])), ("*", policy.keep_s, 0))
         (_, keep_s, last), until = rule, min(at, policy.ended)
         if at < policy.began or not (keep_s or last):
@@ -186,7 +185,7 @@ def _check_content(record: Record, seen: Seen, asked: float) -> Iterator[str]:
 
 
 def _check_reader(record: Record, readings: Sequence[Reading]) -> Iterator[str]:
-    """Each message comes once and in order, or a gap covers it, or the reader's start excuses its absence."""
+    """Check that each message arrives once and in order, unless it is in a reported gap or before the reader's start."""
     passed, excused, delivered = Counter[str](), Counter[str](), Counter[str]()
     for reading in readings:
         sessions = {name: one for name, one in record.sessions.items() if fnmatchcase(name, reading.pattern)}

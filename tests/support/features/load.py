@@ -195,7 +195,7 @@ class FeatureLoad:
             await self._pause(self._rng.choice((0, 0, 10)) * (not is_last) + 0.1)
 
     async def _consume(self, messages: Any, reading: Reading, is_live: bool) -> None:
-        """Read a live subscription until some message or time, and any other to its end."""
+        """Read a live subscription until a random message count or a timeout. Read any other subscription to its end."""
         wanted = self._rng.choice((1, 7, 60, 200))
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(10 * self._pause_s if is_live else None):

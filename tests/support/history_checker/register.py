@@ -3,7 +3,7 @@
 It imports nothing from trilogue. Each store has a `register.db`, an SQLite file with the tables `acceptor (id, cluster)`,
 `charters (number, charter, crc)` and `cells (charter, key, cell, crc)`, where
 
-    `voter_set`  is a voter set: msgpack [number, {store: acceptor id}]
+    `charter`  is a voter set (in `cells`, only its number): msgpack [number, {store: acceptor id}]
     `cell`     is msgpack [voter set number, key, promised, accepted, value or nil]
 
 A ballot is [n, proposer], and a value is [version, data, moved].

@@ -55,7 +55,7 @@ class Machines:
         self.addresses = {k: f"10.99.0.{k}" for k in range(1, count + 1)}
         self.environment = {
             **{name: value for name, value in os.environ.items() if not name.upper().endswith("_PROXY")},
-            "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "1",  # `integration` sets it to 0 as soon as it is collected
+            "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "1",  # Collecting the integration tests sets this to 0.
             "MACHINES": str(self.root),
             "RAY_AUTH_MODE": "token",
             "RAY_AUTH_TOKEN": secrets.token_hex(32),

@@ -45,7 +45,7 @@ async def until_first(client: Client, session: str, first: int) -> None:
 @pytest.mark.guarantee("G18")
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 20))])
 @in_system
-async def test_exactly_the_messages_that_the_changing_rules_allow_are_deleted(system: System, seed: int) -> None:
+async def test_retention_deletes_exactly_what_the_rules_allow_while_the_rules_change(system: System, seed: int) -> None:
     model = RetentionModel(seed)
     for _ in range(10):
         model.change()
@@ -90,7 +90,8 @@ async def test_an_idle_system_stops_logging(system: System) -> None:
 
 @pytest.mark.guarantee("G18")
 @in_system
-async def test_the_widest_rule_keeps_states_and_read_positions_and_workers_are_warned(system: System) -> None:
+async def test_a_rule_for_all_sessions_deletes_neither_handler_states_nor_read_positions(system: System) -> None:
+    """Workers get a warning about such a rule."""
     client, app = system.client, App("shop")
 
     @app.on("cart")
@@ -114,7 +115,7 @@ async def test_the_widest_rule_keeps_states_and_read_positions_and_workers_are_w
 
 
 @in_system
-async def test_reading_the_rules_needs_the_right_to_watch(system: System) -> None:
+async def test_reading_the_rules_needs_the_watch_right(system: System) -> None:
     def client_with(rights: Rights) -> Client:
         return Client("bob", address=",".join(system.known.addresses), token=new_token(TOKEN, rights))
 

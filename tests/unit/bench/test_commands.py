@@ -225,7 +225,8 @@ def test_json_has_the_common_keys_followed_by_command_specific_keys(tmp_path: Pa
     assert set(written["rows"][0]) == {*KEYS, "partitions", "nodes"} - {"rows"}
 
 
-def test_report_shows_the_anomaly_counts_first_and_unmeasured_cpu_time_as_not_known() -> None:
+def test_report_shows_the_anomaly_counts_in_its_first_line() -> None:
+    """CPU time that was not measured is shown as "not known"."""
     text = shown(
         BenchOutcome(result=result(), summary="100,000 messages/s", read="1,000 messages read back", also={"stale acks": 0})
     )

@@ -119,7 +119,7 @@ async def test_a_deadline_still_applies_after_its_future_is_cancelled() -> None:
 
 
 @in_loop
-async def test_flush_raises_the_given_up_error_once_the_outcome_of_the_message_is_known() -> None:
+async def test_flush_waits_for_the_outcome_of_an_expired_message_before_it_raises() -> None:
     async with system() as (client, actor):
         await shut(client, actor)
         future = client.post("room", b"1", deadline_s=SOON_S)

@@ -48,7 +48,8 @@ async def test_a_send_with_a_repeated_key_returns_the_original_seq() -> None:
 
 @in_loop
 @pytest.mark.guarantee("G5")
-async def test_after_lost_acks_only_a_repeated_key_is_reported_as_a_duplicate() -> None:
+async def test_a_retry_after_a_lost_ack_is_not_reported_as_a_duplicate() -> None:
+    """A message with a repeated key still is."""
     actor = await started()
     async with client_of(actor) as client:
         await client.send("room", b"0")

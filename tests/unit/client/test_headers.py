@@ -92,7 +92,8 @@ async def test_invalid_headers_are_refused_with_the_cause(system: System, header
 
 
 @in_system
-async def test_headers_may_fill_their_bounds_and_count_towards_the_size_limit(system: System) -> None:
+async def test_headers_of_the_maximum_size_are_accepted(system: System) -> None:
+    """Headers also count towards the size limit of a message."""
     full = {f"{k:064}": "v" * 64 for k in range(64)}
     assert (await system.client.send("s", b"", headers=full)).seq == 1
     with pytest.raises(MessageTooLarge):
@@ -101,7 +102,7 @@ async def test_headers_may_fill_their_bounds_and_count_towards_the_size_limit(sy
 
 
 @in_system
-async def test_a_repeated_key_or_number_with_other_headers_is_the_same_message(system: System) -> None:
+async def test_a_repeated_send_or_write_is_a_duplicate_even_if_its_headers_differ(system: System) -> None:
     client = system.client
     for trace in ("first", "second"):
         keyed = await client.send("s", b"x", key="k", headers={"trace": trace})
@@ -112,7 +113,7 @@ async def test_a_repeated_key_or_number_with_other_headers_is_the_same_message(s
 
 
 @in_system
-async def test_a_new_body_keeps_the_headers_and_an_erasure_removes_them(system: System) -> None:
+async def test_replacing_a_body_keeps_the_headers_and_erasing_it_removes_them(system: System) -> None:
     await post_all(system.client, "s", keyed=True)
     await system.client.replace("s", 1, b"new")
     await system.client.erase("s", 3)
@@ -135,9 +136,8 @@ async def test_a_reader_with_little_credit_gets_many_large_headers(system: Syste
 
 
 @in_system
-async def test_an_outbox_file_keeps_headers_and_has_the_old_format_when_it_is_empty(
-    system: System, tmp_path_factory: pytest.TempPathFactory
-) -> None:
+async def test_headers_survive_a_restart_in_the_outbox_file(system: System, tmp_path_factory: pytest.TempPathFactory) -> None:
+    """The file returns to the previous format once it is empty."""
     path = tmp_path_factory.mktemp("client") / "outbox.db"
 
     def file_format() -> int:

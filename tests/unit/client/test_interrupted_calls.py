@@ -126,7 +126,7 @@ def test_a_message_that_arrives_during_an_interrupt_is_returned_by_the_next_call
 
 @pytest.mark.parametrize("make", [lambda client: client.subscribe("room"), lambda client: client.sync({"room": 0})])
 @pytest.mark.guarantee("G7")
-def test_no_interrupt_makes_a_reader_skip_repeat_or_end_early(
+def test_an_interrupted_reader_still_gets_every_message_exactly_once(
     actor: FakeSessionActor, make: Callable[[SyncClient], Iterator[Message]]
 ) -> None:
     with opened(actor) as client:

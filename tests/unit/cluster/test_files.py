@@ -195,7 +195,7 @@ def test_failed_write_keeps_the_old_content_and_leaves_no_temporary_file(tmp_pat
     assert [entry.name for entry in tmp_path.iterdir()] == ["file"]
 
 
-def test_process_session_id_from_another_boot_or_program_matches_no_process() -> None:
+def test_process_session_id_from_another_boot_or_program_matches_nothing() -> None:
     own = os.getsid(0)
     assert members(RayRun("", "/tmp/trilogue-1", own, "another boot")) == []
     assert members(RayRun("", "/tmp/trilogue-1", own, boot_mark())) == [] or not os.path.exists(f"/proc/{own}")

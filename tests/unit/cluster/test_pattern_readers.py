@@ -91,7 +91,7 @@ async def test_an_event_stream_resumes_with_last_event_id(system: System, tmp_pa
 
 
 @pytest.mark.parametrize("clock", [None])  # A TestSystem brings its own clock.
-def test_tail_takes_a_pattern_unless_a_session_has_that_name(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tail_command_treats_its_argument_as_a_pattern_unless_a_session_has_that_name(monkeypatch: pytest.MonkeyPatch) -> None:
     def tail(*arguments: str) -> list[dict[str, Any]]:
         result = CliRunner().invoke(commands.app, ["tail", "--json", *arguments], catch_exceptions=False)
         return [json.loads(line) for line in result.stdout.splitlines()]
@@ -123,7 +123,7 @@ async def rows_after(system: System, cursor: str | None, sessions: list[str] | N
 
 
 @in_system
-async def test_datasets_in_a_row_have_each_message_once(system: System) -> None:
+async def test_datasets_chained_by_their_cursors_have_each_message_once(system: System) -> None:
     plan = datasets.plan
 
     async def plan_during_sends(*arguments: Any) -> Any:

@@ -87,7 +87,7 @@ def test_tolerable_store_losses_are_described_in_one_line() -> None:
     assert "before acks stop: none" in margins_in_words(margins([partition(3, 0)], register(3), 3, 3))
 
 
-def test_status_warns_only_of_a_log_time_that_is_ahead_and_of_clock_jumps() -> None:
+def test_status_warns_of_clock_jumps_and_of_a_log_time_that_is_far_ahead() -> None:
     status = {
         "partitions": [{"partition": 0, "clock_ahead_s": 3600.0}, {"partition": 1, "clock_ahead_s": 0.2}],
         "stores": [
@@ -107,14 +107,15 @@ def test_status_names_the_setting_to_change_when_actors_run_at_low_cpu_priority(
     assert niceness_in_words({"store-1": {"niceness": 0}, "supervisor": {}}) == ""
 
 
-def test_adding_stores_completes_once_they_are_open_even_if_old_stores_are_missing() -> None:
+def test_adding_stores_is_complete_once_the_new_stores_are_open() -> None:
+    """Missing old stores do not delay it."""
     status = {"partitions": [partition()], "stores": [{"name": "store-5", "state": "open"}], "missing": ["store-2"]}
     assert is_change_complete(status, ["store-5"])
     assert not is_change_complete(status, ["store-5", "store-6"])
     assert not is_change_complete(status | {"partitions": [partition(state="waiting")]}, [])
 
 
-def test_changing_the_spares_completes_once_the_added_ones_respond_and_the_removed_ones_have_stopped() -> None:
+def test_changing_the_number_of_spares_is_complete_once_exactly_that_many_are_running() -> None:
     status = {"partitions": [partition()], "stores": [], "actors": {"session-1": {}, "session-2": {}}}
     changes = [(1, 2), (1, 3), (3, 2), (3, 1)]
     assert [is_change_complete(status, [], 0, spares) for spares in changes] == [True, False, True, False]

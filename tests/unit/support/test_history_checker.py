@@ -487,7 +487,7 @@ def test_a_reader_notified_of_a_trim_is_not_reported_as_skipping_messages(run: G
     assert run.kinds() == set()
 
 
-def test_reporting_more_as_trimmed_than_was_trimmed_is_a_loss(run: GoodRun) -> None:
+def test_reporting_untrimmed_messages_as_trimmed_counts_as_a_loss(run: GoodRun) -> None:
     run.append_to_all(TRIM_BELOW_4)
     reading = run.history.readings[0]
     del reading.reads[:4]

@@ -19,7 +19,7 @@ def headers_in(messages: list[Any]) -> list[dict[str, str]]:
     return [message.headers for message in messages]
 
 
-def test_a_message_is_still_the_same_tuple(system: TestSystem) -> None:
+def test_a_message_with_headers_unpacks_and_compares_like_one_without(system: TestSystem) -> None:
     client = system.client
     client.send("s", b"x", headers={"a": "1"})
     client.write("s", b"y", n=1, headers={"a": "2"})

@@ -38,7 +38,7 @@ def notes_after(system, **duration):
     return app.state(system.client, "Diary/ann").notes
 
 
-def test_only_a_name_replaces_a_call_that_is_due_once(system):
+def test_a_one_time_scheduled_call_is_replaced_only_by_a_call_with_the_same_name(system):
     note = system.client.actor(Diary, "ann").note
     note.schedule(after=5)("a")
     note.schedule(after=timedelta(seconds=6))("b")
@@ -59,7 +59,7 @@ def test_setting_the_same_interval_again_does_not_delay_it(system):
     assert notes_after(system, hours=1) == ["tick"] * 3
 
 
-def test_missed_times_yield_one_call(system):
+def test_several_missed_due_times_cause_only_one_call(system):
     system.client.actor(Diary, "ann").note.schedule(cron="*/10 * * * *")("tick")
     assert notes_after(system, minutes=30) == ["tick"] * 3
     system.stop(app)

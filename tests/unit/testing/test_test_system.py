@@ -99,7 +99,7 @@ def test_advance_refuses_invalid_times(system, arguments):
 # ---------------------------------------------------------------------- settling
 
 
-def test_settle_waits_for_a_chain_through_two_apps(system):
+def test_settle_waits_for_a_chain_of_sends_between_two_apps(system):
     def count_down(target):
         return lambda event, ctx: ctx.send(target if event.body else "out", event.body[1:])
 
@@ -111,7 +111,7 @@ def test_settle_waits_for_a_chain_through_two_apps(system):
     assert bodies(system) == [b""]
 
 
-def test_sleeps_are_skipped_in_order_with_timeouts(system):
+def test_skipped_sleeps_and_timeouts_end_in_the_order_of_their_deadlines(system):
     async def sleepy(event, ctx):
         await asyncio.gather(asyncio.sleep(10), asyncio.sleep(20))
         try:
@@ -171,7 +171,7 @@ def test_real_work_is_not_timed_out_by_a_skipped_sleep(system, work):
     assert bodies(system) == [b"done"]
 
 
-def test_an_async_test_settles_its_posted_messages(system):
+def test_an_async_test_can_wait_until_its_posted_messages_are_handled(system):
     async def main():
         async with system.async_client() as client:
             for number in range(50):
@@ -397,7 +397,8 @@ assert settings == (gc.get_threshold(), gc.get_freeze_count(), sys.getswitchinte
 """
 
 
-def test_a_test_system_uses_no_ray_file_or_port_and_leaves_nothing_behind():
+def test_a_test_system_needs_no_ray_no_files_and_no_ports():
+    """It leaves nothing behind."""
     done = subprocess.run(
         [sys.executable, "-W", "error", "-c", ISOLATED], capture_output=True, text=True, timeout=120, check=False
     )

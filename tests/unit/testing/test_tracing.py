@@ -69,7 +69,7 @@ def test_one_trace_spans_the_send_the_handler_its_steps_and_its_sends(system, tr
     assert (receipt.headers["kind"], receipt.headers["traceparent"].split("-")[1]) == ("receipt", f"{trace_id:032x}")
 
 
-def test_a_call_is_traced_and_its_repetition_in_a_new_trace_counts_once(system, traced):
+def test_a_call_repeated_in_a_new_trace_is_processed_only_in_the_first_trace(system, traced):
     tracer, exporter = traced
     for name in ("first", "second"):
         with tracer.start_as_current_span(name):
@@ -88,7 +88,7 @@ def test_without_tracing_a_message_has_no_headers(system):
     assert system.client.history("s")[0].headers == {}
 
 
-def test_a_batch_has_one_span_which_the_handlers_of_its_messages_continue(system, traced):
+def test_the_handlers_of_a_batch_continue_the_single_span_of_that_batch(system, traced):
     tracer, exporter = traced
     with tracer.start_as_current_span("request"):
         system.client.send_batch("order-1", [b"x", b"y"], headers=[{"k": "v"}, None])

@@ -72,7 +72,7 @@ def test_crash_during_a_flush_leaves_the_index_unchanged(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("mark", ["mark of another incarnation"])
-def test_index_of_another_store_incarnation_or_log_is_discarded(tmp_path: Path, mark: str) -> None:
+def test_index_of_another_incarnation_is_discarded(tmp_path: Path, mark: str) -> None:
     log = Log(STEPS)
     written(log, tmp_path)
     assert len(frames_read(log, log.keeper(tmp_path, mark))) == len(log.frames)

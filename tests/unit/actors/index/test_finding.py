@@ -21,7 +21,7 @@ FILTERS = st.tuples(st.just("*") | PATTERNS, st.just("") | NAMES, st.none() | st
 
 
 def log_of(runs, flushes=()):
-    """Index one frame for each (session, message count or 0 for a skip, time). Return the log, the index and all times."""
+    """Index one frame per (session, count, time); a count of 0 logs a skip. Return the log, the index and the timestamps."""
     log, times, numbers = Log([]), {}, {}
     keeper = log.keeper()
     for k, (session, count, time_us) in enumerate(runs):
@@ -34,7 +34,7 @@ def log_of(runs, flushes=()):
             log.index(keeper)
             keeper._wrote_at = -FOR_EVER
             keeper.tidy(FOR_EVER, rest=True)
-        elif k % 5 == 0:  # A listing in between must not hide the sessions that follow.
+        elif k % 5 == 0:  # A listing at this point must not hide sessions that are added later.
             list_sessions(log.index(keeper), NameFilter("*"), "", 1, lambda _: True, log.read)
     return log, log.index(keeper), times
 
@@ -46,7 +46,7 @@ def log_of(runs, flushes=()):
     st.lists(FILTERS, min_size=5, max_size=5),
     st.integers(1, 5),
 )  # fmt: skip
-def test_pages_of_any_size_add_up_to_the_selected_sessions(sent, flushes, filters, size):
+def test_listing_pages_of_any_size_add_up_to_the_selected_sessions(sent, flushes, filters, size):
     log, index, times = log_of([(session, count, 10 + k) for k, (session, count) in enumerate(sent)], flushes)
     for pattern, prefix, readable in filters:
         found, start = [], ""
@@ -62,7 +62,8 @@ def test_pages_of_any_size_add_up_to_the_selected_sessions(sent, flushes, filter
 
 
 @pytest.mark.parametrize("flushes", [(), (899,), (300, 600)])
-def test_a_listing_examines_only_the_names_of_its_prefix_and_skips_internal_sessions(flushes):
+def test_a_listing_examines_only_the_names_that_start_with_its_prefix(flushes):
+    """It also skips internal sessions."""
     names = [f"{start}{k:03}" for k in range(300) for start in ("$trilogue/", "a", "b")]
     log, index, _ = log_of([(name, 1, 1) for name in names], flushes)
     for wanted, first in ((NameFilter("*"), "a000"), (NameFilter("b2*"), "b200"), (NameFilter("*", "", ("b1*", "x")), "b100")):
@@ -76,7 +77,7 @@ def test_a_listing_examines_only_the_names_of_its_prefix_and_skips_internal_sess
 @given(
     st.lists(st.tuples(st.integers(0, 3), st.integers(0, 1)), max_size=30), st.sets(st.integers(0, 30), max_size=3), st.data()
 )
-def test_a_time_is_found_at_the_first_available_message_that_is_not_older(runs, flushes, data):
+def test_a_search_by_time_finds_the_first_available_message_at_or_after_that_time(runs, flushes, data):
     log, index, times = log_of(
         [("s", count, 2 + sum(step for _, step in runs[:k])) for k, (count, _) in enumerate(runs)], flushes
     )
@@ -97,7 +98,8 @@ def test_a_listing_reads_no_records(flushes):
     assert (page, reads) == ([["long", 1, 100, 100], ["short", 1, 2, 200]], [])
 
 
-def test_a_listing_finds_the_time_in_the_journal_if_an_index_of_format_7_lacks_it():
+def test_a_listing_falls_back_to_the_journal_for_timestamps_missing_from_the_index():
+    """An index of format 7 lacks the time of a session's last message."""
     log = Log([])
     log.append([(RUN, "s", SENDERS[0], 1, 1, 17, [0], [b""])])
     index = log.index(keeper := log.keeper())
@@ -115,7 +117,7 @@ def test_a_search_reads_few_records_of_a_long_session():
     assert len(reads) <= 11
 
 
-def test_a_lost_run_does_not_hide_the_messages_before_it():
+def test_a_search_by_time_finds_the_messages_before_a_lost_run():
     log = Log([])
     runs = [(RUN, "s", SENDERS[0], seq, seq, 10 * seq, [0], [b""]) for seq in range(1, 6)]
     log.append([*runs[:2], (GONE, "s", SENDERS[0], 3, 3, 0, 1, []), *runs[3:]])

@@ -39,7 +39,7 @@ def index_of(log: Log, cuts: list[tuple[int, bool]]) -> PartitionIndex:
 
 @given(LOGS, CUTS, st.sampled_from(SESSIONS), st.integers(0, 40), st.integers(1, 40))
 @pytest.mark.guarantee("G3")
-def test_page_of_a_session_is_the_slice_of_its_messages(
+def test_a_page_holds_exactly_the_requested_messages_of_its_session(
     log: Log, cuts: list[tuple[int, bool]], session: str, after: int, limit: int
 ) -> None:
     runs = index_of(log, cuts).runs(session, after, limit, LOTS, log.read)
@@ -66,7 +66,7 @@ def test_byte_limited_pages_follow_each_other_without_gaps(
 
 
 @given(LOGS, CUTS, st.lists(st.tuples(st.sampled_from(SESSIONS), st.integers(0, 40), st.integers(0, 40)), max_size=3))
-def test_records_of_a_range_are_the_runs_that_overlap_it(
+def test_a_range_query_returns_the_runs_that_overlap_the_range(
     log: Log, cuts: list[tuple[int, bool]], asked: list[tuple[str, int, int]]
 ) -> None:
     index = index_of(log, cuts)
@@ -95,7 +95,7 @@ def test_a_record_of_another_session_is_never_returned() -> None:
 
 
 @given(LOGS, CUTS, st.sampled_from(SESSIONS), st.integers(1, 40), st.integers(0, 40), st.booleans())
-def test_records_stop_at_trimmed_messages_and_report_the_first_remaining_seq(
+def test_a_query_for_trimmed_messages_reports_the_first_remaining_seq(
     log: Log, cuts: list[tuple[int, bool]], session: str, before: int, after: int, by_floor: bool
 ) -> None:
     whole = log.index().runs(session, 0, LOTS, LOTS, log.read)
@@ -138,7 +138,7 @@ def test_session_list_has_every_non_empty_session_sorted_by_name(
 
 @given(LOGS, CUTS, st.sampled_from(SESSIONS), st.sampled_from(SENDERS), st.data())
 @pytest.mark.guarantee("G5")
-def test_recall_finds_exactly_the_requested_numbers_however_old(
+def test_a_senders_messages_are_found_by_their_n_however_old_they_are(
     log: Log, cuts: list[tuple[int, bool]], session: str, sender_id: str, data: st.DataObject
 ) -> None:
     own = log.numbers.get((session, sender_id), {})
@@ -174,9 +174,8 @@ def test_states_are_returned_in_request_order_one_page_at_a_time(
 
 @given(LOGS, CUTS, st.sampled_from(SESSIONS), st.sampled_from([0, 2, 64]))
 @pytest.mark.guarantee("G5")
-def test_keys_map_to_their_newest_message_and_are_complete_for_a_session_with_few_keys(
-    log: Log, cuts: list[tuple[int, bool]], session: str, few: int
-) -> None:
+def test_an_idempotency_key_maps_to_its_newest_message(log: Log, cuts: list[tuple[int, bool]], session: str, few: int) -> None:
+    """For a session with few keys, the response may list all keys instead of only the requested ones."""
     index, known = index_of(log, cuts), log.keys[session]
     wanted = ["k3", "k6", "often", "never"]
     before, partition.KEYS_WHOLE = partition.KEYS_WHOLE, few
@@ -204,7 +203,7 @@ def test_merge_drops_only_expired_keys(last_at_us: int, kept: bool) -> None:
 
 
 @given(LOGS)
-def test_segments_are_few_and_each_frame_is_in_one_of_them(log: Log) -> None:
+def test_merging_leaves_few_index_segments_and_they_never_overlap(log: Log) -> None:
     keeper = log.keeper()
     for upto in range(1, len(log.frames) + 1):
         log.index(keeper, upto)

@@ -102,7 +102,8 @@ def test_one_append_may_have_more_buffers_than_a_system_call_accepts(make_store:
     assert store.opened.status()["files"] == 1
 
 
-def test_segment_rollover_keeps_all_records_and_rewrites_the_current_fences(make_store: Callable[..., Store]) -> None:
+def test_segment_rollover_keeps_all_records(make_store: Callable[..., Store]) -> None:
+    """The new segment starts with a copy of the current fences."""
     store = make_store(file_bytes=2048)
     store.open()
     store.append(FenceRecord(0, 1, "writer-a", "127.0.0.1:1"))

@@ -182,7 +182,7 @@ async def test_earlier_release_may_continue_an_export_whose_migration_was_interr
 
 
 @in_loop
-async def test_json_manifest_without_files_does_not_hide_a_later_parquet_manifest(old):
+async def test_empty_json_manifest_does_not_hide_a_newer_parquet_manifest(old):
     empty = json.loads((old / JSON_MANIFEST).read_text()) | {"files": []}
     async with system() as known:
         await continue_export(known, old)

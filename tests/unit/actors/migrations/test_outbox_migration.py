@@ -29,7 +29,7 @@ def old(tmp_path):
 
 
 def inspect(path):
-    """Return the format and the rows of all tables that have any. It reads a copy, because reading merges the log."""
+    """Return the format and the rows of all tables that have any. Read a copy, because reading merges the WAL."""
     copy = shutil.copytree(path.parent, path.parent.with_name("inspected"))
     with contextlib.closing(sqlite3.connect(copy / path.name)) as database:
         names = [name for (name,) in database.execute("SELECT name FROM sqlite_master")]

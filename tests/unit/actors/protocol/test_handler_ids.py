@@ -1,4 +1,4 @@
-"""A limited token cannot pass for a handler."""
+"""A token with restricted rights cannot impersonate a handler."""
 
 import pytest
 
@@ -8,6 +8,6 @@ from trilogue.client import Rights
 @pytest.mark.parametrize(
     ("outbox_id", "is_refused"), [(f"{7:032x}", True), ("0" * 32, False), ("5f" * 16, False), ("e90c" + "0" * 28, False)]
 )
-def test_a_limited_token_may_use_a_handlers_name_but_not_its_sender_id(outbox_id, is_refused):
+def test_a_restricted_token_may_use_the_name_of_a_handler_but_not_its_sender_id(outbox_id, is_refused):
     rights = Rights("service", write=["*"], senders=["*"])
     assert bool(rights.run_refusal(["s", f"@bank/Account/bob/{outbox_id}", 1, [0], [b""]])) == is_refused

@@ -14,7 +14,7 @@ NAMES = ["".join(letters) for size in range(5) for letters in product("ab]", rep
 TOKENS = "a", "b", "*", "*", "?", "[ab]", "[!a]", "[]a]", "[", "]"
 
 
-def test_the_comparisons_never_contradict_the_matched_names() -> None:
+def test_pattern_comparisons_agree_with_the_names_that_the_patterns_match() -> None:
     dice = Random(1)
     patterns = {"".join(dice.choices(TOKENS, k=dice.randint(1, 3))) for _ in range(150)}
     matched = {pattern: {name for name in NAMES if fnmatchcase(name, pattern)} for pattern in patterns}
@@ -23,7 +23,7 @@ def test_the_comparisons_never_contradict_the_matched_names() -> None:
         assert may_overlap(one, other) or not matched[one] & matched[other], (one, other)
 
 
-def test_dropping_earlier_rules_restores_no_message() -> None:
+def test_dropping_a_retention_rule_never_restores_deleted_messages() -> None:
     dice, patterns = Random(2), ("a*", "ab*", "*b", "b*", "a", "*")
     for _ in range(200):
         watermarks, records = NO_WATERMARKS, []
@@ -36,7 +36,7 @@ def test_dropping_earlier_rules_restores_no_message() -> None:
                 assert any(one.upto >= rule.upto and one.kept <= rule.kept for one in watermarks.rules_of(name))
 
 
-def test_the_watermarks_do_not_grow_with_rules_that_were_overtaken() -> None:
+def test_superseded_rules_do_not_accumulate_in_the_watermarks() -> None:
     watermarks = NO_WATERMARKS
     for upto in range(1, 100):
         watermarks = watermarks.raised([ExpiryRule("order-*", 0), ExpiryRule(f"test-{upto}-*", upto), ExpiryRule("*", upto)])

@@ -202,7 +202,7 @@ def test_store_with_a_wiped_directory_does_not_vote_under_its_old_name() -> None
     assert not is_voter(None, "id a")
 
 
-def test_known_voter_set_is_never_replaced_by_another_with_its_number() -> None:
+def test_known_voter_set_is_never_replaced_by_another_with_the_same_number() -> None:
     voter_sets = KnownVoterSets()
     assert voter_sets.newest is None
     assert voter_sets.learn(SECOND)
@@ -330,7 +330,7 @@ def test_compare_and_set_on_the_current_version_succeeds() -> None:
     assert Talk(RegisterCompareAndSet(1, b"z"), a=held(X1), b=held(X1)).rounds(A, B) == ValueWritten(2)
 
 
-def test_compare_and_set_that_finds_its_own_data_has_succeeded() -> None:
+def test_compare_and_set_succeeds_if_it_finds_its_own_data_already_written() -> None:
     assert Talk(RegisterCompareAndSet(0, b"x"), a=held(X1), b=held(X1)).rounds(A, B) == ValueWritten(1)
     assert Talk(RegisterCompareAndSet(0, b"x"), a=held(X1)).rounds(A, B) == ValueWritten(1)
 
@@ -352,7 +352,7 @@ def test_one_failed_acceptor_of_three_does_not_block_the_operation() -> None:
     assert talk.outcome == ValueWritten(1)
 
 
-def test_version_conflict_after_a_retry_reports_that_the_data_was_already_proposed() -> None:
+def test_version_conflict_after_a_retry_says_that_the_data_was_already_proposed() -> None:
     talk = Talk(RegisterCompareAndSet(0, b"x")).start().hear(A, B).miss(A, B)
     for name in (A, B, C):
         talk.cells[1, "k", name] = held(Y1, Ballot(5, "q"))
@@ -496,7 +496,7 @@ def test_round_is_retried_if_looking_up_the_next_voter_set_fails() -> None:
     assert talk.rounds(A, B) == ValueFound(1, b"x")
 
 
-def test_only_operations_on_the_voter_set_key_are_pinned_to_one_voter_set() -> None:
+def test_operation_is_pinned_to_a_voter_set_only_if_its_key_is_the_voter_set_key() -> None:
     with pytest.raises(InvariantBroken):
         Talk(RegisterRead(), key="k", pinned=1)
     with pytest.raises(InvariantBroken):
@@ -527,7 +527,8 @@ def test_key_awaiting_restoration_after_a_rescue_is_never_reported_absent(operat
     assert talk.rounds(A, B) == (ValueFound(9, b"x") if operation == RegisterRead() else VersionConflict(9, b"x", False))
 
 
-def test_restored_value_has_the_version_given_by_the_rescue_and_is_not_overwritten() -> None:
+def test_restored_value_has_the_version_given_by_the_rescue() -> None:
+    """Only a compare-and-set on that version overwrites it."""
     talk = Talk(Restore(9, b"x"), FIRST, SAVED)
     assert talk.rounds(A, B) == ValueWritten(9)
     assert talk.cells[SAVED.number, "k", A].value == X9

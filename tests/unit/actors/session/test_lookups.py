@@ -98,7 +98,8 @@ def test_large_lookup_result_is_reported_over_several_event_loop_iterations() ->
     assert [event.asked for event in look_up(Stores([1, 5, states, []]))] == [ORDER.asked[:2], ORDER.asked[2:]]
 
 
-def test_each_new_session_pays_for_a_page_of_names_and_a_failed_page_is_read_again() -> None:
+def test_looking_up_new_sessions_also_fetches_pages_of_existing_session_names() -> None:
+    """Each new session allows one more page. A page that could not be read is requested again."""
     names, new = UncachedNames(1), [1, 5, [[0, {}, True, {}, True]] * 3, []]
     first = Stores(new, [["a"], "b"], Unavailable("no store"))
     look_up(first, names=names)
@@ -110,7 +111,7 @@ def test_each_new_session_pays_for_a_page_of_names_and_a_failed_page_is_read_aga
     assert [*map(names.excludes, ("a", "b", "new"))] == [False, False, True]
 
 
-def test_a_store_of_an_earlier_release_is_not_asked_for_names() -> None:
+def test_a_store_of_an_earlier_release_is_not_asked_for_session_names() -> None:
     stores = Stores([1, 5, [[0, {}, True, {}, True]] * 3, []])
     stores.stores_version = 7
     look_up(stores, names=UncachedNames(1))

@@ -121,7 +121,7 @@ def test_an_index_rebuilt_from_compacted_frames_gives_the_same_results(store: St
     assert [store.originals(session, 1, 400) for session in "st"] == numbers
 
 
-def test_space_trimmed_before_a_restart_is_freed_after_it(store: Store) -> None:
+def test_space_of_messages_trimmed_before_a_restart_is_freed_after_the_restart(store: Store) -> None:
     store.append((TRIM, "s", 401, 9))
     store.catch_up()
     store.indexes.tidy(FOR_EVER, rest=True)  # Flush the trim to the on-disk index.

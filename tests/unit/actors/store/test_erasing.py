@@ -116,7 +116,8 @@ def test_trim_frees_the_space_of_edited_bodies(tmp_path: Path) -> None:
     assert compact(store).count(b"replaced") < 40
 
 
-def test_verify_reports_a_message_after_close_a_missing_revision_and_a_gap_in_n(tmp_path: Path) -> None:
+def test_verify_reports_three_kinds_of_invalid_records(tmp_path: Path) -> None:
+    """They are a missing revision, a message in a closed session, and a gap in a sender's n."""
     store = Store(tmp_path)
     store.append((REVISED, "s", Properties(closed=True, revision=2), 5), run("s", 1))
     store.append((SKIP, "s", producer_id_of("ann", "p", 0), 2**32 + 1, 5), (SKIP, "s", ANN, 2**32 + 1, 5))

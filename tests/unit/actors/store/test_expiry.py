@@ -54,9 +54,8 @@ def first_seqs(store: Store) -> list[int]:
         ([expiry(("*", 100, 1)), (TRIM, "s", 401, 9)], [401, 200]),
     ],
 )
-def test_the_first_matching_rule_applies_and_removed_messages_stay_removed(
-    store: Store, records: list[Any], expected: list[int]
-) -> None:
+def test_each_session_expires_by_the_first_rule_that_matches_it(store: Store, records: list[Any], expected: list[int]) -> None:
+    """Removed messages stay removed after a restart and after a rebuild of the index."""
     store.append(*records)
     store.catch_up()
     assert first_seqs(store) == expected
@@ -70,7 +69,7 @@ def test_the_first_matching_rule_applies_and_removed_messages_stay_removed(
         assert again.originals("t", 1, 400) == {n: n for n in range(1, 401)}
 
 
-def test_a_lagging_rule_frees_its_sessions_when_it_catches_up(store: Store) -> None:
+def test_disk_space_of_a_session_is_freed_only_when_its_own_rule_expires_it(store: Store) -> None:
     before = store.disk_bytes()
     store.append(expiry(("s", 0, 0), ("*", 200, 0)))
     store.thin()
@@ -81,7 +80,7 @@ def test_a_lagging_rule_frees_its_sessions_when_it_catches_up(store: Store) -> N
         assert again.disk_bytes() < before - 700_000
 
 
-def test_kept_messages_are_freed_once_newer_ones_have_expired(tmp_path: Path) -> None:
+def test_message_kept_as_the_last_of_its_session_is_freed_once_a_newer_one_replaces_it(tmp_path: Path) -> None:
     names = [f"state-{k}" for k in range(400)]
     with contextlib.closing(Store(tmp_path / "store")) as store:
         for name in names:
@@ -109,7 +108,7 @@ def test_a_segment_that_is_trimmed_gradually_keeps_shrinking(tmp_path: Path, mon
         assert store.journal.size_of(1) < 100_000
 
 
-def test_a_writer_of_an_earlier_release_is_not_told_to_expire_states(store: Store) -> None:
+def test_handler_states_are_not_reported_as_expired_to_a_writer_of_an_earlier_release(store: Store) -> None:
     reader = StoreReader(store.journal, store.held, store.indexes, store.found_bad, SMALL)
 
     def last_expired(*shape: Any) -> int:
@@ -138,7 +137,7 @@ def test_an_index_of_the_previous_format_is_used_without_a_rebuild(store: Store)
         assert first_seqs(again) == [201, 201]
 
 
-def test_short_lived_sessions_are_freed_from_frames_that_they_share_with_permanent_ones(tmp_path: Path) -> None:
+def test_expired_messages_are_freed_even_if_their_frames_also_hold_permanent_messages(tmp_path: Path) -> None:
     with contextlib.closing(Store(tmp_path / "store")) as store:
         for k in range(100):
             upto = store.append(*(run(session, 4 * k + 1) for session in ("order", "tokens", "log")))
@@ -150,7 +149,8 @@ def test_short_lived_sessions_are_freed_from_frames_that_they_share_with_permane
         assert (store.runs("tokens", 0), store.runs("log", 0), seqs(store.runs("log", 394))) == (401, 395, [*range(395, 401)])
 
 
-def test_a_pattern_readers_baseline_is_not_applied_to_rules_that_replaced_it(store: Store) -> None:
+def test_rules_added_after_a_pattern_reader_started_do_not_change_its_baseline(store: Store) -> None:
+    """The baseline records what retention had already removed when the reader started."""
     store.append(expiry(("t", 150, 0), ("s", 100, 0)))
     store.catch_up()
     _, baseline = origin_of(store.indexes.of(0))

@@ -307,7 +307,8 @@ async def test_a_client_cannot_make_an_actor_reply_to_another_session(system):
 
 @pytest.mark.guarantee("G14")
 @in_system
-async def test_a_read_only_call_stores_nothing_and_sees_every_returned_call(system):
+async def test_a_read_only_call_sees_the_effects_of_every_completed_call(system):
+    """The read-only call itself is not stored."""
     ann = system.client.actor(Account, "ann")
     with pytest.raises(CallTimeout, match="bank has no worker"):
         await ann.statement.options(timeout_s=2)()

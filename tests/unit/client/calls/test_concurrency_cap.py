@@ -89,7 +89,7 @@ async def until(condition):
 
 @pytest.fixture
 def permits(monkeypatch):
-    """Each worker's `Permits`, in the order of their starts, so that a test can disturb their connections."""
+    """Each worker's `Permits`, in the order in which the workers start, so that a test can disturb their connections."""
     found, original = [], Permits.__init__
     monkeypatch.setattr(Permits, "__init__", lambda self, *arguments: original(self, *arguments) or found.append(self))
     return found
@@ -112,7 +112,8 @@ async def test_every_kind_of_call_shares_the_cap_across_workers_and_partitions(s
 
 
 @in_system
-async def test_a_waiting_call_uses_no_timeout_no_claim_and_no_slot(system):
+async def test_a_call_that_waits_for_a_permit_neither_times_out_nor_blocks_other_actors(system):
+    """While it waits, it stores no claim and occupies none of the worker's slots for calls."""
     app, Mailer, Other, service = capped(1)
     actor = system.client.actor
     async with system.working(app, limits=dataclasses.replace(DEFAULT_LIMITS, calls_at_once_max=2)):
@@ -137,7 +138,7 @@ async def test_a_waiting_call_uses_no_timeout_no_claim_and_no_slot(system):
 
 
 @in_system
-async def test_the_delay_of_a_retry_holds_no_permit(system):
+async def test_a_call_releases_its_permit_while_it_waits_for_a_retry(system):
     app, Mailer, _, service = capped(1)
     async with system.working(app):
         flaky = await system.client.actor(Mailer, "a").flaky.start()
@@ -149,13 +150,13 @@ async def test_the_delay_of_a_retry_holds_no_permit(system):
 
 @pytest.mark.parametrize("is_killed", [False, True], ids=["stopped", "killed"])
 @in_system
-async def test_another_worker_gets_the_permits_of_one_that_has_ended(system, permits, is_killed):
+async def test_the_permits_of_a_stopped_or_killed_worker_go_to_another_worker(system, permits, is_killed):
     app, Mailer, _, service = capped(2)
     async with system.working(app, 0, 2) as first:
         calls = asyncio.gather(*(system.client.actor(Mailer, str(k)).mail(seconds=1) for k in range(8)))
         await until(lambda: service.active == 2)
         if is_killed:
-            permits[0].declare_changes = lambda: None  # A killed process returns nothing.
+            permits[0].declare_changes = lambda: None  # A killed process releases no permits.
             first.cancel()
     async with system.working(app, 1, 2):
         assert await calls == [1] * 8

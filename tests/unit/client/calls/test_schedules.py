@@ -26,7 +26,7 @@ def times(one, start_us, count):
     return found
 
 
-def test_an_interval_keeps_its_phase_and_leaves_out_missed_times():
+def test_an_interval_schedule_skips_missed_times_without_shifting_later_ones():
     hourly = schedule(every=timedelta(hours=1), after=60)
     assert times(hourly, us(2030, 1, 1), 2) == [us(2030, 1, 1, 0, 1), us(2030, 1, 1, 1, 1)]
     assert hourly.next_us(us(2030, 1, 1, 0, 1), us(2030, 1, 3, 7, 30)) == us(2030, 1, 3, 8, 1)
@@ -47,7 +47,7 @@ def test_cron_follows_its_time_zone():
 
 
 @pytest.mark.parametrize("day", [(2030, 3, 30), (2030, 10, 26)])
-def test_a_daily_time_comes_once_on_the_days_when_clocks_change(day):
+def test_a_daily_schedule_is_due_exactly_once_on_days_when_clocks_change(day):
     due = times(schedule(cron="30 2 * * *", timezone="Europe/Paris"), us(*day, zone=PARIS), 3)
     dates = [datetime.fromtimestamp(one / 1e6, PARIS).date() for one in due]
     assert dates == [datetime(*day).date() + timedelta(days=k) for k in range(3)]

@@ -51,7 +51,8 @@ async def close(system: System, session: str) -> None:
 
 @in_system
 @pytest.mark.guarantee("G19")
-async def test_concurrent_batches_get_consecutive_seqs_and_their_acks_describe_the_messages(system: System) -> None:
+async def test_each_of_several_concurrent_batches_gets_consecutive_seqs(system: System) -> None:
+    """The acks match the stored messages."""
     batches = [[b"%d.%d" % (number, k) for k in range(number)] for number in range(1, 9)]
     results = await asyncio.gather(*(system.client.send_batch("s", bodies) for bodies in batches))
     stored = await system.client.history("s")
@@ -91,7 +92,8 @@ async def test_a_repeat_after_a_lost_response_gets_the_same_seqs(system: System,
 
 @in_system
 @pytest.mark.guarantee("G19")
-async def test_a_key_identifies_one_batch_through_edits_trims_and_closing_until_the_session_is_deleted(system: System) -> None:
+async def test_the_key_of_a_batch_stays_valid_until_the_session_is_deleted(system: System) -> None:
+    """Edits, trims and closing the session do not affect the key."""
     client, repeated = system.client, [(1, True), (2, True), (3, True)]
     await client.send_batch("s", ABC, key="k")
     await client.replace("s", 1, b"x")
@@ -113,7 +115,7 @@ async def test_a_key_identifies_one_batch_through_edits_trims_and_closing_until_
 
 @in_system
 @pytest.mark.guarantee("G4")
-async def test_a_batch_and_a_deletion_follow_earlier_posts(system: System) -> None:
+async def test_batches_and_deletions_are_ordered_after_earlier_posts(system: System) -> None:
     client = system.client
     posted = [client.post("s", body) for body in ABC]
     assert outcomes(await client.send_batch("s", [b"d"], expected_seq=3)) == [(4, False)]
@@ -165,7 +167,7 @@ def test_a_malformed_batch_is_a_protocol_error(change: dict[str, Any]) -> None:
 
 
 @in_system
-async def test_a_writer_that_may_have_been_replaced_refuses_no_batch(system: System) -> None:
+async def test_a_writer_that_may_have_been_replaced_reports_unavailable_instead_of_a_wrong_expected_seq(system: System) -> None:
     async def unconfirmed(_: ReplicatedLog) -> None:
         raise Unavailable("there is a newer writer")
 
@@ -199,7 +201,8 @@ async def test_a_batch_needs_the_right_to_write_and_a_deletion_the_right_to_trim
 
 
 @in_system
-async def test_a_deleted_session_is_empty_and_open_and_its_seqs_continue(system: System) -> None:
+async def test_a_deleted_session_is_empty_and_accepts_new_messages(system: System) -> None:
+    """This holds even if it was closed. Its seqs continue where they ended."""
     client = system.client
     assert not await client.delete("s")
     await client.send_batch("s", ABC)

@@ -61,7 +61,7 @@ async def test_all_edits_are_read_even_if_one_run_has_more_than_fit_in_a_page(sy
 
 
 @in_system
-async def test_the_on_change_callback_runs_at_subscription_and_after_an_edit(system: System) -> None:
+async def test_the_on_change_callback_runs_after_subscribing_and_after_an_edit(system: System) -> None:
     changes = asyncio.Queue[str]()
     await system.client.send("s", b"a")
     async with system.client.subscribe("s", on_change=changes.put_nowait):
@@ -90,7 +90,8 @@ async def test_a_token_can_access_only_its_own_read_positions_and_edit_only_its_
 
 
 @in_system
-async def test_unread_count_is_the_last_seq_minus_a_read_position_that_never_decreases(system: System) -> None:
+async def test_unread_count_is_the_last_seq_minus_the_read_position(system: System) -> None:
+    """A read position never decreases."""
     client = system.client
     await asyncio.gather(*(client.post("s", b"") for _ in range(5)))
     for junk in (b"\xff", b"[1]", b'{"": 1, "x": "y", "z": true}'):

@@ -69,7 +69,7 @@ def test_only_public_methods_can_be_called():
     assert [*interface_of(Model).methods] == ["inherited", "own"]
 
 
-def test_a_subclass_of_an_actor_class_is_not_one():
+def test_a_subclass_of_an_actor_class_is_not_itself_an_actor_class():
     with pytest.raises(UsageError, match="Child is not an actor class"):
         interface_of(type("Child", (actor(m=lambda self: None),), {}))
 
@@ -116,7 +116,7 @@ class Unprintable(Exception):
         (ExceptionGroup("both", [ValueError()]), CallFailed, "both"),
     ],
 )
-def test_a_callers_error_is_an_instance_of_the_original_class_where_that_is_safe(error, kind, message):
+def test_the_caller_gets_an_error_of_the_original_class_if_that_class_is_safe_to_raise(error, kind, message):
     error.record = LogRecord("", 0, "", 0, "", None, None)  # An attribute that cannot be stored.
     rebuilt = error_of_failure(failure_in(describe_error(error).to_outcome()))
     assert isinstance(rebuilt, CallFailed)

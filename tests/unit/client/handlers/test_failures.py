@@ -142,7 +142,7 @@ async def test_handler_retries_continue_through_an_outage_and_a_worker_restart(s
 
 
 @in_system
-async def test_a_session_parked_after_its_last_attempt_gets_new_attempts_on_operator_retry(system: System) -> None:
+async def test_an_operators_retry_gives_a_parked_session_a_full_set_of_new_attempts(system: System) -> None:
     attempts = []
     async with system.working(app := app_of(lambda *_: attempts.append(1) or 1 / 0, attempts=5, first_delay_s=0.01)):
         for total in (5, 10):

@@ -92,7 +92,8 @@ async def test_state_survives_a_code_change_with_defaults_for_new_fields(system:
 
 
 @in_system
-async def test_the_begin_option_applies_only_to_the_first_start_of_its_own_group(system: System) -> None:
+async def test_the_begin_option_applies_only_the_first_time_that_a_group_starts(system: System) -> None:
+    """It does not affect other groups."""
     await system.client.send("s", b"")
     first, late = app_of(), app_of(name="late", begin="now")
     async with system.working(late):
@@ -104,7 +105,8 @@ async def test_the_begin_option_applies_only_to_the_first_start_of_its_own_group
 
 
 @in_system
-async def test_sessions_with_unusual_names_are_handled_and_listings_omit_commit_sessions(system: System) -> None:
+async def test_sessions_with_unusual_names_are_handled(system: System) -> None:
+    """The reserved sessions that hold their commits are not listed."""
     sessions = ["s", "s~0", "s\n", "s" + "ü" * 127]
     async with system.working(app := app_of(name="g" * 64)):
         for session in sessions:

@@ -49,7 +49,8 @@ async def handled(system: System, app: App, *bodies: bytes, session: str = "s") 
 
 
 @in_system
-async def test_a_forgotten_session_starts_again_in_every_group_and_its_sends_are_stored_once(system: System) -> None:
+async def test_a_forgotten_session_starts_with_an_empty_state_in_every_group(system: System) -> None:
+    """What its handlers send before and after the forgetting is stored exactly once."""
     apps = app_of(), app_of(name="h")
     async with system.working(apps[0]), system.working(apps[1]):
         await handled(system, apps[0], b"later5", b"send 1")
@@ -88,7 +89,7 @@ def stored(root: Path, text: bytes) -> bool:
 
 
 @in_system
-async def test_forgotten_bodies_states_and_errors_leave_the_stores_files(
+async def test_forgetting_removes_bodies_states_and_errors_from_the_files_of_the_stores(
     system: System, root: Path, erasing_every_second: None
 ) -> None:
     def shout(event: Event, ctx: Context) -> None:
@@ -125,7 +126,7 @@ async def test_forgetting_cancels_a_running_call_and_skips_the_waiting_messages(
             try:
                 await asyncio.sleep(100)
             except asyncio.CancelledError:
-                cancelled.set()  # It returns normally, as if it had finished.
+                cancelled.set()  # The handler returns normally, as if it had finished.
 
     app = app_of(slow)
     async with system.working(app):
@@ -139,7 +140,7 @@ async def test_forgetting_cancels_a_running_call_and_skips_the_waiting_messages(
 
 
 @in_system
-async def test_a_busy_session_keeps_exactly_the_messages_after_the_forgotten_ones(system: System) -> None:
+async def test_forgetting_a_busy_session_keeps_exactly_the_messages_that_came_later(system: System) -> None:
     app, numbers = app_of(), itertools.count(1)
 
     async def send() -> None:
@@ -159,7 +160,7 @@ async def test_a_busy_session_keeps_exactly_the_messages_after_the_forgotten_one
 
 @contextlib.contextmanager
 def hanging_after(client: Any, requests: int, hangs: asyncio.Event) -> Iterator[None]:
-    """Let the client's requests to SessionActors hang after this many, like those of a process that has died."""
+    """Simulate the client's death: after `requests` requests to SessionActors, all further ones hang."""
     ask, count = Links.ask, itertools.count()
 
     async def counted(links: Links, *arguments: Any, **options: Any) -> Any:
@@ -245,7 +246,8 @@ def order(event: Event, ctx: Context) -> None:
 
 
 @in_system
-async def test_ids_lists_long_unprintable_and_trimmed_sessions_of_that_handler_only(system: System) -> None:
+async def test_the_ids_method_lists_exactly_the_sessions_of_the_given_handler(system: System) -> None:
+    """This includes trimmed sessions, and sessions with long or unprintable names."""
     app = App("g")
     app.on("special")(note)
     app.on("s*")(note)
@@ -297,14 +299,15 @@ async def test_the_keys_of_dict_states_become_columns(system: System) -> None:
 
 
 def count_twice(event: Event, ctx: Context) -> None:
-    """Today's code: it also counts, and accepts what used to be poison."""
+    """The new version of the handler: it also counts, and accepts the poison message."""
     with contextlib.suppress(TerminalError):
         note(event, ctx)
     ctx.state["count"] = ctx.state.get("count", 0) + 2
 
 
 @in_system
-async def test_a_rebuild_replays_messages_and_fired_timers_and_keeps_sends_and_pending_timers(system: System) -> None:
+async def test_a_rebuild_replays_messages_and_fired_timers(system: System) -> None:
+    """It repeats no send, and pending timers still fire."""
     old, new = app_of(retry=RetryPolicy(dead_letter="dead")), app_of(count_twice)
     async with system.working(old):
         await handled(system, old, b"forgotten")
@@ -323,7 +326,7 @@ async def test_a_rebuild_replays_messages_and_fired_timers_and_keeps_sends_and_p
 
 
 @in_system
-async def test_a_rebuild_beside_a_busy_worker_loses_no_message(system: System) -> None:
+async def test_a_rebuild_loses_no_message_while_a_worker_is_handling_the_session(system: System) -> None:
     old, new = app_of(), app_of(count_twice)
     async with system.working(old):
         await handled(system, old, b"a", b"b")
@@ -437,9 +440,8 @@ def bank(fee: int) -> tuple[App, Any]:
 
 
 @in_system
-async def test_a_forgotten_actor_loses_its_results_and_its_waiting_callers_get_an_error(
-    system: System, root: Path, erasing_every_second: None
-) -> None:
+async def test_forgetting_an_actor_deletes_its_results(system: System, root: Path, erasing_every_second: None) -> None:
+    """Callers that are still waiting get `NoResult`."""
     app, account = bank(0)
     ann = system.client.actor(account, "ann")
     async with system.working(app):
@@ -464,7 +466,8 @@ async def test_a_forgotten_actor_loses_its_results_and_its_waiting_callers_get_a
 
 
 @in_system
-async def test_rebuilt_actors_keep_their_results_and_a_failed_call_stays_without_effect(system: System) -> None:
+async def test_rebuilt_actors_keep_their_results(system: System) -> None:
+    """A call that failed originally has no effect in the rebuild either."""
     (old, account), (new, new_account) = bank(0), bank(1)
     ann = system.client.actor(account, "ann")
     async with system.working(old):

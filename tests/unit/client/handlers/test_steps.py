@@ -250,7 +250,8 @@ async def test_a_step_whose_result_cannot_be_stored_never_runs_again(result, cra
 
 
 @in_loop
-async def test_step_results_keep_their_types_without_changing_the_encoding_of_msgpack_values():
+async def test_step_results_keep_their_types():
+    """Values that msgpack supports are still stored as plain msgpack."""
     results, disk = {"rich": [Receipt(Decimal("19.90")), datetime.now(UTC)], "level": Level.HIGH, "text": "a"}, Disk(2, 4)
 
     async def handler(once):

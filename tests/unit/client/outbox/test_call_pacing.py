@@ -5,7 +5,7 @@ import pytest
 from trilogue.client.outbox.submit_pacing import Pacer
 
 
-def test_messages_wait_for_the_results_of_the_previous_calls_but_only_for_a_few_round_trips():
+def test_the_next_submission_waits_a_few_round_trips_at_most_for_pending_results():
     wakes, polls = [], []
     pacer = Pacer(0.025, 0.1, wakes.append, polls.append)
     pacer.submitted(10.0)

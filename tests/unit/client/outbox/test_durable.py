@@ -80,7 +80,8 @@ def test_all_renumbered_queues_go_into_one_commit() -> None:
     assert [row[:2] for row in commits[4].queues if row[4]] == [("red", "ann"), ("red", "bob")]
 
 
-def test_a_commit_in_flight_during_renumbering_does_not_count_as_saving_the_queue() -> None:
+def test_a_renumbered_message_is_not_submitted_until_its_new_number_is_saved() -> None:
+    """A commit that was already in flight during the renumbering holds the old number."""
     limits = Limits(in_flight_messages_max=1)
     outbox, commits = file_outbox(limits)
     bench = OutboxHarness(outbox, limits)
@@ -112,7 +113,7 @@ def test_a_batch_stays_in_the_file_until_all_its_messages_are_settled() -> None:
     assert commits[1].queues == [("red", "ann", "a" * 32, 3, 0)]
 
 
-def test_settled_messages_in_a_restored_batch_are_not_resent_and_get_deleted() -> None:
+def test_settled_messages_in_a_restored_batch_are_deleted_instead_of_resent() -> None:
     runs = [["red", sender, "a" * 32, 1, [1, 1], [b"1", b"2"]] for sender in ("ann", "bob")]
     outbox, commits = file_outbox(stored=OutboxContents("a" * 32, [("red", "ann", "a" * 32, 3, 0)], [(1, runs)]))
     bench = OutboxHarness(outbox)
@@ -248,7 +249,7 @@ def test_after_a_lost_wal_new_messages_get_a_new_outbox_id(caplog: pytest.LogCap
     assert "may be lost" in outbox.conflicts[0]
 
 
-def test_the_saved_call_waits_only_for_messages_posted_before_it() -> None:
+def test_waiting_until_messages_are_saved_ignores_later_posts() -> None:
     commits: list[OutboxCommit] = []
     outbox = FileOutbox(LIMITS, lambda: "a" * 32, lambda: None, commits.append, lambda: None)
     outbox.restore("a.db", OutboxContents("a" * 32, [], []))

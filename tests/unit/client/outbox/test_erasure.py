@@ -47,7 +47,7 @@ async def test_acked_bodies_of_any_size_leave_the_files(system: System, path: Pa
 
 
 @in_system
-async def test_an_acked_body_leaves_a_batch_that_has_a_stuck_message(system: System, path: Path) -> None:
+async def test_an_acked_body_is_erased_even_if_another_message_of_its_batch_is_stuck(system: System, path: Path) -> None:
     pump = PartitionLink.pump
     acked, stuck = (next(f"s{k}" for k in range(99) if partition_of(f"s{k}", PARTITIONS) == number) for number in (0, 1))
     with pytest.MonkeyPatch.context() as patch:

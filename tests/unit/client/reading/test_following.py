@@ -85,9 +85,8 @@ def responses(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
 
 
 @in_system
-async def test_old_and_new_sessions_arrive_once_and_in_order_and_new_messages_come_from_the_feed(
-    system: System, scans: list[Any]
-) -> None:
+async def test_messages_of_old_and_new_sessions_arrive_once_and_in_order(system: System, scans: list[Any]) -> None:
+    """New messages come from the feed, without a scan of a store."""
     await fill(system.client, 2)
     async with system.client.follow(["chat-*", "late"]) as messages:
         got = await take(messages, 36)
@@ -102,7 +101,8 @@ async def test_old_and_new_sessions_arrive_once_and_in_order_and_new_messages_co
 
 
 @in_system
-async def test_a_cursor_is_exact_after_every_message_from_the_feed_and_from_a_store(system: System) -> None:
+async def test_the_cursor_after_any_message_resumes_with_exactly_the_remaining_messages(system: System) -> None:
+    """This holds for messages from the feed and from a store."""
     client, got, cursors = system.client, list[Message](), list[str]()
     await fill(client, 1)
     async with client.follow("chat-*") as messages:
@@ -119,7 +119,8 @@ async def test_a_cursor_is_exact_after_every_message_from_the_feed_and_from_a_st
 
 
 @in_system
-async def test_now_skips_the_stored_messages_and_a_cancelled_wait_loses_none(system: System) -> None:
+async def test_following_from_now_skips_the_stored_messages(system: System) -> None:
+    """A cancelled wait loses no message."""
     await fill(system.client, 1)
     messages = system.client.follow("chat-0", "now")
     with pytest.raises(UsageError, match="has not started"):
@@ -133,7 +134,8 @@ async def test_now_skips_the_stored_messages_and_a_cancelled_wait_loses_none(sys
 
 
 @in_system
-async def test_edited_messages_are_served_in_their_current_form_although_the_feed_has_the_old_one(system: System) -> None:
+async def test_edited_messages_arrive_in_their_current_form(system: System) -> None:
+    """The feed still has their old form."""
     client = system.client
     async with client.follow("nothing"):  # This reader makes the SessionActors keep their feeds.
         cursor = await now(client)
@@ -167,7 +169,7 @@ async def test_a_reader_is_told_about_trimmed_and_forgotten_messages_and_can_con
 
 
 @in_system
-async def test_a_reader_from_the_start_is_told_only_about_what_expires_after_it_has_started(system: System) -> None:
+async def test_a_new_reader_is_told_only_about_messages_that_expire_after_it_started(system: System) -> None:
     client, errors = system.client, list[HistoryTrimmed]()
     await fill(client, 2)
     await expire_everything(system)
@@ -183,7 +185,8 @@ async def test_a_reader_from_the_start_is_told_only_about_what_expires_after_it_
 
 
 @in_system
-async def test_the_seqs_that_an_import_skips_count_alike_in_the_feed_and_in_a_store(system: System) -> None:
+async def test_a_cursor_from_the_feed_stays_exact_after_an_import_skips_seqs(system: System) -> None:
+    """The feed and a store must count the skipped seqs in the same way."""
     client, errors = system.client, list[HistoryTrimmed]()
     placed = [[sender_id_of("ann", "a" * 32), 0, b"x", b""]] * 2
     async with client.follow("*", "now", on_trimmed=errors.append) as messages:
@@ -267,7 +270,7 @@ async def test_closing_the_client_ends_a_waiting_reader(system: System) -> None:
 
 
 @pytest.mark.parametrize("clock", [None])  # A TestSystem brings its own clock.
-def test_the_blocking_client_has_an_exact_cursor_too() -> None:
+def test_the_sync_client_also_resumes_exactly_at_its_cursor() -> None:
     with TestSystem() as system:
         client = system.client
         with client.follow("chat-*", "now") as messages:

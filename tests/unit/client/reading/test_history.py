@@ -238,7 +238,8 @@ async def test_a_permanently_refused_subscription_raises_the_refusal() -> None:
 
 
 @in_loop
-async def test_iteration_ends_normally_on_subscription_close_but_raises_on_client_close() -> None:
+async def test_closing_a_subscription_ends_its_iteration_normally() -> None:
+    """Closing the client makes the iteration raise `ClientClosed` instead."""
     async with system(1) as (client, actor):
         closed = client.subscribe("room")
         await anext(closed)

@@ -128,7 +128,7 @@ async def test_no_response_to_a_restricted_token_names_a_session_that_it_may_not
 
 @pytest.mark.guarantee("G15")
 @in_system
-async def test_history_since_a_time_combines_with_after_last_and_trims(system: System):
+async def test_the_since_argument_of_history_works_with_the_other_arguments_and_with_trims(system: System):
     history, messages = partial(system.client.history, "s"), await spaced(system)
     second = time_of(messages[3])
     assert messages[2].stored_at_us == messages[3].stored_at_us
@@ -163,7 +163,7 @@ async def test_a_subscription_starts_at_a_time_even_in_the_future(system: System
 
 
 @in_system
-async def test_a_cursor_keeps_the_start_that_an_age_gave_it(system: System):
+async def test_a_cursor_started_with_a_relative_since_keeps_its_position_as_time_passes(system: System):
     await spaced(system)
     with tempfile.TemporaryDirectory() as directory:
         for _ in range(2):
@@ -199,7 +199,7 @@ async def test_invalid_arguments_and_old_actors_are_refused_with_the_cause(syste
 
 
 @in_system
-async def test_http_lists_what_the_member_may_read_in_pages(system: System):
+async def test_the_http_listing_is_paged_and_has_only_sessions_that_the_member_may_read(system: System):
     await fill(system, ["room-1", "room-ü &", "secret"])
     async with http(system, read=["room-*"], write=["room-*"]) as ask:
         await ask("PUT", "stream/room-0")
@@ -218,7 +218,7 @@ async def test_http_lists_what_the_member_may_read_in_pages(system: System):
 
 
 @in_system
-async def test_http_reads_since_a_time_unless_it_has_an_offset(system: System):
+async def test_an_http_read_uses_the_since_parameter_only_if_it_has_no_offset(system: System):
     second = time_of((await spaced(system))[2]).isoformat()
     async with http(system, read=["s"]) as ask:
         for query, first in ((second, 3), (quote(second), 3), ("1s", 5), ("1s&live=long-poll", 5), (f"1s&offset={1:016}", 2)):

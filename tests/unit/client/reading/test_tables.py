@@ -316,7 +316,7 @@ def test_runs_after_a_gap_are_discarded_and_requested_again() -> None:
     assert plan.match(again, RecordsPage([second, third], 100, None)) == ([second, third], [])
 
 
-def test_a_page_missing_its_first_run_is_distinguished_from_a_valid_empty_page() -> None:
+def test_a_page_without_its_first_run_is_not_mistaken_for_a_valid_empty_page() -> None:
     whole, part = [Window(HistoryRange("s", 4, 9, True), 9)], [Window(HistoryRange("s", 4, 9, False), 9)]
     first, second = runs_from("s", [3, 6])
     assert page_problem(whole, RecordsPage([second], 1, None)) is None

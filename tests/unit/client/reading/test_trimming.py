@@ -198,7 +198,7 @@ async def test_a_subscription_can_start_only_at_or_after_the_first_available_seq
 
 
 @in_loop
-async def test_history_trimmed_error_is_raised_on_iteration_and_not_on_entering_the_context() -> None:
+async def test_a_subscription_reports_a_trim_when_it_is_iterated_and_not_when_it_is_opened() -> None:
     async with system({ROOM: 9}, {ROOM: 5}) as (client, actors, _), client.subscribe(ROOM) as messages:
         await until(lambda: not owner(actors, ROOM).subscriptions, "the end there")
         for _ in range(2):

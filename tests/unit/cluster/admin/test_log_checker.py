@@ -236,7 +236,7 @@ def alias(n: int, seq: int, at_us: int = 1, body: bytes = b"x") -> list[Any]:
 
 
 @pytest.mark.guarantee("G5")
-def test_key_expired_by_a_clock_jump_is_valid_again_once_the_jump_is_logged() -> None:
+def test_a_logged_clock_jump_does_not_expire_a_key() -> None:
     year_us = 365 * DAY_US
     jumps = [JUMPS, [[2, year_us]], year_us]
     records = [keyed(1, 1, "k"), keyed(2, 2, "l", year_us), jumps, alias(3, 1, year_us + 1), keyed(4, 3, "m", year_us + 1)]
@@ -282,7 +282,9 @@ def test_an_invalid_key_or_duplicate_key_record_is_reported(kind: str, records: 
     ],
 )
 @pytest.mark.guarantee("G8")
-def test_a_trim_record_after_the_checked_frames_accounts_for_compacted_messages(behind: list[Any], found: list[str]) -> None:
+def test_compacted_messages_are_accepted_if_their_trim_record_follows_the_checked_frames(
+    behind: list[Any], found: list[str]
+) -> None:
     gone = [GONE, SESSION, ALICE, 1, 1, 1, 3, []]
     checked_frame, *more = chain([[gone], [run(4, 4)], [behind, run(9, 9)]])
     findings = Findings()

@@ -35,7 +35,10 @@ def holding(
     certain: bool = True,
     links: tuple[int, ...] = (),
 ) -> SurvivingLog:
-    """Build a store whose tail has these (epoch, index) frames, from its last committed one. `links` are epoch 1 indexes."""
+    """Build a store whose log ends with these (epoch, index) frames, starting at its last committed frame.
+
+    `links` are the indexes of further frames, of epoch 1, whose CRCs are known.
+    """
     entries = [TailEntry(index, epoch, crc(epoch, index)) for epoch, index in tail]
     if base > 1 and committed <= base:
         entries.insert(0, TailEntry(base - 1, 0, crc(1, base - 1)))
@@ -87,7 +90,7 @@ def test_a_higher_epoch_does_not_win_if_it_lacks_a_committed_frame() -> None:
 
 @pytest.mark.parametrize("tail", [[(5, 6)], []])
 @pytest.mark.guarantee("G8")
-def test_a_committed_frame_with_two_versions_or_none_is_a_conflict(tail: list[tuple[int, int]]) -> None:
+def test_a_committed_frame_that_is_missing_or_has_two_versions_is_a_conflict(tail: list[tuple[int, int]]) -> None:
     one = holding(A, *tail, committed=6)
     other = holding(B, (4, 6), committed=6) if tail else holding(B, (4, 5), committed=5)
     assert "frame 6 is known to be committed" in decide(one, other).conflict
@@ -184,7 +187,7 @@ def test_a_compacted_frame_gives_a_rescue_the_same_header_as_the_original() -> N
         ),
     ],
 )
-def test_rescue_requires_an_up_to_date_supervisor_to_confirm_the_store_is_unreachable(
+def test_rescue_needs_an_up_to_date_supervisor_to_confirm_that_the_store_is_unreachable(
     supervisor: dict[str, Any], printed: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The command may be partitioned from a store that others can reach, and this machine's list of stores may be stale."""

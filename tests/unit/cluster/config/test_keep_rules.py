@@ -60,7 +60,8 @@ def test_an_invalid_rule_is_refused_with_its_cause(keep: Any, cause: str) -> Non
         settings_of(keep=keep)
 
 
-def test_rules_persist_and_an_earlier_release_finds_no_limit_to_apply(tmp_path: Path) -> None:
+def test_rules_persist_across_restarts(tmp_path: Path) -> None:
+    """They are stored so that an earlier release finds no retention limit to apply."""
     record = started(tmp_path, keep=TYPED, keep_for="30d", keep_bytes="1GiB")
     assert started(tmp_path).retention == record.retention == (RULES, 30 * 86_400, 1 << 30)
     stored = json.loads((tmp_path / "cluster.json").read_text())
@@ -72,7 +73,7 @@ def test_rules_persist_and_an_earlier_release_finds_no_limit_to_apply(tmp_path: 
         read_record(tmp_path)
 
 
-def test_a_forever_rule_cannot_be_lost_by_omission(tmp_path: Path) -> None:
+def test_omitting_a_keep_forever_rule_from_new_rules_is_refused(tmp_path: Path) -> None:
     started(tmp_path, keep="order-*=forever")
     for options in ({"keep": "none", "keep_for": "1h"}, {"keep": "a=1h", "keep_bytes": "1GB"}, {"keep": "*=last:5"}):
         with pytest.raises(InvalidSettings, match=r"without --keep 'order-\*=forever'"):

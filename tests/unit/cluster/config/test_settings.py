@@ -466,7 +466,7 @@ def test_redis_store_can_be_added_to_data_with_only_file_stores(tmp_path: Path) 
 
 
 def test_store_cannot_be_moved_or_removed(tmp_path: Path) -> None:
-    # An earlier attempt that created no store.
+    # An earlier start that created no store does not pin the URLs.
     open_data(settings_of(data=tmp_path, stores=[REDIS, *in_files(tmp_path, 2, 3)]))
     record = start_with(tmp_path, ["redis://10.0.0.6/0", *in_files(tmp_path, 2, 3)])
     assert record.urls[0] == "redis://10.0.0.6:6379/0"

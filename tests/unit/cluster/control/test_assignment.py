@@ -212,8 +212,8 @@ def test_cpu_starved_supervisor_does_not_replace_healthy_owners() -> None:
     assert harness.reports("session-0", 0, 1) == []
 
 
-def test_owner_with_the_higher_epoch_wins_and_the_lower_is_never_restored() -> None:
-    """G9."""
+def test_owner_with_the_higher_epoch_wins() -> None:
+    """G9: the owner with the lower epoch is never restored, even if the winner is lost."""
     harness = AssignmentHarness(1, spares=2).started()
     del harness.pinging["session-0"]
     order = harness.passes(SILENT_MS)[0]
@@ -321,7 +321,7 @@ def test_takeover_goes_to_another_spare_if_the_first_disconnects_hangs_or_gives_
     assert harness.passes(SILENT_MS) == [OrderTakeoverEffect("session-4", 0, 1)]
 
 
-def test_status_report_sent_before_a_takeover_order_arrived_does_not_cancel_it() -> None:
+def test_takeover_order_is_not_cancelled_by_an_older_status_report() -> None:
     harness = AssignmentHarness(1, spares=2).started()
     assert harness.lost("session-0") == [OrderTakeoverEffect("session-1", 0, 1)]
     assert harness.reports("session-1") == []

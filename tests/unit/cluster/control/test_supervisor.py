@@ -255,7 +255,9 @@ def test_actor_creation_failure_is_reported_in_one_line_and_retried() -> None:
     in_world(test)
 
 
-def test_route_lookup_is_forwarded_to_a_store_and_the_supervisor_keeps_no_messages() -> None:
+def test_supervisor_forwards_route_lookups_to_a_store() -> None:
+    """It refuses requests for messages."""
+
     async def test(world: World, supervisor: Supervisor) -> None:
         await until(all_connected, supervisor)
         async with connection_to(await supervisor.ready(), TOKEN) as connection:

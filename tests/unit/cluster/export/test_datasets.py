@@ -90,7 +90,8 @@ async def test_dataset_omits_messages_trimmed_before_it_was_created() -> None:
 
 @in_loop
 @pytest.mark.guarantee("G8")
-async def test_read_task_skips_newly_trimmed_messages_on_its_first_attempt_but_fails_on_retry() -> None:
+async def test_read_task_skips_newly_trimmed_messages_only_on_its_first_attempt() -> None:
+    """A retry fails instead."""
     async with system(a=20, b=20) as actor:
         part = await part_of(actor)
         trim(actor, {"b": 8})
@@ -184,7 +185,7 @@ def test_partition_with_no_replica_on_a_ray_node_can_be_read_anywhere() -> None:
     assert assigned({0: ["x"], 1: [], 2: ["a"]}, {"a": "1"}) == {"": [0, 1], "a": [2]}
 
 
-def test_host_with_several_nodes_maps_to_no_node() -> None:
+def test_host_with_several_ray_nodes_is_not_mapped_to_any_of_them() -> None:
     def node(host: str, name: str, alive: bool = True) -> dict[str, Any]:
         return {"NodeManagerAddress": host, "NodeID": name, "Alive": alive}
 

@@ -261,7 +261,8 @@ async def test_wrong_arguments_are_refused_with_their_cause_before_anything_is_s
 
 
 @in_system
-async def test_numbers_keep_their_digits_and_results_have_their_aliases(system):
+async def test_json_numbers_lose_no_digits(system):
+    """Results use the aliases of their fields as keys."""
     body = b"""{"count": 12345678901234567890123.0, "cents": 10.50, "ratio": 0.07, "anything": [123456789012345678901234, 0.5],
         "by_id": {"1": 0.12345678901234567890123}, "word": "\xc3\xa9", "tags": [%b],
         "tree": {"kind": "branch", "child": {"kind": "leaf", "Price": 1234567890123456789.01}}}"""
@@ -275,7 +276,8 @@ async def test_numbers_keep_their_digits_and_results_have_their_aliases(system):
 
 
 @in_system
-async def test_an_error_has_its_type_and_message_and_a_traceback_only_for_readers_of_commits(system):
+async def test_an_error_response_has_a_traceback_only_if_the_token_may_read_commits(system):
+    """It always has the error's type and message."""
     async with system.working(app), serving(system, has_key=True) as http:
         refused = await http("POST", "actor/Account/ann/withdraw", {"amount": 1}, **bearer())
         assert (refused.status, refused.json["error"]) == (422, {"type": "TerminalError", "message": "not enough money"})
@@ -285,7 +287,7 @@ async def test_an_error_has_its_type_and_message_and_a_traceback_only_for_reader
 
 
 @in_system
-async def test_a_call_that_has_not_returned_can_be_fetched_at_its_location(system):
+async def test_the_result_of_a_pending_call_can_be_fetched_later_from_its_location_header(system):
     await deploy(system, app)
     path = f"actor/Account/{quote('a/b ?é', safe='')}"
     async with serving(system) as http:
@@ -304,7 +306,7 @@ async def test_a_call_that_has_not_returned_can_be_fetched_at_its_location(syste
 
 
 @in_system
-async def test_a_mounted_gateway_that_stops_answers_a_waiting_call_with_its_location(system):
+async def test_a_waiting_call_gets_a_location_header_when_a_mounted_gateway_stops(system):
     await deploy(system, app)
     (outer := FastAPI()).mount("/api", gateway := Gateway(client=system.new_client, origins=["http://shop"]))
     async with httpx.AsyncClient(transport=httpx.ASGITransport(outer), base_url="http://localhost") as http:
@@ -372,7 +374,8 @@ async def test_the_openapi_document_shows_only_what_the_token_may_use(system):
 
 
 @in_system
-async def test_a_gateway_notices_a_deploy_and_only_a_change_is_published(system):
+async def test_a_gateway_notices_a_deploy(system):
+    """A deploy that changes nothing is not published to the catalogue."""
     async with serving(system) as http:
         assert (await http("POST", "actor/Counter/a/one")).status == 404
         for _ in range(2):
@@ -387,7 +390,7 @@ async def test_a_gateway_notices_a_deploy_and_only_a_change_is_published(system)
 
 
 @in_system
-async def test_a_class_name_belongs_to_one_group_until_that_is_removed(system):
+async def test_a_class_name_belongs_to_one_group_until_that_group_is_removed(system):
     outcomes = await asyncio.gather(*(deploy(system, app_with_counter(name)) for name in "ab"), return_exceptions=True)
     assert sorted(type(one).__name__ for one in outcomes) == ["NoneType", "UsageError"]
     owner = "ab"[outcomes.index(None)]
@@ -401,7 +404,7 @@ async def test_a_class_name_belongs_to_one_group_until_that_is_removed(system):
 
 
 @in_system
-async def test_a_class_whose_schemas_do_not_fit_still_runs(system):
+async def test_a_class_with_oversized_schemas_can_still_be_called_from_python(system):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(publishing, "DESCRIPTIONS_BYTES_MAX", 500)
         async with system.working(app), serving(system) as http:
@@ -413,7 +416,9 @@ async def test_a_class_whose_schemas_do_not_fit_still_runs(system):
 
 
 @in_system
-async def test_the_command_line_calls_with_words_or_json_and_reads_the_state(system):
+async def test_the_command_line_accepts_arguments_as_name_value_pairs_or_json(system):
+    """It also shows an actor's state and the methods of a class."""
+
     def call(method: str, *words: str, **options: Any) -> Any:
         return actor_calls.call(system.known, CommandLineCall("Account", "ann", method, words, **options), 60)
 
@@ -440,7 +445,7 @@ async def test_the_command_line_calls_with_words_or_json_and_reads_the_state(sys
 
 
 @in_system
-async def test_the_state_of_a_session_needs_a_group_only_if_several_handle_it(system):
+async def test_reading_a_state_needs_the_group_option_only_if_several_groups_handle_the_session(system):
     seq = (await system.client.send("room", b"hi")).seq
     for name in "ab":
         (one := App(name)).on("room")(lambda event, ctx, name=name: ctx.state.update(by=name))

@@ -43,7 +43,8 @@ async def test_each_element_becomes_a_message_with_its_text_unchanged(system: Sy
 
 @in_system
 @pytest.mark.guarantee("G19")
-async def test_if_match_and_idempotency_key_are_the_expected_seq_and_the_key_of_python(system: System) -> None:
+async def test_http_headers_set_the_expected_seq_and_the_key_of_a_batch(system: System) -> None:
+    """`If-Match` and `Idempotency-Key` correspond to `expected_seq` and `key` in Python."""
     async with serving(system) as http:
         await system.client.send_batch("s", [b"1", b"2"], key="é")
         post = partial(http, "POST", "batch/s", if_match="0" * 16)

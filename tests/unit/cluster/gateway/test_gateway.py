@@ -63,7 +63,7 @@ def bearer(name: str, valid_s: float = 7200, **rights: Any) -> dict[str, str]:
 
 
 @in_system
-async def test_the_retention_settings_need_the_right_to_watch(system: System) -> None:
+async def test_reading_the_retention_settings_needs_the_watch_right(system: System) -> None:
     async with serving(system, has_key=True) as request:
         assert (await request("GET", "retention", **bearer("ann"))).status == 403
         response = await request("GET", "retention", **bearer("ann", watch=True))
@@ -87,7 +87,9 @@ VALUES = st.recursive(
 
 
 @given(st.lists(VALUES.filter(lambda value: value != [])), st.sampled_from([None, 1]))
-def test_json_is_read_as_it_was_posted_with_arrays_flattened_once(posted: list[Any], indent: int | None) -> None:
+def test_posted_json_is_read_back_unchanged_except_that_top_level_arrays_are_flattened(
+    posted: list[Any], indent: int | None
+) -> None:
     headers = {b"content-type": b"application/json"}
     requests = [Request("POST", "s", b"", headers, f" {json.dumps(one, indent=indent)}\n".encode()) for one in posted]
     flat = [value for one in posted for value in (one if isinstance(one, list) else [one])]
@@ -159,7 +161,7 @@ async def test_native_write_under_the_sender_id_of_an_http_producer_is_refused(s
 
 
 @in_system
-async def test_bodies_beyond_the_memory_limit_wait_unread_and_are_all_stored(system: System) -> None:
+async def test_request_bodies_beyond_the_memory_limit_are_read_later_and_all_stored(system: System) -> None:
     async with serving(system, limits=Limits(http_bodies_bytes_max=4000)) as http:
         await http("PUT", "stream/b", content_type="a/b")
         post = partial(http, "POST", "stream/b", content_type="a/b", content_length=1000)
@@ -255,7 +257,7 @@ async def test_the_reserved_routes_are_refused(system: System) -> None:
 
 
 @in_system
-async def test_body_dropped_by_the_host_server_does_not_close_the_session(system: System) -> None:
+async def test_a_close_request_is_refused_if_the_host_server_dropped_its_body(system: System) -> None:
     async with serving(system) as http:
         assert (await http("POST", "stream/s", stream_closed="true", upgrade="h2c", content_length=1)).status == 400
         assert "stream-closed" not in (await http("HEAD", "stream/s")).headers

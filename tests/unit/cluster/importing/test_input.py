@@ -59,12 +59,13 @@ def messages(system: TestSystem, session: str) -> list[tuple[int, str, bytes]]:
     ],
     ids=itertools.count(),
 )
-def test_saved_forms_are_imported_like_the_clean_file(system, session, tmp_path, text, encoding) -> None:
+def test_a_file_is_imported_the_same_however_it_was_saved(system, session, tmp_path, text, encoding) -> None:
     assert import_messages(saved(tmp_path, session, text, encoding)).stored == 3
     assert messages(system, session) == EXPECTED
 
 
-def test_options_select_the_encoding_columns_and_sessions_and_all_omissions_are_noted(system, session, tmp_path) -> None:
+def test_options_select_the_encoding_the_columns_and_the_sessions(system, session, tmp_path) -> None:
+    """The report has a note for everything that was left out."""
     path = saved(tmp_path, session, "Title\nroom;sender;what;mood\n@;ann;Zoë;good\n\ntmp-1;ann;x;bad\n", "cp1252")
     path.write_bytes(gzip.compress(path.read_bytes()))
     report = import_messages(path, encoding="cp1252", columns={"session": "Room", "body": "what"}, exclude=["tmp-*"])
@@ -144,13 +145,13 @@ def test_parquet_rows_are_sorted_by_seq_and_structs_become_json(system, session,
     ids=itertools.count(),
 )
 @pytest.mark.guarantee("G16")
-def test_bad_input_is_named_and_nothing_is_stored(system, session, tmp_path, text, cause) -> None:
+def test_bad_input_is_refused_with_its_cause_and_nothing_is_stored(system, session, tmp_path, text, cause) -> None:
     with pytest.raises(InvalidImport, match=cause):
         import_messages(saved(tmp_path, session, text, "latin-1"))
     assert messages(system, session) == []
 
 
 @pytest.mark.parametrize("options", [{"columns": {"colour": "x"}}, {"encoding": "base64"}, {"exclude": "tmp-*"}, {}], ids=str)
-def test_invalid_options_and_a_directory_that_is_no_export_are_refused(system, tmp_path, options) -> None:
+def test_invalid_options_and_a_directory_without_a_manifest_are_refused(system, tmp_path, options) -> None:
     with pytest.raises(UsageError, match=r"no field|no text encoding|takes a list" if options else "has no manifest"):
         import_messages(tmp_path, **options)

@@ -82,7 +82,7 @@ def test_export_keeps_its_seqs_in_a_system_with_more_partitions(tmp_path) -> Non
         assert (client.send("room-0", b"next").seq, client.write("account", b"next", n=2).seq) == (6, 2)
 
 
-def test_continued_export_brings_its_new_messages_and_edits(tmp_path) -> None:
+def test_importing_a_continued_export_adds_its_new_messages_and_edits(tmp_path) -> None:
     with TestSystem() as old:
         for body in (b"a", b"b", b"c"):
             old.client.send("room", body)
@@ -144,7 +144,7 @@ def test_log_of_an_import_passes_the_checks_of_verify(tmp_path) -> None:
     assert (findings.problems, findings.messages) == ([], 612)
 
 
-def test_repeated_import_stores_only_what_the_file_has_gained(system, tmp_path) -> None:
+def test_repeated_import_stores_only_the_rows_added_to_the_file(system, tmp_path) -> None:
     rows = [("room", "same")] * 1000
     assert import_messages(written(tmp_path / "rows", *rows[:700])).stored == 700
     system.client.trim("room", before=701)
@@ -167,7 +167,7 @@ def test_different_file_is_refused_before_anything_is_stored(system, tmp_path, o
     assert system.client.heads(["room", "new"]) == {"room": 2, "new": 0}
 
 
-def test_concurrent_writer_stops_only_its_session(system, tmp_path, monkeypatch) -> None:
+def test_concurrent_send_stops_the_import_of_only_that_session(system, tmp_path, monkeypatch) -> None:
     store = Loader.store
 
     async def store_after_a_send(loader: Loader, *arguments: Any) -> None:

@@ -232,7 +232,7 @@ def test_ended_subscription_is_removed_with_its_pending_page_read() -> None:
     assert (readers.machine.has("c", 1), readers.machine.count("c"), readers.machine.count()) == (False, 0, 0)
 
 
-def test_page_of_an_ended_subscription_is_not_sent_to_a_subscription_reusing_its_number() -> None:
+def test_page_for_an_ended_subscription_is_not_sent_to_a_new_one_with_the_same_id() -> None:
     readers = Readers()
     readers.commit(3)
     readers.subscribe(1, 0, 10)

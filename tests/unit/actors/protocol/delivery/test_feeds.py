@@ -24,7 +24,7 @@ def ask(feeds: Feeds, name: str, above: int | None = None, committed: int = 0, n
     return feeds.ask(name, 1, SEATS[name], above, committed, now_ms)
 
 
-def test_next_worker_owns_a_partition_only_while_its_first_worker_is_disconnected() -> None:
+def test_another_worker_owns_a_partition_only_while_the_preferred_worker_is_disconnected() -> None:
     feeds = Feeds(1, DEFAULT_LIMITS)
     assert [turns(ask(feeds, name)) for name in "bac"] == [{"b": FeedOwnership.ON}, {}, {}]
     assert turns(feeds.lost("b", 0)) == {"c": FeedOwnership.ON}
@@ -42,7 +42,8 @@ def test_workers_in_the_same_slot_share_the_partitions() -> None:
     assert [*map(first_of, range(4))] == [*"xyxy"]
 
 
-def test_unresponsive_worker_is_notified_of_lost_ownership_before_it_regains_ownership() -> None:
+def test_unresponsive_worker_that_returns_first_learns_that_it_lost_ownership() -> None:
+    """It regains ownership with its next request."""
     feeds, silent_ms = Feeds(0, DEFAULT_LIMITS), DEFAULT_LIMITS.feed_silent_ms
     ask(feeds, "a")
     ask(feeds, "b")

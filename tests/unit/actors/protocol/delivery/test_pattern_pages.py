@@ -96,7 +96,8 @@ def read_part_of_a_page(world: World, position: LogPosition, got: dict[str, int]
 
 
 @pytest.mark.guarantee("G17")
-def test_every_message_comes_once_in_order_or_as_a_gap_whatever_serves_the_pages(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_message_is_delivered_once_in_order_or_reported_as_a_gap(monkeypatch: pytest.MonkeyPatch) -> None:
+    """This holds whether a page comes from the feed or from a store."""
     served = Counter[str]()
     for seed in range(60):
         monkeypatch.setattr(pattern_pages, "CHUNK_RUNS_MAX", 1 + seed % 4)
@@ -113,7 +114,8 @@ def test_every_message_comes_once_in_order_or_as_a_gap_whatever_serves_the_pages
     assert min(served["packed"], served["feed"], served["store"]) > 200
 
 
-def test_workers_and_pattern_readers_get_the_same_runs_of_a_large_commit_and_pages_keep_their_size() -> None:
+def test_workers_and_pattern_readers_get_the_same_runs_of_a_large_commit() -> None:
+    """The pattern reader's pages stay within the requested size."""
     feeds, position, got = Feeds(0, DEFAULT_LIMITS), LogPosition(), list[Run | Gap]()
     runs = [Run(RUN, f"chat-{k}", "s", 1, 1, 0, [0], [bytes(100)]) for k in range(3_000)]
     feeds.ask("worker", 1, WorkerSlot("group", "worker", 0, 1), 0, 0, 0)

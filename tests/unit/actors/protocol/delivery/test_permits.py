@@ -8,7 +8,7 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 
 
 def new_table(is_takeover=False):
-    """Return a table and a function that declares on it. The first letter of a connection's name is its worker."""
+    """Return a table and a function that sends it declarations. A connection's first letter names its worker."""
     table = PermitTable(DEFAULT_LIMITS)
     table.open(0, is_takeover=is_takeover)
 
@@ -19,7 +19,7 @@ def new_table(is_takeover=False):
     return table, declare
 
 
-def test_permits_in_flight_count_and_are_not_granted_twice():
+def test_a_permit_in_flight_is_not_granted_a_second_time():
     _, declare = new_table()
     assert declare("a", wanted=1) == {"a": 1}
     assert declare("a", wanted=1) == {}
@@ -41,7 +41,8 @@ def test_the_lowest_cap_of_the_active_workers_applies():
     assert declare("a", cap=2, received=1) == {"b": 7}
 
 
-def test_an_unresponsive_worker_loses_its_permits_and_they_count_again_when_it_returns():
+def test_an_unresponsive_worker_loses_its_permits():
+    """If it returns and still holds them, they count towards the cap again."""
     _, declare = new_table()
     assert declare("a", wanted=2) == {"a": 2}
     assert [declare("b", wanted=3, at=at) for at in range(0, 3_001, 500)] == [{}] * 6 + [{"b": 2}]
@@ -49,7 +50,7 @@ def test_an_unresponsive_worker_loses_its_permits_and_they_count_again_when_it_r
     assert declare("b", wanted=1, received=2, at=3_000) == {}
 
 
-def test_a_pause_of_the_table_itself_frees_nothing():
+def test_no_permit_is_freed_when_the_table_itself_was_paused():
     _, declare = new_table()
     assert declare("a", wanted=2) == {"a": 2}
     assert declare("b", wanted=1, at=60_000) == {}
@@ -63,7 +64,7 @@ def test_a_worker_that_reconnects_keeps_only_the_permits_that_it_declares():
     assert declare("a2", held=1) == {"b": 1}
 
 
-def test_after_a_takeover_the_workers_declare_before_anything_is_granted():
+def test_after_a_takeover_no_permit_is_granted_until_workers_had_time_to_declare_theirs():
     _, declare = new_table(is_takeover=True)
     assert declare("b", wanted=2, at=100) == {}
     assert declare("a", held=1, at=2_900) == {}

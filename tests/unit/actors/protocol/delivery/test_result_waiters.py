@@ -25,7 +25,7 @@ def test_a_call_gets_its_result_while_another_caller_waits_for_a_later_seq() -> 
 
 @given(st.permutations(range(1, 7)), st.lists(st.sampled_from("abc"), min_size=7, max_size=7))
 def test_each_call_gets_its_result_in_whatever_order_the_callers_are_acked(seqs: list[int], callers: list[str]) -> None:
-    """A frame's acks are grouped by connection, so they can be out of seq order. Each commit here has archived all others."""
+    """A frame's acks are grouped by connection, so they can be out of seq order. Each commit here holds only one result."""
     waiters = ResultWaiters(lambda _: True)
     for seq in seqs:
         waiters.listen(callers[seq], {"Account": "bank"})

@@ -110,7 +110,7 @@ def partition(request: pytest.FixtureRequest) -> Partition:
 
 
 @pytest.mark.guarantee("G4", "G5")
-def test_repeated_key_is_logged_as_a_duplicate_key_record_that_consumes_its_n(partition: Partition) -> None:
+def test_message_with_a_repeated_key_is_logged_as_a_duplicate_and_consumes_its_n(partition: Partition) -> None:
     assert partition.submit(ANN, 1, (b"pay", "k")) == [("s", ANN, 1, 1, 1, False)]
     heard = partition.submit(ANN, 2, (b"pay", "k"), (b"next", None))
     assert heard == [("s", ANN, 2, 1, 1, REPEATED_KEY), ("s", ANN, 3, 1, 2, False)]
@@ -143,7 +143,7 @@ def test_duplicate_of_an_uncommitted_keyed_message_commits_after_the_original(pa
 
 
 @pytest.mark.guarantee("G8")
-def test_conflicting_key_blocks_later_messages_until_its_n_is_abandoned(partition: Partition) -> None:
+def test_message_with_a_conflicting_key_blocks_later_messages_until_it_is_abandoned(partition: Partition) -> None:
     partition.submit(ANN, 1, (b"pay", "k"))
     heard = partition.submit(ANN, 2, (b"a", None), (b"other", "k"), (b"b", None), (b"c", "l"))
     assert heard[0][2:5] == (3, 1, Code.CONFLICTING_KEY)
@@ -175,7 +175,7 @@ def test_out_of_order_run_with_keys_is_refused_entirely(partition: Partition) ->
 
 
 @pytest.mark.guarantee("G8")
-def test_oversized_keyed_message_leaves_no_gap_and_does_not_use_its_key() -> None:
+def test_oversized_message_consumes_neither_a_seq_nor_its_key() -> None:
     partition = Partition()
     large = bytes(partition.limits.body_bytes_max + 1)
     heard = partition.submit(ANN, 1, (b"a", "a"), (large, "k"), (b"b", "b"))
@@ -211,7 +211,7 @@ def test_backward_clock_jump_does_not_extend_the_lifetime_of_a_key(partition: Pa
 
 
 @given(st.lists(st.sampled_from([None, "a", "b", "c"]), max_size=8), st.integers(0, 7), st.integers(0, 30))
-def test_new_upto_stops_before_the_first_duplicate(keys: list[str | None], at: int, now_us: int) -> None:
+def test_scan_for_new_keys_stops_at_the_first_duplicate(keys: list[str | None], at: int, now_us: int) -> None:
     known = {"a": KnownKey(1, 5, b""), "b": KnownKey(0, 0, b"")}
     end = new_upto(keys, at, known, now_us - 10)
     new = [key for key in keys[at:end] if key is not None]

@@ -120,7 +120,7 @@ def test_single_spare_replaces_only_one_of_two_slow_replicas(options: Replicatio
     assert {A, D} < found
 
 
-def test_spare_restores_a_reduced_ensemble_before_it_replaces_a_slow_replica() -> None:
+def test_spare_is_used_for_a_missing_replica_rather_than_for_a_slow_replica() -> None:
     assert wanted((A, B), up=(A, B, D), slow=[B], options=REDUCED) == {A, B, D}
     assert wanted((A, B), up=(A, B, D, E), slow=[B], options=REDUCED) == {A, D, E}
 
@@ -375,5 +375,5 @@ def test_ranges_stay_in_order_through_all_changes_and_merges(steps: list[tuple[i
         ({"a": 5, "b": 4, "c": 4, "d": 4, "e": 6}, ""),
     ],
 )
-def test_only_a_minority_of_replicas_that_is_behind_all_others_counts_as_lagging(stored: dict[str, int], who: str) -> None:
+def test_replicas_count_as_lagging_only_if_they_are_a_minority_behind_all_others(stored: dict[str, int], who: str) -> None:
     assert laggards(stored) == set(who)

@@ -761,7 +761,7 @@ def test_no_backfill_starts_before_the_recovered_frames_are_committed() -> None:
     assert kinds(driver.everybody_stored(OWN) + driver.tick(0)) == ["FramesCommittedEffect", "Backfill"]
 
 
-def test_no_backfill_starts_while_a_preceding_replica_in_ensemble_order_is_disconnected() -> None:
+def test_no_backfill_starts_while_a_replica_earlier_in_the_ensemble_is_disconnected() -> None:
     driver, _ = merging()
     driver.lost(D)
     driver.up(D)
@@ -801,7 +801,7 @@ def test_ensemble_change_waits_for_a_pending_merge_of_frame_ranges() -> None:
 
 
 @pytest.mark.guarantee("G2")
-def test_joining_store_needs_all_frames_committed_since_its_join_to_become_a_replica() -> None:
+def test_store_becomes_a_replica_only_when_it_has_all_frames_committed_since_it_joined() -> None:
     """Otherwise ranges would merge over frames that the store lacks, and a takeover from that store alone would lose them."""
     driver = Driver(A, B, options=REDUCED)
     driver.up(C)

@@ -196,7 +196,7 @@ def test_writer_whose_heartbeat_expires_during_the_takeover_check_is_replaced(si
     assert isinstance(attempt.heard(C, silent_ms)[0], WriteRecordEffect)
 
 
-def test_never_fenced_store_does_not_count_as_receiving_writer_heartbeats() -> None:
+def test_heartbeat_report_from_a_store_that_was_never_fenced_does_not_block_a_takeover() -> None:
     attempt = Attempt()
     attempt.up(A, B)
     attempt.read()
@@ -221,7 +221,8 @@ def test_takeover_does_not_query_spare_stores_for_heartbeats() -> None:
     assert attempt.ticked(10 * SILENT_MS) == []
 
 
-def test_takeover_queries_a_replicas_new_incarnation_but_not_a_new_store_with_its_name() -> None:
+def test_takeover_queries_a_replica_even_if_its_incarnation_has_increased() -> None:
+    """It does not query a new store that merely has a replica's name."""
     attempt = Attempt()
     attempt.up(damaged(A), emptied(B))
     assert attempt.read() == [QueryHeartbeatEffect(damaged(A).key)]
@@ -281,7 +282,7 @@ def test_takeover_waits_briefly_for_all_connected_replicas() -> None:
 
 
 @pytest.mark.guarantee("G11")
-def test_fence_response_from_one_replica_without_data_loss_is_enough() -> None:
+def test_takeover_needs_a_fence_response_from_only_one_intact_replica() -> None:
     attempt = Attempt()
     attempt.claimed(B)
     assert attempt.fenced(B, BASE) == [Fetch(B.key, 1, 2)]
@@ -387,7 +388,7 @@ def test_new_store_with_a_replicas_name_does_not_count_as_that_replica() -> None
     assert attempt.ticked(60_000) == []
 
 
-def test_replica_reporting_possible_data_loss_is_trusted_if_its_incarnation_is_recorded() -> None:
+def test_replica_with_possible_data_loss_is_trusted_if_the_partition_record_has_its_incarnation() -> None:
     """The partition's creator accepted this replica along with all others, and the record names this incarnation."""
     attempt = Attempt(RECORD._replace(ranges=(Range(1, (damaged(A), B, C)),)))
     attempt.claimed(damaged(A))
@@ -471,7 +472,7 @@ def test_pages_that_do_not_chain_to_each_other_are_refused() -> None:
 
 @pytest.mark.guarantee("G9")
 def test_fetched_frames_that_chain_but_differ_from_the_chosen_log_are_refused() -> None:
-    """A writer of a higher epoch may have superseded the frames since. Choosing the tail once fixes their CRCs."""
+    """A writer of a higher epoch may have superseded the frames since. The chosen log determines their CRCs."""
     with pytest.raises(ProtocolError):
         fetching().machine.handle(FramesFetchedEvent(chain(7, 7, 7, before=LOG[:1])[1:]))
 

@@ -141,7 +141,8 @@ STEPS = st.one_of(
 @settings(max_examples=examples(200))
 @given(st.lists(STEPS, min_size=15, max_size=40), st.integers(1, 8), st.sampled_from([NO_LIMIT, 100]), st.booleans())
 @pytest.mark.guarantee("G7")
-def test_every_hit_matches_the_log_whatever_happens_while_a_page_is_in_flight(steps, limit, size_bytes, is_small):
+def test_every_cache_hit_matches_the_log(steps, limit, size_bytes, is_small):
+    """This holds whatever happens while a page from a store is in flight."""
     bytes_max, sessions_max = (3_000, 2) if is_small else (NO_LIMIT, 3)
     partition = Partition(Tails(bytes_max, 900 if is_small else NO_LIMIT, sessions_max, messages_min=2))
     for name, *arguments in steps:

@@ -276,7 +276,7 @@ def test_same_retry_sent_twice_on_one_connection_gets_one_response(partition: Pa
     assert len(acks(partition.commit())) == 2
 
 
-def test_retry_before_the_commit_on_the_same_connection_shares_the_original_ack(partition: Partition) -> None:
+def test_uncommitted_message_and_its_retry_on_the_same_connection_share_one_ack(partition: Partition) -> None:
     partition.submit(1, b"a", b"b")
     partition.submit(3, b"c")
     partition.submit(1, b"a", b"b", b"c")
@@ -308,7 +308,7 @@ def test_new_messages_at_the_end_of_a_retried_run_are_stored(partition: Partitio
 
 
 @pytest.mark.guarantee("G5")
-def test_retry_of_runs_interleaved_with_other_senders_gets_each_original_seq(partition: Partition) -> None:
+def test_retried_messages_get_their_original_seqs_even_if_these_are_not_consecutive(partition: Partition) -> None:
     partition.store(1, b"a")
     partition.store(1, b"x", sender=BOB)
     partition.store(2, b"b", b"c")
@@ -371,7 +371,8 @@ def test_oversized_message_within_a_run_is_refused_before_it_gets_a_seq(partitio
     assert acks(partition.commit()) == [("s", ALICE, 3, 1, 0, False), ("s", ALICE, 4, 1, 3, False)]
 
 
-def test_body_at_the_limit_is_accepted_and_an_oversized_first_body_leaves_no_state(partition: Partition) -> None:
+def test_body_one_byte_above_the_limit_is_refused_and_leaves_no_state(partition: Partition) -> None:
+    """A body exactly at the limit is accepted."""
     assert len(refusals(partition.submit(1, b"123456789"))) == 1
     assert partition.machine.waiting == 0
     assert acks(partition.store(1, b"12345678")) == [("s", ALICE, 1, 1, 1, False)]

@@ -228,7 +228,8 @@ def test_sender_with_uncommitted_records_is_not_evicted(writer: Writer) -> None:
 # ---------------------------------------------------------------------- 3: the frames that a lookup must cover
 
 
-def test_lookups_need_post_takeover_frames_only_after_a_modified_session_is_evicted(writer: Writer) -> None:
+def test_lookups_need_newer_frames_only_after_a_modified_session_is_evicted(writer: Writer) -> None:
+    """Until then, the frames from before the takeover are enough."""
     for session in "st":
         writer.store(session)
     writer.submit(("u", ALICE, 1))
@@ -278,7 +279,7 @@ def test_cached_sender_waits_in_order_behind_an_uncached_sender(writer: Writer) 
 
 
 @pytest.mark.guarantee("G8")
-def test_failed_lookup_temporarily_refuses_the_waiting_runs_without_breaking_their_order(writer: Writer) -> None:
+def test_failed_lookup_refuses_the_waiting_runs_in_order_as_unavailable(writer: Writer) -> None:
     writer.submit(("s", ALICE, 1), ("s", ALICE, 2))
     writer.do(NumbersAbandonedEvent("c", [["s", BOB, 1]], 7))
     writer.do(HeadsRequestedEvent("reader", ["s"]))
@@ -338,7 +339,7 @@ def test_reader_of_a_cached_session_does_not_wait_for_a_sender_lookup(writer: Wr
     assert writer.do(HeadsRequestedEvent("r", ["s"])) == [HeadsLoadedEffect("r", [8])]
 
 
-def test_failed_lookup_releases_its_reader_with_a_single_notification() -> None:
+def test_reader_is_notified_only_once_when_its_lookup_fails() -> None:
     writer = Writer(replace(FEW, states_names_max=2))
     writer.do(HeadsRequestedEvent("r", ["s", "t", "u"]))
     assert writer.do(LookupResultEvent(writer.asked.pop(0).asked, None, 7)) == [HeadsLoadedEffect("r", None)]
@@ -369,7 +370,7 @@ def test_sender_count_stays_correct_through_any_loads_and_evictions(steps: list[
         assert writer.machine.count().senders <= 4
 
 
-def test_a_new_session_needs_no_lookup_once_all_inherited_names_are_known(writer: Writer) -> None:
+def test_a_new_session_needs_no_lookup_once_the_names_of_all_existing_sessions_are_known(writer: Writer) -> None:
     writer.machine.uncached_names.page_read(["inherited"], "j")
     writer.store("early")
     writer.machine.uncached_names.page_read([], None)
@@ -379,7 +380,7 @@ def test_a_new_session_needs_no_lookup_once_all_inherited_names_are_known(writer
 
 @pytest.mark.guarantee("G3", "G5")
 @pytest.mark.parametrize("session", ["inherited", "evicted"])
-def test_the_filter_never_takes_an_existing_session_for_a_new_one(writer: Writer, session: str) -> None:
+def test_the_name_filter_never_mistakes_an_existing_session_for_a_new_one(writer: Writer, session: str) -> None:
     writer.machine.uncached_names.page_read(["inherited"], None)
     for name in ("evicted", "b", "c"):
         writer.submit((name, ALICE, 1))

@@ -190,7 +190,7 @@ def test_any_sequence_of_appends_fences_joins_damage_and_backfills_matches_the_m
 
 
 @given(st.lists(st.tuples(st.sampled_from(["append", "before", "behind", "cut", "part"]), st.integers(0, 9)), max_size=30))
-def test_row_behaves_like_a_list_that_grows_at_both_ends(steps: list[tuple[str, int]]) -> None:
+def test_two_ended_array_behaves_like_a_list(steps: list[tuple[str, int]]) -> None:
     row, plain = TwoEndedArray(array("I")), list[int]()
     for number, (what, size) in enumerate(steps):
         other = list(range(number, number + size))
@@ -227,7 +227,8 @@ def test_join_at_a_frame_that_the_store_already_has_truncates_nothing() -> None:
 
 
 @pytest.mark.guarantee("G2")
-def test_join_beyond_the_stored_log_keeps_only_committed_frames_and_those_it_lists() -> None:
+def test_join_beyond_the_end_of_the_log_keeps_only_committed_or_listed_frames() -> None:
+    """The join request lists the ranges of frames to keep."""
     state = holding(*chain_of(10, committed=8))
     assert state.committed_upto == 2
     assert state.join(1, 20, 99, [(5, 7), (9, 9)]) == [(1, 2), (5, 7), (9, 9)]
@@ -322,7 +323,8 @@ def filled_in(state: PartitionState) -> list[int]:
 
 
 @pytest.mark.guarantee("G2")
-def test_backfill_requests_missing_frames_newest_first_before_corrupted_frames() -> None:
+def test_backfill_requests_missing_frames_before_corrupted_frames() -> None:
+    """Within each kind, the newest frame comes first."""
     state = damaged(4, 5, 9, bad=(2, 11))
     assert (state.base, held(state)) == (10, [1, 2, 3, 6, 7, 8, 10, 11, 12])
     assert filled_in(state) == [9, 5, 4, 11, 2]

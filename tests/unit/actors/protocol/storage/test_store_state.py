@@ -98,7 +98,7 @@ def test_fence_response_waits_until_the_fence_is_synced() -> None:
 
 
 @pytest.mark.guarantee("G9")
-def test_fence_with_a_lower_or_equal_epoch_of_another_writer_is_refused() -> None:
+def test_fence_of_another_writer_is_refused_unless_its_epoch_is_higher() -> None:
     store = Book()
     store.fence(5, "first")
     assert refusal(store.fence(4, "second")) == Code.DEPOSED
@@ -121,7 +121,7 @@ def test_refused_fence_changes_nothing(store: Book) -> None:
     assert [type(effect) for effect in store.append(F2)] == [WriteFrame, RespondEffect]
 
 
-def test_stored_frame_blocks_fences_of_other_writers_up_to_its_epoch() -> None:
+def test_fence_of_another_writer_needs_a_higher_epoch_than_the_stored_frames() -> None:
     store = Book()
     store.fence(5)
     store.append(frame(1, 5), epoch=5)
@@ -338,7 +338,8 @@ def test_join_of_a_deposed_writer_is_refused_and_changes_nothing(store: Book) ->
     assert store.answer(5, "later").base == 1
 
 
-def test_repeated_join_gets_a_response_again_and_a_stale_join_is_refused(store: Book) -> None:
+def test_repeated_join_gets_a_response_and_truncates_nothing(store: Book) -> None:
+    """A stale join is refused."""
     store.append(F1, F2)
     store.join(2, 3, crc(F2))
     store.append(F3)

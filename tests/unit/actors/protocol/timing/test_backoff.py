@@ -34,7 +34,8 @@ def test_reconnection_attempts_start_fast_and_slow_to_one_per_second() -> None:
 
 
 @given(st.integers(0, 1000), st.floats(0, 1, exclude_max=True))
-def test_reconnect_delay_is_at_most_a_second_and_at_least_half_its_step(attempt: int, jitter: float) -> None:
+def test_jitter_shortens_a_reconnect_delay_by_at_most_half(attempt: int, jitter: float) -> None:
+    """No delay exceeds one second."""
     step = reconnect_after_s(attempt, 0.0)
     assert step == RECONNECT_MS[min(attempt, len(RECONNECT_MS) - 1)] / 1000 <= 1.0
     assert step / 2 <= reconnect_after_s(attempt, jitter) <= step
@@ -67,7 +68,7 @@ def test_connection_attempt_limit_matches_the_documented_formula() -> None:
 
 
 @given(st.integers(1, 43), JITTERS)
-def test_each_5_s_outage_of_a_flapping_network_costs_at_most_the_bound_for_5_s(flaps: int, jitters: list[float]) -> None:
+def test_connection_attempts_stay_within_the_bound_in_each_of_repeated_outages(flaps: int, jitters: list[float]) -> None:
     pace = ReconnectPacer()
     for flap in range(flaps):
         began = begun_within(pace, 7.0 * flap, 5.0, jitters)

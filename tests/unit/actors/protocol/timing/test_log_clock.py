@@ -87,7 +87,7 @@ def test_timestamps_from_a_clock_that_was_ahead_cause_no_early_expiry() -> None:
     assert last < clock.ago(9 * MINUTE, passed) < clock.now_us(passed), "the old records are over nine minutes old now"
 
 
-def test_future_timestamps_cause_no_early_expiry_before_a_writer_logs_the_clock_jump() -> None:
+def test_future_timestamps_cause_no_early_expiry_even_if_no_clock_jump_is_logged_yet() -> None:
     last = TODAY + YEAR
     assert expiry_cutoff_us((), last, TODAY, DAY) == TODAY - DAY
     assert expiry_cutoff_us(((TODAY, last),), last + 2 * DAY, TODAY + 2 * DAY, DAY) == last + DAY
@@ -142,7 +142,8 @@ def test_clock_set_back_by_an_hour_catches_up_with_log_time_within_a_day() -> No
     assert clock.now_us(30 * HOUR) == TODAY + 29 * HOUR
 
 
-def test_merging_clock_jumps_to_bound_their_number_makes_no_record_older() -> None:
+def test_merging_logged_clock_jumps_makes_no_record_older() -> None:
+    """Jumps are merged to keep their number bounded."""
     clock = LogClock(0, (), ClockReading(TODAY), 0, LIMITS)
     for hour in range(1, 30):
         record = clock.look(TODAY + hour * (DAY + HOUR), hour * HOUR)
@@ -181,7 +182,7 @@ def test_under_one_writer_ages_are_never_overstated_and_log_time_never_goes_back
 
 
 @given(st.lists(st.tuples(st.integers(1, 50), st.integers(1, 50)), max_size=8), st.integers(0, 900), st.integers(0, 900))
-def test_ago_counts_only_the_time_between_clock_jumps(steps: list[tuple[int, int]], age: int, more: int) -> None:
+def test_ages_exclude_the_time_skipped_by_clock_jumps(steps: list[tuple[int, int]], age: int, more: int) -> None:
     jumps, at = [], 0
     for before, jump in steps:
         jumps.append((at + before, at + before + jump))

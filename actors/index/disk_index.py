@@ -316,7 +316,7 @@ class DiskIndex:
             yield from names
             if len(rows) < count:
                 return
-            # The next query skips the rest of a long session's rows. It reads more rows only if these had many names.
+            # The next query skips the rest of a long session's rows. Its row limit grows with the names just found.
             low, count = just_after(names[-1]), max(NAME_ROWS_FIRST, min(2 * len(names), NAME_ROWS_MAX))
 
     def newest_part(self, segments: list[int], session: str) -> IndexPart | None:

@@ -1,6 +1,6 @@
 """Searches a partition's index: for sessions by name, and for a session's messages by time. Rules:
 
-1. A listing reads only the ranges of names that can match. It stops when its share of work is used up, even if it has found
+1. A listing reads only the ranges of names that can match. It stops when its work budget is used up, even if it has found
    nothing, and reports where to continue.
 2. A session is listed if it exists (rule 1 of ``protocol.sequencing.mutations``), even if all of its messages are trimmed.
 3. The index holds the time of a session's last message, so a listing rarely reads the journal. Log time never decreases, so
@@ -21,7 +21,7 @@ from trilogue.actors.index.partition import MayContinue, PartitionIndex, ReadRec
 from trilogue.actors.protocol.name_filter import NameFilter, just_after
 
 HEAD_BYTES: Final = 1024
-"""Enough for the items of a run that precede its lists: the session's name, the sender_id and four numbers."""
+"""Enough bytes for the leading items of a packed run: the session's name, the sender_id and four numbers."""
 
 
 def list_sessions(
@@ -61,7 +61,7 @@ def _describe(index: PartitionIndex, session: str, segments: list[int], read: Re
 def find_times(
     index: PartitionIndex, sessions: Iterable[str], time_us: int, may_continue: MayContinue, read: ReadRecord
 ) -> list[list[int]]:
-    """Build the TIMES response, for the first session and as many further ones as fit."""
+    """Build the TIMES response. It covers the first session and as many further sessions as fit."""
     found: list[list[int]] = []
     for session in sessions:
         if found and not may_continue(len(found)):
@@ -73,11 +73,11 @@ def find_times(
 
 
 def _first_since(index: PartitionIndex, session: str, low: int, high: int, time_us: int, read: ReadRecord) -> int:
-    """Return the first seq from `low` on that was stored at or after `time_us`, or `high` if there is none below that."""
+    """Return the first seq in [`low`, `high`) that was stored at or after `time_us`, or `high` if there is none."""
     runs_from = index.run_locator(session)
     while low < high:
         middle = (low + high) // 2
-        # A run that all stores have lost has the time 0. It counts as stored with the next run, which keeps the times in order.
+        # A run that is lost on all stores has the time 0. Use the next run's time for it, so that the times stay in order.
         timed = ((one, _stored_at_us(session, one, read)) for one in runs_from(middle))
         location, stored_at_us = next((one for one in timed if one[1]), (None, 0))
         if location is None:

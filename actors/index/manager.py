@@ -221,7 +221,7 @@ class IndexManager:
         for partition, upto, crc, floor, *expiries in rows:
             newest = self.catalogue.newest(partition)
             if crc == self._crc_at(partition, upto) and (newest is None or newest.upto <= upto):
-                counted[partition] = upto, Watermarks.of(floor, expiries[0] if expiries else ())  # Format 7 had none.
+                counted[partition] = upto, Watermarks.of(floor, expiries[0] if expiries else ())  # Format 7 has no expiries.
         return counted, dict(gone_bytes)
 
     # ------------------------------------------------------------------ status

@@ -65,7 +65,7 @@ EDITS_AT_ONCE = 256
 SEQ_END = 1 << 62
 KEY_ITEM_BYTES = 64
 KEYS_WHOLE = 64
-"""If a session has at most this many idempotency keys, a response lists them all, so the writer knows that any other is new."""
+"""If a session has at most this many idempotency keys, a response lists them all, so the writer knows the others are new."""
 
 _RUN_SHAPES = (RUN, 8), (KEYED, 9), (RUN, 9), (KEYED, 10)  # (kind, items), without and with headers
 
@@ -219,8 +219,8 @@ class PartitionIndex:
         return sorted(names)[:count]
 
     def names_between(self, low: str, high: str) -> Iterator[tuple[str, list[int]]]:
-        """Yield the session names from `low` up to, but excluding, `high`, in order. With each comes the `segments` argument
-        for `newest_part`."""
+        """Yield the session names from `low` up to, but excluding, `high`, in order. Each name is paired with the `segments`
+        argument to pass to `newest_part`."""
         segments = [one.id for one in reversed(self._disk_index.segments) if one.partition == self.partition]
         sources = [zip(one.names_between(low, high), repeat(-1)) for one in (self.leaving, self.recent) if one is not None]
         sources += (zip(self._disk_index.names_between(one, low, high), repeat(age)) for age, one in enumerate(segments))
@@ -241,7 +241,7 @@ class PartitionIndex:
         return [names[:count], names[count] if len(names) > count else None]
 
     def newest_part(self, session: str, segments: list[int] | None = None) -> IndexPart | None:
-        """Return the session's last index entries, or None if it has none. Passing `segments` saves the search for them."""
+        """Return the session's last index entries, or None if it has none. Passing `segments` avoids looking those up."""
         for entry in reversed(self._in_memory(session)):
             return entry.part
         disk_index = self._disk_index
@@ -463,7 +463,7 @@ class PartitionIndex:
         return self.erased(item)
 
     def frames_of_deleted(self, session: str) -> Iterator[int]:
-        """Yield the frames that had any body of the session's deleted messages. The index may change during iteration."""
+        """Yield each frame that held a body of the session's deleted messages. The index may change during iteration."""
         upto, seq = self.deleted_upto(session), 1
         while seq <= upto and (locations := [*islice(self._locations_from(session, seq), EDITS_AT_ONCE)]):
             yield from dict.fromkeys(one.frame_index for one in locations if one.first_seq <= upto)
@@ -501,8 +501,8 @@ class PartitionIndex:
         return max(self._disk_index.trimmed(self.partition, session), *memory)
 
     def removed(self, session: str, watermarks: Watermarks | None = None) -> tuple[int, int]:
-        """Return (seq, frame): the session's messages below that seq are removed, and so are those up to that frame. Earlier
-        `watermarks` can take the place of the current ones."""
+        """Return (seq, frame): a message of the session is removed if it is below `seq`, or in a frame up to `frame`. Pass
+        `watermarks` to use earlier watermarks instead of the current ones."""
         watermarks = watermarks or self.watermarks
         before, floor = self.trimmed(session), watermarks.floor
         for _, upto, kept in watermarks.rules_of(session) if watermarks.expiries else ():
@@ -513,8 +513,8 @@ class PartitionIndex:
         return before, floor
 
     def revised_since(self, frame: int) -> Callable[[str], bool]:
-        """Return a test that is False only for sessions whose messages in this frame are neither removed nor edited. It needs
-        no query, because a trim or an edit comes later in the log than its messages. It is valid until the index changes."""
+        """Return a predicate that is True if a session's messages in this frame may have been removed or edited. It needs no
+        query, because a trim or an edit comes later in the log than its messages. It is valid until the index changes."""
         disk_index, (floor, expiries) = self._disk_index, self.watermarks
         revising = {*disk_index.filled("trims", self.partition), *disk_index.filled("edits", self.partition)}
         reached = [floor, *(rule.upto for rules in expiries for rule in rules)]

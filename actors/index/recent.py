@@ -146,7 +146,7 @@ class Recent:
         self._last_trim = 0, "", 0  # (frame index, session, before) of the newest TRIM record
         self.size_bytes = 0
         self._sender_crcs: dict[str, tuple[str, int]] = {}  # sender_id -> (shared copy of the string, CRC)
-        self._sorted_names: list[str] = []  # Updated only by listings, so that indexing does not pay for it.
+        self._sorted_names: list[str] = []  # Updated only when sessions are listed, to keep indexing fast.
 
     def names_between(self, low: str, high: str) -> Iterator[str]:
         """Yield the session names from `low` up to, but excluding, `high`, in order."""

@@ -45,7 +45,7 @@ from trilogue.actors.protocol.invariants import require
 
 STEP_BYTES: Final = 256 * 1024
 RECORD_COST_BYTES: Final = 32 * 1024
-"""Extra bytes that each record counts toward a compaction step. A record takes at least 0.1 ms; a step should take a few ms."""
+"""Added to each record's size when a compaction step is measured. A record takes at least 0.1 ms; a step, ideally a few ms."""
 _MAGIC_BYTES: Final = MAGIC.to_bytes(4, "little")
 
 LeftOf = Callable[[int, int, Position, bytes], bytes]
@@ -103,7 +103,7 @@ class Compaction:
         """
         draft = self._draft = self._medium.draft(self.number)
         own, following = self._head_of(self.number), self._head_of(self.number + 1)
-        head = own or HeadRecord(SEGMENT_FORMAT, self._identity.store, 1, 0, 0)  # Later HEADs repeat a lost HEAD's data.
+        head = own or HeadRecord(SEGMENT_FORMAT, self._identity.store, 1, 0, 0)  # Later segments repeat a lost HEAD's data.
         should_end = head.end if head.original_bytes else following.previous_bytes if following is not None else 0
         first = self._encoded(head, 0)  # Reserves space for the final HEAD record, which has the same size.
         draft.write(first)

@@ -13,7 +13,7 @@
    FILL, the embedded location is optional.
 7. The HEAD of a compacted segment records the segment's original end and its current end. The next segment's `previous_bytes`
    is the original end (``compaction``).
-8. CLOSED is the last record of every segment except the last, which reveals the loss of the last segment.
+8. Every segment except the newest ends with CLOSED. So if the log ends with CLOSED, its newest segment was lost.
 9. GAP marks where a compaction dropped unreadable data.
 
 Payloads (msgpack, except FILL):  HEAD [format, store, incarnation, previous_bytes, fences, original end, current end] (the last
@@ -124,7 +124,7 @@ class FrameFilled(NamedTuple):
 
 
 class FramesFilled(NamedTuple):
-    """A replayed batch of backfilled frames. They lie directly before the partition's chain, and after all other frames."""
+    """A replayed batch of backfilled frames. Their indexes lie directly below the chain, and above all older frames."""
 
     frames: FramesFound
 

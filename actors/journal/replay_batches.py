@@ -4,7 +4,7 @@ A restarted store cannot act as a spare until its journal is open, and replaying
 as verifying them. Rules:
 
 1. Only two kinds of records are collected: an intact frame that extends its partition's chain, and an intact FILL directly
-   below a non-empty chain and above all older frames. The two kinds commute and need no special handling.
+   below a non-empty chain and above all older frames. The two kinds can be replayed in either order.
 2. Any other record ends the stretch. ``scan`` replays the batch and then handles that record.
 """
 
@@ -20,7 +20,7 @@ from trilogue.actors.protocol.format.compacted_frame import header_of
 from trilogue.actors.protocol.format.frames import HEADER_BYTES, Header, decode_frame, padded
 from trilogue.actors.protocol.storage.partition_state import PartitionState
 
-_RECORD_BYTES_MAX = 1024 * 1024  # Limits a record's length before its CRC is checked. Larger ones need no batching.
+_RECORD_BYTES_MAX = 1024 * 1024  # Bounds a length whose CRC is not checked yet. Larger records need no batching.
 
 
 class _Frames:

@@ -15,8 +15,9 @@ control record must also embed its own location (``control_records``).
    unless the frame is not known to be committed: a new writer that reaches only this store would wait for it forever.
 4. Damage at the end of the last segment may be a torn write, which was never acknowledged. The segment is truncated there, and
    the incarnation is raised. The damage is not a torn write if a later record proves that the data had reached the disk:
-   - an intact header whose `committed_upto` is above the partition's last replayed index; or is above the known commit index,
-     not below the base, and from a higher epoch than the last replayed frame (the missing frames may replace that frame);
+   - an intact header whose `committed_upto` is above the partition's last replayed index;
+   - an intact header from a higher epoch than the last replayed frame, whose `committed_upto` is above the known commit index
+     and not below the base (the missing frames may replace the last replayed frame);
    - an INCARNATION record (rule 2).
 5. The end is clean if the last record is followed only by zeros or by the end of the segment.
 

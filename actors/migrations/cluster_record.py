@@ -1,8 +1,8 @@
 """Converts the fields of `cluster.json` from an earlier format. Nothing is written here.
 
 - Formats 2 and 3 keep the locations of the stores in a second file, `places.json`. Format 2 has no `urls`.
-- Their stores have format 1. The converted record lists the store directories in `unmigrated`, so no start can skip the
-  migration of the stores, whichever machine the record is copied to.
+- Their stores have format 1. The converted record lists the store directories in `unmigrated`, so the stores are always
+  migrated at startup, even if the record is copied to another machine.
 """
 
 from __future__ import annotations

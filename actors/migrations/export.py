@@ -6,15 +6,14 @@ Format number 1 was used for two layouts:
   `lock`, and unfinished files `….writing`. Its data files declare the column `body` as not null.
 - The *Parquet layout* is the layout of format 2.
 
-Neither has the column `headers`.
-
-Both have the fields of today's manifest, or a subset. A migration follows these rules:
+Neither layout has the column `headers`, and their manifests have only fields that the current one has too. A migration follows
+these rules:
 
 1. It writes and verifies everything else first, then the new manifest. It removes `manifest.json` after it has read the new
    manifest back, and the rest of the folder last. An interrupted migration is repeated, and skips the finished data files.
-2. While both manifests exist, `manifest.json` is valid if it names more files: an earlier release has continued the export.
-3. Each data file is rewritten under its name with a nullable `body` and an empty `headers`, because readers take the schema of
-   a dataset from one of its files. The copy replaces the original only after their rows have been compared.
+2. While both manifests exist, `manifest.json` wins if it names more files, since an earlier release then added them.
+3. Each data file is rewritten under the same name with a nullable `body` and an empty `headers`, because readers take the
+   schema of a dataset from one of its files. The copy replaces the original only after their rows have been compared.
 4. A missing or damaged file stays missing or damaged, and `verify --export` reports it.
 """
 
@@ -141,7 +140,7 @@ def _add_headers(migration: Migration, manifest: Fields) -> Fields:
         migration.progress(f"migrating the export: file {done + 1} of {len(files)}")
         _update_columns(migration, file["path"], check_alone)
         with contextlib.suppress(pa.ArrowInvalid):  # A damaged file stays damaged (rule 4).
-            if (ranges := location.read(file["ranges"])) is not None:  # Metadata files have the same columns.
+            if (ranges := location.read(file["ranges"])) is not None:  # Rewritten because it has the data file's columns.
                 _write_verified(location, file["ranges"], ranges)
     check_alone()
     return manifest

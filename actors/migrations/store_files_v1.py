@@ -1,11 +1,11 @@
 """Migrates a store of format 1 whose journal is in files (journal formats 1 and 2).
 
-The frames are unchanged. The first record of each segment has another size, and control records name their own offsets, so the
-journal is written again:
+The frames are unchanged. But the first record of each segment changes size, and control records contain their own offsets, so
+the whole journal is rewritten:
 
 1. The new journal is built in `migration.tmp` and verified. After a crash, that directory is discarded.
 2. It is renamed to `migration.done`. From then on the migration only moves forward.
-3. Its files replace the old ones. Each step of that can be repeated after a crash.
+3. Its files replace the old ones. Each replacement can be repeated after a crash.
 
 Damage is handled as when a store opens: unreadable records are left out, the incarnation is raised, and other stores backfill.
 """

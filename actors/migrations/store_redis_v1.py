@@ -5,8 +5,8 @@ Format 1 has one log for each partition P, beside the store's hash with its iden
     trilogue:{CLUSTER/NAME/STORE/P}:head    hash: `end`, the sum of the entries' sizes; `chain`, a CRC over their headers
     trilogue:{CLUSTER/NAME/STORE/P}:log     hash: offset -> a frame or a control record
 
-A compacted entry counts with the size and the header of the entry that it has replaced. `witness.json` has an `[end, chain]`
-that each log has reached; a log without that point was restored from a backup, and the incarnation is then raised.
+For a compacted entry, `end` and `chain` use the original entry's size and header. `witness.json` records an `[end, chain]` that
+each log has reached. A log that lacks this point was restored from a backup, so the incarnation is raised.
 
 The segments are written beside the old keys and verified. Replacing the identity commits the migration. After a crash before
 that, the segments are written again. The old keys are deleted last, unless some entry was unreadable.

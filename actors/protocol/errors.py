@@ -144,7 +144,7 @@ class ConflictingKey(TrilogueError):
     used the key for a different batch, and nothing of this batch was stored.
     """
 
-    _original_seq = 0  # Where to look for the message that has used the key. An old SessionActor names another one.
+    _original_seq = 0  # The seq of the message that has used the key. An old SessionActor reports an unrelated number.
 
 
 class UnexpectedSeq(TrilogueError):
@@ -303,7 +303,7 @@ class CallFailed(TrilogueError):
     `message` and `traceback` describe the original.
     """
 
-    # Defaults would hide the values in Ray's wrapper of a task's error, which subclasses this class and uses `__getattr__`.
+    # No defaults: Ray wraps a task's error in a subclass that forwards through `__getattr__`, which defaults would bypass.
     type_name: str
     message: str
     traceback: str

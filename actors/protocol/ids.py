@@ -107,7 +107,7 @@ def has_epochs(sender_id: str) -> bool:
 
 
 def is_handler_id(sender_id: str) -> bool:
-    """Return whether a handler sends under this id. Its outbox id is a commit's number, where an outbox has 128 random bits."""
+    """Return whether a handler sends under this id. A handler's outbox id is a commit number instead of 128 random bits."""
     outbox_id = sender_id[-OUTBOX_ID_HEX_DIGITS:]
     return sender_id.startswith("@") and outbox_id.startswith("0" * 16) and outbox_id != "0" * OUTBOX_ID_HEX_DIGITS
 

@@ -37,7 +37,7 @@ class Message(NamedTuple):
 
 
 class WithHeaders:
-    """Gives a named tuple the attribute `headers`. Only messages that have headers are of such a class, and pay for it."""
+    """Gives a named tuple the attribute `headers`. Only messages with headers use this mixin, so the others cost no more."""
 
     packed_headers = b""
 

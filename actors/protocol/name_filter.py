@@ -68,7 +68,7 @@ def just_after(name: str) -> str:
 
 
 def check_listing(pattern: object, prefix: object, after: object) -> None:
-    """Raise `InvalidSession` unless these are a valid pattern, prefix and name to list after. The last two may be empty."""
+    """Raise `InvalidSession` unless the arguments of a listing are valid. `prefix` and `after` may be empty."""
     for what, text in (("pattern", pattern), ("prefix", prefix), ("after", after)):
         if not isinstance(text, str):
             raise InvalidSession(f"{what} must be a str, not {type(text).__name__}")

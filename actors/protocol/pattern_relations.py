@@ -15,7 +15,7 @@ _TOKEN: Final = re.compile(r"\[!?+\]?+[^\]]*\]|.", re.DOTALL)  # a character cla
 def covers(wide: str, narrow: str) -> bool:
     """Return True only if `wide` matches every name that `narrow` matches. Rare cases, such as nested ranges, are missed."""
     tokens = _TOKEN.findall(narrow)
-    reached = {0}  # how many of these tokens the part of `wide` so far can stand for
+    reached = {0}  # the lengths of the prefixes of `tokens` that `wide` covers so far
     for token in _TOKEN.findall(wide):
         if token == "*":
             reached = {*range(min(reached), len(tokens) + 1)}

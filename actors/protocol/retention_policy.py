@@ -37,7 +37,7 @@ class RetentionPolicy(NamedTuple):
     """A system's retention settings, as `Client.retention` returns them.
 
     Attributes:
-        rules: The first rule that matches a session's name alone decides which of its messages are kept.
+        rules: The rules by session name. Only the first rule that matches a session applies to it.
         keep_s: The age in seconds above which the messages of all other sessions are deleted, or 0 for no limit.
         keep_bytes: The size of a partition above which the oldest messages of those sessions are deleted, or 0 for no limit.
     """

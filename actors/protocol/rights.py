@@ -8,7 +8,7 @@ The system's own token may do everything. Any other token names a *principal* an
    regardless of patterns. Closing or deleting a session, or editing another sender's message, requires the right to trim.
 3. A request that names several sessions needs the right for all of them. Submitted runs are checked individually. A pattern
    matches only the sessions that the principal may read.
-4. A result of a call to a durable actor, and a read-only call, need the right to read the actor's session.
+4. Getting the result of a call to a durable actor, or making a read-only call, requires the right to read the actor's session.
 5. A principal that exceeds its rates is delayed, not refused.
 """
 

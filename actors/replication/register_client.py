@@ -5,8 +5,8 @@ It executes the effects of ``protocol.register.proposal``, and discovers, create
 1. A round is sent to all acceptors at once and continues with the first majority. Disconnected acceptors are not awaited.
 2. A failed round is retried after a random delay (``backoff``) until the caller's timeout. `Unavailable` then lists the missing
    stores and warns that the change may have been applied.
-3. Voter set 1 is created only if all founders, and all other stores that respond, know no voter set. It is used once all
-   founders have it on disk.
+3. Voter set 1 is created only if no voter set is known to its voters (the *founders*) or to any other store that responds. It
+   is used once all founders have it on disk.
 4. An acceptor that does not know its voter set yet is sent it (FOUND), and the request is retried once.
 5. A voter set changes in steps, which another process can finish: migrate all keys in use to the current set, decide the next
    set, notify its acceptors, and migrate all keys in use to it.
@@ -261,8 +261,8 @@ class RegisterClient:
         return self._voter_sets.newest or await self._until_done(self._find_or_found)
 
     async def _find(self, number: int) -> None:
-        """Request voter set `number` from all stores and cache the first response. It is known to its own voters and to those
-        of the next voter set."""
+        """Request voter set `number` from all stores and cache the first response. The voters of that set and of the next one
+        know it."""
 
         async def ask(connection: Connection) -> VoterSet:
             match await self._request(connection, MessageType.VOTER_SET, number):

@@ -60,8 +60,8 @@ async def read_clocks(stores: Iterable[Connection], limits: Limits) -> ClockRead
 async def _offset(store: Connection) -> ClockReading:
     """Return the store's clock minus the local `boot_us`. This offset stays valid while other responses are awaited.
 
-    The store read its clock at some moment of the round trip. Within that range, the offset nearest to this machine's own is
-    chosen, so that a message's time is not earlier than a time that its sender took before sending it.
+    The store read its clock at some moment of the round trip. Of the offsets that this allows, choose the one nearest to this
+    machine's wall clock, so that a message does not appear to be stored before it was sent.
     """
     asked_us = boot_us()
     reading = ClockReading(*await store.request(MessageType.CLOCK))

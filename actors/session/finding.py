@@ -4,7 +4,7 @@
 2. A store may end its scan at a name that the client must not see. That name stays here, and the client gets a random *ticket*
    that stands for it. A ticket works once. If it is unknown, for example after a takeover, the scan resumes after the client's
    last session, which costs time and changes no result.
-3. The time of a scan that ends this way is charged to the principal.
+3. If a scan ends with a ticket, its duration is charged to the principal's rate limit.
 """
 
 from __future__ import annotations
@@ -79,6 +79,6 @@ class Finding:
         try:
             return await log.ask(message_type, log.partition, log.committed, *items)
         except Unavailable:
-            if 0 < log.stores_version < SINCE[message_type]:  # Refuse permanently, or a subscription would wait in silence.
+            if 0 < log.stores_version < SINCE[message_type]:  # A temporary refusal would make a subscription hang.
                 raise VersionMismatch("a store is too old to list sessions or to find a time: upgrade trilogue there") from None
             raise

@@ -1,9 +1,9 @@
 """Serves FOLLOW: long polls for the new messages of all sessions that match a pattern, from the partition's feed. Rules:
 
-1. A request carries the reader's position, so nothing is queued for a reader. One that is behind the feed reads from a store.
-2. A request waits until a commit has a matching message. Its position advances over the other commits meanwhile.
-3. The feed's messages are served only while the cache of messages may be used (rule 5 of ``message_cache``), or
-   right after the stores have confirmed that no newer writer can have removed them.
+1. A request carries the reader's position, so nothing is queued per reader. A reader behind the feed reads from a store.
+2. A request waits until a commit has a matching message. Meanwhile, its position advances past other commits.
+3. The feed's messages are served only while this writer holds the cache lease (rule 5 of ``message_cache``), or right after the
+   stores have confirmed that no newer writer can have removed them.
 4. A restricted token gets only the sessions that it may read, and is charged for the time that its pages take to build.
 """
 

@@ -6,7 +6,8 @@
    submissions get a temporary refusal, so that they do not accumulate.
 4. Sessions are queried in name order, which halves the time a store needs to find thousands among a million.
 5. Results are applied in request order, because a client resends a message if only later ones are acknowledged.
-6. While lookups find new sessions, the names of the inherited log are read in the background (``uncached_names``).
+6. While lookups find new sessions, the names of sessions from before the takeover are read in the background
+   (``uncached_names``).
 """
 
 from __future__ import annotations
@@ -59,7 +60,7 @@ class Lookups:
         return last_stored_at_us, jumps
 
     def look_up(self, order: LookupEffect, names: UncachedNames) -> None:
-        """Execute the lookup in the background, and add inherited names to the filter when that is due."""
+        """Execute the lookup in the background, and add a page of existing session names to the filter if one is due."""
         self._last = spawn(self._look_up(order, names, self._last), "look-up of sessions")
 
     async def _read_names(self, names: UncachedNames, upto: int, start: str | None) -> None:

@@ -47,7 +47,7 @@ class ReadOnlyCalls:
     ) -> None:
         self._limits, self._partitions, self._reads, self._owns = limits, partitions, reads, owns
         self._confirm_epoch, self._worker_of = confirm_epoch, worker_of
-        self._waiting: list[_Query] = []  # Bounded by the responses that each connection may be owed.
+        self._waiting: list[_Query] = []  # Bounded by each connection's limit on requests in progress.
         self._relayed: dict[int, tuple[Connection, _Query]] = {}  # {ticket: (worker, query)}
         self._tickets = count(1)
         self._timer = Timer(guarded(self.review))

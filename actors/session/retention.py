@@ -1,11 +1,12 @@
-"""Deletes messages according to the rules of `--keep`, and in other sessions by `--keep-for` and `--keep-bytes`. Rules:
+"""Deletes messages according to the `--keep` rules, or `--keep-for` and `--keep-bytes` where no rule matches. Rules:
 
 1. The writer queries a store for the last frame outside the limits and logs it as a low watermark (`Expiry`). Like a manual
    trim, the watermark takes effect when committed and never decreases. Stores reclaim the space later (``store.compactor``).
 2. Age is measured in log time (``protocol.timing.log_clock``), so a wrong clock cannot expire a recent message.
 3. Internal sessions keep their live data, and the results of calls are kept for `key_honoured_ms` at least (`expiry_rules`).
-4. A store of an earlier release reads only `LowWatermark`, which applies to every session. While there is such a store, that
-   record is logged if there are no rules and no internal sessions. Otherwise retention waits for the upgrade, and reports it.
+4. A store of an earlier release reads only `LowWatermark`, which applies to every session. While such a store is in use, a
+   `LowWatermark` is logged only if there are no rules and no internal sessions. Otherwise retention waits for the upgrade, and
+   reports it.
 5. One record holds the watermarks of all rules. It is logged only if a watermark has passed a frame with messages, so an idle
    partition stops logging. Watermarks that were found under a policy that has since changed are discarded.
 """
@@ -42,7 +43,7 @@ def expiry_rules(upto: int, results_upto: int, own: Sequence[ExpiryRule] = ()) -
     """Return the rules that remove ordinary messages up to frame `upto`, and results up to frame `results_upto`.
 
     The newest commit or checkpoint supersedes all earlier ones. The other internal sessions are trimmed by their writers. The
-    user's `own` rules come after those for internal sessions, so that not even the pattern `*` applies to them.
+    user's `own` rules come after those for internal sessions, so that even a user's `*` does not match an internal session.
     """
     return (
         ExpiryRule(f"{COMMITS}*", upto, kept=1),
@@ -126,7 +127,7 @@ class Retention:
         return self._time.ago(policy.keep_s * 1_000_000) if policy.keep_s else 0, policy.keep_bytes or KEEP_ALL_BYTES
 
     async def _enforce_for_all_sessions(self, policy: RetentionPolicy, too_old: list[str]) -> None:
-        """Apply rule 4. An internal session that is created after the check lies above the frame `committed`."""
+        """Log a `LowWatermark` if that is safe (rule 4). Internal sessions created after the check lie above the watermark."""
         committed = self._log.committed
         if policy.rules or await self._has_internal_sessions(committed):
             if too_old != self.waits_for:
@@ -139,7 +140,7 @@ class Retention:
             self.floor = upto
 
     async def _last_expired(self, upto: int, limits: tuple[int, int], rules: Sequence[ExpiryRule] = ()) -> int:
-        """Return the watermark for the last of `rules`, or without rules for a FLOOR. `limits` is (before_us, bytes)."""
+        """Return the watermark for the last of `rules`, or for a FLOOR if there are none. `limits` is (before_us, bytes)."""
         shape = [[(one.pattern, one.kept) for one in rules]] if rules else []
         found: int = await self._log.ask(MessageType.OLD, self._log.partition, upto, *limits, *shape)
         return found

@@ -1,6 +1,6 @@
 """A store's CASPaxos acceptor, which persists its register votes in `register.db`.
 
-It serves CHARTER, FOUND, PREPARE and ACCEPT requests. ``protocol.register`` defines the voting rules.
+It serves VOTER_SET, FOUND, PREPARE and ACCEPT requests. ``protocol.register`` defines the voting rules.
 
 1. A response is sent only after its transaction has committed. The write-ahead log is synced per commit (`synchronous=FULL`).
 2. The file and the acceptor's id are created in one transaction. A wiped directory therefore yields a different acceptor, which

@@ -9,9 +9,9 @@ The compactor counts the reclaimable bytes of each segment. It runs in small ste
    it is committed. An index may be further ahead, but the next writer could still need such a frame intact, to replicate it.
 3. Each trim is counted once. The counts are stored in the index file and survive restarts. They are estimates; if they are
    lost, everything is recounted.
-4. A segment with an erased body is compacted regardless of the saving; if it is the last segment, it is closed first. Such
-   segments are batched for `erase_every_ms`, or each erasure would rewrite a whole segment. A backfilled frame may reintroduce
-   an erased body. The messages of a deleted session count as erased.
+4. A segment with an erased body is compacted regardless of the saving; if it is the last segment, it is closed first. Erasures
+   are collected for `erase_every_ms`, so that each one does not rewrite a whole segment. A backfilled frame may reintroduce an
+   erased body. The messages of a deleted session count as erased.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ logger = logging.getLogger(__name__)
 GAIN_SHARE: Final = 4
 """A segment is compacted when 1 / GAIN_SHARE of its bytes are reclaimable."""
 GAIN_BYTES_MIN: Final = 128 * 1024
-"""However small a segment has become, it is not compacted again for less than this."""
+"""The minimum number of reclaimable bytes that justifies a compaction, however small the segment is."""
 HAS_ERASED: Final = 1 << 60
 """A flag in a segment's reclaimable-byte count: the segment still contains an erased body."""
 ALL_SEGMENTS: Final = range(1 << 32)
@@ -141,8 +141,8 @@ class Compactor:
     def _count(
         self, index: PartitionIndex, counted: Watermarks | None, watermarks: Watermarks, changes: list[TrimOrEdit]
     ) -> Iterator[None]:
-        """Count the bytes that can be reclaimed because the watermarks have risen from `counted`, and through the trims and
-        edits in `changes`. If `counted` is None, count all trims in the index."""
+        """Count the bytes made reclaimable by the rise of the watermarks since `counted`, and by the trims and edits in
+        `changes`. If `counted` is None, count all trims in the index."""
         earlier = counted or NO_WATERMARKS
         for frames in watermarks.frames_since(earlier):
             for at in range(0, len(frames), STEP_FRAMES):
@@ -170,9 +170,9 @@ class Compactor:
                 yield from self._count_edit(index, session, first)
 
     def _count_expired(self, index: PartitionIndex, frames: range, earlier: Watermarks, now: Watermarks) -> Iterator[None]:
-        """Count what the EXPIRY rules have removed by passing these frames. That depends on the sessions in each frame.
+        """Count the bytes that became reclaimable when the watermarks of the EXPIRY rules advanced over these frames.
 
-        Under a rule that keeps a session's last messages, each message that is passed removes an earlier one.
+        The rules apply per session. If a rule keeps a session's last messages, each message here displaces an earlier one.
         """
         rules_of, counted_of = cache(now.rules_of), cache(earlier.rules_of)
         displaced: dict[str, tuple[int, int]] = {}  # session -> the seqs that are removed, as (first, before)

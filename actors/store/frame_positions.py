@@ -311,8 +311,7 @@ class FramePositions:
             self._settle(base)
 
     def fill_run(self, segment: int, offsets: array[int], sizes: array[int], base: int) -> None:
-        """Record consecutive backfilled frames of one segment. They lie directly before the chain, and after all other
-        frames."""
+        """Record consecutive backfilled frames of one segment. They lie directly below the chain, above all older frames."""
         places = PackedPositions()
         places.extend(segment, offsets, sizes)
         with self._lock:

@@ -1,9 +1,9 @@
 """Reads a partition's frames in order for a reader that follows a pattern (``protocol.delivery.pattern_pages``). Rules:
 
 1. Every message is checked against the index, so it is returned in its current form whatever its frame still contains.
-2. A reader that starts at the beginning first gets a *baseline*: the last indexed frame, and the watermarks at that time. Its
-   pages omit the messages up to that frame that those watermarks, a trim or a deletion have removed. Any other removed message
-   is a gap.
+2. A reader that starts at the beginning first gets a *baseline*: the last indexed frame, and the watermarks at that time. Up to
+   that frame, its pages omit messages that were removed by those watermarks, a trim or a deletion. Any other removed message is
+   reported as a gap.
 """
 
 from __future__ import annotations
@@ -37,15 +37,15 @@ def origin_of(index: PartitionIndex) -> list[Any]:
 
 
 def _keys_of(rules: Rules) -> Iterator[int]:
-    """Yield a number that identifies each rule together with the rules before it, which determine its sessions."""
+    """Yield a key for each rule. The key also covers the earlier rules, because they affect which sessions the rule gets."""
     key = 0
     for rule in rules:
         yield (key := zlib.crc32(f"{rule.pattern}\0{rule.kept}\0".encode(), key))
 
 
 def _watermarks_at(baseline: Sequence[int], now: Watermarks) -> Watermarks:
-    """Rebuild the watermarks of a baseline, which lists (key, upto) for each rule. A rule added since had removed nothing. What
-    a rule removed that has been dropped since (rule 3 of ``watermarks``) counts as a gap."""
+    """Rebuild the watermarks of a baseline, which lists (key, upto) for each rule. A rule that was added later gets `upto` 0.
+    If a rule was dropped later (rule 3 of ``watermarks``), the messages that it removed are reported as gaps."""
     reached = dict(zip(baseline[2::2], baseline[3::2], strict=False))
     expiries = (
         tuple(rule._replace(upto=reached.get(key, 0)) for key, rule in zip(_keys_of(rules), rules, strict=True))

@@ -114,8 +114,8 @@ class StoreReader:
         self._turn = count(1)
         self._turns: dict[int, int] = {}  # partition -> a counter value from when it was last indexed, for round robin
         self._ahead: dict[int, ReadAhead] = {}
-        self._expired: dict[tuple[int, int], RetentionSearch] = {}  # by partition and position of the rule
-        self._protected: set[int] = set()  # Partitions in which this store has held back an older writer's retention.
+        self._expired: dict[tuple[int, int], RetentionSearch] = {}  # by (partition, position of the retention rule)
+        self._protected: set[int] = set()  # Partitions in which this store has blocked retention by an older release.
         self._summary: Iterator[None] | None = None  # The job that is summarising segment `_summarised`.
         self._summarised = 0  # All segments before this one have a summary.
         self.compactor = Compactor(journal, held, indexes, limits, self._invalidate_summary, found_bad)
@@ -355,7 +355,7 @@ class StoreReader:
         return scan.page(last, lambda number: ahead.take(number) or self._frame(partition, number))
 
     def _old(self, index: PartitionIndex, upto: int, before_us: int, bytes_max: int, shape: list[Any]) -> int:
-        """Build the OLD response. Without a rule, the writer will log a FLOOR, which would also remove handlers' states."""
+        """Build the OLD response. A request without a rule is for a FLOOR, which must not advance over handlers' states."""
         partition, floor = index.partition, index.watermarks.upto_of(shape)
         if not shape and (partition in self._protected or index.has_internal_sessions()):
             if partition not in self._protected:
@@ -406,7 +406,7 @@ class StoreReader:
 
 
 def read_without_headers(read: Callable[[], Any], message_type: int) -> Any:
-    """Serve a read for a peer that is too old for headers. Frames cannot be changed, and such a peer ignores the extra item."""
+    """Serve a read without headers, for an older peer. Frames are immutable and keep their headers, which the peer ignores."""
     response = read()
     if message_type == MessageType.RUNS and type(response) is list:
         return without_headers(response)

@@ -186,7 +186,7 @@ class RedisMedium:
         self._address, self._timeout_ms = address, limits.redis_timeout_ms
         self._owner, self._jump = owner, jump
         self._key = store_key(cluster, name)
-        self._identity: Identity | None = None  # None also if data may have been lost and that is not yet recorded.
+        self._identity: Identity | None = None  # Also None while a possible loss of data is not yet recorded.
         self._segment = self._changes = 0
         self._witness = read_witness(directory)
         self._store = self._witness.store if self._witness is not None else ""  # The store's UUID.

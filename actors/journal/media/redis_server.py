@@ -212,7 +212,7 @@ class CheckedRedisServer:
 def _locate(
     link: RedisConnection, key: bytes, known: Sequence[RedisClusterNode]
 ) -> tuple[list[RedisClusterNode], tuple[str, int]]:
-    """Return the cluster's nodes and the address of the node with `key`. If `known` is given, one of them must be in it."""
+    """Return the cluster's nodes and the address of the node with `key`. The nodes must overlap `known`, if it is given."""
     ranges = _slots(link)
     nodes = [node for _, _, some in ranges for node in some]
     if known and not {node.name for node in known} & {node.name for node in nodes}:

@@ -2,7 +2,7 @@
 
 1. A `LogPosition` counts messages, not records or bytes. A trimmed run keeps its count (``compacted_frame``), so a position
    means the same before and after compaction, and in the feed as in a store.
-2. It counts the messages of all sessions except the internal ones, so it does not depend on the pattern or on rights.
+2. A position counts the messages of all sessions except the internal ones, so it does not depend on the pattern or on rights.
 3. A page has only the sessions that match each of the request's filters, and never an internal session.
 4. Removed messages appear in a page as a `Gap`, in their place in the log.
 5. A page ends between two runs, or inside a run whose edits do not fit. It always advances, unless nothing follows.
@@ -27,9 +27,9 @@ PATTERNS_MAX: Final = 256
 FILTER_CHARACTERS_MAX: Final = 8192
 """The maximum total length of one filter's patterns, which a server compiles in one step."""
 MESSAGE_OVERHEAD_BYTES: Final = 128
-"""A message counts toward the size of a page with its body, its headers and this amount, and a gap with this amount alone."""
+"""The size that each message adds to a page, besides its body and headers. A gap adds only this amount."""
 RUNS_MIN: Final = 1024
-"""A page checks its time only after every this many runs of a frame, because the next page decodes the frame again."""
+"""The number of runs between checks of a page's time limit. If a page ends inside a frame, the next one decodes it again."""
 CHUNK_RUNS_MAX: Final = 256
 NUMBER_END: Final = 1 << 62
 
@@ -55,7 +55,7 @@ class Gap(NamedTuple):
 
 
 class Chunk(NamedTuple):
-    """Consecutive runs, packed. `sessions` is the packed list of their names, and `messages` counts as in rule 2."""
+    """Consecutive runs, packed. `sessions` is the packed list of their session names. `messages` excludes internal sessions."""
 
     runs: bytes
     sessions: bytes
@@ -95,8 +95,8 @@ class PageQuery(NamedTuple):
 
 
 Current = Callable[[Run | TrimmedRun, int], Iterable[Run | Gap | int]]
-"""Takes a stored run and the number of its messages to skip. Returns the current form of the rest, or of a first part of the
-rest. An int stands for that many messages that the page omits."""
+"""Takes a stored run and the number of its messages to skip. Returns the remaining messages, or a prefix of them, in their
+current form. An int in the result is a number of messages that the page omits."""
 
 
 def _is_filter(item: Any) -> bool:
@@ -111,7 +111,7 @@ def _matcher(filters: tuple[tuple[str, ...], ...]) -> Callable[[str], object]:
 
 
 def gap_of(session: str, first_seq: int, messages: int, first_available: int) -> Gap:
-    """Return the gap of these messages. It never names a first available seq inside itself."""
+    """Return a `Gap` for these messages. Its `first_available` always lies after the gap."""
     return Gap(GONE, session, first_seq, messages, max(first_available, first_seq + messages))
 
 
@@ -174,7 +174,7 @@ class PageBuilder:
                 counted += len(item[7])
 
     def _add_runs(self, runs: Iterable[Run | TrimmedRun], counted: int, current: Current) -> int | None:
-        """Add runs that follow `counted` messages. Return the new count, or move the position and return None at the end."""
+        """Add runs that follow `counted` messages. Return the new count, or None (setting `position`) if the page ends."""
         (frame, skip), taken = self.position, 0
         matches, entries = self._matches, self.entries
         for run in runs:

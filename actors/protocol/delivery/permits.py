@@ -5,10 +5,11 @@ Pure, and kept only in memory. A worker *declares* how many permits it holds and
 
 1. A permit is granted only while fewer than the cap are held or in flight. If workers declare different caps, as during a
    deploy, the lowest applies.
-2. The worker that holds the fewest gets the next permit. Among equals, it is the one that has waited longest since it
-   last got or returned one.
+2. The worker that holds the fewest gets the next permit. A tie goes to the worker that has waited longest since it last got or
+   returned a permit.
 3. A worker that has declared nothing for `feed_silent_ms` loses its permits. A closed connection alone frees none, because the
-   worker may still run its calls, and reconnect. Time in which no worker is heard does not count: the fault may be here.
+   worker may still be running its calls and may reconnect. Time in which no worker declares anything does not count, because
+   this process may be at fault.
 4. After a takeover, nothing is granted for `feed_silent_ms`, so that the workers can declare what they hold.
 """
 
@@ -59,8 +60,8 @@ class _Holder:
     held: int = 0  # Includes the permits in flight.
     wanted: int = 0
     granted: int = 0  # All permits that were sent on this connection.
-    heard_ms: int = 0  # On the clock `_listened_ms`.
-    ticket: int = 0  # Its place in the queue.
+    heard_ms: int = 0  # The value of `_listened_ms` at the worker's last declaration.
+    ticket: int = 0  # The worker's place in the queue.
 
 
 class PermitTable:
@@ -74,7 +75,7 @@ class PermitTable:
         self._listened_ms = self._last_ms = 0
 
     def open(self, now_ms: int, *, is_takeover: bool) -> None:
-        """Begin to grant permits (rule 4). Earlier declarations count."""
+        """Begin to grant permits, with a delay after a takeover (rule 4). Declarations made before this call stay valid."""
         self._grants_from_ms = now_ms + (self._limits.feed_silent_ms if is_takeover else 0)
 
     def declare(self, source: Hashable, declared: Declaration, now_ms: int, *, may_grant: bool = True) -> list[Grant]:

@@ -1,13 +1,14 @@
 """Tracks which connections wait for the results of calls to durable actors, and matches them with the actors' commits.
 
-Pure. Rules:
+Pure. A *source* is a client's connection. Rules:
 
-1. A result is delivered only from a committed commit, so a caller never sees an effect that can be lost.
+1. A result is delivered only once the actor's commit is stored, so a caller never sees an effect that can be lost.
 2. A source that has declared an actor class (`listen`) waits for each of its messages to that class from the moment of the ack.
    No worker has seen the message by then, so every commit that handles it passes through `committed`.
-3. A call that was stored earlier may already be handled. Its waiter is *late*: the shell also looks for the result in the log.
-4. A commit that passes a call without a result ends the wait with None. A late waiter gets another lookup instead, because an
-   earlier commit may have had the result. So does a source that cannot receive now, so that no result is buffered for it.
+3. A call that was stored earlier may already be handled. Its waiter is *late*, and the log is searched for the result too.
+4. If a commit covers a call but has no result for it, the wait ends with None. A late waiter gets another lookup instead,
+   because an earlier commit may have the result. A source that cannot receive now also gets a lookup, so that no result is
+   buffered for it.
 5. Beyond `WAITERS_MAX`, new waiters are ignored. Clients repeat their requests periodically.
 """
 
@@ -31,7 +32,7 @@ Returned = dict[Any, list[tuple[str, int, bytes | None]]]
 
 
 class ResultLookup(NamedTuple):
-    """Instructs the shell to look for these calls' results in the log, and to report them with `found`."""
+    """Instructs the SessionActor to look for these calls' results in the log, and to report them with `found`."""
 
     source: Any
     group: str
@@ -55,7 +56,7 @@ class ResultWaiters:
     def __init__(self, can_receive: Callable[[Any], bool]) -> None:
         self._can_receive = can_receive
         self.listeners: dict[Hashable, dict[str, str]] = {}  # {source: {actor class: group}}
-        self.actors: dict[str, _AwaitedActor] = {}  # By the name of the commits session, without "~K".
+        self.actors: dict[str, _AwaitedActor] = {}  # By the name of the actor's commits session, without the suffix "~K".
         self._counts: Counter[Hashable] = Counter()
 
     def listen(self, source: Hashable, groups: Mapping[Any, Any]) -> None:
@@ -78,7 +79,7 @@ class ResultWaiters:
             elif self._counts[source] + count <= WAITERS_MAX:
                 self._counts[source] += count
                 actor = self._actor(group, session)
-                # A frame's acks are grouped by source, and a late waiter may name a call that does not exist yet.
+                # Seqs can arrive out of order: acks are grouped by source, and a late waiter may name a future call.
                 if actor.waiters and first_seq < next(reversed(actor.waiters)):
                     actor.is_sorted = False
                 for seq in range(first_seq, first_seq + count):
@@ -100,7 +101,7 @@ class ResultWaiters:
         return [ResultLookup(source, group, session, new)] if new else []
 
     def committed(self, runs: Iterable[Sequence[Any]]) -> tuple[Returned, list[ResultLookup]]:
-        """Return the results that these newly committed runs have for the waiters, and the lookups of rule 4."""
+        """Return the awaited results in these newly committed runs, and the lookups that are still needed (rule 4)."""
         returned: Returned = {}
         lookups: list[ResultLookup] = []
         for run in runs:

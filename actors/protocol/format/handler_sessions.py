@@ -33,7 +33,7 @@ def plain_name(session: str) -> str:
 
 
 def name_in_partition(name: str, partition: int, partitions: int) -> str:
-    """Return `name~K`, with the lowest K that maps it to the partition."""
+    """Return `name~K`, where K is the lowest number that puts this session name in the partition."""
     k = 0
     while partition_of(f"{name}~{k}", partitions) != partition:
         k += 1
@@ -41,7 +41,7 @@ def name_in_partition(name: str, partition: int, partitions: int) -> str:
 
 
 def results_in_commit(body: bytes) -> tuple[int, Results]:
-    """Return the cursor and the results of a commit. A body that is not a commit has handled nothing."""
+    """Return the cursor and the results of a commit. Return (0, {}) if the body is not a commit."""
     try:
         fields = msgpack.unpackb(body, strict_map_key=False)
         cursor, results = fields[0], fields[RESULTS_FIELD] if len(fields) > RESULTS_FIELD else {}

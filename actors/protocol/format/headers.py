@@ -3,7 +3,7 @@
 1. A sender validates the map and *packs* it as msgpack. Everything between the sender and the reader handles only these bytes,
    which are empty for a message without headers.
 2. The packed headers count towards every limit that the body counts towards.
-3. A run lists the packed headers in one further item, and only if a message has any. Other runs are unchanged.
+3. If any message of a run has headers, the run has one extra item that lists them. Other runs do not have this item.
 4. Headers are not a part of a message's identity: a retry or a repeated key is compared by its body alone.
 """
 
@@ -41,7 +41,7 @@ class HeadedBody:
 
 
 Content = bytes | HeadedBody
-"""What a queue holds of a message: its body, together with its headers if it has any."""
+"""A queued message's content: its body, together with its headers if it has any."""
 
 
 def pack_headers(headers: Headers | None) -> bytes:
@@ -108,7 +108,7 @@ def split(contents: list[Any]) -> tuple[list[bytes], list[bytes]]:
 
 
 def run_columns(contents: list[Any], keys: list[str | None]) -> list[list[Any]]:
-    """Return the last items of a submitted run: the bodies, the keys if there are any keys or headers, and any headers."""
+    """Return the last items of a submitted run: [bodies], [bodies, keys] or [bodies, keys, headers], as far as needed."""
     bodies, column = split(contents)
     if column:
         return [bodies, keys or [None] * len(bodies), column]

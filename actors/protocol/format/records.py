@@ -18,8 +18,8 @@ numbers n = first_n + k and seq = first_seq + k. The kinds are:
     EDIT  [10, session, seq, revision, stored_at_us, body or None]   the message's new body; None erases it permanently
     EXPIRY [13, [[pattern, upto, kept] …], stored_at_us]   low watermarks by session name (`ExpiryRule`, ``watermarks``)
 
-A RUN or KEYED in which a message has headers ends with one further item, [packed headers …] (``headers``). Headers have no
-kind of their own, because a worker of wire version 5 skips unknown kinds when it reads frames, but ignores additional items.
+A RUN or KEYED in which a message has headers ends with one further item, [packed headers …] (``headers``). There is no separate
+record kind for this, because a worker of wire version 5 would skip such a record, whereas it merely ignores an extra item.
 
 Readers receive a KEYED as a RUN without the keys, and an edited message as a separate run of kind REPLACED or ERASED. In a
 compacted frame, a string replaces each removed body: its hex digest if its key is unexpired, and otherwise "". The message's
@@ -140,7 +140,7 @@ class ExpiryRule(NamedTuple):
 
 
 class Expiry(NamedTuple):
-    """A log record that applies to each session the first rule that matches its name, if any does."""
+    """A log record with retention rules. Each session is subject to the first rule that matches its name, if any."""
 
     kind: int
     rules: tuple[ExpiryRule, ...]
@@ -302,7 +302,7 @@ def run_of(item: Sequence[Any]) -> Run:
 
 
 def without_headers(runs: Iterable[Sequence[Any]]) -> list[Any]:
-    """Return readers' runs as a peer that is older than `HEADERS_SINCE` must receive them."""
+    """Return readers' runs without their headers, for a peer that is older than `HEADERS_SINCE`."""
     return [run[:8] for run in runs]
 
 

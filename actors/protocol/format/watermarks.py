@@ -48,9 +48,9 @@ class Watermarks(NamedTuple):
         return max((rule.upto for rule in self.rules_of(session) if not rule.kept), default=self.floor)
 
     def upto_of(self, shape: Sequence[Sequence[Any]]) -> int:
-        """Return the frame that a rule has reached. `shape` lists (pattern, kept) for the rules before it, and then for itself.
+        """Return a rule's watermark. `shape` lists (pattern, kept) for all earlier rules and, last, for the rule itself.
 
-        The pattern alone is not enough: after other rules, or with another `kept`, it has removed different messages.
+        The pattern alone does not identify a rule: with other earlier rules or another `kept`, it removes different messages.
         """
         wanted, count = tuple(map(tuple, shape)), len(shape)
         return max(

@@ -135,11 +135,11 @@ class MessageType(IntEnum):
     # [id, partition, pattern, prefix, readable or None, after, ticket, count] -> [[`SessionInfo` …], ticket or None at the
     # end]: a client lists the sessions that this `NameFilter` selects, after the name `after`. The first ticket is 0
     LIST = 113
-    # [id, partition, [session …], time_us, is_age] -> [time_us, the response to TIMES]: a client looks for a log time or, if
-    # `is_age`, for the time that long ago
+    # [id, partition, [session …], time_us, is_age] -> [time_us, the response to TIMES]: a client looks up the seqs at a log
+    # time. If `is_age`, the request's `time_us` is an age instead
     SEEK = 114
     # [id, partition, upto, pattern, prefix, readable or None, start, count] -> [[`SessionInfo` …], the next `start` or None]:
-    # a SessionActor asks a store on behalf of LIST
+    # a SessionActor queries a store to serve LIST
     NAMES = 115
     # [id, partition, upto, [session …], time_us] -> [[first_available, seq, last_seq] …], for as many sessions as fit. `seq` is
     # the first available message that was stored at or after the time, or last_seq + 1
@@ -148,8 +148,8 @@ class MessageType(IntEnum):
     # ---------------------------------------------------------------- following a pattern. Since version 7
 
     # [id, `PageQuery`] -> [the last committed frame with records, page or None]: a long poll to a SessionActor. A page is
-    # [[[frame, passed, Run or Gap] …], [frame, passed]] (``pattern_pages``). Here, an entry may also have several packed runs
-    # in place of a Run. None means that the client must ask a store
+    # [[[frame, passed, Run or Gap] …], [frame, passed]] (``pattern_pages``). In this response, an entry may hold several packed
+    # runs instead of a Run. If the page is None, the client must query a store
     FOLLOW = 118
     # [id, partition, upto, `PageQuery`, last, baseline] -> page: a store's page from the frames up to `last` (``pattern_scan``)
     SCAN = 119
@@ -199,8 +199,8 @@ class MessageType(IntEnum):
     FRAMES = 51
     # [id, partition, upto, before_us, bytes] -> the last frame that exceeds a retention limit: it is older than `before_us`, or
     # the frames after it total more than `bytes`. Since version 7, [[pattern, kept] …] may follow: an `ExpiryRule`, preceded
-    # by the earlier rules of its record. Its watermark is the lowest response. Without a rule,
-    # the response is for a FLOOR, and does not advance in a log with internal sessions
+    # by the earlier rules of its record. The response is never below that rule's watermark. Without a rule, the response is for
+    # a FLOOR, and stays at the current FLOOR if the log has internal sessions
     OLD = 52
     # [id, partition, upto, session, after, limit] or [… bytes] -> [Run …] in seq order, or first_available
     RUNS = 53
@@ -209,8 +209,8 @@ class MessageType(IntEnum):
     RECALL = 54
     # [id] -> [partition …]: the partitions for which the store has frames
     PARTITIONS = 55
-    # [id, partition, upto, start, count] -> [[session …], the next start or None]: the sessions from the name `start` on for
-    # which STATES can report anything, even if they have no messages. Since version 8
+    # [id, partition, upto, start, count] -> [[session …], the next start or None]: the sessions that have any state (see
+    # STATES), even without messages, from the name `start` on. Since version 8
     KNOWN = 140
     # [id, partition, upto, [[session, [sender_id …], [key …]] …]]
     # -> [last_stored_at_us, covered_upto, [state …], [[from_us, to_us] …]], with the states of as many sessions as fit, in

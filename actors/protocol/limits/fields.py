@@ -24,7 +24,7 @@ class _LimitFields(
 
     # Gateways
     http_bytes_per_s: int = field(default=8 * MIB, kw_only=True)  # Byte rate limit per user, unless the token sets one.
-    http_queued_max: int = field(default=1_024, kw_only=True)  # Maximum number of a user's requests that are throttled.
+    http_queued_max: int = field(default=1_024, kw_only=True)  # Maximum number of throttled requests per user.
     http_queue_ms: int = field(default=240_000, kw_only=True)  # Longest throttling delay. Node's fetch gives up at 300 s.
     http_member_bodies_percent: int = field(default=25, kw_only=True)  # One user's share of `http_bodies_bytes_max`.
     http_repeated_gap_ms: int = field(default=1_000, kw_only=True)  # Response delay for a repeated out-of-order request.

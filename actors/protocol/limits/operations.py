@@ -21,7 +21,7 @@ class _OperationLimits:
     ask_timeout_ms: int = 1_500  # Timeout for a command's request to an actor.
     ray_answer_ms: int = 5_000  # Timeout for a call to an actor through Ray.
     machine_answer_ms: int = 30_000  # Timeout for a task that inspects a machine's directories.
-    machines_look_ms: int = 2_000  # Interval at which a Supervisor lists the machines and checks what drained ones hold.
+    machines_look_ms: int = 2_000  # Interval at which a Supervisor lists the machines and checks the progress of drains.
     machine_joined_ms: int = 120_000  # A new machine gets stores once it has been present for this long.
     machine_gone_ms: int = 900_000  # A machine is replaced once it has been absent for this long.
     ray_notice_ms: int = 120_000  # Time allowed for Ray to detect a lost machine and restart its actors elsewhere.

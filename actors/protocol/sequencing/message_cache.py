@@ -6,7 +6,7 @@ Pure. A session's *tail* is a contiguous suffix of its committed messages. Rules
    store returns for that read is prepended (`fill`).
 2. Committing an edit, a trim or a deletion drops the session's tail, and committing a low watermark drops all tails. A page
    requested for a dropped tail is ignored, because the store may have read it before the change.
-3. A tail keeps about as many messages as the longest read of it requested, within `session_bytes_max`.
+3. A tail keeps about as many messages as its largest read has requested, within `session_bytes_max`.
 4. Above `bytes_max` or `sessions_max`, the least recently read tail is evicted.
 5. A replaced writer does not see its successor's trims and edits, so it could serve removed messages. A lease prevents this.
    Each commit allows reads from the cache for `LEASE_US`, counted from when its last run was numbered. A replaced writer cannot

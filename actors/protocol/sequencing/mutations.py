@@ -4,12 +4,14 @@ Gateways forward requests as mutations, which keeps them stateless. Rules, in th
 
 1. A session *exists* if it has been created or received messages since its last deletion. Each deletion starts a new *life*. A
    producer has separate numbers in each life, so its mutation names the life that it refers to.
-2. A number is epoch · 2³² + count + 1. A sender may jump to the first number of a later epoch; earlier epochs become *stale*.
+2. A number is epoch · 2³² + count + 1, where the epoch is the producer's, not the writer's. A sender may jump to the first
+   number of a later epoch; earlier epochs become *stale*.
 3. Any other number up to the sender's last is a duplicate, regardless of the session's current state.
 4. A mutation with a content type needs an existing session with that type or no type. A closed session accepts no new body.
 5. A number that would leave a gap is refused, and so is a mutation whose `if_head` is not the session's last seq.
 6. A refused mutation consumes no number. An applied one consumes a number even without a message, so it is applied once (G5).
-7. Its records share one frame. The response, even a refusal, waits until all records of the session are committed (G1, G8).
+7. A mutation's records share one frame. The response, even a refusal, waits until all the session's records are committed
+   (G1, G8).
 8. An APPEND with a `batch` is logged as one ordinary run, which is never split across frames (G19). The batch starts an epoch,
    and consumes one number for each message.
 """

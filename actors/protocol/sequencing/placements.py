@@ -9,7 +9,7 @@ Rules, in the order in which they are applied:
 2. A placement is refused if the session is closed, or does not end at the seq `after`. No message ever gets another seq.
 3. The first placement of a session may start at any seq. One record accounts for all lower seqs, which count as trimmed.
 4. Each message gets its sender's next number. A message without a body is logged as erased.
-5. All records share one frame, and the response waits for its commit, as that of a mutation does.
+5. All records share one frame, and the response waits until that frame is committed, as for a mutation.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ def placement_of(item: Any, limits: Limits) -> Placement:
         check_packed(packed)
     try:
         check_writable(session)
-        # The marker has the prefix of mutations, so that no submitted run is compared with all the seqs that it skipped.
+        # The marker must have the mutation prefix, so that no submitted run is compared with all the seqs that it skipped.
         if any(has_epochs(check_sender_id(sender_id)) != (sender_id == marker) for sender_id in placement.sender_ids):
             raise ProtocolError("a placement has an invalid outbox id")
     except UsageError as error:

@@ -16,7 +16,7 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS, SMALL_BODY_BYTES_MAX
 from trilogue.actors.protocol.sequencing.sequencer_events import RunRefusal
 
 SENDERS_CHECKED_MAX = 1_024
-_check_sender_id = lru_cache(SENDERS_CHECKED_MAX)(check_sender_id)  # One sender often opens many sessions.
+_check_sender_id = lru_cache(SENDERS_CHECKED_MAX)(check_sender_id)  # Cached, because one sender often opens many sessions.
 
 
 def invalid_names_refusal(

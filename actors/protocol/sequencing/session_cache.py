@@ -36,7 +36,7 @@ from trilogue.actors.protocol.sequencing.uncached_names import UncachedNames
 PINNED_AT_ONCE = 64
 """An eviction pass stops after it has met this many session states that cannot be evicted."""
 HOT_PER_NEW_SESSION = 1_024
-"""A page of inherited names is read when lookups have found one new session for this many that the cache can hold."""
+"""``uncached_names`` gets a page each time that lookups have found `sessions_hot_max` / HOT_PER_NEW_SESSION new sessions."""
 
 
 class SessionState:

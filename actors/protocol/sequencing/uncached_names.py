@@ -1,12 +1,13 @@
-"""A Bloom filter of a partition's uncached sessions, which shows without a store that a session is new.
+"""A Bloom filter of a partition's uncached sessions, which shows that a session is new without querying a store.
 
 Pure. Rules:
 
-1. The filter gets the name of every session that is evicted from the cache, and of every session in the inherited log.
+1. The filter gets the name of every session that is evicted from the cache, and of every session from before the takeover (the
+   *inherited* names).
 2. The inherited names are read from a store a page at a time, one page for every few lookups that found a new session. So a
    takeover does not wait for them, and reading them costs about as much as those lookups.
 3. Until the last page has arrived, the filter excludes nothing.
-4. The filter has a fixed size. Beyond a few million names, it excludes fewer and fewer, and sessions are looked up again.
+4. The filter has a fixed size. Beyond a few million names, its false positives grow, so more new sessions need a lookup.
 
 All bits of a name are in one word, so a check reads one number (Putze, Sanders & Singler, Cache-, Hash- and Space-Efficient
 Bloom Filters, 2007).
@@ -32,7 +33,7 @@ class UncachedNames:
         self._is_reading = False
 
     def excludes(self, session: str) -> bool:
-        """Return True only if the session is neither in the inherited log nor was ever evicted."""
+        """Return True only if the session did not exist before the takeover and was never evicted from the cache."""
         if self._next_start is not None:
             return False
         if not self._words:

@@ -777,7 +777,7 @@ class PartitionFlow:
         bytes_left = min(limits.submit_bytes_max, limits.in_flight_bytes_max - self.in_flight_bytes)
         if not self.is_open or not waiting or messages_left <= 0 or bytes_left <= 0 or self.pacer.delays(now):
             return None
-        run_messages_max, runs_max = limits.run_messages_max, limits.turn_runs_max
+        run_messages_max, runs_max = limits.run_messages_max, min(limits.turn_runs_max, self.pacer.runs_max)
         runs: list[list[Any]] = []
         given_up: list[list[Any]] = []
         again: list[SenderQueue] = []
@@ -818,8 +818,8 @@ class PartitionFlow:
                 again.append(queue)
         for queue in again:
             self.ready(queue)
-        if runs and not waiting:
-            self.pacer.submitted(now)
+        if runs:
+            self.pacer.submitted(now, len(runs), has_waiting=bool(waiting))
         return (runs, given_up) if runs or given_up else None
 
     def take_alone(self, queue: SenderQueue, now: float) -> list[Any] | None:

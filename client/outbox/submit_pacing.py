@@ -9,6 +9,8 @@ For the client, the SessionActor and the stores, an extra submission costs far m
 4. The delay ends `post_linger_s` after the previous submission. If a caller of `send` is waiting, `send_linger_s` applies.
 5. If a submission has calls to durable actors, their results are its response, because those wake the callers. A method may be
    slow, so this delay lasts at most `RESULT_ROUND_TRIPS` times as long as the ack took, and at most `post_linger_s`.
+6. A run costs several times as much as a message in a run. So when `post_linger_s` ends a delay, only the `FLOOD_RUNS_MAX`
+   sessions that have waited longest are submitted. The others keep accumulating until their turn, or until the program pauses.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ from math import inf
 from typing import Final
 
 RESULT_ROUND_TRIPS: Final = 4
+FLOOD_RUNS_MAX: Final = 1_500
 
 
 class Pacer:
@@ -38,6 +41,7 @@ class Pacer:
         "_results_until",
         "_round",
         "_round_began",
+        "_runs_left",
         "_send_linger_s",
         "_submit_at",
         "_submitted_at",
@@ -58,6 +62,12 @@ class Pacer:
         self._has_several_callers = self._is_polled = self.has_grown = self.is_awaited = False
         self._round = self._results_due = self._results_seen = 0  # A round is one submission with its results (rule 5).
         self._round_began = self._results_until = -inf
+        self._runs_left = inf  # How many more runs may be submitted before the next delay begins (rule 6).
+
+    @property
+    def runs_max(self) -> float:
+        """The maximum number of runs in the next submission."""
+        return inf if self.is_awaited else self._runs_left
 
     def delays(self, now: float) -> bool:
         """Return whether waiting messages must be held back for now. If so, schedule another attempt to submit them."""
@@ -65,16 +75,19 @@ class Pacer:
         if self._results_until > now:
             due = self._results_until
         if now >= due:
-            self.release()
+            if due > -inf:
+                self.release()
+                self._runs_left = FLOOD_RUNS_MAX
             return False
         self._submit_at(due)
         return True
 
-    def submitted(self, now: float) -> None:
-        """Record that all waiting messages have been submitted."""
-        if self._post_linger_s:
-            self._submitted_at, self.is_awaited = now, False
-            self._round_began = now
+    def submitted(self, now: float, runs: int, *, has_waiting: bool) -> None:
+        """Record a submission of this many runs. The next delay begins once all runs that are due have been submitted."""
+        self._runs_left -= runs
+        if self._post_linger_s and (not has_waiting or self.runs_max <= 0):
+            self._submitted_at = self._round_began = now
+            self._runs_left, self.is_awaited = inf, False
 
     def submits_alone(self, now: float) -> bool:
         """Return whether the client's only pending message may skip batching: False if other callers are about to send too."""
@@ -121,9 +134,10 @@ class Pacer:
         if self.has_grown:
             self.has_grown = False
             return False
-        self._submitted_at, self._results_until, self._results_due, self._is_polled = -inf, -inf, 0, False
+        self.release()
+        self._is_polled = False
         return True
 
     def release(self) -> None:
-        """End the batching delay, because the previous submission will never be acked."""
-        self._submitted_at, self._results_until, self._results_due = -inf, -inf, 0
+        """End the batching delay for all waiting messages, for example because the last submission will never be acked."""
+        self._submitted_at, self._results_until, self._results_due, self._runs_left = -inf, -inf, 0, inf

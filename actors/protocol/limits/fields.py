@@ -35,7 +35,7 @@ class _LimitFields(
 
     # Client submissions
     send_linger_ms: int = field(default=25, kw_only=True)  # A busy client batches `send` messages for up to this long.
-    post_linger_ms: int = field(default=100, kw_only=True)  # The batching delay if all waiting messages are from `post`.
+    post_linger_ms: int = field(default=100, kw_only=True)  # The batching delay for `post`, per 1,500 waiting sessions.
 
     # Deprecated
     redis_page_bytes: int = field(default=DeprecatedDefault(2 * MIB), kw_only=True)  # Has no effect.

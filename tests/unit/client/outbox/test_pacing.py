@@ -61,10 +61,44 @@ async def test_an_unanswered_submission_delays_the_next_send_only_by_the_linger_
         assert [(await first).seq, (await second).seq] == [2, 1]
 
 
+async def flood(client, actor, sessions):
+    """Post to each session while the previous submission has no response, and wait until the batching delay has ended."""
+    await client.send("room", b"")
+    actor.holding = True
+    client.post("room", b"")
+    await until(lambda: len(sizes(actor)) == 2, "the first message is submitted")
+    posts = [client.post(f"room-{number}", b"") for number in range(sessions)]
+    await until(lambda: len(sizes(actor)) >= 3, "the batching delay has ended")
+    return posts
+
+
+@in_loop
+async def test_a_flood_of_posts_to_many_sessions_is_submitted_in_turns_with_longer_runs():
+    async with system() as (client, actor):
+        posts = await flood(client, actor, 2_000)
+        posts += [client.post(f"room-{number}", b"") for number in range(1_500, 2_000)]
+        await until(lambda: len(sizes(actor)) == 4, "the other sessions have their turn")
+        actor.release()
+        first, second = ([len(run[4]) for run in runs] for _, runs in actor.received(MessageType.SUBMIT)[2:4])
+        assert (first, second) == ([1] * 1_500, [2] * 500)
+        assert [ack.seq for ack in await asyncio.gather(*posts)] == [1] * 2_000 + [2] * 500
+
+
+@in_loop
+async def test_a_send_does_not_wait_for_the_turns_of_a_flood():
+    async with system() as (client, actor):
+        await flood(client, actor, 5_000)
+        sent = asyncio.ensure_future(client.send("other", b""))
+        await until(lambda: len(sizes(actor)) >= 4, "the next submission is made")
+        actor.release()
+        await sent
+        assert sizes(actor)[2:4] == [1_500, 3_501]
+
+
 def test_the_batching_delay_is_bounded_even_while_messages_keep_coming():
     timers = []
     pacer = Pacer(1.0, 10.0, timers.append)
-    pacer.submitted(100.0)
+    pacer.submitted(100.0, 1, has_waiting=False)
     pacer.responded(1, has_waiting=True)
     pacer.has_grown = True
     assert (pacer.is_ready(), pacer.delays(109.0), pacer.delays(110.0)) == (False, True, False)

@@ -59,6 +59,8 @@ class ClientOwner:
 
     def check_open(self) -> None:
         """Raise unless the client is open and the caller runs in its process and event loop."""
+        if self.is_open and self.pid == pid and self.thread == get_ident() and self._loop.is_running():
+            return
         self.check_process()
         if self.is_shut:
             raise ClientClosed(CLOSED)

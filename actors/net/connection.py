@@ -149,7 +149,7 @@ class Connection(asyncio.Protocol):
         self.heard = 0  # number of chunks received; an increase shows that the peer is alive
         self.authenticated: asyncio.Future[None] = self._loop.create_future()
         self.principal: Principal | None = None  # None if the peer has all rights
-        self.answers_max = sys.maxsize  # at this many outstanding requests, the peer's wire frames are held back
+        self.answers_max = sys.maxsize  # the number of unanswered requests at which the peer is held back
         self._trust, self._acceptor = Trust.of(trust), acceptor
         self._handshake = Handshake(self._trust, info, token=token)
         self._counts = acceptor.counts if acceptor is not None else Counts()
@@ -256,7 +256,7 @@ class Connection(asyncio.Protocol):
             del future  # break the cycle through the exception's traceback, which would keep `items` alive
 
     def start_request(self, message_type: MessageType, *items: Any) -> asyncio.Future[Any]:
-        """Like `request`, for a caller that has no task: the future gets the response or the error."""
+        """Like `request`, but return a future for the response or the error, so that the caller needs no task."""
         return self._start_request(message_type, items, None, False)[1]
 
     def _start_request(
@@ -594,7 +594,7 @@ class Connection(asyncio.Protocol):
             self.send(self._handshake.challenge())
 
     def _fail(self, error: TrilogueError) -> None:
-        # When the connecting side is refused, its caller gets the error, so the error is not logged too.
+        # When the connecting side is refused, its caller gets the error, so it need not be logged.
         if self._acceptor is not None or isinstance(error, ProtocolError):
             logger.warning("connection with %s ended: %s", self.peer, error)
         self._fail_authentication(type(error)(*error.args))  # drop the traceback, which keeps all buffers alive

@@ -56,7 +56,7 @@ class _Transport(asyncio.Transport):
     def __init__(self, loop: asyncio.AbstractEventLoop, peer_port: int) -> None:
         super().__init__({"peername": (HOST, peer_port)})
         self._loop, self.context = loop, copy_context()
-        self._inbox: deque[bytes | None] = deque()  # None is the end of the stream.
+        self._inbox: deque[bytes | None] = deque()  # None marks the end of the stream.
         self._written_bytes = self._read_bytes = 0
         self._is_closing = self._is_paused = self._is_full = False
 

@@ -50,7 +50,7 @@ class Server:
         self.counts = Counts()
         self._unauthenticated: dict[str, dict[Connection, None]] = {}  # unauthenticated connections by host, oldest first
         self._unauthenticated_count = 0
-        self._failed_upto_s: dict[str, float] = {}  # by host, when its penalty ends; each failed handshake adds `failure_ms`
+        self._failed_upto_s: dict[str, float] = {}  # when each host's penalty ends; a failed handshake adds `failure_ms`
         self._suspects: dict[Connection, None] = {}  # connections from suspect hosts that await their handshake
         self._tls_executor = ThreadPoolExecutor(1, thread_name_prefix="trilogue-handshakes")
         self._greeting = Timer(self._greet_suspect)

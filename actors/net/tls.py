@@ -165,7 +165,7 @@ def _load(directory: Path, accepts: bool, mutual: bool) -> tuple[ssl.SSLContext,
             with _for_openssl(directory / CERTIFICATE) as certificate, _for_openssl(directory / KEY) as key:
                 context.load_cert_chain(certificate, key, password="")  # never prompt for a password
         name = read_text(directory / NAME_FILE).strip() if (directory / NAME_FILE).exists() else NAME
-        context.wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO(), accepts, None if accepts else name)  # checks the name
+        context.wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO(), accepts, None if accepts else name)  # raises if `name` is invalid
     except (OSError, ValueError) as error:
         needs = f"{AUTHORITY}, {CERTIFICATE} and {KEY}" if accepts else AUTHORITY
         what = f"the certificates in {directory} cannot be used ({getattr(error, 'strerror', error)})"

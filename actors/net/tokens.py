@@ -1,4 +1,4 @@
-"""Tokens, with which a process authenticates itself and its peers. Rules:
+"""The tokens that a process uses to authenticate itself and its peers. Rules:
 
 1. A token file has one token per line, newest first. All are valid, so tokens can be rotated without downtime.
 2. A token with rights is ``trl1.GRANT.SECRET``. The grant is its `Rights` as base64 JSON. The secret is the grant's HMAC under

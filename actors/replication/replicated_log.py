@@ -225,7 +225,7 @@ class ReplicatedLog:
         return self.allow_version(KINDS_SINCE[kind])
 
     def allow_version(self, version: int) -> bool:
-        """Like `allow_record`, for anything in a record that needs a store of this wire version."""
+        """Like `allow_record`, but for record content that only stores of at least this wire version can read."""
         if self._links.older_than(version) or self.why_waiting():
             return False
         self._links.require(version)

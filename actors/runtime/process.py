@@ -44,7 +44,7 @@ _embedding = _Embedding()
 
 
 def embed(end: Callable[[str], NoReturn]) -> None:
-    """Declare that the calling thread's actors run inside another program. They leave its process's settings alone, and call
+    """Declare that the calling thread's actors run inside another program. They do not tune the process, and they call
     `end` with the reason instead of exiting."""
     _embedding.end = end
 

@@ -26,7 +26,7 @@ class FileKind(NamedTuple):
     schema: tuple[str, ...]
     keeps_journal_mode: bool = False
     from_previous: tuple[str, ...] = ()
-    extended_format: int = 0  # The format of a file with the same schema, while it has data that `format` does not allow.
+    extended_format: int = 0  # The format number used while a file has data that `format` does not allow (same schema).
 
 
 class OtherFile(Exception):

@@ -258,7 +258,7 @@ class SessionActor:
         sequencer = self._sequencer
         effects = sequencer.committed(upto)
         if self._feeds.is_kept:
-            effects.sort(key=lambda effect: not isinstance(effect, ReadableEffect))  # subscribers before handler workers
+            effects.sort(key=lambda effect: not isinstance(effect, ReadableEffect))  # serve subscribers before handler workers
             runs = effects[0].runs if effects and isinstance(effects[0], ReadableEffect) else ()
             self._feed(self._feeds.committed(upto, runs, self._now_ms()))
             if any(isinstance(effect, _REVISIONS) for effect in effects):
@@ -383,7 +383,7 @@ class SessionActor:
             case [MessageType.LISTEN, {**groups}]:
                 self._results.waiters.listen(connection, groups)
             case [MessageType.AWAIT, list(calls)]:
-                if self._open:  # The client repeats this message after OPEN.
+                if self._open:  # Otherwise ignore the message: the client repeats it after OPEN.
                     self._results.await_calls(connection, calls)
             case [MessageType.CREDIT, int(number), int(messages), int(size)] if (
                 min(messages, size) >= 0 < max(messages, size) < 1 << 32

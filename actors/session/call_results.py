@@ -1,7 +1,7 @@
 """Sends the results of calls to their callers, as ``protocol.delivery.result_waiters`` directs.
 
-A result is in its actor's newest commit, or else in the actor's results session: a worker archives a commit's results before it
-writes a commit without them. A lookup therefore reads the commit first and the archive second.
+A result is in its actor's newest commit, or else in the *archive*, the actor's results session. A worker archives a commit's
+results before it writes a commit without them. A lookup therefore reads the commit first and the archive second.
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ from trilogue.actors.session.reads import Reads
 
 LOOKUPS_AT_ONCE_MAX: Final = 32
 RETURNED_BYTES_MAX: Final = 1 << 20
-"""The target size of a RETURNED message. One more outcome still fits the wire's limit."""
+"""The target size of a RETURNED message. A message that exceeds it by one outcome still fits in a wire frame."""
 
 
 class CallResults:
-    """Serves LISTEN and AWAIT for one partition. Pass it all acks to listening connections, and all committed runs."""
+    """Serves LISTEN and AWAIT for one partition. It must be given all committed runs, and all acks for listeners."""
 
     def __init__(
         self,
@@ -51,7 +51,7 @@ class CallResults:
         self._partitions, self._reads, self._page, self._owns = partitions, reads, page, owns
 
     def acked(self, connection: Connection, acks: Sequence[Sequence[Any]]) -> None:
-        """Let a listening connection wait for the results of the calls among these acks."""
+        """Register a connection that has sent LISTEN as waiting for the results of the calls that these acks confirm."""
         if (rights := connection.rights) is not None:
             may_read = rights.may("read")
             acks = [ack for ack in acks if may_read(ack[0])]
@@ -146,7 +146,7 @@ class CallResults:
         return 0, {}
 
     async def _archived(self, archive: str, seq: int) -> Results:
-        """Return the first archived results that end at or after `seq`. Most lookups want the newest, so those come first."""
+        """Return the first archive entry whose results reach `seq`. Try the newest entry first, as most lookups need it."""
         low, high = 1, await self._head(archive)
         found: Results = {}
         at = high

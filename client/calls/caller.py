@@ -2,8 +2,8 @@
 
 1. A call is an ordinary message, so the outbox makes it count exactly once.
 2. Each connection declares the called classes (LISTEN) before it submits a call. The SessionActor then sends each result
-   unasked.
-3. On a new connection, and every `REMIND_S`, the client names the acked calls that it still waits for (AWAIT).
+   without a further request.
+3. On a new connection, and every `REMIND_S`, the client sends the list of acked calls that it still waits for (AWAIT).
 4. A timeout or a cancellation only ends the wait. The call is still stored and run.
 """
 
@@ -53,7 +53,7 @@ class _Wait:
         self.future: asyncio.Future[Any] = caller.loop.create_future()
         self.began_s, self.seq = caller.loop.time(), 0
         self.queue: SenderQueue | None = None  # Set if this client has sent the call.
-        self.round = 0  # The submission whose results the queue's pacer waits for.
+        self.round = 0  # The value from `Pacer.expects_result`, which identifies the call's submission.
 
     def done(self) -> bool:
         return self.future.done()
@@ -170,7 +170,7 @@ class Caller:
     # ------------------------------------------------------------------ called by the links (`ResultListener`)
 
     def opened(self, link: PartitionLink) -> None:
-        """Apply rules 2 and 3 to a new connection."""
+        """Declare the called classes and the awaited calls on a new connection (rules 2 and 3)."""
         self._send(link, [MessageType.LISTEN, self._groups])
         self._remind([link], math.inf)
 
@@ -248,7 +248,7 @@ class Caller:
             self._waits.remove(wait)
 
     def _sweep(self) -> None:
-        """Fail the waits that have timed out, and apply rule 3. One timer serves all calls, which is cheaper than one each."""
+        """Fail the waits that have timed out, and repeat AWAIT (rule 3). One shared timer is cheaper than one per call."""
         now_s = self.loop.time() + 0.001  # uvloop's timers have a resolution of 1 ms
         if now_s - self._reminded_s >= REMIND_S:
             self._reminded_s = now_s

@@ -1,6 +1,6 @@
 """References to durable actors. Their only attributes are the actor's methods, so no method name is reserved.
 
-``actor.deposit`` and ``actor[Account.deposit]`` are the same method. Type checkers and editors see the signature of the second.
+``actor.deposit`` and ``actor[Account.deposit]`` are the same method. Only the second form shows type checkers the signature.
 """
 
 from __future__ import annotations

@@ -118,8 +118,8 @@ class PartitionLink:
     ) -> None:
         self.flow = flow
         self.callers: ResultListener | None = None
-        self.on_asked: Callable[[Connection, int, str, int, bytes], None] | None = None  # A worker's handler of ASKED.
-        self.on_granted: Callable[[str, int], None] | None = None  # A worker's handler of GRANTED.
+        self.on_asked: Callable[[Connection, int, str, int, bytes], None] | None = None  # Runs a read-only call on a worker.
+        self.on_granted: Callable[[str, int], None] | None = None  # Passes newly granted permits to a worker.
         self.partition = flow.partition
         self.connection: Connection | None = None
         self.readers: dict[int, DeliveryListener] = {}
@@ -233,7 +233,7 @@ class PartitionLink:
     def ask_now(
         self, read: Read[Result], then: Callable[[Result | TrilogueError], object], message_type: MessageType, *items: Any
     ) -> None:
-        """Like `ask`, without a task: `then` gets the result or the error. The link must be `is_readable`."""
+        """Like `ask`, but pass the result or the error to `then`, so that no task is needed. `is_readable` must be true."""
         connection = self.connection
         assert connection is not None
 

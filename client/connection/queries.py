@@ -5,8 +5,8 @@
    looks up the partition and retries.
 3. If the first message of a page was trimmed, `HistoryTrimmed` is raised and earlier pages are discarded. A request for the
    newest messages (`last=`) omits trimmed messages instead.
-4. A read from a time (`since=`) starts at the first available message that is not older, and after `after`. If `after` is given
-   and the time may lie among the trimmed messages that follow it, rule 3 applies, so that a caller who pages misses nothing.
+4. A read from a time (`since=`) starts at the first available message that follows `after` and is not older than that time.
+   If `after` is given and such a message may have been trimmed, `HistoryTrimmed` is raised, so that paging misses nothing.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ def needs(message_type: MessageType, feature: str) -> Callable[[Connection], Non
 
 
 class TimePosition(NamedTuple):
-    """Where the log time `time_us` lies in a session. `seq` is the first available message that is not older."""
+    """The position of the log time `time_us` in a session. `seq` is the first available message at or after that time."""
 
     time_us: int
     first_available: int
@@ -126,7 +126,7 @@ class History:
         return []
 
     async def seek(self, sessions: Iterable[str], since: Since) -> dict[str, TimePosition]:
-        """Find a time in each session. An age is measured in log time, so this machine's clock does not matter."""
+        """Locate a time in each session. An age is measured in log time, so this machine's clock does not matter."""
         time, partitions = check_since(since), await self.links.partitions()
         groups: dict[int, list[str]] = {}
         for session in sessions:

@@ -3,7 +3,7 @@
 1. Runs that are posted for a partition in one event loop iteration are sent in order, and share a WRITE if they fit.
 2. Like any request, a WRITE is retried until its deadline. This is safe because each number is stored only once.
 3. If the original message was trimmed, the system reports a duplicate for any body. So `write` verifies the stored body.
-4. Runs with headers share a WRITE only with each other, because a SessionActor that is too old for them gets no such WRITE.
+4. Runs with and without headers never share a WRITE, because a WRITE with headers cannot be sent to an older SessionActor.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ class Writes:
         self._history, self._links, self._limits, self._tasks = history, history.links, history.links.limits, tasks
         self._waiting: defaultdict[int, deque[tuple[list[Any], OnOutcome]]] = defaultdict(deque)  # by partition
         self._in_flight: Counter[int] = Counter()
-        self._in_tasks: Counter[int] = Counter()  # The WRITEs in flight that need a task. Later ones must not overtake them.
+        self._in_tasks: Counter[int] = Counter()  # The WRITEs that tasks are sending. Later WRITEs must not overtake them.
         self._due: set[int] = set()  # Partitions whose runs are sent in the next event loop iteration.
         self._loop, self._is_closed = asyncio.get_running_loop(), False
         self._stored_on = 0, 0, 0  # The epoch, copies and machines of the response that is being dispatched.

@@ -7,17 +7,17 @@ and any may stop at any point. Work is then duplicated, but takes effect once. R
 1. A call takes effect when its result is stored as commit k + 1, where k is the commit that it started from.
 2. After any response other than "newly stored", the cached commit is dropped and the newest commit is loaded. This includes
    "duplicate", which the system reports for any body if number k + 1 was trimmed.
-3. A commit's sends are written after the commit is stored, and the next commit after they are stored. A worker that loads a
-   commit repeats its sends under the recorded numbers.
+3. A commit's sends are written once the commit is stored. The next commit is written once the sends are stored. A worker that
+   loads a commit repeats its sends under the recorded numbers.
 4. The next message is the one after the cursor. The *feed* of new runs may repeat or skip some; gaps are read from a store.
 5. An event that has steps runs before all others. A due timer runs after the messages that were stored before its due time.
 6. A failed event is retried according to its handler's policy. The first short delays are kept in memory; later ones are
-   committed with an alarm. After the last attempt the session is parked, or the event is dead-lettered or its caller answered,
-   in the commit that skips it. A session is also parked if its next message was trimmed.
+   committed with an alarm. After the last attempt, one commit skips the event and dead-letters it or answers its caller. If
+   neither is possible, the session is parked. A session is also parked if its next message was trimmed.
 7. A session without a commit starts at its first untrimmed message, or at the first message after the group's starting frame.
    If its very first message is in a frame that no other worker has seen, it has no commit, so none is loaded.
-8. Only commits below the newest one are trimmed. A commit keeps the results of its predecessor, unless that has archived them,
-   which is one of its sends. Old commits are trimmed from time to time, and at once when a handler clears its `dict` state.
+8. Only commits below the newest one are trimmed. They are trimmed from time to time, and at once when a handler clears its
+   `dict` state. A commit keeps its predecessor's results, unless one of the predecessor's sends has archived them.
 
 *Timers* are stored in the commit. An *alarm*, or wake-up, makes the partition's worker check the session at a given time.
 
@@ -37,11 +37,11 @@ and any may stop at any point. Work is then duplicated, but takes effect once. R
 
 17. Every commit that a call makes while it is still running has a claim. The call's last commit has none.
 18. A session with another worker's claim waits until the commit changes, that worker is dead, or `feed_silent_ms` have passed.
-    So a worker that has lost the partition renews its claims.
-19. A claim of a dead worker counts as a death. The messages that its call may have had are then handled one per call, each
-    claimed first. After `DEATHS_MAX` deaths without progress the event has failed permanently.
-20. While the worker `is_careful`, every call claims first.
-21. A call is cancelled when its commit is outdated. An operator's alarm makes the dispatcher check that.
+    A worker that has lost the partition therefore renews the claims of its running calls.
+19. A claim left by a dead worker counts as a death. The messages that its call may have received are then handled one per call,
+    and each call claims the session first. After `DEATHS_MAX` deaths without progress the event has failed permanently.
+20. While the worker `is_careful`, every call claims its session before it runs.
+21. A call is cancelled when its commit is outdated. An operator's alarm makes the dispatcher check for a newer commit.
 """
 
 from __future__ import annotations
@@ -108,7 +108,7 @@ CLAIM_POLL_MS: Final = 100
 MEMORY_DELAY_S_MAX: Final = 3  # A longer retry delay is committed instead of kept in memory.
 ECHOES_MAX: Final = 100  # Warn after this many consecutive commits in which a handler only handles events that it caused.
 DUE_AT_ONCE_US: Final = 50_000
-SUPERSEDED_BYTES_MAX: Final = 512 * 1024  # Commits of about this total size are trimmed, even before `commits_kept_max`.
+SUPERSEDED_BYTES_MAX: Final = 512 * 1024  # Trim old commits at about this total size, even below `commits_kept_max`.
 _NO_COMMIT: Final = HandlerCommit(0)
 _new = tuple.__new__  # Twice as fast as a `NamedTuple`'s constructor, but it needs all fields.
 
@@ -303,7 +303,7 @@ class Dispatcher:
             self._passed = [*others, TrimSessionEffect(run[1], run[4] + len(run[7]))]
 
     def _fire_alarm(self, due_us: int, session: str, begins_after: int | None = None) -> None:
-        if due_us == AT_ONCE and session in self.busy:  # Delay the session, or the worker's commits always beat an operator's.
+        if due_us == AT_ONCE and session in self.busy:  # Without a delay, an operator's commit would always lose the race.
             self.busy[session].delay_ms = self._limits.operator_ms
             self.busy[session].must_check = True
         cell = self.busy.get(session) or self._wake(session)
@@ -344,7 +344,7 @@ class Dispatcher:
             if not follows or cell.waiting_bytes * len(self.busy) > self._limits.busy_bytes_max:
                 return
         size = RUN_OVERHEAD_BYTES + MESSAGE_OVERHEAD_BYTES * len(bodies) + sum(map(len, bodies))
-        # Somebody else may have written a replaced body, so it does not count as a handler's message.
+        # A replaced body may come from another sender, so the message does not count as sent by a handler.
         sender_id = run[2] if run[0] != REPLACED else sender_id_of(sender_of(run[2]), SHARED_ID)
         headers = headers_of(run) if len(run) > 8 else ()
         if headers:
@@ -386,7 +386,7 @@ class Dispatcher:
         self._advance(cell)
 
     def _begin_next(self, cell: HandledSession, commit: HandlerCommit) -> bool:
-        """Start the next event (rules 4, 5, 6, 10 and 18). Return False if there is nothing to do."""
+        """Start the session's next event (rules 4, 5, 6, 10 and 18). Return False if there is nothing to do."""
         parked, claim = commit.parked, commit.claim
         if parked is not None and not 0 < parked.retry_us <= self.now_us:
             if parked.retry_us and not commit.alarm_us:
@@ -474,7 +474,7 @@ class Dispatcher:
     # ------------------------------------------------------------------ claims
 
     def still_running(self, cell: HandledSession) -> None:
-        """Call this regularly during a handler call. It applies rules 18 and 21 while wake-ups are suspended (rule 16)."""
+        """Call this regularly during a handler call, to check its commit and renew its claim while no alarms fire (rule 16)."""
         if cell.is_called and not self._has_room:
             cell.must_check, cell.must_renew = True, not self.is_owner
             self._advance(cell)
@@ -690,7 +690,7 @@ class Dispatcher:
             self._sent(cell, write, outcome)
             return
         is_stored = outcome is not None and not outcome.code and not outcome.duplicate
-        is_large = (write.first_n & -write.first_n) * len(write.bodies[0]) >= SUPERSEDED_BYTES_MAX  # Every 2**k commits.
+        is_large = (write.first_n & -write.first_n) * len(write.bodies[0]) >= SUPERSEDED_BYTES_MAX  # True once in 2**k commits.
         if is_stored and (is_large or write.first_n % self._limits.commits_kept_max == 0):
             self.effects.append(TrimSessionEffect(write.session, write.first_n))
         if cell is None:

@@ -95,9 +95,9 @@ class HandlerWorker:
         """Run until `stop` is called or an operator stops the group. Messages stored after the `on_ready` call are handled."""
         group = self.group
         group.prepare()
-        await check_class_names(self.client, group)  # A refused worker must leave no group behind.
+        await check_class_names(self.client, group)  # Check first, so that a refused worker creates no group.
         await begin_group(self.client, group)
-        await publish_classes(self.client, group)  # Only an existing group can be removed, which frees the names.
+        await publish_classes(self.client, group)  # The group must exist first: only its removal frees the class names.
         for warning in await retention_warnings(self.client, group):
             logger.warning("%s", warning)
         count = await partitions_of(self.client)
@@ -119,7 +119,7 @@ class HandlerWorker:
                 one.end()
             ending = asyncio.ensure_future(self.tasks.end(ClientClosed("the worker has stopped")))
             await asyncio.wait([ending], timeout=partitions[0].limits.settle_ms / 1000)  # a handler may ignore its cancellation
-            self.permits.declare_changes()  # Return the permits now, or they would count until their heartbeat timeout.
+            self.permits.declare_changes()  # Return the permits now, or they stay taken until their heartbeat times out.
         if self._error is not None:
             raise self._error
 
@@ -372,7 +372,7 @@ class _PartitionWorker:
         return len(found)
 
     async def _to_end_of_trim(self, read: ReadMessagesEffect) -> ReadMessagesEffect:
-        """Extend a read that found only trimmed messages, so that millions of them are not passed one page at a time."""
+        """Extend a read that found only trimmed messages, to avoid skipping millions of them one page at a time."""
         try:
             if read.upto < read.cell.head:
                 await self._access.history.page(read.cell.session, read.upto, 1)
@@ -505,7 +505,7 @@ class WorkerThread:
         try:
             with contextlib.closing(self._loop):
                 while not work.done():
-                    # These come from a handler's task, where the handler also receives them, so keep the loop running.
+                    # These exceptions come from a handler's task and also reach the handler, so keep the loop running.
                     with contextlib.suppress(SystemExit, KeyboardInterrupt):
                         self._loop.run_until_complete(work)
         except BaseException as error:

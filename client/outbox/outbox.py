@@ -227,7 +227,7 @@ class SenderQueue:
         return keys if any(key is not None for key in keys) else []
 
     def columns(self, start: int, end: int) -> list[list[Any]]:
-        """Return the items of a run from its times onward, for the messages from index `start` to `end`."""
+        """Return a run's per-message columns (times, bodies, any keys and headers) for the messages from `start` to `end`."""
         return [self.times[start:end], *run_columns(self.bodies[start:end], self.keys_of(start, end))]
 
     @property
@@ -381,7 +381,7 @@ class Outbox:
         self.new_pacer: Callable[[], Pacer] = Pacer  # Creates each partition's `Pacer`; the default never delays.
         self.conflicts: deque[str] = deque(maxlen=CONFLICTS_KEPT_MAX)
         self.drainers: list[Waiter] = []  # `drain` calls that wait until the outbox is half empty.
-        self._named: dict[tuple[str, str | None], SenderQueue] = {}  # Cache by a call's (session, sender) arguments.
+        self._named: dict[tuple[str, str | None], SenderQueue] = {}  # Queues by a call's (session, sender) arguments.
         self._sender = sender
         self._fresh_id, self._wake = fresh_id, wake
         self._is_woken = False

@@ -7,7 +7,7 @@ For the client, the SessionActor and the stores, an extra submission costs far m
 3. After the response, they accumulate until one iteration of the event loop adds none. The callers that the ack woke then join
    the same submission instead of drifting apart, and a program that posts without pause gets large batches.
 4. The delay ends `post_linger_s` after the previous submission. If a caller of `send` is waiting, `send_linger_s` applies.
-5. If a submission has calls to durable actors, their results are its response, because those wake the callers. A method may be
+5. If a submission has calls to durable actors, their results count as its response, as they wake the callers. A method may be
    slow, so this delay lasts at most `RESULT_ROUND_TRIPS` times as long as the ack took, and at most `post_linger_s`.
 6. A run costs several times as much as a message in a run. So when `post_linger_s` ends a delay, only the `FLOOD_RUNS_MAX`
    sessions that have waited longest are submitted. The others keep accumulating until their turn, or until the program pauses.

@@ -2,16 +2,17 @@
 
 Pure. Ownership only decides which worker does the work: two simultaneous owners duplicate work but cause no harm. Rules:
 
-1. Partition p is owned by the worker in slot (`place`) p modulo the number of slots. If it is gone, the next slot's worker
-   takes over immediately. Workers in the same slot divide that slot's partitions among themselves.
+1. Partition p is owned by the worker in slot (`place`) p modulo the number of slots. If that worker is gone, the next slot's
+   worker takes over immediately. Workers in the same slot divide that slot's partitions among themselves.
 2. A worker that sends no new request within `feed_silent_ms` of a response is skipped. A worker that has lost ownership is
    notified before it regains ownership, because its in-memory state is stale.
 3. A request gets a response when runs follow the frame that it names, when ownership changes, or after `feed_wait_ms`.
-4. The newest `feed_bytes_max` stay in memory while any worker is connected. A worker reads older frames, and frames from before
-   it connected, from the stores.
+4. The newest runs, up to `feed_bytes_max`, stay in memory while any worker is connected. A worker reads older frames, and
+   frames from before it connected, from the stores.
 5. Internal `$trilogue/` sessions are left out of the feed, except those that schedule handler timers (`ALARMS`).
 6. The feed is also kept for twice `feed_wait_ms` after a pattern reader's request. Such a reader gets each message once and in
-   its current form, so it must ask a store for part of a commit, and for the runs that precede a trim, an edit or a deletion.
+   its current form. It must therefore read from a store if its position is in the middle of a commit, or before a trim, an
+   edit or a deletion.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from trilogue.actors.protocol.limits import Limits
 ALARMS: Final = f"{RESERVED}alarms/"
 PAGE_OVERHEAD_BYTES: Final = 128
 COMMITS_BEHIND_MAX: Final = 4096
-"""A pattern reader that is behind by more commits than this asks a store."""
+"""A pattern reader that is more than this many commits behind must read from a store."""
 Record = TypeVar("Record", bound=Sequence[Any])
 
 
@@ -63,7 +64,7 @@ class FeedResponse(NamedTuple):
 
 
 class _Commit(NamedTuple):
-    """The runs of the frames from `after` + 1 to `upto`. `chunks` share `pages`, and are made only for pattern readers."""
+    """The runs of the frames from `after` + 1 to `upto`. `chunks` are built only for pattern readers and share `pages`."""
 
     after: int
     upto: int

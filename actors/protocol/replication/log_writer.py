@@ -2,13 +2,13 @@
 
 Pure. A `LogWriter` lives for one epoch and starts where ``takeover`` ends. Stores are identified by key. Rules:
 
-1. A frame is committed when every replica has confirmed (this epoch, its index, its CRC). Commits happen in order. While a
-   compare-and-set is in flight, both the old and the new replicas must confirm (BookKeeper #1591).
+1. A frame is committed when every replica has confirmed its index and CRC in this epoch. Commits happen in order. While a
+   compare-and-set of the partition record is in flight, both the old and the new replicas must confirm (BookKeeper #1591).
 2. A frame's bytes never change and a frame is never withdrawn: a replica that reconnects is sent the same frame again.
 3. At most `frames_in_flight_max` frames are uncommitted.
 4. A store becomes a replica in steps (``ensemble`` chooses the store). It joins and receives every new frame. Once it holds all
-   that an earlier epoch may have committed (`open_at`), commits wait for it too. Once it holds all committed frames, a
-   compare-and-set declares the new ensemble. It thus has every frame since its join, and a takeover can rely on it alone.
+   frames that an earlier epoch may have committed (`open_at`), commits wait for it too. Once it holds all committed frames, a
+   compare-and-set declares the new ensemble. The store thus has every frame since its join, so a takeover can rely on it alone.
 5. A writer that learns of a newer writer stops and never resumes (one process, one epoch).
 6. Inherited frames are committed only together with a first, empty frame of this epoch (`open_at`), and nothing new is accepted
    until then. The highest (epoch, index) therefore shows what was committed, even if all stores lost data. Otherwise a frame

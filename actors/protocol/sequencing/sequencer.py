@@ -124,7 +124,7 @@ class Sequencer:
     ) -> None:
         self._tails = Tails() if tails is None else tails
         self._states = SessionStates(limits, committed)
-        self.uncached_names = self._states.uncached  # The shell adds the names of the inherited log.
+        self.uncached_names = self._states.uncached  # The shell adds the session names from the inherited log.
         self._partition, self._partitions, self._limits = partition, partitions, limits
         self._key_honoured_us = limits.key_honoured_ms * 1000
         self._run_bytes_max = limits.submit_bytes_max + limits.body_bytes_max + 64 * KIB
@@ -140,7 +140,7 @@ class Sequencer:
         self._last_stored_at_us = last_stored_at_us  # never decreases within a log
         self._jumps = jumps
         self._retries: dict[tuple[Source, str, str, int], tuple[int, Retry]] = {}
-        self._decided: list[tuple[int, MutationDecidedEffect]] = []  # (send once this many records are committed, response)
+        self._decided: list[tuple[int, MutationDecidedEffect]] = []  # (records that must commit first, response to send then)
 
     @property
     def waiting(self) -> int:
@@ -351,7 +351,7 @@ class Sequencer:
         return self._log_decision(state, records, size, MutationDecidedEffect(source, mutation, answer))
 
     def place(self, source: Source, placement: Placement, now_us: int) -> list[Effect]:
-        """Apply or refuse a validated placement. Its response is that of a mutation which only looks at the session."""
+        """Apply or refuse a validated placement. The response has the form of the response to a read-only mutation."""
         states, session, size = self._states, placement.session, placement.size_bytes
         state = states.find(session)
         unknown = [one for one in placement.sender_ids if state is None or not (state.whole or one in state.last_n)]
@@ -390,7 +390,7 @@ class Sequencer:
         return []
 
     def _finish_run(self, state: SessionState, keys: list[str | None]) -> int:
-        """Give the most recently numbered run its items for keys and headers, and return its message count."""
+        """Attach the keys and headers to the most recently numbered run, and return its message count."""
         record = self._waiting[-1]
         _, session, _, _, first_seq, stored_at_us, _, contents = record
         bodies, headers = split(contents)
@@ -577,7 +577,7 @@ class Sequencer:
                     if source is _MUTATION:
                         continue
                 elif source is _MUTATION:
-                    # Every edit and deletion has a REVISED record in its frame. A GONE has the seqs that an import skips.
+                    # Every edit and deletion has a REVISED record in its frame. GONE lists the seqs that an import skips.
                     if record[0] in (REVISED, GONE):
                         self._tails.drop(record[1])
                         effects.append(RevisionChangedEffect(record[1]))

@@ -112,7 +112,7 @@ def test_limit_values_that_the_first_release_accepted_are_still_accepted(fields)
         ((), {"first_available": 7}, {"room": 7}),
     ],
 )
-def test_history_trimmed_error_can_be_created_without_first_gone(args, kwargs, gone):
+def test_creating_a_history_trimmed_error_without_the_first_gone_argument_gives_a_warning(args, kwargs, gone):
     with pytest.warns(FutureWarning, match="HistoryTrimmed"):
         error = HistoryTrimmed("room", *args, **kwargs)
     for one in (error, pickle.loads(pickle.dumps(error))):  # noqa: S301

@@ -123,7 +123,7 @@ def test_idempotency_keys_are_honoured(opened):
             opened.client.send(session, b"another body", key=key)
 
 
-def test_an_outbox_of_a_release_sends_its_messages_once(opened):
+def test_an_outbox_file_from_a_released_version_sends_each_message_once(opened):
     """The outbox also keeps its cursor."""
     files = opened.files
     lost_acks = shutil.copytree(files.outbox.parent, files.root / "lost-acks") / files.outbox.name

@@ -27,12 +27,12 @@ def source_files_loaded(programs, *code):
 
 
 @pytest.mark.parametrize("release", releases.PROGRAMS)
-def test_programs_that_run_on_a_release_load_no_current_module(release, tmp_path):
+def test_programs_for_an_earlier_release_import_no_module_of_the_current_code(release, tmp_path):
     loaded = source_files_loaded(releases.PROGRAMS[release], releases.install(release, tmp_path))
     assert loaded
     assert [path for path in loaded if not path.is_relative_to(tmp_path)] == []
 
 
 @pytest.mark.long
-def test_programs_that_run_on_a_release_also_load_on_the_current_code():
+def test_programs_for_an_earlier_release_can_also_be_imported_with_the_current_code():
     assert source_files_loaded({program for programs in releases.PROGRAMS.values() for program in programs})

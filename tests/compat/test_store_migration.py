@@ -275,7 +275,8 @@ DAMAGE = {
 
 
 @pytest.mark.parametrize("kind", DAMAGE)
-def test_a_damaged_store_is_migrated_with_a_higher_incarnation_and_no_frame_is_lost(old, kind):
+def test_migrating_a_damaged_store_raises_its_incarnation(old, kind):
+    """No frame is lost."""
     before, (store, damage) = old.incarnations(), DAMAGE[kind]
     damage(old)
     migrate_data(old.data)

@@ -136,7 +136,7 @@ def test_a_second_export_adds_only_the_new_messages(running: Shell, tmp_path: Pa
     running("verify", "--export", str(tmp_path / "none"), code=2)
 
 
-def test_tail_honours_after_and_limit(running: Shell) -> None:
+def test_tail_honours_the_after_and_limit_options(running: Shell) -> None:
     running.fill("tailed", 4)
     after = running("tail", "tailed", "--after", "1", "--limit", "2", "--json").stdout.splitlines()
     assert [(json.loads(line)["seq"], json.loads(line)["text"]) for line in after] == [(2, "text 2"), (3, "text 3")]
@@ -230,7 +230,7 @@ def seen_from(running: Shell, address: str) -> dict[str, Any]:
     return what_stays(asyncio.run(gather(LocatedSystem([address], token, None))))
 
 
-def test_status_is_the_same_through_every_address(running: Shell) -> None:
+def test_every_actor_address_reports_the_same_status(running: Shell) -> None:
     """G9: this includes the address of a store that missed a failover."""
 
     def here() -> dict[str, Any]:

@@ -150,7 +150,7 @@ def running(system: LocalSystem, line: str) -> Iterator[str]:
             process.terminate()
 
 
-def test_both_exporters_provide_every_metric_that_the_dashboard_and_alerts_use(system: LocalSystem, trilogue: Any) -> None:
+def test_both_exporters_provide_every_metric_used_by_the_dashboard_or_the_alerts(system: LocalSystem, trilogue: Any) -> None:
     trilogue("metrics --grafana grafana")
     trilogue("send room-1 hello")
     rules, board = system.root / "grafana/trilogue-alerts.yml", Path("grafana/trilogue-dashboard.json").read_text()

@@ -324,7 +324,7 @@ def test_messages_wait_for_a_new_token_when_the_old_one_has_expired(device: Devi
     assert room.texts() == ["patient"]
 
 
-def test_next_member_in_the_same_browser_sees_no_data_of_the_previous_member(device: Device, room: Room) -> None:
+def test_a_member_sees_no_data_of_the_previous_member_who_used_the_browser(device: Device, room: Room) -> None:
     write(page := device.signed_in(write=[]), "private")
     shows(page, ["private"], ["not sent"])
     with page.expect_event("load"):
@@ -406,10 +406,10 @@ def test_hostile_html_and_odd_values_are_shown_as_text(device: Device, room: Roo
     expect(page.locator("b, img[src=x]")).to_have_count(0)
 
 
-def test_page_can_be_used_with_only_the_keyboard_and_accessible_names(
+def test_page_can_be_used_with_only_the_keyboard(
     new_device: Callable[..., Device], system: BareSystem, client: SyncClient, room: Room
 ) -> None:
-    """The member signs in, joins a session, writes a message and edits it."""
+    """The member signs in, joins a session, writes a message and edits it. Every control has an accessible name."""
     with LocalGateway(system) as without_key:
         page = new_device(without_key).tab(session="")
 

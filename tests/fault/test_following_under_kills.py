@@ -50,6 +50,6 @@ async def follow_through_kills(system: BareSystem, rounds: int) -> None:
 
 
 @pytest.mark.parametrize("rounds", [1, pytest.param(20, marks=pytest.mark.long)])
-def test_a_pattern_reader_gets_each_message_once_through_kills(tmp_path: Path, rounds: int) -> None:
+def test_a_pattern_reader_gets_each_message_once_while_processes_are_killed(tmp_path: Path, rounds: int) -> None:
     with serving(tmp_path) as system:
         asyncio.run(follow_through_kills(system, rounds))

@@ -48,7 +48,7 @@ def test_a_paused_writer_is_replaced_and_acks_nothing_when_resumed(running: Camp
 
 
 @pytest.mark.guarantee("G1", "G2", "G11")
-def test_a_store_whose_directory_is_deleted_is_replaced_and_recreated(running: Campaign) -> None:
+def test_a_store_is_replaced_and_recreated_after_its_directory_is_deleted(running: Campaign) -> None:
     running.until_acked(50)
     running.delete_store(running.victim("store"))
     running.check()

@@ -303,7 +303,7 @@ def test_sync_graph_can_be_resumed_while_its_stream_is_being_iterated(client, th
 
 
 @pytest.mark.parametrize("arrives", ["after the read", "after the run"])
-def test_interrupt_that_is_stored_late_does_not_conflict_with_its_answer(client, thread, arrives):
+def test_an_interrupt_can_be_answered_before_it_is_stored(client, thread, arrives):
     first, second, late = saver_on(client), saver_on(client), []
     put_writes, get_tuple = first.put_writes, second.get_tuple
     first.put_writes = lambda *call: late.append(call) if call[1][0][0] == "__interrupt__" else put_writes(*call)
@@ -448,7 +448,7 @@ def test_reading_a_checkpoint_raises_if_its_value_was_trimmed(client, thread, na
     assert counter_on(saver).invoke({"count": 0}, thread) == {"count": 3}
 
 
-def test_checkpoints_that_are_stored_whole_survive_a_trim(client, thread, name):
+def test_a_checkpoint_that_is_stored_whole_stays_readable_after_earlier_ones_are_trimmed(client, thread, name):
     """With `whole_checkpoints=True`, the saver writes format 1."""
     saver = saver_on(client, whole_checkpoints=True)
     assert state_after_the_first_turn_is_trimmed(client, thread, saver) == {"image": IMAGE, "count": 6}
@@ -524,7 +524,7 @@ def test_runner_is_refused_after_another_runner_wrote_to_its_session(client: Syn
     assert asyncio.run(turn(one, "c")) == [*"abBc"]
 
 
-def test_only_one_racing_write_succeeds_even_if_all_add_the_same_items(bare: BareSystem, name: str) -> None:
+def test_only_one_of_several_concurrent_writes_succeeds_even_if_their_items_are_equal(bare: BareSystem, name: str) -> None:
     async def race() -> None:
         async with bare.client("one") as one, bare.client("other") as other:
             sessions = [TrilogueSession(name, client) for client in (one, other) * 3]
@@ -650,14 +650,14 @@ COMPACTIONS = pytest.mark.parametrize(
 
 
 @COMPACTIONS
-def test_compaction_keeps_the_turn_of_another_worker(client, name, kind, automatic):
+def test_compaction_keeps_a_turn_that_another_worker_adds_meanwhile(client, name, kind, automatic):
     asyncio.run(turn_and_compaction(kind(name, client), automatic, lambda: turn(kind(name, client), "b")))
     assert "".join(held(kind(name, client))) == ("aAbB" if automatic and kind is TrilogueSession else "[aA]bB")
 
 
 @COMPACTIONS
 @pytest.mark.parametrize(("writes_before_crash", "left"), [(0, "aA"), (1, "[aA]")])
-def test_crash_during_compaction_leaves_the_items_or_their_summary(
+def test_crash_during_compaction_leaves_either_the_items_or_their_summary(
     client, name, monkeypatch, kind, automatic, writes_before_crash, left
 ):
     writes = [Client.write] * writes_before_crash

@@ -28,7 +28,7 @@ def test_a_handler_gets_each_message_of_a_batch() -> None:
         assert [system.client.delete("s"), system.client.delete("s")] == [True, False]
 
 
-def test_the_commands_send_a_batch_and_delete_a_session(
+def test_the_command_line_can_send_a_batch_and_delete_a_session(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def run(*words: str, stdin: bytes = b"", code: int = 0) -> str:

@@ -10,7 +10,7 @@ from trilogue.client.calls.outcomes import describe_error, error_of_failure
 
 
 @pytest.mark.parametrize("original", [ValueError("no money"), Exception("no money")], ids=repr)
-def test_the_error_of_a_call_keeps_its_details_through_a_ray_task(original: Exception) -> None:
+def test_a_call_error_keeps_its_details_when_a_ray_task_raises_it(original: Exception) -> None:
     error = error_of_failure(describe_error(original)._replace(traceback="in withdraw"))
     received = RayError.from_bytes(RayTaskError("task", "", error, "worker", 1, "127.0.0.1").to_bytes()).as_instanceof_cause()
     assert isinstance(received, CallFailed)

@@ -63,7 +63,7 @@ async def run_export(known, s3):
 
 @pytest.mark.parametrize("dies_at", [("PUT", "/part-"), ("DELETE", "_writing-part-"), ("POST", "_writing-_part-")], ids=str)
 @in_loop
-async def test_export_after_an_interrupted_export_leaves_no_duplicate_rows(s3, dies_at):
+async def test_resuming_an_interrupted_export_leaves_no_duplicate_rows(s3, dies_at):
     requests = []
 
     def is_dead(method, key, _):

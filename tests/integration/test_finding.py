@@ -26,7 +26,7 @@ def time_of(time_us: int) -> datetime:
     return datetime(1970, 1, 1, tzinfo=UTC) + timedelta(microseconds=time_us)
 
 
-def test_listing_sessions_and_reading_from_a_time_work_in_the_cli_and_sync_client(system, monkeypatch, capsys) -> None:
+def test_the_cli_and_the_sync_client_can_list_sessions_and_read_messages_by_time(system, monkeypatch, capsys) -> None:
     def run(*arguments: str, code: int = 0) -> list[str]:
         assert cli.run([*arguments, "--address", ",".join(system.addresses)]) == code
         return "".join(capsys.readouterr()).splitlines()
@@ -55,7 +55,7 @@ def test_listing_sessions_and_reading_from_a_time_work_in_the_cli_and_sync_clien
 
 
 @pytest.mark.guarantee("G15")
-def test_listings_and_reads_from_a_time_are_unaffected_by_kills(system: BareSystem) -> None:
+def test_killing_actors_does_not_affect_session_listings_or_reads_by_time(system: BareSystem) -> None:
     """The writer and a store are killed between two pages of a listing."""
 
     def kill() -> None:

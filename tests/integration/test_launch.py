@@ -51,7 +51,7 @@ def test_launching_again_returns_the_same_system_and_leaves_it_running(system: A
     {"partitions": PARTITIONS + 1}, {"copies": 2}, {"stores": 5}, {"min_copies": 2}, {"spare_sessions": 3},
     {"listen": "127.0.0.1:9"},
 ])  # fmt: skip
-def test_settings_that_differ_from_the_running_system_are_refused(system: Any, change: dict[str, Any]) -> None:
+def test_launch_is_refused_if_the_system_already_runs_with_other_settings(system: Any, change: dict[str, Any]) -> None:
     with pytest.raises(SettingsDiffer):
         launch(**{"data": system.data, **change})
 
@@ -86,7 +86,7 @@ def test_launching_another_data_directory_on_the_same_ray_is_refused(system: Any
     assert not (tmp_path / "other").exists()
 
 
-def test_ray_address_other_than_the_connected_ray_is_refused(system: Any) -> None:
+def test_launch_refuses_the_address_of_another_ray_cluster_when_already_connected(system: Any) -> None:
     with pytest.raises(LaunchError, match="connected to the Ray at"):
         launch(data=system.data, ray_address="127.0.0.1:1")
 
@@ -189,7 +189,7 @@ def test_store_refuses_the_directory_of_another_cluster_with_a_one_line_error(
     ray.kill(foreign)
 
 
-def test_joining_a_ray_without_its_token_fails_fast_and_names_the_token(system: Any) -> None:
+def test_joining_a_ray_cluster_without_its_token_fails_fast_with_advice(system: Any) -> None:
     """Ray itself would retry for 20 seconds, and give a less helpful error."""
     import subprocess
     import sys

@@ -119,7 +119,7 @@ def test_stored_data_can_be_read_by_its_position(store: RedisStore) -> None:
     assert store.opened.read_part(position, 64, 6, crc32(b"filled")) == b"filled"
 
 
-def test_a_log_can_be_read_without_taking_ownership_and_damage_is_reported(store: RedisStore) -> None:
+def test_a_log_can_be_scanned_for_damage_without_taking_ownership_of_it(store: RedisStore) -> None:
     """`trilogue verify` reads a stopped system this way."""
     with_older_frames(store)
 
@@ -363,7 +363,9 @@ def test_a_store_gets_a_higher_incarnation_after_its_server_is_restored_from_a_b
 
 
 @pytest.mark.guarantee("G2", "G11")
-def test_a_partition_that_rejoined_after_data_loss_is_still_trusted_after_a_restart(store: RedisStore, tmp_path: Path) -> None:
+def test_a_partition_that_rejoined_the_store_after_data_loss_is_trusted_after_a_restart(
+    store: RedisStore, tmp_path: Path
+) -> None:
     (store.directory / "witness.json").unlink()
     store.open()
     incarnation = store.opened.incarnation
@@ -402,7 +404,7 @@ def test_a_store_detects_the_loss_of_its_most_recent_writes(
 
 
 @pytest.mark.guarantee("G2")
-def test_an_append_that_races_with_a_failing_server_check_is_recorded_locally(
+def test_the_witness_file_records_an_append_even_if_a_server_check_fails_meanwhile(
     store: RedisStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Later appends are refused."""
@@ -457,7 +459,7 @@ def test_a_log_replaced_by_another_of_the_same_length_is_detected(store: RedisSt
     assert store.opened.incarnation == 3
 
 
-def test_a_store_that_lost_its_local_record_of_the_log_takes_an_unused_incarnation(store: RedisStore) -> None:
+def test_a_store_takes_an_unused_incarnation_after_losing_its_witness_file(store: RedisStore) -> None:
     (store.directory / "witness.json").unlink()
     assert store.open()[-1] == IncarnationRaised(2 + JUMP)
     (store.directory / "witness.json").write_bytes(b"half a wit")
@@ -685,7 +687,7 @@ def test_a_store_survives_a_redis_cluster_failover(new_server: NewServer, tmp_pa
 
 @pytest.mark.parametrize("redis_binary", SERVERS[:1], indirect=True)
 @pytest.mark.parametrize("where", [0, 1])
-def test_a_store_uses_the_cluster_node_that_owns_its_slot_regardless_of_the_url(
+def test_a_store_uses_the_cluster_node_that_owns_its_slot_even_if_the_url_names_another_node(
     new_server: NewServer, tmp_path: Path, where: int
 ) -> None:
     slots = [(0, 8191), (8192, 16383)]

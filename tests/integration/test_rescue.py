@@ -114,7 +114,7 @@ def test_losing_two_of_three_voters_loses_no_message_and_the_partition_reopens(
 
 
 @pytest.mark.guarantee("G1", "G11")
-def test_without_enough_stores_the_rescued_partition_waits_for_them(tmp_path: Path) -> None:
+def test_a_rescued_partition_waits_until_enough_stores_are_available(tmp_path: Path) -> None:
     with started(tmp_path, stores=3) as system:
         send(system, b"1", b"2")
         lose(system, "store-2", "store-3")
@@ -186,7 +186,7 @@ def test_rescue_reports_possible_data_loss_if_too_many_stores_are_lost(tmp_path:
 
 
 @pytest.mark.guarantee("G9")
-def test_a_lost_store_that_returns_after_a_rescue_has_no_vote_and_no_effect(tmp_path: Path) -> None:
+def test_a_lost_store_that_returns_after_a_rescue_does_not_disturb_the_partition(tmp_path: Path) -> None:
     with started(tmp_path) as system:
         send(system, b"1")
         system.kill("store-2", "store-3")

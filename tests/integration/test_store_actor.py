@@ -315,7 +315,7 @@ def test_store_reports_the_time_since_it_last_heard_from_the_writer(run: Callabl
 
 
 @pytest.mark.guarantee("G9")
-def test_heartbeat_gets_a_response_only_after_another_writer_took_over(run: Callable[[Scenario], None]) -> None:
+def test_store_responds_to_a_heartbeat_only_if_its_writer_has_been_replaced(run: Callable[[Scenario], None]) -> None:
     async def scenario(world: World) -> None:
         await world.start()
         old, new = await world.writer(), await world.writer()

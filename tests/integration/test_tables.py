@@ -45,7 +45,7 @@ def test_table_matches_the_session_history_for_all_senders_and_keys(system: Any)
     run(talk())
 
 
-def test_first_available_seq_of_a_trimmed_session_is_reported_by_tables_and_listings(system: Any) -> None:
+def test_tables_and_listings_report_the_first_available_seq_of_a_trimmed_session(system: Any) -> None:
     async def talk() -> None:
         async with Client(sender="ann") as client:
             await asyncio.gather(*(client.send("trimmed-table", b"%d" % k) for k in range(10)))
@@ -79,7 +79,7 @@ def test_each_partition_lists_all_its_sessions_in_order(system: Any) -> None:
     run(talk())
 
 
-def test_ray_dataset_has_every_message_once_in_order_within_its_session(system: Any) -> None:
+def test_ray_dataset_has_each_message_of_a_session_once_and_in_order(system: Any) -> None:
     """G3 holds over all partitions, in whatever order the tasks finish."""
 
     async def talk() -> dict[str, list[tuple[int, bytes]]]:

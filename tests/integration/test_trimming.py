@@ -49,7 +49,9 @@ async def seqs(client: Client, session: str, after: int) -> list[int]:
 
 
 @pytest.mark.guarantee("G3", "G5", "G7", "G8")
-def test_trimmed_messages_are_hidden_from_all_readers_and_no_seq_changes(system: BareSystem) -> None:
+def test_trimmed_messages_are_hidden_from_all_readers(system: BareSystem) -> None:
+    """The remaining messages keep their seqs."""
+
     async def work() -> None:
         async with asyncio.timeout(PATIENCE_S), system.client("alice") as client:
             acks = await write(client, "room")

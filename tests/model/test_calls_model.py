@@ -23,7 +23,8 @@ WITHOUT = {
 
 
 @pytest.mark.guarantee("G12", "G13")
-def test_callers_and_late_fetchers_get_the_committed_result_in_every_interleaving() -> None:
+def test_a_call_returns_its_committed_result_in_every_interleaving() -> None:
+    """This also holds for a client that fetches the result later."""
     states = explore(Model.fetcher, CALLS)
     finished = {one.newest.state for one in states if one.cursor == CALLS and one.archive and one.observer.step == "done"}
     assert len(finished) == len(WORKERS) ** CALLS

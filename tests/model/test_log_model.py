@@ -178,5 +178,5 @@ def test_scripted_scenario_fails_when_its_protocol_rule_is_left_out(rule: str) -
         STORIES[rule](rule)
 
 
-def test_every_protocol_rule_has_a_failing_seed_or_a_scripted_scenario() -> None:
+def test_every_protocol_rule_is_covered_by_a_seed_or_a_scripted_scenario() -> None:
     assert FOUND.keys() | STORIES.keys() == RULES.keys()

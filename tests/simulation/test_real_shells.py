@@ -61,7 +61,7 @@ def test_real_calls_keep_their_guarantees_under_faults(pool: ProcessPoolExecutor
     assert sum(min(one.covered["calls returned"], one.covered["read-only calls"]) for one in outcomes) >= 30 * len(plans)
 
 
-def test_stale_reads_are_detected_if_read_only_calls_trust_a_former_writer(pool: ProcessPoolExecutor) -> None:
+def test_simulation_detects_stale_reads_when_read_only_calls_skip_confirming_the_writer(pool: ProcessPoolExecutor) -> None:
     found = pool.map(first_anomaly_without_confirmation, STRANDED.values(), chunksize=len(STRANDED))
     assert [anomaly.partition(":")[0] for anomaly in found] == ["stale"] * len(STRANDED)
 
@@ -111,7 +111,7 @@ def test_reads_of_recent_messages_reflect_edits_and_trims_under_faults(pool, see
 
 
 @pytest.mark.guarantee("G15")
-def test_listings_and_reads_from_a_time_match_a_model_under_faults(pool) -> None:
+def test_session_listings_and_reads_by_time_match_a_model_under_faults(pool) -> None:
     outcomes = [*pool.map(partial(play, kind=FindingRun), range(max(1, HANDLERS_SEEDS // 14)))]
     assert {one.seed: one.anomalies for one in outcomes if one.anomalies} == {}
     assert sum(one.covered["searches"] for one in outcomes) >= 20 * len(outcomes)

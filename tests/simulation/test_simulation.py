@@ -220,7 +220,7 @@ def test_checker_finds_each_kind_of_anomaly(kind: str, history: list[tuple[objec
     assert kind in {anomaly.partition(":")[0] for anomaly in check_run(history, three(frames), 0)}
 
 
-def test_checker_finds_stores_that_disagree_and_messages_that_are_never_acked() -> None:
+def test_checker_finds_disagreeing_stores_and_unacked_messages() -> None:
     other = frames_of([run_record(1, 1, b"other")])
     assert check_run(HANDED, {**three(GOOD), "store-3": other}, 0)[0].startswith("disagree: store-3")
     assert check_run(HANDED, three(GOOD), 4) == ["stuck: 4 messages were never answered"]

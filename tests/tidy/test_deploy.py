@@ -79,7 +79,7 @@ def test_trilogue_commands_in_the_deployment_files_use_only_existing_options() -
     assert sorted(line.split()[0] for line in lines) == ["down", "up", "up"]
 
 
-def test_store_pods_share_no_worker_group_disk_or_node() -> None:
+def test_each_store_pod_has_its_own_worker_group_disk_and_node() -> None:
     groups = named("RayCluster")["trilogue"]["spec"]["workerGroupSpecs"]
     assert {group[number] for group in groups for number in ("replicas", "minReplicas", "maxReplicas")} == {1}
     claims = [volume["persistentVolumeClaim"]["claimName"] for pod in pods() for volume in pod["volumes"]]

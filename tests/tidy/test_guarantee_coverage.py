@@ -64,7 +64,7 @@ def test_markers_name_only_documented_guarantees(marked: list[tuple[Path, Marked
     assert [f"{path}::{test.name}: {name}" for path, test in marked for name in test.guarantees if name not in GUARANTEES] == []
 
 
-def test_ci_tests_each_guarantee_on_two_levels(marked: list[tuple[Path, MarkedTest]]) -> None:
+def test_ci_tests_each_guarantee_on_at_least_two_test_levels(marked: list[tuple[Path, MarkedTest]]) -> None:
     in_ci = [(path.parts[0], test.guarantees) for path, test in marked if test.runs_in_ci]
     levels = {name: {level for level, names in in_ci if name in names} for name in GUARANTEES}
     assert {name: found for name, found in levels.items() if len(found) < 2} == {}

@@ -48,7 +48,7 @@ def test_no_file_installs_trilogue_by_name():
         ("pip install /tmp/trilogue && trilogue up", False),
     ],
 )
-def test_installing_by_name_is_distinguished_from_installing_a_file_or_a_url(text, is_by_name):
+def test_the_check_for_installs_by_name_ignores_installs_from_a_file_or_a_url(text, is_by_name):
     assert bool(INSTALLS_BY_NAME.search(text)) == is_by_name
 
 

@@ -142,9 +142,7 @@ def test_scratch_directory_is_removed_with_the_parents_created_for_it(monkeypatc
     assert list(tmp_path.iterdir()) == []
 
 
-def test_scratch_directories_are_removed_for_killed_benchmarks_but_not_running_ones(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_only_the_scratch_directories_of_killed_benchmarks_are_removed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(system, "filesystem_of", lambda _: "ext4")
     dead, living, foreign = (tmp_path / f"bench-{name}" for name in ("dead", "living", "foreign"))
     temp_dir = tmp_path / "trilogue-12345678"

@@ -14,7 +14,7 @@ from virtual_time import monotonic_ns
 
 
 @pytest.mark.parametrize(("second_adds", "expected"), [(1, (0, 0)), (0, (1, 0)), (2, (0, 1))])
-def test_a_wrong_result_counts_once_as_lost_or_duplicated(second_adds, expected):
+def test_a_wrong_counter_value_is_reported_as_one_loss_or_one_duplicate(second_adds, expected):
     counts, amounts = collections.Counter(), itertools.chain([1, second_adds], itertools.repeat(1))
 
     async def add(name):

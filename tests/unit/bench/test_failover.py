@@ -140,7 +140,7 @@ def test_stall_ends_with_the_first_ack_of_a_message_submitted_after_the_fault() 
     assert (found.stalls_ms, found.ended_by, found.stale) == ([440], [2], [])
 
 
-def test_uncertainty_about_the_signal_time_lengthens_a_stall() -> None:
+def test_a_stall_is_measured_conservatively_when_the_signal_time_is_uncertain() -> None:
     """The signal was sent between 1010 and 1012 ms, so a message submitted at 1011 ms may have been acked before it."""
     assert of([(1011, 1011.5, 1), (1013, 1200, 2)], kill(1010, 1012, epoch=1)).stalls_ms == [190]
 

@@ -65,7 +65,7 @@ async def test_an_idle_client_sends_immediately_and_batches_the_following_sends(
 
 
 @in_loop
-async def test_bad_input_gets_one_clear_error_and_loses_nothing() -> None:
+async def test_bad_input_raises_a_clear_error_and_queues_nothing() -> None:
     async with system() as (client, actor):
         wrong: list[tuple[Any, Any, Any, type[Exception], str]] = [
             ("", b"", None, InvalidSession, "at least one character"),

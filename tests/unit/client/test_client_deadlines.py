@@ -238,7 +238,7 @@ async def test_the_next_client_does_not_send_abandoned_messages(tmp_path: Path) 
 
 @in_loop
 @pytest.mark.guarantee("G10")
-async def test_given_up_error_is_raised_only_after_it_is_recorded_in_the_outbox_file(tmp_path: Path) -> None:
+async def test_a_given_up_message_is_recorded_in_the_outbox_file_before_its_error_is_raised(tmp_path: Path) -> None:
     path = tmp_path / "ann.db"
     async with system(outbox=path) as (client, actor):
         await shut(client, actor)

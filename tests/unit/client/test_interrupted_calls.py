@@ -148,7 +148,7 @@ def test_an_interrupted_reader_still_gets_every_message_exactly_once(
 
 
 @pytest.mark.guarantee("G7")
-def test_no_interrupt_loses_a_buffered_message(actor: FakeSessionActor) -> None:
+def test_an_interrupt_at_any_point_loses_no_buffered_message(actor: FakeSessionActor) -> None:
     with opened(actor) as client:
         for k in range(100):
             client.post("room", b"%d" % k)
@@ -251,7 +251,7 @@ def is_closing(client: SyncClient) -> bool:
 
 
 @pytest.mark.guarantee("G8")
-def test_an_interrupted_close_continues_and_the_next_close_waits_for_it(actor: FakeSessionActor) -> None:
+def test_closing_again_waits_for_an_interrupted_close_to_finish(actor: FakeSessionActor) -> None:
     client = opened(actor).open()
     actor.holding = True
     future = client.post("room", b"1")

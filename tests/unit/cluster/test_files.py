@@ -106,7 +106,7 @@ def test_damaged_user_run_file_does_not_prevent_stopping_a_system(tmp_path: Path
         (None, "127.0.0.1:6401", False),
     ],
 )
-def test_running_system_with_other_settings_is_not_accepted_as_the_requested_one(
+def test_running_system_is_accepted_only_if_it_has_the_requested_settings(
     tmp_path: Path, listen: str | None, ray_address: str | None, is_it: bool
 ) -> None:
     run, settings = run_file(tmp_path / "data"), settings_of(data=tmp_path / "data", listen=listen)
@@ -118,7 +118,7 @@ def test_running_system_with_other_settings_is_not_accepted_as_the_requested_one
         check_same(settings, run, ray_address)
 
 
-def test_system_listening_on_the_network_matches_the_same_listen_option(tmp_path: Path) -> None:
+def test_wildcard_listen_address_matches_a_system_that_listens_on_the_network(tmp_path: Path) -> None:
     run = replace(run_file(tmp_path / "data"), actors={"store-1": "10.1.2.3:4321"})
     open_data(settings_of(data=tmp_path / "data"))
     check_same(settings_of(data=tmp_path / "data", listen="0.0.0.0:4321"), run, None)
@@ -195,7 +195,8 @@ def test_failed_write_keeps_the_old_content_and_leaves_no_temporary_file(tmp_pat
     assert [entry.name for entry in tmp_path.iterdir()] == ["file"]
 
 
-def test_process_session_id_from_another_boot_or_program_matches_nothing() -> None:
+def test_stale_process_session_id_matches_no_process() -> None:
+    """The id may come from an earlier boot, or belong to another program."""
     own = os.getsid(0)
     assert members(RayRun("", "/tmp/trilogue-1", own, "another boot")) == []
     assert members(RayRun("", "/tmp/trilogue-1", own, boot_mark())) == [] or not os.path.exists(f"/proc/{own}")

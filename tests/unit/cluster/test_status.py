@@ -148,7 +148,7 @@ def session(name: str, epoch: int) -> Actor:
     )  # fmt: skip
 
 
-def test_status_is_the_same_from_any_actor_including_a_store_that_missed_a_failover() -> None:
+def test_every_actor_reports_the_same_status_even_if_it_missed_a_failover() -> None:
     """The stale store knows the old writer and other addresses to query. The writer with the higher epoch is reported."""
 
     async def ask() -> None:

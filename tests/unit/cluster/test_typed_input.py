@@ -166,7 +166,7 @@ def test_a_wrong_listen_address_is_refused_with_its_cause(typed, cause):
 
 
 @pytest.mark.parametrize("value", ["10s", timedelta(seconds=10), None])
-def test_a_client_timeout_that_is_not_a_number_is_refused_by_name(value):
+def test_the_error_for_a_non_numeric_timeout_names_the_argument(value):
     with pytest.raises(UsageError, match=r"connect_timeout_s=.*as a number"):
         Client(connect_timeout_s=value)
 

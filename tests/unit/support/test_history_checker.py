@@ -196,13 +196,13 @@ def test_a_seq_assigned_twice_is_duplicated(run: GoodRun) -> None:
     assert Kind.DUPLICATED in run.kinds()
 
 
-def test_a_message_stored_at_another_seq_than_in_its_ack_is_reordered(run: GoodRun) -> None:
+def test_a_stored_seq_that_differs_from_the_acked_seq_is_reported_as_reordering(run: GoodRun) -> None:
     run.history.readings = []
     run.history.acked[5] = run.history.acked[5]._replace(seq=9)
     assert run.kinds() == {Kind.REORDERED}
 
 
-def test_a_reader_whose_seqs_decrease_is_reported_as_reading_out_of_order(run: GoodRun) -> None:
+def test_decreasing_seqs_in_a_read_are_reported_as_reordering(run: GoodRun) -> None:
     reads = run.history.readings[0].reads
     reads[2], reads[3] = reads[3], reads[2]
     assert run.kinds() == {Kind.REORDERED, Kind.CURSOR_SKIPPED}
@@ -280,12 +280,12 @@ def test_two_readers_that_see_different_messages_at_one_seq_disagree(run: GoodRu
     assert run.kinds() == {Kind.READERS_DISAGREE, Kind.NOT_COMMITTED}
 
 
-def test_a_jump_in_a_readers_seqs_is_reported_as_skipped(run: GoodRun) -> None:
+def test_a_jump_in_the_seqs_of_a_read_is_reported_as_skipped_messages(run: GoodRun) -> None:
     del run.history.readings[1].reads[2]
     assert run.kinds() == {Kind.CURSOR_SKIPPED}
 
 
-def test_a_reader_that_starts_too_late_is_reported_as_skipped(run: GoodRun) -> None:
+def test_a_reader_that_starts_too_late_is_reported_as_skipping_messages(run: GoodRun) -> None:
     run.history.readings[1].after = 2
     del run.history.readings[1].reads[:3]
     assert run.kinds() == {Kind.CURSOR_SKIPPED}
@@ -495,7 +495,7 @@ def test_reporting_untrimmed_messages_as_trimmed_counts_as_a_loss(run: GoodRun) 
     assert run.kinds() == {Kind.LOST}
 
 
-def test_a_saved_but_unacked_message_is_not_lost_if_a_compacted_message_matches(run: GoodRun) -> None:
+def test_an_unacked_message_is_not_reported_as_lost_if_a_compacted_message_accounts_for_it(run: GoodRun) -> None:
     run.append_to_all(TRIM_BELOW_4)
     give_up(run, 2)
     run.history.readings = []
@@ -628,7 +628,7 @@ def test_a_register_without_a_majority_is_reported(run: GoodRun) -> None:
     assert run.kinds() == {Kind.DAMAGED}
 
 
-def test_an_ack_from_an_older_epoch_than_its_frame_is_reported_as_a_deposed_writer(run: GoodRun) -> None:
+def test_a_deposed_writer_is_reported_if_an_ack_has_an_older_epoch_than_its_frame(run: GoodRun) -> None:
     run.history.acked[:] = [ack._replace(epoch=1, by="alice.1") for ack in run.history.acked]
     assert run.kinds() == set()
     for store in run.stores:

@@ -81,7 +81,7 @@ def test_a_repeating_schedule_continues_after_a_dead_letter(system):
     assert len(system.client.history("failed")) == 3
 
 
-def test_a_key_returns_the_original_result_for_a_day(system):
+def test_repeating_an_idempotency_key_returns_the_original_result_for_a_day(system):
     note = system.client.actor(Diary, "ann").note
     assert [note.options(key=f"k{k}")("x") for k in range(40)] == [*range(1, 41)]
     system.advance(hours=23, minutes=59)

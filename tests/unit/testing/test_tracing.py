@@ -52,7 +52,7 @@ def paths(exporter):
 
 
 @pytest.mark.parametrize("is_async", [False, True])
-def test_one_trace_spans_the_send_the_handler_its_steps_and_its_sends(system, traced, is_async):
+def test_one_trace_covers_a_send_and_everything_that_its_handler_does(system, traced, is_async):
     tracer, exporter = traced
 
     async def send():
@@ -88,7 +88,7 @@ def test_without_tracing_a_message_has_no_headers(system):
     assert system.client.history("s")[0].headers == {}
 
 
-def test_the_handlers_of_a_batch_continue_the_single_span_of_that_batch(system, traced):
+def test_all_messages_of_a_batch_share_one_trace_span(system, traced):
     tracer, exporter = traced
     with tracer.start_as_current_span("request"):
         system.client.send_batch("order-1", [b"x", b"y"], headers=[{"k": "v"}, None])

@@ -236,7 +236,7 @@ def test_no_query_scans_a_potentially_large_table(name: str) -> None:
     assert not any("TEMP B-TREE FOR GROUP BY" in step for step in plan)
 
 
-def test_trimmed_sessions_are_listed_by_name_with_their_latest_trim_point() -> None:
+def test_trimmed_sessions_are_listed_in_name_order_with_their_highest_trim_point() -> None:
     on_disk = DiskIndex.open(None, "m")
     rows = {1: ["a", "c", "e", "g"], 2: ["a", "b", "c"], 3: ["c", "f"], 4: ["d"]}
     for segment, names in rows.items():

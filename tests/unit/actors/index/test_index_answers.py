@@ -138,7 +138,7 @@ def test_session_list_has_every_non_empty_session_sorted_by_name(
 
 @given(LOGS, CUTS, st.sampled_from(SESSIONS), st.sampled_from(SENDERS), st.data())
 @pytest.mark.guarantee("G5")
-def test_a_senders_messages_are_found_by_their_n_however_old_they_are(
+def test_messages_of_any_age_are_found_by_their_sender_and_n(
     log: Log, cuts: list[tuple[int, bool]], session: str, sender_id: str, data: st.DataObject
 ) -> None:
     own = log.numbers.get((session, sender_id), {})
@@ -154,7 +154,7 @@ def test_a_senders_messages_are_found_by_their_n_however_old_they_are(
 
 
 @given(LOGS, CUTS, st.lists(st.sampled_from([*SESSIONS, "unknown"]), unique=True), st.integers(1, 400), st.integers(1, 3))
-def test_states_are_returned_in_request_order_one_page_at_a_time(
+def test_session_states_are_returned_in_pages_in_the_order_of_the_request(
     log: Log, cuts: list[tuple[int, bool]], names: list[str], bytes_max: int, senders_max: int
 ) -> None:
     index = index_of(log, cuts)

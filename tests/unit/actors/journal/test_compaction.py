@@ -68,7 +68,7 @@ def test_a_segment_can_be_compacted_repeatedly(store: Store) -> None:
 
 
 @pytest.mark.guarantee("G2")
-def test_compacted_segment_is_never_appended_to_even_if_later_segments_are_lost(store: Store) -> None:
+def test_journal_never_appends_to_a_compacted_segment_even_if_later_segments_are_lost(store: Store) -> None:
     files, last = dict(store.whole()), store.segments
     end = len(files[segment_name(last - 1)].rstrip(b"\0"))
     del files[segment_name(last)]

@@ -177,7 +177,7 @@ def test_checker_detects_a_journal_scan_that_breaks_the_recovery_rules(
 
 
 @pytest.mark.guarantee("G2")
-def test_only_a_damaged_fence_join_or_uncommitted_frame_increases_the_incarnation(log: Store) -> None:
+def test_damage_raises_the_incarnation_only_if_it_hits_a_fence_or_a_join_or_an_uncommitted_frame(log: Store) -> None:
     files = log.whole()
     last, ends = log.segments, log.truth.partitions
     for (key, _), (number, start, _) in zip(log.book, log.extents, strict=True):

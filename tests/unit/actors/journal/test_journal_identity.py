@@ -56,7 +56,7 @@ def test_log_of_another_cluster_is_refused(small: Store, cluster: str, log_id: i
 
 
 @pytest.mark.guarantee("G2")
-def test_bit_flip_in_the_identity_file_changes_nothing_but_the_incarnation(small: Store) -> None:
+def test_bit_flip_in_the_identity_file_only_raises_the_incarnation(small: Store) -> None:
     files = small.place.snapshot()
     good = files[IDENTITY]
     for at in small.each(range(len(good.rstrip()))):

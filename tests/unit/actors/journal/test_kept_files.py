@@ -17,7 +17,8 @@ def open_files(directory):
     return [name for name in names if name.startswith(f"{directory}/")]
 
 
-def test_journal_closes_files_beyond_its_limit_and_files_replaced_by_compaction(tmp_path):
+def test_journal_keeps_a_bounded_number_of_files_open(tmp_path):
+    """It also closes a file that compaction has replaced."""
     medium = FilesMedium(tmp_path, 4096)
     for segment in range(1, 21):
         medium.append(segment, 0, [b"old %02d" % segment], 6)

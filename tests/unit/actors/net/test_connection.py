@@ -185,9 +185,11 @@ def test_wire_frames_split_at_any_byte_arrive_intact() -> None:
 
 
 @pytest.mark.parametrize("size", [10, 60_000])
-def test_buffered_wire_frames_are_handled_in_bounded_batches_while_reading_is_paused(
+def test_buffered_wire_frames_are_handled_in_bounded_batches(
     size: int,
 ) -> None:
+    """Reading is paused until all of them are handled."""
+
     async def check() -> None:
         acceptor, _ = pair()
         heard, pipe = acceptor.heard, acceptor.pipe
@@ -209,7 +211,7 @@ def test_buffered_wire_frames_are_handled_in_bounded_batches_while_reading_is_pa
     run(check())
 
 
-def test_yielding_to_the_event_loop_pauses_reading_even_within_a_wire_frame() -> None:
+def test_yielding_to_the_event_loop_pauses_reading_even_if_a_wire_frame_is_incomplete() -> None:
     async def check() -> None:
         acceptor, connector = End({"name": "session-0"}, on_message=Connection.yield_to_loop), End(None)
         flow(acceptor, connector)
@@ -490,7 +492,9 @@ def test_refused_request_leaves_no_reference_cycle() -> None:
         gc.enable()
 
 
-def test_requests_after_the_first_are_batched_and_so_are_their_responses() -> None:
+def test_concurrent_requests_are_batched_except_for_the_first() -> None:
+    """Their responses are batched too."""
+
     async def check() -> None:
         acceptor = End({}, on_message=lambda one: one.reply_packed(number := acceptor.heard[-1][1], msgpack.packb([number])))
         connector = End(None)
@@ -508,7 +512,7 @@ def test_requests_after_the_first_are_batched_and_so_are_their_responses() -> No
 
 
 @pytest.mark.parametrize("ending", ["send", "close", "many"])
-def test_sending_closing_or_reaching_the_size_limit_flushes_batched_requests_in_order(ending: str) -> None:
+def test_batched_requests_are_flushed_in_order_by_a_send_or_a_close_or_the_size_limit(ending: str) -> None:
     async def check() -> None:
         _, connector = pair()
         body = b"x" * (40 * KIB if ending == "many" else 1)

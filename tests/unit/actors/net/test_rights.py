@@ -40,7 +40,7 @@ async def dial(address: str, token: str, heard: list[Any] | None = None) -> Conn
 
 
 @in_system
-async def test_a_token_can_use_every_call_on_the_sessions_that_its_patterns_allow(system: System) -> None:
+async def test_a_token_permits_every_call_on_the_sessions_that_match_its_patterns(system: System) -> None:
     async with client_of(system, read=["room-*"], write=["room-*"], trim=["room-1"]) as eve:
         await eve.send("room-1", b"a")
         await eve.write("room-1", b"b", n=1)
@@ -122,9 +122,8 @@ async def test_a_reader_cannot_make_a_store_treat_frames_as_committed(system: Sy
     "message", [[MessageType.GIVE_UP, [["room", f"eve/{'0' * 32}", True]]], [MessageType.PING, 1, {msgpack.Timestamp(1): 1}]]
 )
 @in_system
-async def test_message_that_would_poison_the_log_or_hang_the_parser_closes_the_connection(
-    system: System, message: list[Any]
-) -> None:
+async def test_a_dangerously_malformed_message_closes_the_connection(system: System, message: list[Any]) -> None:
+    """Such a message could corrupt the log or hang the parser."""
     await system.client.heads(["room"])
     connection = await dial(writer_of(system, "room"), token_of(write=["*"]))
     connection.send(message)
@@ -134,7 +133,7 @@ async def test_message_that_would_poison_the_log_or_hang_the_parser_closes_the_c
 
 @in_system
 @pytest.mark.guarantee("G5")
-async def test_retrying_ten_large_messages_with_empty_bodies_is_a_conflict(system: System) -> None:
+async def test_a_retry_that_replaces_ten_large_bodies_with_empty_ones_is_a_conflict(system: System) -> None:
     for n in range(1, 11):
         ack = await system.client.write("room", bytes(MIB), n=n, sender="eve")
     retry = ["room", ack.sender_id, 1, [5] * 10, [b""] * 10]

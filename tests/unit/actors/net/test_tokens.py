@@ -64,7 +64,8 @@ async def test_messages_of_any_size_pass_through_tls(certs: dict[str, str], mutu
     assert await asyncio.gather(*(connection.request(MessageType.PING, body) for body in bodies)) == [[body] for body in bodies]
 
 
-def test_tls_hides_data_and_detects_tampering_with_byte_by_byte_delivery(certs: dict[str, str]) -> None:
+def test_tls_hides_data_and_detects_tampering(certs: dict[str, str]) -> None:
+    """The handshake and the first message arrive one byte at a time."""
     there, back, heard = bytearray(), bytearray(), b""
     acceptor = Tls(certs["system"], back.extend, b"hello", accepts=True)
     connector = Tls(certs["authority"], there.extend, b"hello", accepts=False)

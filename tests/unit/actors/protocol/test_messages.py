@@ -93,7 +93,7 @@ def test_truncated_payload_is_refused_at_every_length() -> None:
 
 
 @given(runs(), st.data())
-def test_part_of_a_run_holds_the_same_messages_at_the_same_seqs(run: Run, data: st.DataObject) -> None:
+def test_slicing_a_run_preserves_its_messages_and_their_seqs(run: Run, data: st.DataObject) -> None:
     skip = data.draw(st.integers(0, len(run.bodies) - 1))
     count = data.draw(st.integers(1, len(run.bodies) - skip))
     part = part_of(run, run.first_seq + skip, count)

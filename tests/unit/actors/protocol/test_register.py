@@ -335,7 +335,7 @@ def test_compare_and_set_succeeds_if_it_finds_its_own_data_already_written() -> 
     assert Talk(RegisterCompareAndSet(0, b"x"), a=held(X1)).rounds(A, B) == ValueWritten(1)
 
 
-def test_compare_and_set_that_finds_its_data_at_another_version_is_a_conflict() -> None:
+def test_compare_and_set_conflicts_if_its_data_is_stored_under_another_version() -> None:
     talk = Talk(RegisterCompareAndSet(0, b"x"), a=held(Value(7, b"x", False)), b=held(Value(7, b"x", False)))
     assert talk.rounds(A, B) == VersionConflict(7, b"x", False)
 
@@ -352,7 +352,7 @@ def test_one_failed_acceptor_of_three_does_not_block_the_operation() -> None:
     assert talk.outcome == ValueWritten(1)
 
 
-def test_version_conflict_after_a_retry_says_that_the_data_was_already_proposed() -> None:
+def test_version_conflict_reports_whether_an_earlier_round_already_proposed_the_data() -> None:
     talk = Talk(RegisterCompareAndSet(0, b"x")).start().hear(A, B).miss(A, B)
     for name in (A, B, C):
         talk.cells[1, "k", name] = held(Y1, Ballot(5, "q"))
@@ -397,7 +397,7 @@ def test_reading_an_absent_key_reports_it_as_absent() -> None:
 
 
 @pytest.mark.guarantee("G2")
-def test_reading_a_value_that_one_of_two_acceptors_holds_commits_it_first() -> None:
+def test_a_read_first_commits_a_value_that_only_one_acceptor_holds() -> None:
     talk = Talk(RegisterRead(), a=held(X1))
     assert talk.rounds(A, B) == ValueFound(1, b"x")
     assert talk.cells[1, "k", B].value == X1
@@ -496,7 +496,7 @@ def test_round_is_retried_if_looking_up_the_next_voter_set_fails() -> None:
     assert talk.rounds(A, B) == ValueFound(1, b"x")
 
 
-def test_operation_is_pinned_to_a_voter_set_only_if_its_key_is_the_voter_set_key() -> None:
+def test_only_the_operations_on_the_voter_set_key_are_pinned_to_a_voter_set() -> None:
     with pytest.raises(InvariantBroken):
         Talk(RegisterRead(), key="k", pinned=1)
     with pytest.raises(InvariantBroken):

@@ -167,7 +167,7 @@ def test_backfill_slows_down_during_commits_unless_reads_are_waiting_for_it(
     assert [later - earlier - step_s for earlier, later in pairwise(fills_s)] == pytest.approx([rest_s] * 2, abs=0.002)
 
 
-def test_small_frames_are_copied_in_few_writes_even_when_large_frames_precede_them(tmp_path: Path) -> None:
+def test_small_frames_are_copied_in_large_batches_even_after_large_frames(tmp_path: Path) -> None:
     limits, source, target = Limits(frame_bytes_target=16 * 1024), Store(tmp_path / "a"), Store(tmp_path / "b")
     for k in range(40):
         source.append(run("s", 4 * k + 1))

@@ -13,7 +13,7 @@ WALL_US = 1_800_000_000_000_000
 
 
 @pytest.mark.parametrize(("store_ahead_us", "expected_ahead_us"), [(0, 0), (60_000, 55_000), (-60_000, -59_000)])
-def test_the_round_trip_does_not_set_the_clock_back(monkeypatch, store_ahead_us, expected_ahead_us):
+def test_network_delay_does_not_make_a_stores_clock_seem_behind(monkeypatch, store_ahead_us, expected_ahead_us):
     class Store:
         now_us = 0
 

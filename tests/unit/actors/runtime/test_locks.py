@@ -41,7 +41,7 @@ def test_lock_follows_a_renamed_directory_instead_of_its_old_path(tmp_path: Path
     second.release()
 
 
-def test_lock_goes_to_the_new_directory_if_it_is_replaced_during_locking(
+def test_directory_that_is_replaced_during_locking_still_ends_up_locked(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     there, flock = tmp_path / "there", fcntl.flock

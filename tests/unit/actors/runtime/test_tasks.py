@@ -62,7 +62,8 @@ async def test_failed_task_is_reported_and_cancelled_task_is_not() -> None:
 
 
 @in_loop
-async def test_ending_a_task_group_cancels_all_tasks_and_raises_its_error_in_waiters() -> None:
+async def test_ending_a_task_group_cancels_all_its_tasks() -> None:
+    """Callers that wait for shared work get the error that ended the group."""
     tasks = tasks_that_live()
     sleeper = tasks.spawn(asyncio.sleep(60.0), "sleeper")
     waiting = asyncio.create_task(tasks.share("work", lambda: asyncio.sleep(60.0)))

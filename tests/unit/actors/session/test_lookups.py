@@ -132,7 +132,7 @@ def test_writer_exits_when_a_store_has_commits_of_another_writer(hurry: list[str
 
 
 @pytest.mark.guarantee("G9")
-def test_takeover_waits_for_a_store_whose_index_ends_exactly_at_the_end_of_the_log(hurry: list[str]) -> None:
+def test_takeover_waits_until_a_store_has_indexed_exactly_the_inherited_log(hurry: list[str]) -> None:
     waits: list[str] = []
 
     def clock(stores: Stores) -> tuple[int, Times]:

@@ -179,7 +179,7 @@ def test_a_restart_does_not_rewrite_compacted_segments(
     again.journal.close()
 
 
-def test_small_further_trim_after_a_restart_does_not_trigger_another_compaction(tmp_path: Path, rewritten: list[int]) -> None:
+def test_a_small_trim_after_a_restart_does_not_compact_a_segment_again(tmp_path: Path, rewritten: list[int]) -> None:
     store = small_messages(tmp_path / "store")
     store.catch_up()
     store.write_index()  # The index holds the sizes from before compaction.
@@ -206,7 +206,7 @@ def test_failed_compaction_is_retried_after_a_restart(store: Store, monkeypatch:
     again.journal.close()
 
 
-def test_saved_counts_of_trimmed_data_are_discarded_if_older_than_the_index(store: Store) -> None:
+def test_saved_counts_of_trimmed_data_are_discarded_if_they_are_older_than_the_index(store: Store) -> None:
     """After a crash between the two writes, the trims in the newest index segment would otherwise never be counted."""
     store.thin()
     store.append((TRIM, "s", 401, 9))
@@ -224,7 +224,7 @@ def _full(*_: Path) -> None:
     raise OSError(errno.ENOSPC, "the disk is full")
 
 
-def test_a_trim_that_is_flushed_immediately_frees_its_space_without_a_restart(store: Store) -> None:
+def test_space_is_freed_without_a_restart_even_if_a_trim_is_flushed_to_the_index_at_once(store: Store) -> None:
     store.thin()
     before = store.disk_bytes()
     store.append((TRIM, "s", 401, 9))

@@ -125,7 +125,8 @@ def test_verify_reports_three_kinds_of_invalid_records(tmp_path: Path) -> None:
 
 
 @pytest.mark.guarantee("G1", "G8")
-def test_mutation_is_answered_only_after_all_its_records_commit_in_one_frame() -> None:
+def test_mutation_gets_its_response_only_after_its_records_are_committed() -> None:
+    """All its records go into one frame."""
     sequencer = Sequencer(0, 1, Limits(frame_bytes_target=1))
     last = Mutation("s", APPEND, producer_id_of("ann", "p", 0), 1, body=b"bye", closes=True)
     [look_up] = sequencer.mutate("first", last, 5)

@@ -80,7 +80,7 @@ def test_disk_space_of_a_session_is_freed_only_when_its_own_rule_expires_it(stor
         assert again.disk_bytes() < before - 700_000
 
 
-def test_message_kept_as_the_last_of_its_session_is_freed_once_a_newer_one_replaces_it(tmp_path: Path) -> None:
+def test_retention_frees_the_last_message_of_a_session_only_after_a_newer_one_arrives(tmp_path: Path) -> None:
     names = [f"state-{k}" for k in range(400)]
     with contextlib.closing(Store(tmp_path / "store")) as store:
         for name in names:
@@ -149,7 +149,7 @@ def test_expired_messages_are_freed_even_if_their_frames_also_hold_permanent_mes
         assert (store.runs("tokens", 0), store.runs("log", 0), seqs(store.runs("log", 394))) == (401, 395, [*range(395, 401)])
 
 
-def test_rules_added_after_a_pattern_reader_started_do_not_change_its_baseline(store: Store) -> None:
+def test_new_retention_rules_do_not_change_the_baseline_of_a_running_pattern_reader(store: Store) -> None:
     """The baseline records what retention had already removed when the reader started."""
     store.append(expiry(("t", 150, 0), ("s", 100, 0)))
     store.catch_up()

@@ -25,7 +25,9 @@ pytestmark = pytest.mark.guarantee("G17")
         ((TRIM, "other", 1, 5), b"old"),
     ],
 )
-def test_a_scan_returns_the_current_form_of_a_message(record: tuple[Any, ...], first: bytes | None, kept_in: str) -> None:
+def test_a_scan_reflects_later_edits_and_deletions_of_a_message(
+    record: tuple[Any, ...], first: bytes | None, kept_in: str
+) -> None:
     log = Log([])
     log.append([(RUN, "s", SENDERS[0], 1, 1, 5, [7], [b"old"]), record][: 1 if record[0] in (FLOOR, EXPIRY) else 2])
     log.append([record] if record[0] in (FLOOR, EXPIRY) else [])

@@ -244,7 +244,7 @@ async def test_a_call_that_times_out_still_runs_once(system):
 
 @pytest.mark.guarantee("G13")
 @in_system
-async def test_a_caller_gets_its_result_after_losing_its_connection_and_its_worker(system):
+async def test_a_caller_gets_its_result_despite_a_lost_connection_and_a_stopped_worker(system):
     ann = system.client.actor(Account, "ann")
     async with system.working(app) as first:
         calls = asyncio.gather(ann.wait(3), ann.deposit(1))
@@ -284,7 +284,7 @@ async def test_a_failing_one_way_call_parks_its_actor_until_it_is_skipped(system
 
 @pytest.mark.guarantee("G13")
 @in_system
-async def test_a_result_or_an_error_is_delivered_to_another_method(system):
+async def test_the_result_or_error_of_a_call_between_actors_goes_to_the_reply_method(system):
     async with system.working(app):
         ann, bob = (system.client.actor(Account, name) for name in ("ann", "bob"))
         await bob.deposit(5)

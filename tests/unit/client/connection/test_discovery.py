@@ -58,7 +58,9 @@ def found(address: str | None = None, token: str | None = None) -> DiscoveredSys
     return asyncio.run(find(address, token))
 
 
-def test_discovery_order_is_arguments_environment_ray_then_run_file(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_discovery_tries_the_arguments_then_the_environment_then_ray_then_the_run_file(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     write_run_file(tmp_path, ["run:1"])
     assert found() == DiscoveredSystem(["run:1"], "token of the run file", str(run_file()))
     pretend_ray(monkeypatch, {"addresses": ["ray:1"], "token": "token of the Supervisor"})

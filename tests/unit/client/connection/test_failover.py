@@ -168,7 +168,7 @@ async def test_the_client_disconnects_from_an_actor_that_owns_another_partition(
 
 
 @in_loop
-async def test_the_client_stops_waiting_for_an_opening_writer_that_has_been_replaced() -> None:
+async def test_the_client_stops_waiting_for_a_writer_that_is_replaced_before_it_opens() -> None:
     async with owner_and_spare() as (client, owner, spare):
         owner.wait("store-1, store-2 (unreachable)")
         await until(lambda: client.trouble, "the reason")

@@ -151,7 +151,7 @@ async def test_request_connections_are_reused_and_closed_when_idle() -> None:
 
 
 @in_loop
-async def test_a_route_lookup_follows_the_addresses_returned_by_an_actor_that_knows_no_writers() -> None:
+async def test_a_route_lookup_asks_further_addresses_if_an_actor_knows_no_writers() -> None:
     cluster = Cluster()
     cluster.writers[0] = (3, "10.0.0.3:1")
     async with actors(Cluster(), cluster) as [opening, good]:

@@ -65,7 +65,7 @@ async def test_each_of_several_concurrent_batches_gets_consecutive_seqs(system: 
 
 @in_system
 @pytest.mark.guarantee("G19")
-async def test_only_one_of_several_equal_batches_with_the_same_expected_seq_is_stored(system: System) -> None:
+async def test_only_one_of_several_concurrent_batches_with_the_same_expected_seq_is_stored(system: System) -> None:
     results = await asyncio.gather(*(system.client.send_batch("s", ABC, expected_seq=0) for _ in "xyz"), return_exceptions=True)
     refusals = [copy.copy(one) for one in results if isinstance(one, UnexpectedSeq)]
     assert [(one.session, one.expected_seq, one.last_seq) for one in refusals] == [("s", 0, 3)] * 2
@@ -125,7 +125,7 @@ async def test_batches_and_deletions_are_ordered_after_earlier_posts(system: Sys
 
 
 @in_system
-async def test_headers_apply_to_all_messages_or_to_each(system: System) -> None:
+async def test_headers_can_be_given_for_the_whole_batch_or_per_message(system: System) -> None:
     await system.client.send_batch("s", ABC[:2], headers={"k": "v"})
     await system.client.send_batch("s", ABC, headers=[None, {"k": "1"}, {}])
     wanted = [{"k": "v"}, {"k": "v"}, {}, {"k": "1"}, {}]
@@ -133,7 +133,8 @@ async def test_headers_apply_to_all_messages_or_to_each(system: System) -> None:
 
 
 @in_system
-async def test_an_invalid_batch_is_refused_and_the_largest_ones_are_stored(system: System) -> None:
+async def test_an_invalid_batch_is_refused(system: System) -> None:
+    """A batch that is exactly at the size or count limit is stored."""
     client, half = system.client, bytes(DEFAULT_LIMITS.body_bytes_max // 2 - 16)
     for error, session, bodies, options in (
         (InvalidBatch, "s", [], {}),
@@ -167,7 +168,9 @@ def test_a_malformed_batch_is_a_protocol_error(change: dict[str, Any]) -> None:
 
 
 @in_system
-async def test_a_writer_that_may_have_been_replaced_reports_unavailable_instead_of_a_wrong_expected_seq(system: System) -> None:
+async def test_a_writer_refuses_an_expected_seq_only_after_confirming_its_epoch(system: System) -> None:
+    """If the writer may have been replaced, the caller gets `Unavailable` instead."""
+
     async def unconfirmed(_: ReplicatedLog) -> None:
         raise Unavailable("there is a newer writer")
 
@@ -188,7 +191,7 @@ async def test_a_batch_is_not_sent_to_an_old_session_actor(system: System) -> No
 
 
 @in_system
-async def test_a_batch_needs_the_right_to_write_and_a_deletion_the_right_to_trim(system: System) -> None:
+async def test_batches_need_the_write_right_and_deletions_need_the_trim_right(system: System) -> None:
     token = new_token(TOKEN, Rights("bob", write=["b*"], trim=["b2"]))
     async with Client(address=",".join(system.known.addresses), token=token) as bob:
         for session in ("b1", "b2"):

@@ -52,7 +52,8 @@ async def test_a_repeated_write_is_a_duplicate_until_its_message_is_trimmed(syst
 
 
 @in_system
-async def test_invalid_writes_and_changes_to_internal_sessions_are_refused(system: System) -> None:
+async def test_invalid_writes_are_refused(system: System) -> None:
+    """Sending to an internal session or trimming it is refused too."""
     client, reserved = system.client, "$trilogue/commits/g/s~0"
     for call in (client.send(reserved, b""), client.write(reserved, b"", n=1), client.trim(reserved, before=1)):
         with pytest.raises(InvalidSession, match="reserved for handlers"):

@@ -47,7 +47,7 @@ async def test_an_erase_wins_over_a_concurrent_replace(system: System) -> None:
 @pytest.mark.parametrize(("count", "size"), [(10, 1 << 20), (300, 3)])
 @in_system
 @pytest.mark.guarantee("G7")
-async def test_all_edits_are_read_even_if_one_run_has_more_than_fit_in_a_page(system: System, count: int, size: int) -> None:
+async def test_all_edits_of_a_run_are_read_even_if_they_fill_several_pages(system: System, count: int, size: int) -> None:
     client, bodies = system.client, [b"%*d" % (size, k) for k in range(count)]
     await asyncio.gather(*(client.post("s", b"") for _ in bodies))
     for seq, body in enumerate(bodies, 1):

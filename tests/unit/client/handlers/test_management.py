@@ -212,7 +212,8 @@ async def test_forgetting_delivers_the_committed_sends_of_a_dead_worker(system: 
 
 
 @in_system
-async def test_forgetting_an_unknown_session_does_nothing_and_an_internal_one_is_refused(system: System) -> None:
+async def test_forgetting_an_unknown_session_does_nothing(system: System) -> None:
+    """Forgetting an internal session is refused."""
     assert await system.client.forget("nobody") == 0
     with pytest.raises(InvalidSession):
         await system.client.forget("$trilogue/checkpoints/g~0")
@@ -372,7 +373,9 @@ async def test_a_rebuild_uses_stored_step_results_and_never_runs_a_step(system: 
 
 @pytest.mark.long
 @in_system
-async def test_a_session_that_cannot_be_replayed_is_refused_with_the_reason_and_keeps_its_state(system: System) -> None:
+async def test_a_rebuild_reports_why_a_session_cannot_be_replayed(system: System) -> None:
+    """Such a session keeps its state."""
+
     def strict(event: Event, ctx: Context) -> None:
         if event.body == b"bad":
             raise ValueError("bad input")

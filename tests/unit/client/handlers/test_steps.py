@@ -150,7 +150,7 @@ async def test_repeating_the_same_call_under_one_step_name_runs_it_once():
 
 
 @in_loop
-async def test_handler_takes_only_one_of_two_branches_despite_any_two_crashes():
+async def test_handler_never_takes_both_branches_even_if_it_crashes_twice():
     async def scenario(*crashes):
         paid, card, mail = Counter(), failing(Declined(code=51)), failing(OSError())
 

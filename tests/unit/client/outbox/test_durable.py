@@ -196,7 +196,7 @@ def test_a_persistently_full_disk_makes_the_outbox_refuse_unsaved_messages() -> 
 
 
 @pytest.mark.guarantee("G10")
-def test_messages_saved_before_renumbering_are_never_refused_for_a_full_disk() -> None:
+def test_a_full_disk_during_renumbering_never_refuses_a_message_that_was_already_saved() -> None:
     limits = Limits(in_flight_messages_max=1)
     outbox, commits = file_outbox(limits)
     bench = OutboxHarness(outbox, limits)

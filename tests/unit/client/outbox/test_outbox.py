@@ -77,7 +77,7 @@ def test_an_ack_for_a_later_submission_does_not_postpone_a_retry() -> None:
     assert bench.submitted(1.0) == [(early, 1, [b"1"])]
 
 
-def test_only_acks_of_earlier_submissions_postpone_a_retry_when_acks_arrive_out_of_order() -> None:
+def test_a_retry_is_postponed_only_by_acks_of_earlier_submissions_even_if_acks_are_reordered() -> None:
     """Ann and Bob wait for a look-up, and Cat does not. Retries from thousands of senders like Bob would add to the wait."""
     bench, moments = OutboxHarness(), {"ann": 0.0, "bob": 0.1, "cat": 0.2}
     ann, bob, cat = ((bench.post(b"1", sender=name), bench.submitted(now))[1][0][0] for name, now in moments.items())
@@ -171,7 +171,7 @@ def test_an_ack_for_an_unsubmitted_number_raises_protocol_error() -> None:
         bench.ack(1, 2, 1)
 
 
-def test_repeated_out_of_order_refusals_for_one_gap_cause_one_resubmission() -> None:
+def test_several_refusals_for_the_same_gap_cause_only_one_resubmission() -> None:
     bench = OutboxHarness(limits=Limits(run_messages_max=1))
     bench.post(b"1", b"2", b"3", b"4")
     assert [n for _, n, _ in bench.submitted()] == [1, 2, 3, 4]
@@ -255,7 +255,7 @@ def test_a_refused_sender_name_stops_only_that_senders_queue() -> None:
     assert isinstance(bench.queue.stopped, InvalidSender)
 
 
-def test_a_server_that_expects_an_already_acked_n_is_reported_as_data_loss() -> None:
+def test_data_loss_is_reported_if_the_server_expects_an_n_that_it_already_acked() -> None:
     bench = OutboxHarness()
     callers = bench.post(b"1", b"2", b"3")
     bench.submitted()

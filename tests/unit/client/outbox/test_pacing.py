@@ -73,7 +73,8 @@ async def flood(client, actor, sessions):
 
 
 @in_loop
-async def test_a_flood_of_posts_to_many_sessions_is_submitted_in_turns_with_longer_runs():
+async def test_a_flood_of_posts_is_split_into_several_submissions():
+    """Sessions that wait for a later submission collect longer runs."""
     async with system() as (client, actor):
         posts = await flood(client, actor, 2_000)
         posts += [client.post(f"room-{number}", b"") for number in range(1_500, 2_000)]
@@ -85,7 +86,7 @@ async def test_a_flood_of_posts_to_many_sessions_is_submitted_in_turns_with_long
 
 
 @in_loop
-async def test_a_send_does_not_wait_for_the_turns_of_a_flood():
+async def test_a_send_goes_into_the_next_submission_even_during_a_flood_of_posts():
     async with system() as (client, actor):
         await flood(client, actor, 5_000)
         sent = asyncio.ensure_future(client.send("other", b""))

@@ -185,7 +185,7 @@ async def test_a_new_reader_is_told_only_about_messages_that_expire_after_it_sta
 
 
 @in_system
-async def test_a_cursor_from_the_feed_stays_exact_after_an_import_skips_seqs(system: System) -> None:
+async def test_a_cursor_resumes_at_the_right_message_after_an_import_skips_seqs(system: System) -> None:
     """The feed and a store must count the skipped seqs in the same way."""
     client, errors = system.client, list[HistoryTrimmed]()
     placed = [[sender_id_of("ann", "a" * 32), 0, b"x", b""]] * 2

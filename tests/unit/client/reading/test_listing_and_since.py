@@ -128,7 +128,8 @@ async def test_no_response_to_a_restricted_token_names_a_session_that_it_may_not
 
 @pytest.mark.guarantee("G15")
 @in_system
-async def test_the_since_argument_of_history_works_with_the_other_arguments_and_with_trims(system: System):
+async def test_history_combines_the_since_argument_with_its_other_arguments(system: System):
+    """`since` also works on a trimmed session."""
     history, messages = partial(system.client.history, "s"), await spaced(system)
     second = time_of(messages[3])
     assert messages[2].stored_at_us == messages[3].stored_at_us
@@ -146,7 +147,7 @@ async def test_the_since_argument_of_history_works_with_the_other_arguments_and_
 
 
 @in_system
-async def test_a_subscription_starts_at_a_time_even_in_the_future(system: System):
+async def test_a_subscription_can_start_at_a_past_or_future_time(system: System):
     client, messages = system.client, await spaced(system)
     async with (
         client.subscribe({"s": 0, "t": 0}, since=time_of(messages[4])) as past,
@@ -173,7 +174,7 @@ async def test_a_cursor_started_with_a_relative_since_keeps_its_position_as_time
 
 
 @in_system
-async def test_invalid_arguments_and_old_actors_are_refused_with_the_cause(system: System):
+async def test_errors_for_invalid_arguments_or_outdated_actors_name_the_cause(system: System):
     client = system.client
     for since, cause in (
         (datetime(2030, 1, 1), "time zone"),

@@ -142,7 +142,7 @@ async def test_an_invalid_session_mapping_is_refused() -> None:
 
 @in_loop
 @pytest.mark.guarantee("G7")
-async def test_the_sync_call_yields_the_missed_messages_that_existed_when_it_began() -> None:
+async def test_the_sync_call_yields_only_the_missed_messages_that_were_stored_before_the_call() -> None:
     rooms = names(2_000)
     async with systems(dict.fromkeys(rooms, 4)) as (client, actors):
         cursors = dict.fromkeys(rooms, 4) | {"room-1": 0, "room-5": 3, "room-1999": 2, "nowhere": 0}

@@ -291,7 +291,7 @@ def test_every_requested_message_is_returned_once_in_order_for_any_page_size(
     assert read_all(plan, store, ahead, page_runs, gone) == wanted
 
 
-def test_trimmed_messages_raise_unless_the_planner_is_set_to_skip_them() -> None:
+def test_the_planner_raises_on_trimmed_messages_unless_it_is_set_to_skip_them() -> None:
     runs = runs_from("s", [3, 3, 3])
     strict, lenient = ReadPlanner(10_000, sessions_max=10), ReadPlanner(10_000, sessions_max=10, passes_over_gone=True)
     for plan in (strict, lenient):

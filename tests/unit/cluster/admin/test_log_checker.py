@@ -282,9 +282,7 @@ def test_an_invalid_key_or_duplicate_key_record_is_reported(kind: str, records: 
     ],
 )
 @pytest.mark.guarantee("G8")
-def test_compacted_messages_are_accepted_if_their_trim_record_follows_the_checked_frames(
-    behind: list[Any], found: list[str]
-) -> None:
+def test_a_trim_record_in_a_later_frame_justifies_compacted_messages(behind: list[Any], found: list[str]) -> None:
     gone = [GONE, SESSION, ALICE, 1, 1, 1, 3, []]
     checked_frame, *more = chain([[gone], [run(4, 4)], [behind, run(9, 9)]])
     findings = Findings()

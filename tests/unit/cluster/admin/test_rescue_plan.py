@@ -167,7 +167,7 @@ class ThinPeer:
         return [self._frame]
 
 
-def test_a_compacted_frame_gives_a_rescue_the_same_header_as_the_original() -> None:
+def test_rescue_reads_the_original_header_from_a_compacted_frame() -> None:
     payload = pack_records([(RUN, "s", "ann/" + "0" * 32, 1, 1, 5, [1], [bytes(500)])])
     whole, crc = encode_frame(log_id=7, partition=0, epoch=3, index=9, prev_crc=4, count=1, committed_upto=8, payload=payload)
     peer: Any = ThinPeer(compact_frame(whole, lambda _: True, 0))
@@ -187,7 +187,7 @@ def test_a_compacted_frame_gives_a_rescue_the_same_header_as_the_original() -> N
         ),
     ],
 )
-def test_rescue_needs_an_up_to_date_supervisor_to_confirm_that_the_store_is_unreachable(
+def test_rescue_is_refused_unless_an_up_to_date_supervisor_confirms_that_the_store_is_unreachable(
     supervisor: dict[str, Any], printed: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The command may be partitioned from a store that others can reach, and this machine's list of stores may be stale."""

@@ -229,7 +229,8 @@ def test_repair_flags_in_a_wrong_combination_are_a_usage_error(data: Data, flags
 
 
 @pytest.mark.parametrize("lost", [(3,), (1, 2), (2, 5)])
-def test_repair_with_accepted_losses_keeps_all_other_messages_in_a_gapless_log(data: Data, lost: tuple[int, ...]) -> None:
+def test_repair_with_accepted_losses_keeps_all_remaining_messages(data: Data, lost: tuple[int, ...]) -> None:
+    """The repaired log has no gaps."""
     for store in STORES:
         for index in lost:
             data.hit(store, index)

@@ -221,7 +221,7 @@ def test_new_system_gets_enough_stores_per_node_to_survive_the_loss_of_any_node(
     assert start(settings_of(data=tmp_path / "requested", stores=6), nodes=9).stores == 6
 
 
-def test_retention_can_change_at_each_start_and_otherwise_persists(tmp_path: Path) -> None:
+def test_retention_settings_persist_until_a_start_changes_them(tmp_path: Path) -> None:
     first = start(settings_of(data=tmp_path))
     assert (first.keep_s, first.keep_bytes) == (0, 0), "everything"
     requested, _ = open_data(settings_of(data=tmp_path, keep_for="30d", keep_bytes="50GiB"))
@@ -247,7 +247,7 @@ def test_settings_changeable_at_runtime_do_not_conflict_with_a_running_system(tm
 
 
 @pytest.mark.guarantee("G2")
-def test_raising_copies_adds_the_needed_stores_and_keeps_min_copies(tmp_path: Path) -> None:
+def test_raising_the_number_of_copies_adds_stores_but_does_not_change_min_copies(tmp_path: Path) -> None:
     """`rescue` relies on every acked message having been on at least `min_copies` stores."""
     record = start(settings_of(data=tmp_path))
     founded = [set(config_of(record).ensemble(partition)) for partition in range(4)]
@@ -262,7 +262,7 @@ def test_raising_copies_adds_the_needed_stores_and_keeps_min_copies(tmp_path: Pa
         changed(more, {"copies": 1})
 
 
-def test_node_selection_can_change_and_otherwise_persists(tmp_path: Path) -> None:
+def test_node_selection_persists_until_it_is_changed(tmp_path: Path) -> None:
     record = start(settings_of(data=tmp_path))
     requested = changes(settings_of(data=tmp_path, on=["store", "disk=ssd", "store"]))
     changed_to = changed(record, json.loads(json.dumps(requested)))
@@ -273,7 +273,7 @@ def test_node_selection_can_change_and_otherwise_persists(tmp_path: Path) -> Non
     assert [option_text("on", value) for value in (changed_to.on, ())] == ["--on disk=ssd --on store", "--on any"]
 
 
-def test_ray_reservations_can_change_at_a_start_and_otherwise_persist(tmp_path: Path) -> None:
+def test_ray_reservations_persist_until_a_start_changes_them(tmp_path: Path) -> None:
     record = start(settings_of(data=tmp_path, cpus=0.5, memory="1GiB"))
     assert (record.cpus, record.memory) == (0.5, 1 << 30)
     assert start(settings_of(data=tmp_path)) == record

@@ -138,7 +138,7 @@ def test_restarted_supervisor_learns_the_owners_before_ordering_takeovers() -> N
     ]
 
 
-def test_restarted_supervisor_replaces_a_dead_owner_using_the_epoch_that_stores_report() -> None:
+def test_restarted_supervisor_learns_the_epoch_of_a_dead_owner_from_the_stores() -> None:
     """G11."""
     harness = AssignmentHarness(1)
     harness.store_reports("store-1", {0: 6})
@@ -160,7 +160,7 @@ def test_takeover_ordered_by_a_previous_supervisor_is_not_interrupted() -> None:
 # ---------------------------------------------------------------------- replacing
 
 
-def test_disconnected_owner_is_replaced_at_once_by_a_takeover_that_names_its_epoch() -> None:
+def test_disconnected_owner_is_replaced_at_once() -> None:
     """G11: the order is issued in the same step, without waiting for a tick."""
     harness = AssignmentHarness(2).started()
     harness.passes(5_000)

@@ -50,7 +50,8 @@ def test_joined_machine_gets_stores_once_it_has_stayed_up() -> None:
     assert after(system({"a": 2, "b": 2, "c": 2}), "abcd", JOINED_MS) == {"a": 2, "b": 2, "c": 2, "d": 1}
 
 
-def test_new_machines_get_no_stores_if_enough_stores_exist_or_their_number_was_set_explicitly() -> None:
+def test_new_machines_get_no_stores_if_the_system_has_enough() -> None:
+    """They also get none if the number of stores was set explicitly."""
     four = system({"a": 1, "b": 1, "c": 1, "d": 1})
     assert after(four, "abcdefgh", 10 * JOINED_MS) == {"a": 1, "b": 1, "c": 1, "d": 1}
     assert after(system({"a": 2, "b": 2}, asked=True), "abc", 10 * JOINED_MS) == {"a": 2, "b": 2}
@@ -75,6 +76,6 @@ def test_system_still_survives_any_machine_loss_after_machines_are_replaced_one_
     assert lived(record, ("adef", 0)).gone == ("b", "c"), "one that comes back is not gone"
 
 
-def test_stores_of_a_restarting_machine_are_not_replaced_on_an_existing_machine() -> None:
+def test_stores_stay_on_a_machine_that_is_briefly_absent() -> None:
     four = system({"a": 1, "b": 1, "c": 1, "d": 1})
     assert lived(four, ("abcde", GONE_MS), ("abce", GONE_MS - 5_000)) == four

@@ -109,7 +109,7 @@ def test_supervisor_pause_does_not_count_towards_voter_timeouts() -> None:
     assert after(one, IDS, STEP_MS) is None
 
 
-def test_two_lost_voters_of_five_are_replaced_as_far_as_spares_allow() -> None:
+def test_one_of_two_lost_voters_is_replaced_if_there_is_only_one_spare() -> None:
     five = VoterSet(3, {f"store-{k}": f"id {k}" for k in range(1, 6)})
     one = VoterSetWatch([f"store-{k}" for k in range(1, 7)], DEFAULT_LIMITS, 0)
     responses = {"store-1": "id 1", "store-3": "id 3", "store-4": "id 4", "store-6": "id 6"}

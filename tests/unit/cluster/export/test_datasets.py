@@ -64,7 +64,8 @@ def flat(found: list[list[tuple[str, int]]]) -> list[tuple[str, int]]:
 
 @in_loop
 @pytest.mark.guarantee("G3")
-async def test_retried_task_yields_the_same_blocks_despite_other_page_sizes_and_new_messages() -> None:
+async def test_retried_task_yields_the_same_blocks() -> None:
+    """This holds even if the page size has changed and new messages have arrived."""
     async with system(a=250, b=130, c=7) as actor:
         part = await part_of(actor)
         actor.page_messages = 30

@@ -424,9 +424,10 @@ def test_only_export_file_names_are_recognized_as_ours() -> None:
 
 
 @in_loop
-async def test_concurrent_trim_is_not_reported_as_damage_but_real_differences_are(
+async def test_comparison_does_not_report_a_concurrent_trim_as_damage(
     tmp_path: Path,
 ) -> None:
+    """It still reports a real difference."""
     async with system({"a": 2000, "b": 20}) as (known, actor):
         actor.page_messages = 50
         await export(known, str(tmp_path), EVERYTHING, silent)

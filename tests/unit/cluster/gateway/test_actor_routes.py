@@ -195,7 +195,7 @@ async def test_typed_dicts_abstract_collections_and_combined_flags_work_as_json(
 
 
 @in_system
-async def test_a_key_is_shared_by_python_http_and_the_command_line(system):
+async def test_an_idempotency_key_works_across_python_http_and_the_command_line(system):
     ann, path = system.client.actor(Account, "ann"), "actor/Account/ann/"
     async with system.working(app), serving(system) as http:
         assert await ann.deposit.options(key="python")(Decimal("10.50")) == Decimal("10.50")

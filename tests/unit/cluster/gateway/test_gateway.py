@@ -358,7 +358,7 @@ async def test_member_may_do_only_what_its_token_allows(system: System) -> None:
 
 
 @in_system
-async def test_closing_a_stream_requires_being_its_creator_or_having_the_trim_right(system: System) -> None:
+async def test_only_the_creator_or_a_member_with_the_trim_right_can_close_a_stream(system: System) -> None:
     ann, bob, admin = bearer("ann"), bearer("bob"), bearer("admin", trim=["*"])
     await system.client.send("python", b"1")
     async with serving(system, has_key=True) as http, serving(system, has_key=True) as other:
@@ -418,7 +418,8 @@ async def test_readers_above_the_connection_limit_wait_in_a_bounded_queue_withou
 
 
 @in_system
-async def test_without_a_jwt_key_remote_hosts_proxies_and_unlisted_origins_are_refused(system: System) -> None:
+async def test_a_gateway_without_a_jwt_key_refuses_requests_that_are_not_local(system: System) -> None:
+    """Remote peers, foreign host names, proxies and unlisted origins are refused."""
     proxied = [{name: "192.0.2.7"} for name in ("forwarded", "via", "x_real_ip", "x_forwarded_for", "x_forwarded_host")]
     async with serving(system, origins=["https://friend.example"]) as http:
         for stranger in ({"peer": "10.0.0.1"}, {"host": "evil.example:4437"}, {"origin": "https://evil.example"}, *proxied):

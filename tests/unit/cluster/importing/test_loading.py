@@ -112,7 +112,8 @@ def test_export_of_an_earlier_release_is_imported(system, tmp_path, release) -> 
         import_messages(tmp_path / "export")
 
 
-def test_first_seq_may_be_in_the_billions_and_gaps_become_erased_messages(system, tmp_path) -> None:
+def test_gaps_between_imported_seqs_become_erased_messages(system, tmp_path) -> None:
+    """The first seq may be in the billions."""
     seen, app, first = [], App("watcher"), 5_000_000_000
 
     @app.on("room")

@@ -75,7 +75,8 @@ def test_every_metric_is_documented() -> None:
     assert [one.name for one in METRICS if f"`{one.name}`" not in text] == []
 
 
-def test_top_command_shows_activity_since_the_last_poll_unless_the_actor_restarted() -> None:
+def test_top_command_shows_the_activity_since_the_last_poll() -> None:
+    """It shows no activity for an actor that has restarted meanwhile."""
     counts = Counts(messages_in=50)
     counts.waited(5.0, 50)
     before = {"role": "session", "pid": 1, "counts": counts.status()}

@@ -172,7 +172,7 @@ def test_credit_granted_before_a_subscription_has_a_session_is_kept() -> None:
     assert readers.got[1] == [1, 2, 3, 4]
 
 
-def test_subscription_refused_before_it_follows_any_session_is_removed() -> None:
+def test_a_refusal_removes_a_subscription_only_if_it_follows_no_session_yet() -> None:
     readers = Readers()
     readers.subscribe(1, 0, 1, sessions=())
     readers.subscribe(2, 0, 1)

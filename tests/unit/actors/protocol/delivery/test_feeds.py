@@ -52,7 +52,7 @@ def test_unresponsive_worker_that_returns_first_learns_that_it_lost_ownership() 
     assert [turns(ask(feeds, "a", now_ms=silent_ms)) for _ in range(2)] == [{"a": FeedOwnership.OFF}, {"a": FeedOwnership.ON}]
 
 
-def test_worker_feed_includes_the_timer_index_session_but_not_commit_sessions() -> None:
+def test_worker_feed_includes_alarm_sessions_but_not_commit_sessions() -> None:
     feeds = Feeds(0, DEFAULT_LIMITS)
     ask(feeds, "a")
     ask(feeds, "a", 0)

@@ -50,7 +50,7 @@ def test_an_unresponsive_worker_loses_its_permits():
     assert declare("b", wanted=1, received=2, at=3_000) == {}
 
 
-def test_no_permit_is_freed_when_the_table_itself_was_paused():
+def test_a_pause_of_the_permit_table_does_not_free_any_permit():
     _, declare = new_table()
     assert declare("a", wanted=2) == {"a": 2}
     assert declare("b", wanted=1, at=60_000) == {}
@@ -64,7 +64,8 @@ def test_a_worker_that_reconnects_keeps_only_the_permits_that_it_declares():
     assert declare("a2", held=1) == {"b": 1}
 
 
-def test_after_a_takeover_no_permit_is_granted_until_workers_had_time_to_declare_theirs():
+def test_no_permit_is_granted_during_the_grace_period_after_a_takeover():
+    """The workers need this time to declare the permits that they hold."""
     _, declare = new_table(is_takeover=True)
     assert declare("b", wanted=2, at=100) == {}
     assert declare("a", held=1, at=2_900) == {}

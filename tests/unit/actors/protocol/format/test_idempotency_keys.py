@@ -110,7 +110,8 @@ def partition(request: pytest.FixtureRequest) -> Partition:
 
 
 @pytest.mark.guarantee("G4", "G5")
-def test_message_with_a_repeated_key_is_logged_as_a_duplicate_and_consumes_its_n(partition: Partition) -> None:
+def test_message_with_a_repeated_key_is_logged_as_a_duplicate(partition: Partition) -> None:
+    """The message still uses up its n."""
     assert partition.submit(ANN, 1, (b"pay", "k")) == [("s", ANN, 1, 1, 1, False)]
     heard = partition.submit(ANN, 2, (b"pay", "k"), (b"next", None))
     assert heard == [("s", ANN, 2, 1, 1, REPEATED_KEY), ("s", ANN, 3, 1, 2, False)]
@@ -188,7 +189,7 @@ def test_oversized_message_consumes_neither_a_seq_nor_its_key() -> None:
 
 
 @pytest.mark.guarantee("G5")
-def test_key_expires_exactly_after_its_lifetime_under_any_writer(partition: Partition) -> None:
+def test_key_expires_exactly_at_the_end_of_its_lifetime_even_after_a_takeover(partition: Partition) -> None:
     partition.submit(ANN, 1, (b"pay", "k"))
     began = partition.now_us
     partition.now_us = began + HONOURED_US - 1

@@ -134,7 +134,7 @@ def test_writer_that_reaches_only_one_replica_changes_nothing() -> None:
 
 
 @pytest.mark.guarantee("G11")
-def test_permanently_replaced_replica_does_not_count_as_unreachable() -> None:
+def test_replica_does_not_count_as_unreachable_once_a_new_store_has_its_name() -> None:
     assert wanted(ABC, up=(A, emptied(B), D, E), failed=[B, C]) == {A, emptied(B), D}
     assert wanted(ABC, up=(A, emptied(B), emptied(C)), failed=[B, C]) == {A, emptied(B), emptied(C)}
 
@@ -149,7 +149,7 @@ def test_new_replica_set_is_chosen_after_all_replicas_lost_their_data() -> None:
     assert wanted(ABC, up=restarted, failed=ABC) == set(restarted)
 
 
-def test_store_counts_as_replaced_when_another_store_has_its_name() -> None:
+def test_store_counts_as_replaced_when_its_name_comes_back_with_a_new_identity_or_incarnation() -> None:
     def up(*members: Replica) -> dict[str, Replica]:
         return {member.key: member for member in members}
 
@@ -188,7 +188,7 @@ def test_unresponsive_replica_is_not_replaced_by_a_store_on_the_same_machine() -
 
 
 @pytest.mark.guarantee("G2")
-def test_copies_are_spread_over_three_machines_once_a_third_machine_stays_connected() -> None:
+def test_a_copy_moves_to_a_third_machine_once_that_machine_has_stayed_connected() -> None:
     up = {A: "1", B: "2", D: "1", E: "3"}
     assert spread((A, B, D), up) is None, "a new store may disconnect again soon"
     assert spread((A, B, D), up, settled=[E]) == {A, B, E}
@@ -375,5 +375,5 @@ def test_ranges_stay_in_order_through_all_changes_and_merges(steps: list[tuple[i
         ({"a": 5, "b": 4, "c": 4, "d": 4, "e": 6}, ""),
     ],
 )
-def test_replicas_count_as_lagging_only_if_they_are_a_minority_behind_all_others(stored: dict[str, int], who: str) -> None:
+def test_only_a_minority_that_is_behind_all_other_replicas_counts_as_lagging(stored: dict[str, int], who: str) -> None:
     assert laggards(stored) == set(who)

@@ -206,7 +206,7 @@ def shrinking() -> tuple[Driver, bytes]:
 
 
 @pytest.mark.guarantee("G1")
-def test_old_ensemble_must_confirm_until_the_compare_and_set_finishes() -> None:
+def test_commits_need_the_old_ensemble_until_the_compare_and_set_finishes() -> None:
     driver, frame = shrinking()
     assert driver.everybody_stored(frame, B, C) == []
     assert driver.settled()[0] == FramesCommittedEffect(11)
@@ -214,7 +214,7 @@ def test_old_ensemble_must_confirm_until_the_compare_and_set_finishes() -> None:
 
 
 @pytest.mark.guarantee("G1")
-def test_new_ensemble_must_confirm_while_the_compare_and_set_is_in_flight() -> None:
+def test_commits_also_need_the_new_ensemble_while_the_compare_and_set_is_in_flight() -> None:
     driver = Driver()
     driver.up(D)
     driver.lost(C)
@@ -283,7 +283,7 @@ def test_frames_wait_for_replicas_that_are_not_fenced_yet() -> None:
     assert driver.fenced(A) == [SendFrames((A.key,), [frame])]
 
 
-def test_replica_that_knows_of_more_commits_than_the_writer_is_accepted(driver: Driver) -> None:
+def test_writer_accepts_a_replica_whose_commit_index_is_higher_than_its_own(driver: Driver) -> None:
     """A takeover does not wait for all replicas, and a late replica may know of a commit that the others do not."""
     tail = chain(3, 3, 3, before=HISTORY, committed=10)[10:]
     driver = Driver(tail=tail, fenced=False)
@@ -335,7 +335,9 @@ def test_replacement_of_a_lost_replica_joins_at_the_first_uncommitted_frame(driv
 
 
 @pytest.mark.parametrize(("spare", "intervals"), [(D, [(1, 3), (6, 7)]), (damaged(D), []), (E, [])])
-def test_join_request_lists_the_frames_recorded_for_the_joining_store(spare: Replica, intervals: list[tuple[int, int]]) -> None:
+def test_join_request_lists_the_frames_that_the_partition_record_assigns_to_the_store(
+    spare: Replica, intervals: list[tuple[int, int]]
+) -> None:
     driver = Driver(ranges=(Range(1, (A, D)), Range(4, (B, C)), Range(6, (C, D)), Range(8, ABC)))
     driver.up(spare)
     assert driver.lost(C) == [SendJoinEffect(spare.key, 1, 11, LAST_CRC, intervals)]
@@ -360,7 +362,7 @@ def test_joined_store_is_sent_the_uncommitted_frames_and_every_new_frame(driver:
     assert sent.stores == keys(A, B, D)
 
 
-def test_frames_committed_while_a_store_joins_are_kept_for_it() -> None:
+def test_joining_store_is_sent_the_frames_that_were_committed_during_its_join() -> None:
     driver = Driver(A, B, options=REDUCED)
     assert asks_join(driver.up(C)) == [(C.key, 1)]
     frames = [driver.propose() for _ in range(3)]
@@ -397,7 +399,7 @@ def test_frames_that_a_joining_store_already_holds_count_as_confirmed() -> None:
     assert kinds(driver.joined(D, 1, [*HISTORY, *TAKEN], base=1)) == ["WriteRecordEffect"]
 
 
-def test_new_frame_range_replaces_a_last_range_that_has_no_committed_frames() -> None:
+def test_last_frame_range_is_replaced_if_it_has_no_committed_frames() -> None:
     driver = Driver(ranges=(Range(1, ABC), Range(11, (A, B, D))))
     driver.up(E)
     driver.lost(D)
@@ -435,7 +437,7 @@ def test_confirmations_from_an_abandoned_ensemble_change_are_discarded() -> None
 
 
 @pytest.mark.guarantee("G11")
-def test_commits_wait_for_a_joined_store_unless_it_is_lost() -> None:
+def test_commits_wait_for_a_newly_joined_store_until_it_is_lost() -> None:
     driver = Driver(A, B, options=REDUCED)
     driver.up(C)
     frames = [driver.propose(), driver.propose()]
@@ -761,7 +763,7 @@ def test_no_backfill_starts_before_the_recovered_frames_are_committed() -> None:
     assert kinds(driver.everybody_stored(OWN) + driver.tick(0)) == ["FramesCommittedEffect", "Backfill"]
 
 
-def test_no_backfill_starts_while_a_replica_earlier_in_the_ensemble_is_disconnected() -> None:
+def test_no_backfill_starts_while_the_first_replica_of_the_ensemble_is_disconnected() -> None:
     driver, _ = merging()
     driver.lost(D)
     driver.up(D)

@@ -78,7 +78,7 @@ def test_encoding_refuses_a_record_that_decoding_would_reject() -> None:
         encode_record(GOOD._replace(ranges=(Range(1, (A, A)),)))
 
 
-def test_recorded_intervals_of_a_store_are_the_closed_frame_ranges_that_list_it() -> None:
+def test_recorded_intervals_list_the_closed_frame_ranges_of_a_store() -> None:
     assert recorded_intervals(GOOD.ranges, *C.identity) == [(1, 4)]
     assert recorded_intervals(GOOD.ranges, *D.identity) == [(5, 8)]
     assert recorded_intervals(GOOD.ranges[:1], *A.identity) == []

@@ -196,7 +196,7 @@ def test_writer_whose_heartbeat_expires_during_the_takeover_check_is_replaced(si
     assert isinstance(attempt.heard(C, silent_ms)[0], WriteRecordEffect)
 
 
-def test_heartbeat_report_from_a_store_that_was_never_fenced_does_not_block_a_takeover() -> None:
+def test_unfenced_store_cannot_block_a_takeover_by_reporting_a_recent_heartbeat() -> None:
     attempt = Attempt()
     attempt.up(A, B)
     attempt.read()

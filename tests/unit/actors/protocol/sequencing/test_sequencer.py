@@ -255,7 +255,7 @@ def test_retry_of_an_uncommitted_message_waits_for_the_commit(partition: Partiti
 
 
 @pytest.mark.guarantee("G1")
-def test_retry_waits_for_the_particular_frame_that_holds_its_original(partition: Partition) -> None:
+def test_retry_is_acked_only_when_the_frame_with_the_original_message_commits(partition: Partition) -> None:
     for n in range(1, 11):
         partition.submit(n, b"12345678")
     partition.submit(10, b"12345678", source="again")
@@ -319,7 +319,7 @@ def test_retried_messages_get_their_original_seqs_even_if_these_are_not_consecut
 
 
 @pytest.mark.guarantee("G5", "G8")
-def test_retry_with_one_changed_body_conflicts_only_for_that_message(partition: Partition) -> None:
+def test_only_the_changed_message_of_a_retried_run_is_a_conflict(partition: Partition) -> None:
     partition.store(1, b"a", b"b", b"c")
     effects = partition.recall(partition.submit(1, b"a", b"B", b"c"))
     assert acks(effects) == [("s", ALICE, 1, 1, 1, True), ("s", ALICE, 3, 1, 3, True)]
@@ -396,7 +396,7 @@ def test_invalid_names_are_refused_and_leave_no_state(session: str, sender: str,
 
 
 @pytest.mark.parametrize("first_n", [1, 7])
-def test_message_for_a_session_of_another_partition_is_refused_whatever_its_n(first_n: int) -> None:
+def test_message_for_another_partition_is_refused_regardless_of_its_n(first_n: int) -> None:
     here = partition_of("s", 8)
     partition = Partition(partitions=8, partition=(here + 1) % 8)
     (refusal,) = refusals(partition.submit(first_n, b"a"))

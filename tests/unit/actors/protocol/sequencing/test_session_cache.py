@@ -228,7 +228,7 @@ def test_sender_with_uncommitted_records_is_not_evicted(writer: Writer) -> None:
 # ---------------------------------------------------------------------- 3: the frames that a lookup must cover
 
 
-def test_lookups_need_newer_frames_only_after_a_modified_session_is_evicted(writer: Writer) -> None:
+def test_frame_index_that_lookups_require_rises_only_when_a_modified_session_is_evicted(writer: Writer) -> None:
     """Until then, the frames from before the takeover are enough."""
     for session in "st":
         writer.store(session)
@@ -240,7 +240,7 @@ def test_lookups_need_newer_frames_only_after_a_modified_session_is_evicted(writ
     assert writer.asked[-1].upto == 12, "frame 12 was the last commit before the eviction"
 
 
-def test_evicting_an_unmodified_session_does_not_make_lookups_need_newer_frames(writer: Writer) -> None:
+def test_evicting_an_unmodified_session_does_not_raise_the_frame_index_that_lookups_require(writer: Writer) -> None:
     for session in "stu":
         writer.do(HeadsRequestedEvent("reader", [session]))
         writer.tell(StoredSessionState(3, {ALICE: 3}, True))

@@ -332,7 +332,7 @@ def test_backfill_requests_missing_frames_before_corrupted_frames() -> None:
 
 
 @pytest.mark.guarantee("G2")
-def test_superseded_frame_before_a_gap_in_the_log_is_replaced_by_backfill() -> None:
+def test_backfill_replaces_a_superseded_frame_that_precedes_a_gap() -> None:
     """A lost frame may have superseded it: for example, an uncommitted frame 6 of epoch 1 becomes visible again."""
     wrong = header(6, 1, LOG[4], 0, b"superseded")
     state = damaged(7, candidates=(wrong,))
@@ -362,7 +362,7 @@ def test_corrupted_frame_is_forgotten_when_a_join_drops_it() -> None:
 
 
 @pytest.mark.guarantee("G2")
-def test_frame_of_an_older_epoch_can_replace_a_newer_frame_after_a_higher_fence() -> None:
+def test_a_later_writer_may_replace_a_frame_with_one_from_an_older_epoch() -> None:
     # Epoch 3 wrote its frame 6 only to this store. Epoch 4 took over from a store that still had frame 6 of epoch 2.
     old = header(6, 2, LOG[4], 4)
     state = holding(*LOG[:5], header(6, 3, LOG[4], 5), fence=Fence(3, "w3", ""))
@@ -389,7 +389,7 @@ def test_frame_never_supersedes_another_of_the_same_epoch() -> None:
         state.take(header(5, 1, LOG[3], 3, b"another"))
 
 
-def test_frame_below_the_commit_index_is_accepted_again_after_a_truncation() -> None:
+def test_store_accepts_a_frame_below_its_commit_index_after_a_join_truncates_the_log() -> None:
     state = holding(*LOG[:10])
     state.obey(Fence(2, "v", ""))
     state.join(1, 15, LOG[13].header_crc, [])

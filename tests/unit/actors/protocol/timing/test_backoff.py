@@ -11,7 +11,7 @@ from trilogue.actors.protocol.limits.retry_delays import RECONNECT_MS
 from trilogue.actors.protocol.timing.backoff import ReconnectPacer, attempts_max, reconnect_after_s, retry_after_s
 
 
-def test_an_unanswered_message_is_sent_again_after_1_3_5_then_every_5_seconds() -> None:
+def test_retry_delays_are_1_and_3_seconds_and_then_stay_at_5_seconds() -> None:
     assert [retry_after_s(tries) for tries in range(6)] == [1, 3, 5, 5, 5, 5]
 
 
@@ -68,7 +68,7 @@ def test_connection_attempt_limit_matches_the_documented_formula() -> None:
 
 
 @given(st.integers(1, 43), JITTERS)
-def test_connection_attempts_stay_within_the_bound_in_each_of_repeated_outages(flaps: int, jitters: list[float]) -> None:
+def test_connection_attempts_stay_within_the_bound_during_repeated_outages(flaps: int, jitters: list[float]) -> None:
     pace = ReconnectPacer()
     for flap in range(flaps):
         began = begun_within(pace, 7.0 * flap, 5.0, jitters)

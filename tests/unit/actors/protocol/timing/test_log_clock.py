@@ -161,9 +161,10 @@ def lives(draw: st.DrawFn) -> list[tuple[int, int, bool]]:
 
 
 @given(lives())
-def test_under_one_writer_ages_are_never_overstated_and_log_time_never_goes_backwards(
+def test_log_time_never_overstates_an_age_under_one_writer(
     life: list[tuple[int, int, bool]],
 ) -> None:
+    """Log time also never goes backwards, even across a takeover."""
     clock, began, real, jumps = LogClock(0, (), ClockReading(TODAY), 0, LIMITS), 0, 0, ()
     stored: list[tuple[int, int]] = [(0, clock.now_us(0))]
     for passed, wrong, taken_over in life:

@@ -56,7 +56,7 @@ def _names(what: str, known: Sequence[str]) -> Any:
 
 
 def _chosen(option: str, given: str | None, known: Sequence[str]) -> list[str]:
-    """Return the names that the option lists, or all if it is absent. Raises `UsageError` for an unknown name."""
+    """Return the names that the option lists, or all names if it is not given. Raises `UsageError` for an unknown name."""
     names = list(known) if given is None else [name.strip() for name in given.split(",")]
     for name in names:
         if name not in known:
@@ -102,8 +102,8 @@ class VictimRole(StrEnum):
 def _benchmark(module: str, without: Sequence[str] = ()) -> Callable[[Declaration], object]:
     """Register a command that runs the function of the same name in `module`.
 
-    The decorated function declares the command's help and specific options, and may return overrides for their values. The
-    `COMMON_OPTIONS` are appended, except those named in `without`.
+    The decorated function declares the command's help and specific options, and may return new values for those options. The
+    command also gets the `COMMON_OPTIONS`, except those named in `without`.
     """
 
     def register(declaration: Declaration) -> object:
@@ -154,8 +154,9 @@ def chat(
 ) -> Overrides:
     """Measure rate and latency for callers that wait for each response, as most applications do.
 
-    Four closed loops: 1 caller, 64 callers, 256 callers on 10,000 new sessions, and 64 callers that send and then read the last
-    20 messages. Then open loops at 10, 50 and 80 % of the rate of 64 callers, timed from the scheduled send.
+    Four closed loops run first: 1 caller, 64 callers, 256 callers on 10,000 new sessions, and 64 callers that send and then
+    read the last 20 messages. Open loops follow, at 10, 50 and 80 % of the rate that 64 callers reached. Their latency counts
+    from each send's scheduled time.
     """
     default_partitions = CHAT_PARTITIONS if address is None else None
     return {"workloads": _chosen("--workloads", workloads, CHAT_WORKLOADS), "partitions": partitions or default_partitions}
@@ -171,8 +172,9 @@ def peers(
 ) -> Overrides:
     """Run the same verified workloads on trilogue and on NATS, Kafka and Redis, if installed.
 
-    Each system is started on loopback with three copies, in its default and its syncing configuration. Servers are found on the
-    PATH, or through NATS_SERVER, KAFKA_HOME and REDIS_SERVER. For a missing one, an install command is printed.
+    Each system is started on loopback with three copies, once in its default configuration and once configured to sync to disk.
+    Servers are found on the PATH, or through NATS_SERVER, KAFKA_HOME and REDIS_SERVER. If a server is missing, its install
+    command is printed.
     """
     return {
         "peers": None if peers is None else _chosen("--peers", peers, PEERS),
@@ -189,7 +191,7 @@ def calls(
     processes: Annotated[int, _count("Client processes that share the callers.", limits.CALLER_PROCESSES_MAX)] = 1,
     partitions: Annotated[int, _count("Number of partitions.", PARTITIONS_MAX)] = CHAT_PARTITIONS,
 ) -> Overrides:
-    """Measure rate and latency of calls to durable actors: counters that return their new value, which is checked.
+    """Measure the rate and latency of calls to durable actors. The actors are counters, and every returned value is checked.
 
     Four closed loops: 1 caller, 64 callers on 64 actors, read-only calls to those actors, and 256 callers on 10,000 new actors.
     Restate runs in a network namespace that has only loopback, because it checks for updates when it starts.
@@ -321,7 +323,7 @@ def finding(
 ) -> None:
     """Measure the time to list 100 of a million sessions by prefix, and to seek to a timestamp among a million messages.
 
-    Both are compared with a plain send, and with a tenth as many sessions and messages.
+    Both times are compared with a plain send. They are also measured at a tenth of the sessions and messages.
     """
 
 
@@ -378,7 +380,7 @@ def _run(
     if plot is not None and plot.suffix.lower() not in PICTURES:
         raise UsageError(f"--plot {plot}: end the name in {' or '.join(PICTURES)}")
     for option, file in (("--json", json), ("--plot", plot)):
-        # A run is slow, so check the output paths first.
+        # A benchmark takes long, so check the output paths before it starts.
         if file is not None and not os.access(file.parent, os.W_OK):
             raise UsageError(f"{option} {file}: {file.parent} is not a writable directory")
         if file is not None and file.exists() and not (file.is_file() and os.access(file, os.W_OK)):

@@ -34,7 +34,9 @@ EXIT_TIMEOUT_S: Final = 20.0
 BODY_BYTES: Final = 256  # the default size of a message body
 WARM_UP_MESSAGES: Final = 20_000
 BURST_MESSAGES: Final = 256  # messages submitted per event loop iteration
-FUTURES_MAX: Final = 600_000  # limit on uncollected ack futures; exceeds `throughput`'s default count, so it need not pause
+# The limit on uncollected ack futures. It exceeds the default message count of `bench throughput`, so that benchmark never
+# pauses to collect them.
+FUTURES_MAX: Final = 600_000
 TICK_S: Final = 0.001
 TIMED_MESSAGES: Final = 20_000  # approximate number of latency samples, whatever the size of the load
 NOISE_BYTES_MAX: Final = 32 * MIB
@@ -56,9 +58,12 @@ TABLES: Final = 5
 
 # failover
 PAUSE_S: Final = 3.0
-STEADY_S: Final = (0.5, 1.0)  # bounds of the wait between recovery and the next fault; random, to avoid syncing with timers
+# The bounds of the wait between a recovery and the next fault. The wait is random, so that faults do not line up with the
+# system's timers.
+STEADY_S: Final = (0.5, 1.0)
 OFFERED_PER_S: Final = 4_000
-IN_FLIGHT_MAX: Final = 16_384  # four seconds of load: longer than an expected stall, and a quarter of the outbox
+# Four seconds of load, which is longer than an expected stall. These messages fill a quarter of the outbox.
+IN_FLIGHT_MAX: Final = 16_384
 
 # idle sessions
 ROUND_SESSIONS: Final = 10_000  # sessions are filled in groups of this size, round-robin within a group
@@ -72,7 +77,7 @@ IDLE_TIMEOUT_S: Final = 600.0
 SLOW_MESSAGES: Final = 1_000  # each takes 0.5 s to handle, so together they outlast the latency measurement
 PROBES_PER_ROUND: Final = 50
 PROBES_BEFORE_A_KILL: Final = 200
-ALONE_SHARE: Final = 0.25  # extra messages timed on an idle system, as a fraction of the regular ones
+ALONE_SHARE: Final = 0.25  # messages timed on an idle system, as a fraction of those timed back to back
 ALONE_GAP_S: Final = 0.01  # pause before each message that is timed on an idle system
 
 # the gateway

@@ -1,9 +1,9 @@
-"""The hardware baseline, or "floor": no system on this machine can beat it, and all other measurements are compared with it.
+"""The hardware baseline, or "floor". No system on this machine can beat it, and all other measurements are compared with it.
 
 One process sends blocks of bytes over blocking sockets to three receivers, which write and fdatasync files in one directory.
-Latency is measured with one 256-byte block at a time. Rate is measured with one 64 KiB block at a time, counted as 256-byte
-messages. The files are zero-filled beforehand, Nagle's algorithm is off, and a block counts once all three receivers have
-responded. The code calls a block a `frame`.
+Latency is measured with one 256-byte block at a time. The rate is measured with one 64 KiB block at a time, and is reported in
+256-byte messages. The files are zero-filled beforehand, and Nagle's algorithm is off. A block counts once all three receivers
+have responded. The code calls a block a `frame`.
 
 ``python -m trilogue.bench.harness.baseline SOCKET FILE`` runs a receiver, which reads a block, writes it, syncs it and responds
 with one byte. It does only what every store must do: there is no framing, checksum or event loop.
@@ -41,7 +41,7 @@ class HardwareBaseline(NamedTuple):
     large_frames_ns: list[int]
 
     def merged_with(self, other: HardwareBaseline) -> HardwareBaseline:
-        """Merge two baselines. One is taken before a run and one after, because machine speed drifts."""
+        """Merge the baselines from before and after a benchmark. Both are measured because the machine's speed drifts."""
         return HardwareBaseline(self.small_frames_ns + other.small_frames_ns, self.large_frames_ns + other.large_frames_ns)
 
     @property
@@ -97,7 +97,7 @@ def _start_receiver(path: Path) -> tuple[subprocess.Popen[bytes], socket.socket]
             [sys.executable, "-m", "trilogue.bench.harness.baseline", str(theirs.fileno()), path],
             pass_fds=[theirs.fileno()],
             stdin=subprocess.DEVNULL,
-            process_group=0,  # shield it from Ctrl-C; it exits when its connection closes
+            process_group=0,  # shield the receiver from Ctrl-C; it exits when its connection closes
         )
     return process, ours
 
@@ -109,7 +109,7 @@ def _await_responses(sockets: Sequence[socket.socket]) -> None:
 
 
 def _lock_step(sockets: Sequence[socket.socket], frame_bytes: int, seconds: float) -> list[int]:
-    """Send one block at a time for `seconds`. Return each block's latency in ns, until all three receivers have responded."""
+    """Send one block at a time for `seconds`. Return the ns that each block took to get all three responses."""
     frame = b"\x00" + os.urandom(frame_bytes - 1)
     clock = time.perf_counter_ns
     spans: list[int] = []
@@ -145,7 +145,10 @@ def _reap(process: subprocess.Popen[bytes]) -> None:
 
 
 def preallocate(path: str, size: int) -> int:
-    """Create a synced file of `size` zero bytes, so that later writes change no metadata, and return its descriptor."""
+    """Create a file and return its descriptor.
+
+    The file is filled with `size` zero bytes and synced, so that later writes change no metadata.
+    """
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
     written, zeros = 0, bytes(1 << 20)
     while written < size:

@@ -49,13 +49,13 @@ def wait(progress: Progress, seconds: int, what: str) -> None:
 
 
 def actor_pids(system: MeasuredSystem) -> dict[str, int]:
-    """Return the current PIDs of the SessionActors and stores, by name. They change when an actor is replaced."""
+    """Return the current PIDs of the SessionActors and stores, by name. A PID changes when its actor is replaced."""
     actors = system.status()["actors"]
     return {name: int(one["pid"]) for name, one in actors.items() if one.get("role") in ROLES and one.get("pid")}
 
 
 def until_idle(system: MeasuredSystem, progress: Progress) -> float:
-    """Wait until the actors have been idle for `QUIET_S`, but at most `IDLE_TIMEOUT_S`. Return the seconds they were busy."""
+    """Wait until the actors have been idle for `QUIET_S`. Give up after `IDLE_TIMEOUT_S`. Return the seconds they were busy."""
     pids = actor_pids(system).values()
     quiet_since = began = time.monotonic()
     used_s = cpu_s_of(pids)

@@ -1,4 +1,4 @@
-"""A network namespace with only loopback, for measuring a program that would otherwise contact the internet."""
+"""A network namespace with only loopback, which keeps a measured program from contacting the internet."""
 
 from __future__ import annotations
 

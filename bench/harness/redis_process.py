@@ -1,7 +1,7 @@
 """Runs a private Redis or Valkey server for benchmarks and tests.
 
-The server listens only on loopback, and keeps its directory and port across `kill` and `restart`. It runs until `stop`, or
-until the kernel kills it because the thread that started it has exited.
+The server listens only on loopback, and keeps its directory and port across `kill` and `restart`. It runs until `stop` is
+called. The kernel also kills it when the thread that started it exits.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _libc = ctypes.CDLL(None)
 
 
 def find_server(name: str = "redis-server") -> Path | None:
-    """Find the binary `name` through its environment variable (such as REDIS_SERVER), in this Python's prefix or on PATH."""
+    """Find the binary `name`. Try its environment variable (such as REDIS_SERVER), this Python's prefix, and PATH."""
     configured = os.environ.get(name.upper().replace("-", "_"))
     if configured:
         return Path(configured)
@@ -94,7 +94,7 @@ class RedisServer:
         self.directory.mkdir(parents=True, exist_ok=True)
         settings = {**SETTINGS, **self.settings, "bind": HOST, "port": str(self.port), "dir": str(self.directory)}
         configuration = self.directory / "server.conf"
-        configuration.touch(mode=0o600)  # it may hold a password
+        configuration.touch(mode=0o600)  # the file may hold a password
         configuration.write_text("".join(f"{name} {value}\n" for name, value in settings.items()))
         try:
             self._process = subprocess.Popen(
@@ -108,7 +108,8 @@ class RedisServer:
         except OSError as error:
             raise Unavailable(f"{self.binary} cannot be started: {error.strerror or error}") from None
         deadline = time.monotonic() + limits.SERVER_TIMEOUT_S
-        while not (self.answers() and self.runs):  # another process may have taken the port and responded
+        # Check that the server still runs, because the response may come from another process that took the port.
+        while not (self.answers() and self.runs):
             if not self.runs or time.monotonic() > deadline:
                 self.kill()
                 raise Unavailable(f"{self.binary} on {self.address} did not come up: {self._log_tail()}")
@@ -117,7 +118,7 @@ class RedisServer:
     def answers(self) -> bool:
         """Return whether the server has finished loading its data and responds to PING."""
         password = self.settings.get("requirepass", "").encode()
-        # Authenticate first, because otherwise an authentication error would hide that the data is still loading.
+        # Authenticate first. An authentication error would hide the fact that the server is still loading its data.
         login = b"*2\r\n$4\r\nAUTH\r\n$%d\r\n%b\r\n" % (len(password), password) if password else b""
         try:
             with socket.create_connection((HOST, self.port), timeout=1.0) as connection:

@@ -1,6 +1,6 @@
 """Starts the system to measure, or connects to a running one. Rules:
 
-1. Only directories that a benchmark created are removed. If that benchmark was killed, the next benchmark removes them.
+1. Only directories that a benchmark created are removed. If a benchmark is killed, the next benchmark removes its directories.
 2. A system that the benchmark started is stopped, along with its Ray cluster, when the `with` block exits.
 3. Signals are sent only to processes of the Ray cluster that was started for the system.
 """
@@ -69,8 +69,8 @@ class SystemOptions:
 class MeasuredSystem:
     """A running system. `scratch` is a directory on the stores' file system, if known. `status` fetches the current status.
 
-    `prefix` is prepended to every session name. It is empty for a new system, so that the seed determines sessions and
-    partitions. For a shared system it is unique, to avoid other users' sessions.
+    `prefix` is prepended to every session name. For a new system it is empty, so that the seed alone determines the session
+    names and their partitions. For a shared system it is unique, to avoid other users' sessions.
     """
 
     target: LoadTarget
@@ -137,7 +137,7 @@ def running_system(options: SystemOptions, progress: Progress) -> Iterator[Measu
 
 
 def _store_urls(on_redis: Sequence[str], data: Path) -> list[str] | None:
-    """Return the URLs of three replicas and one spare: the stores `on_redis`, and file stores for the rest."""
+    """Return the store URLs for three replicas and one spare. Those that `on_redis` does not supply are file stores."""
     if not on_redis:
         return None
     urls = [*[""] * (limits.COPIES - len(on_redis)), *on_redis, ""]
@@ -211,7 +211,7 @@ def _remove_leftovers(base: Path) -> None:
     """Remove the directories and leftover processes of killed benchmarks. A running benchmark's directory is locked."""
     for directory in base.glob("bench-*"):
         if not (directory / SCRATCH_MARK).exists():
-            continue  # it is still being created, or does not belong to a benchmark
+            continue  # the directory is still being created, or does not belong to a benchmark
         try:
             lock = lock_directory(directory)
         except (DirectoryInUse, OSError):
@@ -227,7 +227,7 @@ def _remove_leftovers(base: Path) -> None:
 def ray_nodes(options: SystemOptions, progress: Progress) -> Iterator[None]:
     """If `options.nodes` is more than 1, run simulated Ray nodes that all systems in the `with` block share.
 
-    They are started only once, because a process keeps its first Ray cluster's token and cannot join a second cluster.
+    The nodes are started only once. A process keeps the token of its first Ray cluster, so it cannot join a second cluster.
     """
     if options.nodes == 1:
         yield
@@ -242,7 +242,7 @@ def ray_nodes(options: SystemOptions, progress: Progress) -> Iterator[None]:
 def simulated_nodes(count: int, directory: Path) -> Iterator[None]:
     """Run a local Ray cluster of `count` nodes during the `with` block, and connect this process to it. Raises `LaunchError`.
 
-    Its ports accept only local connections and require a token.
+    The cluster's ports accept only local connections and require a token.
     """
     temp_dir = short_temp_dir()
     environment = head_environment(ensure_ray_token(directory))

@@ -139,7 +139,7 @@ class Trial:
 def combined(
     measurements: Sequence[Measurement], verdict: Verdict, floor: HardwareBaseline, scratch: Path, settings: Mapping[str, Any]
 ) -> MeasuredRun[Report]:
-    """Return the totals of all measurements, which fill the keys that every benchmark's JSON has."""
+    """Return the totals of all measurements. They supply the JSON keys that all benchmarks have in common."""
     latencies_ns = np.concatenate([one.latencies_ns for one in measurements])
     cpu_s: dict[str, float | None] = {}
     for role in CPU_ROLES:

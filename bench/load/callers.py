@@ -31,7 +31,7 @@ RECENT_MESSAGES: Final = 20
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """A workload. Caller c sends in turn to the sessions c, c + callers, …, which are new and used by no other caller."""
+    """A workload. Caller c sends in turn to the sessions c, c + callers, and so on. Each session is new and has one caller."""
 
     name: str
     title: str
@@ -91,7 +91,7 @@ class TimedShare(ABC):
 
 
 class Share(TimedShare):
-    """A share of a workload that sends messages to a log."""
+    """One client process's share of a workload that sends messages to a log."""
 
     def __init__(
         self, connection: LogConnection, receipts: Receipts, job: CallerJob, process: int, processes: int, seed: int
@@ -130,7 +130,7 @@ class Share(TimedShare):
                 return
 
     async def _pipeline(self) -> None:
-        """Keep the maximum number of messages in flight. Latency runs from the submission of a burst to its last ack."""
+        """Keep the maximum number of messages in flight. Latency is measured from the submission of a burst to its last ack."""
         connection, receipts, draw = self._connection, self._receipts, random.Random(self._seed).choices
         sessions = list(itertools.chain(*self._sessions_by_caller))
         in_flight: deque[asyncio.Task[None]] = deque()
@@ -140,7 +140,7 @@ class Share(TimedShare):
             self.sample.latencies_ns.append(time.monotonic_ns() - began_ns)
             receipts.positions[first : first + len(positions)] = positions
 
-        gc.disable()  # as in `bench throughput`: the collector would keep scanning the pending futures
+        gc.disable()  # The collector would keep scanning the pending futures. `bench throughput` disables it too.
         try:
             while (first := len(receipts.sessions)) < limits.MESSAGES_MAX:
                 burst = receipts.issue_many(draw(sessions, k=connection.burst_messages))
@@ -166,7 +166,7 @@ class Share(TimedShare):
         self.sample.delays_ns.extend(delays_ns)
 
     async def _fail_over(self) -> None:
-        """Measure the failover stall: it starts at the kill, and ends when every caller has an ack for a message sent since."""
+        """Measure the failover stall: the time from the kill until every caller has an ack for a message sent afterwards."""
         killed = asyncio.Event()
 
         async def call(session: str) -> None:
@@ -185,9 +185,9 @@ class Share(TimedShare):
 
 
 async def jobs_of(parent: Parent) -> AsyncIterator[CallerJob]:
-    """Yield the parent's jobs until it sends None, and report before each that this process is ready."""
+    """Yield the parent's jobs until it sends None. Before each job, report that this process is ready."""
     while True:
-        # Garbage collection stays on, as in an application, but need not scan the records of earlier jobs.
+        # Garbage collection stays on, as in an application. Freeze the records of earlier jobs, so that it does not scan them.
         gc.collect()
         gc.freeze()
         parent.send(None)

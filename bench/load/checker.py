@@ -1,8 +1,8 @@
 """The checker, which detects acked messages that were lost, duplicated or reordered.
 
-It shares no code with the system under test. It compares the submitted messages, their acks, and what is read back from a
-history, a subscription, a table or a file. It requires sessions without other writers, so that every message read back
-corresponds to exactly one submission.
+It shares no code with the system under test. It compares the submitted messages and their acks with the messages that are read
+back. Those may come from a history, a subscription, a table or a file. No other client may send to the sessions, so that every
+message read back corresponds to exactly one submission.
 
     lost         acked but not read back at its seq with the same body, sender and number; or acked with another
                  session, another sender or too few copies (G1, G2)
@@ -127,7 +127,7 @@ class Ledger:
     """The expected contents of each session, ordered by acked seq. If there are no acks, submission order is used."""
 
     def __init__(self, workload: Workload, messages: int, acks: Acks | None = None) -> None:
-        """Expect the workload's first `messages` messages. Without `acks`, they must come from one client and one sender."""
+        """Expect the workload's first `messages` messages. Without `acks`, all messages must have one client and one sender."""
         self._workload = workload
         sessions = np.resize(workload.order, messages)
         seqs = np.array(acks.seqs, np.int64) if acks is not None else np.arange(messages)
@@ -177,7 +177,7 @@ class ReadChecker:
         self._missing: set[int] = set()  # seqs that were skipped and have not arrived since
 
     def take(self, rows: MessageColumns) -> None:
-        """Check the next messages. Readers receive millions per second, so checking a correct message takes only 0.2 µs."""
+        """Check the next messages. Readers get millions per second, so this must be fast: 0.2 µs per correct message."""
         if rows == self._expected.rows(self.at, self.at + len(rows.seqs)):
             self.at += len(rows.seqs)
             return

@@ -28,7 +28,7 @@ class Counters(NamedTuple):
 
 
 CounterEndpoint = Callable[[], AbstractAsyncContextManager[Counters]]
-"""Connects to a running system. It is sent to the client processes, so it must be picklable."""
+"""Connects to a running system. This object is sent to the client processes, so it must be picklable."""
 
 
 @dataclass(slots=True)
@@ -39,7 +39,10 @@ class Tally:
     verdict: Verdict = field(default_factory=Verdict)
 
     def check(self, name: str, added: int, result: int) -> None:
-        """Check the result of a call that added `added`. Later calls continue from the result, so an anomaly counts once."""
+        """Check the result of a call that increased the counter by `added`.
+
+        Later calls are checked against this result even if it is wrong, so that each anomaly is counted only once.
+        """
         expected = self.expected.get(name, 0) + added
         if result != expected:
             kind: Kind = "lost" if result < expected else "duplicated"
@@ -48,7 +51,7 @@ class Tally:
 
 
 class CounterShare(TimedShare):
-    """A share of a workload that calls counters in a closed loop."""
+    """One client process's share of a workload that calls counters in a closed loop."""
 
     def __init__(self, counters: Counters, tally: Tally, job: CallerJob, process: int, processes: int) -> None:
         super().__init__(job, process, processes)

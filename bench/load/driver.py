@@ -48,8 +48,9 @@ class LoadTarget:
 class Report:
     """The measurements of a load, and the anomalies that verification found.
 
-    One message in `timed_every` is timed: `submitted_ns` and `acked_ns` hold its submission and ack times, in ack order, on the
-    monotonic clock that all processes share. `cpu_s` is None for a role whose CPU time is unknown.
+    One message in every `timed_every` is timed. `submitted_ns` and `acked_ns` hold the submission and ack times of these
+    messages, in ack order. The times come from the monotonic clock that all processes share. `cpu_s` is None for a role whose
+    CPU time is unknown.
     """
 
     messages: int
@@ -124,7 +125,7 @@ class ClientLoad:
     # ------------------------------------------------------------------ submitting
 
     async def submit_all(self, upto: int, after_burst: Callable[[], Awaitable[object]] = lambda: asyncio.sleep(0)) -> None:
-        """Submit all messages below number `upto` as fast as the client accepts them, and wait for their acks.
+        """Submit all messages numbered below `upto` as fast as the client accepts them, and wait for their acks.
 
         `after_burst` is awaited after each burst, so that the event loop reads acks while messages are being generated.
         """
@@ -152,7 +153,7 @@ class ClientLoad:
         self._ended_ns = clock()
 
     async def send_one_by_one(self, upto: int) -> None:
-        """Send the messages below number `upto` one at a time, waiting for each ack."""
+        """Send the messages numbered below `upto` one at a time, waiting for each ack."""
         send, clock, acks = self.client.send, time.monotonic_ns, list[Ack]()
         for number, (session, body, sender) in enumerate(self._workload.items(self.submitted, upto), self.submitted):
             submitted_ns = clock()
@@ -303,7 +304,7 @@ async def read_back(
             reading.take(rows(page))
             parent.done += len(page)
             if page[-1].seq <= after:
-                break  # the seqs did not advance: the checker reports that, and continuing would loop forever
+                break  # The seqs did not advance, so continuing would loop forever. The checker reports the anomaly.
             after = page[-1].seq
         reading.end()
 

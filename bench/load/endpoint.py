@@ -41,7 +41,7 @@ class LogConnection(ABC):
 
     @abstractmethod
     async def submit(self, burst: Sequence[Outgoing]) -> Awaitable[Sequence[int]]:
-        """Enqueue messages after those of earlier calls. Return an awaitable for their positions, ready once all are acked."""
+        """Enqueue messages, in call order. Return an awaitable that gives their positions once all of them are acked."""
 
     async def recent(self, session: str, count: int) -> list[bytes]:
         """Return the bodies of the session's last `count` messages, oldest first."""

@@ -30,8 +30,10 @@ class CpuMeter:
         self._own_ns, self._began = time.process_time_ns(), time.monotonic()
 
     def stop(self) -> dict[str, float | None]:
-        """Return CPU seconds by role. A value is None if the role has no local process, one exited, or too little time
-        passed."""
+        """Return the CPU seconds of each role.
+
+        A value is None if the role has no local process, if one of its processes exited, or if the measurement was too short.
+        """
         used: dict[str, float | None] = {"client": (time.process_time_ns() - self._own_ns) / 1e9}
         is_long = time.monotonic() - self._began >= SPAN_S_MIN
         for role, pids in self._pids.items():
@@ -86,7 +88,8 @@ def machine_facts(data: Path) -> dict[str, Any]:
 
 def commit() -> str:
     """Return `git describe` of the source tree, or the installed package's version outside a checkout."""
-    # Only a checkout holds pyproject.toml beside the package; inside site-packages git would describe someone else's tree.
+    # Run git only in a checkout, which has pyproject.toml beside the package. Inside site-packages, git could describe an
+    # unrelated repository.
     here = Path(__file__).resolve().parents[2]
     if (here / "pyproject.toml").is_file():
         command = ["git", "-C", str(here), "describe", "--always", "--dirty", "--tags"]

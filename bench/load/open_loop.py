@@ -1,7 +1,7 @@
 """An open-loop generator: requests start on a schedule, whether or not earlier ones have finished.
 
-Latency counts from the scheduled time. A stall of the system or of the generator therefore shows in every request that was due
-during it, and there is no coordinated omission.
+Latency counts from the scheduled time. If the system or the generator stalls, every request that was due during the stall shows
+the delay. This avoids coordinated omission.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ TFD_TIMER_ABSTIME: Final = 1
 
 
 def schedule(per_s: float, seconds: float, seed: int) -> list[int]:
-    """Return at least one Poisson arrival time, in nanoseconds from the start. The mean rate is `per_s`."""
+    """Return Poisson arrival times at the mean rate `per_s`, in nanoseconds from the start. There is always at least one."""
     count = min(max(1, round(per_s * seconds)), limits.MESSAGES_MAX)
     offsets: list[int] = np.sort(np.random.default_rng(abs(seed)).integers(0, int(seconds * 1e9), count)).tolist()
     return offsets
@@ -63,7 +63,8 @@ async def generate(
 class KernelTimer:
     """A `Clock` on Linux's timerfd. Call `close` after use.
 
-    The event loop's timers round to milliseconds: a shorter sleep would spin, or overshoot by the duration of a send.
+    The event loop's own timers are too coarse, because they round to milliseconds. With them, a shorter sleep would either spin
+    or end late by about the duration of a send.
     """
 
     def __init__(self) -> None:

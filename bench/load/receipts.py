@@ -1,4 +1,4 @@
-"""Records what one workload sent to a log system and what was acked, and compares that with what is read back.
+"""Records one workload's sent messages and their acks, and compares them with the messages read back from the log system.
 
 lost         sent, and not read back with its body at the acked position; acked with too few copies; or missing from a
              read of recent messages
@@ -17,7 +17,7 @@ from trilogue.bench.load.workload import Noise
 
 
 class Receipts:
-    """A record of the sent messages and their acked positions. Each body starts with its number in the order of sending."""
+    """A record of the sent messages and their acked positions. Each body starts with the message's number, in send order."""
 
     def __init__(self, noise: Noise, *, counts_from_one: bool) -> None:
         self.sessions: list[str] = []  # by message number
@@ -42,7 +42,7 @@ class Receipts:
         return list(zip(sessions, numbers, self._noise(numbers), strict=True))
 
     def check_recent(self, session: str, expected: list[bytes], returned: list[bytes]) -> None:
-        """Compare the bodies `returned` by a read of the last messages with those `expected` from earlier acks."""
+        """Check a read of a session's last messages. `returned` has the bodies read, and `expected` has the acked bodies."""
         if returned != expected:
             self._verdict.found("lost", f"{session}: a read of the last {len(expected)} messages returned something else")
 

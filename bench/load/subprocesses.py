@@ -7,8 +7,8 @@ Loads, readers and the Redis recipe's sender run this way::
             ...
         report = worker.result
 
-Objects travel over a private pipe, so no token appears on a command line. The subprocess is stopped when the block exits, and
-exits if its parent dies.
+Objects travel over a private pipe, so no token appears on a command line. The subprocess is stopped when the `with` block ends.
+It also exits if its parent dies.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ class Parent:
             await readable.wait()
         finally:
             loop.remove_reader(self._pipe.fileno())
-            os.set_blocking(self._pipe.fileno(), True)  # uvloop made it non-blocking
+            os.set_blocking(self._pipe.fileno(), True)  # uvloop made the pipe non-blocking
         return self._read()
 
     def _read(self) -> Any:
@@ -119,7 +119,7 @@ class BenchSubprocess:
             self._pipe.send((work, arguments, options))
 
     def reports(self, wait_s: float | None = None) -> Iterator[Any]:
-        """Yield the subprocess's reports. Stop when it finishes, which sets `result`, or when none arrives within `wait_s`.
+        """Yield the subprocess's reports until it finishes, and then set `result`. Stop early after `wait_s` without a report.
 
         Re-raises the function's `TrilogueError`. Any other failure raises `Unavailable`, and its traceback goes to stderr.
         """

@@ -32,7 +32,8 @@ Ints = npt.NDArray[np.int64]
 Floats = npt.NDArray[np.float64]
 Bodies = Callable[[Sequence[int]], list[bytes]]  # maps message numbers to their bodies
 Names = npt.NDArray[np.object_]
-Item = tuple[str, bytes, str]  # session, body, sender; a plain tuple, because creating it adds to the measured time
+# Session, body, sender; a plain tuple is the fastest to create, which matters for the measurement.
+Item = tuple[str, bytes, str]
 
 
 class Noise:

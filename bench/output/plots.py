@@ -32,7 +32,8 @@ INK, QUIET, GRID = "#1f2733", "#6b7684", "#e4e8ed"
 BLUE, AMBER, GREEN, RED = "#2f6fde", "#e09f2c", "#3a9d6e", "#c8453b"
 ROLE_COLOURS: Final = {"client": AMBER, "session": BLUE, "store": GREEN}
 BARS_MAX: Final = 24
-BARS_ROOM_MIN: Final = 8  # a panel has room for at least this many bars, so that a few bars are not drawn too thick
+# A panel is laid out for at least this many bars, so that the bars are not too thick when there are only a few.
+BARS_ROOM_MIN: Final = 8
 FAULTS_NAMED_MAX: Final = 25
 STALL_GOAL_MS: Final = 250.0
 STYLE: Final[Any] = {
@@ -145,7 +146,7 @@ def _mark(axes: Axes, x: float, milliseconds: float, colour: str, *, above: bool
 
 
 def over_time(result: BenchResult, report: Report) -> Panel:
-    """Plot the rate over time from the sampled ack times, each of which represents `timed_every` messages."""
+    """Plot the rate over time from the sampled ack times. Each sample represents `timed_every` messages."""
     acked_at_s = (report.acked_ns - report.began_ns) / 1e9
 
     def draw(axes: Axes) -> None:
@@ -259,7 +260,7 @@ def _label_heights(axes: Axes, heights: Sequence[float], form: str) -> None:
 def strips(
     noun: str, acks: Sequence[Sequence[float]], step_ms: float, before_ms: float, offered_per_s: int, stalls_ms: Sequence[float]
 ) -> Panel:
-    """Draw a heat map of the acks around each fault, one row per fault, starting `before_ms` before it.
+    """Draw a heat map of the acks over time, with one row per fault. Each row starts `before_ms` before its fault.
 
     White means no acks, darker means more, and grey (NaN) marks the time after the next fault.
     """

@@ -124,9 +124,9 @@ def _plain(value: Any) -> Any:
 class BenchOutcome:
     """A result and its human-readable presentation.
 
-    `summary` is the headline, and `read` describes what was verified. `rows` are printed before the standard rows; `tables`, if
-    given, are printed instead of all rows. `span` describes the interval over which the rate was measured. `also` counts
-    additional anomalies. `panels` are plotted from left to right, and a nested list is stacked vertically.
+    `summary` is the headline, and `read` describes what was verified. `rows` are printed before the standard rows. If `tables`
+    are given, they are printed instead of any rows. `span` describes the interval over which the rate was measured. `also`
+    counts additional anomalies. `panels` are plotted from left to right, and a nested list is stacked vertically.
     """
 
     result: BenchResult

@@ -29,7 +29,8 @@ JVM_OPTIONS: Final = (
 )  # fmt: skip
 CLIENT_SETTINGS: Final = {"enable.metrics.push": False, "log_level": 0, "socket.nagle.disable": True}
 PRODUCER_SETTINGS: Final = {"acks": "all", "enable.idempotence": True}
-LINGER_MS: Final = {1: 0, 64: 1, 256: 5}  # {minimum number of callers: linger.ms}; whichever of 0, 1 and 5 was fastest
+# Maps a minimum number of callers to linger.ms. Each value was the fastest of 0, 1 and 5 ms for that many callers.
+LINGER_MS: Final = {1: 0, 64: 1, 256: 5}
 POLL_S: Final = 0.1
 
 
@@ -108,7 +109,8 @@ class _KafkaConnection(LogConnection):
                 errors.append(error)
 
         async def acked() -> list[int]:
-            # The task that awaits the oldest burst does the polling. A thread would compete for the GIL once per message.
+            # The task that awaits the oldest burst polls for delivery reports. A polling thread would compete for the GIL once
+            # per message.
             async with self._polls_bursts:
                 while len(positions) < len(burst) and not errors:
                     if not self._batching.poll(0):

@@ -20,7 +20,7 @@ from trilogue.bench.peers.peer import Peer, PeerDeployment, free_ports, is_progr
 
 STREAM: Final = "chat"
 ATOMIC_BATCHES_SINCE: Final = (2, 12)
-RETRY_TIMEOUT_S: Final = 1.0  # a request is sent again after this time, in case it was lost when the leader died
+RETRY_TIMEOUT_S: Final = 1.0  # a request is sent again after this time, because it may be lost if the leader dies
 RETRY_PAUSE_S: Final = 0.05
 
 
@@ -64,7 +64,7 @@ class _NatsConnection(LogConnection):
                 await asyncio.sleep(RETRY_PAUSE_S)
 
     async def submit(self, burst: Sequence[Outgoing]) -> Awaitable[Sequence[int]]:
-        """Publish the burst as one atomic batch if the server supports that, because a batch has one ack and is faster."""
+        """Publish the burst as one atomic batch if the server supports that. A batch is faster, because it has only one ack."""
         if not _has_atomic_batches(self._client):
             futures = [await self._stream.publish_async(f"{STREAM}.{session}", body) for session, _, body in burst]
             return self._positions(futures)
@@ -108,7 +108,7 @@ def _has_atomic_batches(client: Any) -> bool:
 
 
 async def _ensure_stream(ports: Sequence[int]) -> tuple[int, str] | None:
-    """Create the stream if necessary. Return its leader's index and the version, or None while the cluster is forming."""
+    """Create the stream if necessary. Return its leader's index and the server version, or None while the cluster forms."""
     from nats.errors import Error
 
     try:

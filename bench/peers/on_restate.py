@@ -1,7 +1,7 @@
 """Runs the counters of `bench calls` on one Restate node.
 
-Restate checks for updates when it starts, even with DO_NOT_TRACK. So its binary is only ever run in a private network, and so
-is everything that connects to it. All ports are free there.
+Restate checks for updates when it starts, even with DO_NOT_TRACK. Its binary therefore runs only in a private network
+namespace, together with everything that connects to it. All ports are free in that namespace.
 """
 
 from __future__ import annotations
@@ -38,7 +38,8 @@ class Restate:
     """A Restate binary. `launcher` is the command that runs a program in its private network."""
 
     def __init__(self, binary: Path, enter_network: Sequence[str]) -> None:
-        # The user's settings could name a real data directory, and no proxy is reachable from the private network.
+        # Drop the user's Restate settings, which could name a real data directory. Drop the proxy settings too, because no
+        # proxy is reachable from the private network.
         dropped = [name for name in os.environ if name.startswith("RESTATE_") or name.lower().endswith("_proxy")]
         self.launcher = ["env", *(f"--unset={name}" for name in dropped), *QUIET, *enter_network]
         self._binary = binary
@@ -54,7 +55,10 @@ class Restate:
 
     @contextmanager
     def deployed(self, directory: Path) -> Iterator[dict[str, list[int]]]:
-        """Run a node with its data in `directory`, and the service. Yield their PIDs by role once calls succeed."""
+        """Run the counter service and a Restate node with its data in `directory`.
+
+        Yield the PIDs of both, by role, once calls succeed.
+        """
         node = [str(self._binary), "--no-logo", "--listen-mode=tcp", f"--bind-ip={HOST}", f"--advertised-host={HOST}"]
         granian = [sys.executable, "-m", "granian", "--interface=asginl", "--loop=uvloop", f"--host={HOST}"]
         service = [*granian, f"--port={SERVICE_PORT}", "--factory", f"{__package__}.restate_service:application"]

@@ -19,7 +19,10 @@ def _deploy(directory: Path, configuration: str, progress: Progress) -> Iterator
     with running_system(SystemOptions(data=directory, partitions=PARTITIONS), progress) as system:
 
         def leader() -> list[int]:
-            """Return the PIDs to kill: a SessionActor and a store. In the other systems, one leader process has both roles."""
+            """Return the PIDs to kill: a SessionActor and a store.
+
+            In the other systems, one leader process has both roles.
+            """
             status = system.status()
             partition = status["partitions"][0]
             return [status["actors"][name]["pid"] for name in (partition["actor"], partition["stores"][0])]

@@ -53,7 +53,7 @@ def outcome(
     run: MeasuredRun[Report], shapes: Sequence[Shape], results: Sequence[SystemResult], missing: Mapping[str, Sequence[str]],
     failures: Mapping[str, str],
 ) -> BenchOutcome:  # fmt: skip
-    """Build the outcome. `missing` has install advice for each absent system, and `failures` each failed system's error."""
+    """Build the outcome. `missing` has install advice for each absent system. `failures` has each failed system's error."""
     result = run.result("peers", systems=[one.as_json() for one in results], not_installed=missing, failures=failures)
     notes = [Text(f"{name} was skipped. {line}", "yellow") for name, advice in missing.items() for line in advice]
     cold = [one for one in results if one.warm_up_s < one.peer.warm_up_s_min]

@@ -40,9 +40,9 @@ class PeerDeployment:
 class Peer:
     """A system that can be compared.
 
-    `acks` describes what an ack means in each configuration. `missing` lists what must be installed first, with the commands.
-    ``deploy(directory, configuration, progress)`` starts the system on loopback. `unsupported` maps each workload that
-    the system cannot run to the reason.
+    `acks` describes what an ack means in each configuration. `missing` lists what must be installed first, with the install
+    commands. ``deploy(directory, configuration, progress)`` starts the system on loopback. `unsupported` names the workloads
+    that the system cannot run, each with the reason.
     """
 
     name: str

@@ -21,7 +21,7 @@ async def value(ctx: restate.ObjectSharedContext) -> int:
 
 def application() -> Any:
     """Return the ASGI application."""
-    end_with_the_parent()  # Granian's worker would survive when its main process is killed.
+    end_with_the_parent()  # Without this, Granian's worker would survive a kill of its main process.
     counter = restate.VirtualObject("Counter")
     counter.handler()(add)
     counter.handler(kind="shared")(value)

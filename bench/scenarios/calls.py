@@ -32,7 +32,7 @@ LONE: Final = Shape("lone", "1 caller", "call", 1, 1)
 CALLERS: Final = Shape("callers", "64 callers", "call", 64, 64)
 READ_ONLY: Final = Shape("read-only", "64 callers, read-only", "read-only", 64, 64)
 NEW_ACTORS: Final = Shape("new-actors", "256 callers, 10,000 new actors", "call", 256, 10_000)
-SHAPES: Final = (LONE, CALLERS, READ_ONLY, NEW_ACTORS)  # READ_ONLY reads the counters of the workload before it
+SHAPES: Final = (LONE, CALLERS, READ_ONLY, NEW_ACTORS)  # READ_ONLY reads the counters of the preceding workload
 
 Ratios = Mapping[Shape, Mapping[str, float]]
 
@@ -49,7 +49,7 @@ class CallResults:
 
     @property
     def result_means(self) -> str:
-        """What is durable when a caller has its result."""
+        """A description of what is durable by the time a caller gets its result."""
         return f"the call and the new state are synced on {self.copies} {'copy' if self.copies == 1 else 'copies'}"
 
     def as_json(self) -> dict[str, Any]:
@@ -90,7 +90,10 @@ class _Plan:
 
 
 def calls(bench: Bench, *, restate: Path | None, workloads: Collection[str], seconds: int, processes: int) -> BenchOutcome:
-    """Run the named workloads on trilogue, and then on the Restate binary if one is given. `read-only` also runs `callers`."""
+    """Run the named workloads on trilogue, and then on the Restate binary if one is given.
+
+    Choosing the workload `read-only` also runs the workload `callers`, whose counters it reads.
+    """
     shapes = [shape for shape in SHAPES if shape.name in workloads or (shape is CALLERS and READ_ONLY.name in workloads)]
     plan = _Plan(bench, shapes, seconds, processes)
     with ExitStack() as stack:

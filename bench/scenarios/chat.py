@@ -20,7 +20,7 @@ LOAD_PERCENTS: Final = (10, 50, 80)
 
 
 def chat(bench: Bench, *, workloads: Collection[str], seconds: int, processes: int) -> BenchOutcome:
-    """Run the named workloads. `open-loop` also runs `lone` and `callers`, because its figures are relative to theirs."""
+    """Run the named workloads. Choosing `open-loop` also runs `lone` and `callers`, because it needs their results."""
     is_open = "open-loop" in workloads
     shapes = [shape for shape in CLOSED_LOOPS if shape.name in workloads or (is_open and shape in (LONE, CALLERS))]
     with bench.system() as system, ExitStack() as stack:

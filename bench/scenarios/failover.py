@@ -2,11 +2,12 @@
 
 Victims are chosen from the current `trilogue status`, not by actor name. Rules:
 
-1. The next fault waits for full recovery: as many actors of each role respond as at the start, the killed process is not among
-   them, every partition is open with all its copies, and all messages submitted so far are acked.
+1. The next fault waits for full recovery. Each role must have its original number of responding actors, not counting the killed
+   process. Every partition must be open with all its copies. All messages submitted so far must be acked.
 2. Only local Ray actor processes are signalled. A suspended process is always resumed.
-3. A stall lasts from the fault to the first ack of a message submitted after it, in every partition that the victim served.
-   It can only be overestimated: it starts before the signal is sent, and only messages submitted after the signal count.
+3. A stall starts at the fault. It ends when each of the victim's partitions has acked a message that was submitted after the
+   fault. A stall is never underestimated: timing starts before the signal is sent, and only messages submitted after the signal
+   count.
 4. A partition's epoch never decreases from ack to ack, and a killed writer acks no message submitted after the kill. A
    violation is a stale ack, which fails the benchmark.
 """
@@ -42,11 +43,11 @@ MS: Final = 1_000_000
 STEP_MS: Final = 10.0
 BEFORE_MS: Final = 200.0
 AFTER_MS: Final = (400.0, 20_000.0)  # lower and upper bounds on how much time the plot shows after a fault
-MARGIN_NS: Final = 250 * MS  # long enough for every partition to be sent a message
+MARGIN_NS: Final = 250 * MS  # long enough for the load to send a message to every partition
 
 
 class FaultTarget(NamedTuple):
-    """The target of a fault: its process, the partitions it serves, and its epoch if it is a writer (otherwise 0)."""
+    """The target of a fault: its process, the partitions it serves, and its epoch (0 unless it is a writer)."""
 
     name: str
     pid: int
@@ -144,7 +145,7 @@ def choose(status: Status, kind: str, index: int) -> FaultTarget:
 
 
 def recovery_problem(status: Status, before: Status, copies: int, killed_pid: int = 0) -> str:
-    """Compare `status` with the status `before` the fault. Describe the first thing that has not recovered, or return ""."""
+    """Describe the first thing in `status` that has not recovered, or return "". `before` is the status before the fault."""
     actors = status["actors"].values()
     if missing := sorted(set(status["missing"]) - set(before["missing"])):
         return f"{', '.join(missing)} does not answer"
@@ -228,7 +229,7 @@ class Faults:
         yield True
 
     def _signal_next(self, worker: BenchSubprocess, index: int) -> Fault:
-        """Signal the next actor. Retry while the status, which may be stale after the last fault, lists no live victim."""
+        """Signal the next actor. The status may be stale after the last fault, so retry until it lists a live victim."""
         for is_last in self._polls(worker):
             try:
                 victim = choose(self._system.status(), self._kind, index)
@@ -253,7 +254,7 @@ class Faults:
 
 @dataclass(frozen=True, slots=True)
 class FaultImpact:
-    """The impact of the faults. `stalls_ms` has each fault's stall, and `ended_by` the epoch of the ack that ended the stall.
+    """The impact of the faults. `stalls_ms` has each fault's stall. `ended_by` has the epoch of the ack that ended each stall.
 
     `strips` has one row per fault, with the number of acks in each `STEP_MS`. A row starts `BEFORE_MS` before its fault, and is
     NaN after the next fault. `epochs` lists the epochs seen in each partition's acks.
@@ -270,7 +271,7 @@ class FaultImpact:
 def measure_impact(faults: Sequence[Fault], report: SteadyReport, partition_of: Ints, *, paused: bool = False) -> FaultImpact:
     """Compute the stalls and find stale acks. Message k went to partition ``partition_of[k % len(partition_of)]``.
 
-    Raises `Unavailable` if a partition acked no message submitted after one of the faults.
+    Raises `Unavailable` if a stall never ended, because a partition acked no message that was submitted after the fault.
     """
     submitted_ns, acked_ns, epochs = report.submitted_ns, report.acked_ns, report.epochs[report.numbers]  # in ack order
     partitions = partition_of[report.numbers % len(partition_of)]

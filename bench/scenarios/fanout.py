@@ -51,8 +51,11 @@ def catchup(bench: Bench, *, messages: int, body_bytes: int, rate: int) -> Bench
 
 
 def _delivery_result(run: MeasuredRun[DeliveryReport], command: str, readers: int, processes: int, **own: Any) -> BenchResult:
-    """Build the result. `deliveries` counts all deliveries during the measurement. `lag_ms` is sampled on the oldest message of
-    each batch: it lasts from submission until the reader's code receives the message."""
+    """Build the result. `deliveries` counts all deliveries during the measurement.
+
+    `lag_ms` is the time from a message's submission until the reader's code receives it. It is sampled on the oldest message of
+    each batch.
+    """
     report, cpu_s = run.report, run.report.cpu_s
     writer_s = None if cpu_s["client"] is None else cpu_s["client"] - report.readers_cpu_s
     used = {"writer": writer_s, "readers": report.readers_cpu_s, "session": cpu_s.get("session"), "store": cpu_s.get("store")}

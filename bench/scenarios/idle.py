@@ -9,7 +9,10 @@ from trilogue.bench.output.report import BenchOutcome
 
 
 def idle(bench: Bench, *, seconds: int, after: int) -> BenchOutcome:
-    """Compare an idle system's CPU use with that of as many empty actors, which run on the same Ray cluster meanwhile."""
+    """Measure the CPU use of an idle system's actors.
+
+    For comparison, the same number of empty actors is measured at the same time, on the same Ray cluster.
+    """
     settings = {"idle_s": seconds, "after_s": after, "seed": bench.seed}
     with bench.system() as system:
         run = bench.measure(system, settings, send_all, at_random(20_000, 64, BODY_BYTES, bench.seed))
@@ -19,5 +22,5 @@ def idle(bench: Bench, *, seconds: int, after: int) -> BenchOutcome:
             actors_percent, empty_percent = cpu_percents(bench.progress, seconds, [[*pids.values()], empty])
     result = run.result("idle", actors=len(pids), actors_percent=actors_percent, empty_percent=empty_percent)
     more = f"{actors_percent - empty_percent:.1f} % of a core more than as many empty Ray actors"
-    rest = f"of a core, all {len(pids)} actors; as many empty ones: {empty_percent:.2f} %; for {seconds} s"
+    rest = f"of a core, all {len(pids)} actors; {len(pids)} empty actors: {empty_percent:.2f} %; for {seconds} s"
     return run.outcome(result, f"{len(pids)} idle actors use {more}", rows=[("at rest", f"{actors_percent:.2f} %", rest)])

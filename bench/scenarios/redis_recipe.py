@@ -63,7 +63,7 @@ def redis_recipe(
         where += f"{lost['lost_for_good'] - lost['lost_between']} by {at_random_} at random"
         loss = Text(f"{lost['lost_for_good']} permanently lost", "bold red" if lost["lost_for_good"] else "green")
         rows.append(("crashes", loss, f"{where}; of {counted(lost['messages'], 'message')}, second run"))
-        rows.append(("", counted(lost["holes"], "hole"), "in the numbering: INCR was done, and nothing added"))
+        rows.append(("", counted(lost["holes"], "hole"), "INCR assigned a seq, but XADD never stored a message with it"))
         costs = {"kills of the sender": lost["kills"], "permanently lost": lost["lost_for_good"], "holes": lost["holes"]}
         colours = (plots.QUIET, plots.RED, plots.AMBER)
         panels.append(plots.bars("Second run: what kills cost", f"of {lost['messages']:,} messages", costs, colours))

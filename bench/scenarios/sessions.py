@@ -25,7 +25,7 @@ def sessions(bench: Bench, *, sessions: int, body_bytes: int) -> BenchOutcome:
     """Measure the cost of many idle sessions: memory, the time of a full restart, and the latency of a first access.
 
     Memory is each process's unique set size while idle. For a restart, all processes are killed. The restart is then timed from
-    `trilogue up` to the first ack of a client that has been retrying all along.
+    `trilogue up` until a client gets its first ack. That client keeps retrying during the restart.
     """
     each, cold_count = 3, min(limits.COLD_SESSIONS, sessions // 4)
     drawn = random.Random(bench.seed).sample(range(sessions), min(sessions, 2 * cold_count + limits.READ_BACK_SESSIONS))
@@ -82,7 +82,10 @@ def sessions(bench: Bench, *, sessions: int, body_bytes: int) -> BenchOutcome:
 
 
 def finding(bench: Bench, *, sessions: int) -> BenchOutcome:
-    """Compare listings and seeks by time with plain sends on an idle system, at a tenth of the size and then at full size."""
+    """Compare the latency of listings and of seeks by time with the latency of plain sends, on an idle system.
+
+    The measurement runs twice: with a tenth of the sessions and messages, and then with all of them.
+    """
     sizes, runs = (sessions // 10, sessions), []
     bench.progress.print_lines()
     with bench.system() as system:

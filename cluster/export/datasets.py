@@ -1,10 +1,11 @@
 """`read_sessions`: session histories as a Ray dataset, read in parallel on the stores' nodes.
 
-1. One task reads each partition, so a session's messages arrive in order, each once. The task runs on a node with a store of
-   the partition if one is available, and partitions are balanced over those nodes.
-2. The dataset has every message acked before it was created, and no later one.
-3. The dataset's cursor marks exactly that boundary. Without `after`, the seq ranges come from a listing of the sessions, which
-   may include later messages, so they are truncated at the cursor. With `after`, the tasks read the frames that follow `after`.
+1. Each partition is read by a single task, so a session's messages arrive once and in order. If possible, the task runs on a
+   node that has a store of the partition. The tasks are balanced over those nodes.
+2. The dataset has all messages that were acked before the dataset's creation, and no later messages.
+3. The dataset's cursor marks exactly that boundary. Without `after`, the seq ranges come from a listing of the sessions. The
+   listing may include later messages, so the ranges are truncated at the cursor. With `after`, the tasks read the frames that
+   follow `after`.
 4. One client does all the planning. During a failover, two clients could reach different writers, and the listing would then
    not match the cursor.
 
@@ -50,16 +51,16 @@ def read_sessions(
     after: str | None = None,
     skip_trimmed: bool = False,
 ) -> ray.data.Dataset:
-    """Return the given sessions, or all sessions, as a Ray dataset with each message once, in order within its session.
+    """Return the given sessions, or all sessions, as a Ray dataset. It has each message once, in its session's order.
 
-    The columns are those of `Client.table`, with names as plain strings; `columns` selects a subset. The system is located in
-    the same way as by a client. The dataset holds the messages acked before this call, no matter when it is executed. One task
-    reads each partition, preferably on a node with one of its stores. Ray keeps each task's rows in order, and its
-    `preserve_order` execution option also orders the tasks.
+    The columns are those of `Client.table`, but names are plain strings. `columns` selects a subset. This function finds the
+    system as a client does. The dataset holds the messages acked before this call, even if Ray executes the dataset later. Each
+    partition is read by one task, preferably on a node that has one of the partition's stores. Ray keeps each task's rows in
+    order, and its `preserve_order` execution option also orders the tasks.
 
     The returned dataset has the attribute `cursor`, a short text. Pass it as `after`, with the same `sessions`, to get exactly
     the messages stored since. If some of those were trimmed, expired or deleted, executing the dataset fails unless you pass
-    `skip_trimmed`. `cursor` is None while a part of the system is too old to support it.
+    `skip_trimmed`. `cursor` is None while a part of the system is too old to support cursors.
 
     Raises `UsageError`, `InvalidSession`, `InvalidRange` for a bad cursor, or `Unavailable` if the system is not found.
     """
@@ -92,7 +93,10 @@ async def plan_after(
     *,
     skips_trimmed: bool = False,
 ) -> tuple[Sequence[AnyPart], dict[int, list[str]], str | None]:
-    """Like `plan`, but only for the messages after `start` (a cursor, `NOW`, or None for all). Also return the next cursor."""
+    """Plan the read tasks for the messages after `start`. Return the same values as `plan`, and also the next cursor.
+
+    `start` is a cursor, `NOW`, or None for all messages.
+    """
     found = await find(address, token)
     located = ",".join(found.addresses)
     async with Client(address=located, token=found.token, tls=found.tls) as client:
@@ -122,7 +126,7 @@ async def plan_after(
 
 
 def _by_partition(sessions: list[str] | None, partitions: int) -> dict[int, frozenset[str] | None]:
-    """Map each partition to read to its selected sessions, or to None for all its sessions."""
+    """Group the selected sessions by partition. If `sessions` is None, map every partition to None, which means all."""
     if sessions is None:
         return dict.fromkeys(range(partitions))
     key = partial(partition_of, partitions=partitions)
@@ -184,7 +188,10 @@ async def _ranges_of(client: Client, sessions: list[str]) -> list[SessionBounds]
 
 
 def assign(parts: Sequence[AnyPart], hosts: Mapping[int, list[str]], nodes: Mapping[str, str]) -> dict[str, list[AnyPart]]:
-    """Assign each `Part` to the least loaded Ray host that stores its partition, or else to "" (any host). Group by host."""
+    """Return the read tasks' inputs, grouped by the host on which each task should run.
+
+    Each task goes to the least loaded Ray host that stores the task's partition. If there is none, it goes to "" (any host).
+    """
     load: Counter[str] = Counter()
     assigned: dict[str, list[AnyPart]] = {}
     for part in parts:

@@ -1,4 +1,7 @@
-"""The Ray Data source that runs the read tasks of ``read_tasks`` on nodes near the stores. Importing it takes a second."""
+"""The Ray Data source that runs the read tasks of ``read_tasks`` on nodes near the stores.
+
+Importing this module takes a second.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.cluster.export.read_tasks import PLAIN, AnyPart, read
 
 CPUS_EACH: Final = 0.5
-"""CPUs reserved per read task, which spends about half its time waiting for a store."""
+"""The CPUs reserved per read task. A task spends about half its time waiting for a store."""
 
 
 class SessionsDatasource(Datasource):
@@ -36,13 +39,16 @@ class SessionsDatasource(Datasource):
         return None
 
     def get_read_tasks(self, parallelism: int, *_: Any, **__: Any) -> list[ReadTask]:
-        """Return one task per partition and ignore `parallelism`, because a single task must read each session in order."""
+        """Return one task per partition. `parallelism` is ignored, because a session stays in order only within one task."""
         unknown = partial(BlockMetadata, num_rows=None, size_bytes=None, exec_stats=None, input_files=None)
         return [ReadTask(partial(read_in_task, part, self._columns), unknown()) for part in self._parts]
 
 
 def dataset(assigned: list[tuple[str, list[AnyPart]]], columns: list[str]) -> ray.data.Dataset:
-    """Return the dataset. `assigned` pairs a preferred node id ("" for any) with the read tasks' inputs for that node."""
+    """Build the dataset.
+
+    Each item of `assigned` is a node id ("" for any) and the inputs of the tasks that prefer that node.
+    """
     datasets: list[ray.data.Dataset] = [
         ray.data.read_datasource(
             SessionsDatasource(parts, columns), override_num_blocks=len(parts), num_cpus=CPUS_EACH, **_on(node)

@@ -2,7 +2,8 @@
 
 1. A file with an edited message is rewritten under the same name, with the same rows. An erased body becomes null, and
    its headers become empty.
-2. Only the edited bodies come from the stores, because the file may hold messages that the stores have since trimmed.
+2. Only the edited bodies are fetched from the stores. The rest is copied from the old file, because the stores may have trimmed
+   those messages since.
 3. Applying an edit is idempotent.
 """
 

@@ -1,16 +1,17 @@
 """`trilogue export`: writes the new messages of the chosen sessions as Parquet files to a directory or an object store.
 
-1. A file belongs to the export once the manifest lists it. The manifest is written after each file, so the next export removes
-   the unlisted files and resumes where an interrupted export stopped.
+1. A file belongs to the export once the manifest lists it. The manifest is rewritten after each file. If an export is
+   interrupted, the next export removes the unlisted files and resumes after the listed ones.
 2. Only one export process writes to a destination at a time. If the destination has locks, a second process is refused.
-   Otherwise each process writes a random id into the manifest and its file names, and stops when it finds another id in the
-   manifest. The previous process may be just about to list a file. So a new process takes over the manifest, waits, and removes
-   unlisted files only if it still owns the manifest. A process whose new file was removed takes it out of the manifest again.
+   Without locks, a process takes over the manifest by writing a random id into it. The names of its files contain the same id.
+   A process stops when it finds another id in the manifest. A new process waits before it removes unlisted files, because the
+   previous process may be about to list one. It then removes them only if the manifest still has its id. If a process lists a
+   file and then finds it removed, it deletes that entry from the manifest.
 3. Trimmed messages are skipped: a seq range begins with the first message that the session still has.
 4. Rows are sorted by session, then by seq. Each row group has min/max statistics for session, seq, n, sender and the times, and
    a page index, so that readers can skip rows.
 5. Memory holds the pages being received, one row group being filled, one being written, and one partition's seq ranges.
-6. Messages edited since they were exported get their new bodies first (``editing``).
+6. Before new messages are exported, edited messages are updated in the existing files (``editing``).
 7. An export of an earlier format is migrated before it is resumed (``formats``).
 """
 
@@ -101,7 +102,7 @@ async def export(
 
 
 def _check(target: ExportTarget, cluster: str, partitions: int) -> tuple[Manifest, set[str]]:
-    """Return the manifest (a new one if none exists), and the export files that it does not list."""
+    """Return the manifest (a new one if none exists), and the export files that the manifest does not list."""
     manifest = read_manifest(target)
     present = {name for name in target.files() if is_ours(name)}
     if manifest is None:
@@ -114,7 +115,10 @@ def _check(target: ExportTarget, cluster: str, partitions: int) -> tuple[Manifes
 
 
 def begin(target: ExportTarget, cluster: str, partitions: int, *, is_alone: bool) -> Manifest:
-    """Start an export and write its manifest. If `is_alone` (the lock is held), first remove interrupted exports' files."""
+    """Start an export and write its manifest.
+
+    `is_alone` means that the caller holds the lock. In that case, the files left by interrupted exports are removed first.
+    """
     manifest, leftovers = _check(target, cluster, partitions)
     for leftover in leftovers if is_alone else ():
         target.remove(leftover)
@@ -147,7 +151,7 @@ class _ExportRun:
         self.messages = self.sessions = self.files = self.body_bytes = self.edited = 0
 
     async def remove_leftovers(self) -> None:
-        """Remove interrupted exports' files from a destination without locks, so that readers do not see their rows twice."""
+        """Remove the files left by interrupted exports, so that no row appears twice. For destinations without locks."""
         leftovers = set(filter(is_ours, await asyncio.to_thread(self._target.files))) - self.manifest.names
         if leftovers:
             await asyncio.sleep(TAKEOVER_WAIT_S)
@@ -364,8 +368,11 @@ _NUMBERS: Final = ["seq", "n", "sent_at", "stored_at"]
 
 
 def _parquet(stream: Any) -> Any:
-    """Return a Parquet writer. Every reader supports zstd; at level 1 it makes chat text a third smaller than snappy does, and
-    takes at most half of the write time. Names are dictionary-encoded; numbers and times are delta-encoded."""
+    """Return a Parquet writer that compresses with zstd, which every reader supports.
+
+    At level 1, zstd makes chat text a third smaller than snappy does. Compression takes at most half of the write time. Names
+    are dictionary-encoded; numbers and times are delta-encoded.
+    """
     return pq.ParquetWriter(
         stream,
         SCHEMA,

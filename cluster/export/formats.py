@@ -51,7 +51,7 @@ def migrate(target: ExportTarget, parquet_writer: Callable[[Any], Any], progress
 
 
 def _stored_manifest(target: ExportTarget) -> tuple[Manifest, int] | None:
-    """Return the manifest that is in effect and the format version to migrate from, or None if there is no manifest."""
+    """Return the manifest that is in effect and the export's format version on disk. Return None if there is no manifest."""
     try:
         data = target.read(MANIFEST)
     except pa.ArrowInvalid as error:

@@ -5,8 +5,9 @@
 2. Each data file `part-….parquet` has a sidecar `_part-….parquet` with its ranges: (session, first_seq, last_seq) in row order,
    as an Arrow file. This keeps the manifest small for any number of sessions.
 3. Rows are only added. A later export resumes each session after its last exported seq.
-4. Some programs (Polars) read every file in a directory regardless of its name. The manifest and ranges are therefore stored as
-   *notes*: Parquet files with the message columns and no rows, whose content is in their metadata (``target``).
+4. Some programs, such as Polars, read every file in a directory as data, regardless of its name. The manifest and the ranges
+   are therefore stored as *notes*. A note is a Parquet file with the message columns and no rows. Its content is in the Parquet
+   metadata (``target``).
 5. Ranges are read sorted by session name, and converted to Python objects in small batches.
 """
 
@@ -55,14 +56,14 @@ class DataFile:
 
 @dataclass(frozen=True, slots=True)
 class Manifest:
-    """The list of an export's files. `run` numbers the executions of `trilogue export`, and identifies the latest."""
+    """The list of an export's files. `run` is the number of the latest execution of `trilogue export`."""
 
     cluster: str
     partitions: int
     run: int
     files: tuple[DataFile, ...] = ()
     run_id: str = ""
-    """The random id of the latest `trilogue export`. The number `run` is not unique, because two exports may start at once."""
+    """A random id for the latest `trilogue export`. It is needed because two concurrent exports may get the same `run`."""
     after: int = 0
     """The highest `--after` with which any file was written. Messages up to this seq may have been skipped on purpose."""
 
@@ -91,7 +92,7 @@ class Manifest:
         return replace(self, run=self.run + 1, run_id=run_id)
 
     def with_file(self, file: DataFile, after: int = 0) -> Manifest:
-        """Return the manifest with `file` added. `after` is the `--after` value with which it was written."""
+        """Return the manifest with `file` added. `after` is the `--after` value with which the file was written."""
         return replace(self, files=(*self.files, file), after=max(self.after, after))
 
     def edited(self, partition: int, upto: int) -> Manifest:
@@ -117,7 +118,7 @@ _SHAPE: Final = TypeAdapter(Manifest)
 
 
 def is_ours(path: str) -> bool:
-    """Return whether `path` matches the names of export files. Such a file is a leftover unless the manifest lists it."""
+    """Return whether `path` is named like a file of an export. Such a file is a leftover unless the manifest lists it."""
     return _NAMES.fullmatch(path) is not None
 
 
@@ -177,7 +178,7 @@ class Exported:
 
 
 class Coverage(NamedTuple):
-    """Which of one session's seqs an export's files contain, including any gaps and duplicates."""
+    """The seqs of one session that an export contains, with any gaps and duplicates."""
 
     session: str
     last_seq: int

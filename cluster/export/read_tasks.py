@@ -1,9 +1,12 @@
-"""One read task of `read_sessions`: read a partition's seq ranges or newest frames from a store, and cut them into blocks.
+"""A read task of `read_sessions`: it reads one partition's messages from a store, and cuts them into Ray Data blocks.
 
-1. A block ends after `part_rows_max` messages, or with the message that brings its bodies and headers to `part_bytes`. A
-   retried task therefore returns the same blocks, and Ray may keep those of the first attempt.
-2. Messages trimmed in the meantime are skipped. A read from a cursor fails instead, unless `skips_trimmed` is set. A retried
-   task cannot know which blocks Ray has kept, so it fails if any message that it should read is gone.
+The messages are given either as seq ranges or as the partition's newest frames.
+
+1. A block ends after `part_rows_max` messages, or as soon as its bodies and headers reach `part_bytes`. A retried task
+   therefore returns the same blocks, so Ray can safely keep blocks from the first attempt.
+2. Messages that were trimmed after the dataset's creation are skipped. A read from a cursor fails instead, unless
+   `skips_trimmed` is set. A retried task fails if any of its messages is gone, because it cannot know which blocks Ray has
+   kept.
 3. A task reads in an event loop on its own thread, so that connections stay open while Ray processes a block. Meanwhile one
    finished block is buffered and the next is being read.
 """
@@ -33,7 +36,10 @@ from trilogue.client.reading.tables import SCHEMA, Columns
 from trilogue.cluster.export.manifest import rows_of
 
 PLAIN: Final = pa.schema([f.with_type(pa.string()) if pa.types.is_dictionary(f.type) else f for f in SCHEMA])
-"""`SCHEMA` with plain strings instead of dictionaries, because Ray joins, sorts and groups blocks from different tasks."""
+"""`SCHEMA` with plain strings instead of dictionary-encoded ones.
+
+Ray joins, sorts and groups blocks from different tasks, and their dictionaries would differ.
+"""
 
 
 class Part(NamedTuple):
@@ -51,7 +57,7 @@ Part.__module__ = "trilogue.cluster.export.datasets"  # Pickles use this name, s
 
 
 class SpanPart(NamedTuple):
-    """The input of a read task after a cursor: a span of one partition's log, and the `sessions` to keep (None for all)."""
+    """The input of a task that reads from a cursor: a span of a partition's log, and the `sessions` to keep (None for all)."""
 
     address: str
     token: str
@@ -120,7 +126,7 @@ def source_of(client: Client, partition: int, host: str | None = None) -> Patter
 
 
 class Cutter:
-    """Splits messages into Ray Data blocks, whose boundaries do not depend on how the messages were batched (rule 1)."""
+    """Splits messages into Ray Data blocks. The block boundaries do not depend on how the messages were batched (rule 1)."""
 
     def __init__(self, limits: Limits) -> None:
         self._rows_max, self._bytes = limits.part_rows_max, limits.part_bytes
@@ -142,7 +148,7 @@ class Cutter:
             run = part_of(run, run.first_seq + taken_count, count - taken_count)
 
     def rest(self) -> pa.Table | None:
-        """Return the final block, or None if no rows remain. If there was no earlier block, return an empty block, not None."""
+        """Return the final block, or None if no rows remain. A task without any rows gets one empty block."""
         return self._cut() if self._columns.count or not self._blocks else None
 
     def _cut(self) -> pa.Table:
@@ -152,7 +158,7 @@ class Cutter:
 
 
 def _prefetched(source: Callable[[], AsyncGenerator[pa.Table, None]]) -> Iterator[pa.Table]:
-    """Yield the blocks of an async generator that runs on its own thread, one block ahead (rule 3)."""
+    """Run an async generator on its own thread, and yield its blocks. The generator stays one block ahead (rule 3)."""
     ready: SimpleQueue[pa.Table | BaseException | None] = SimpleQueue()
     taken = asyncio.Semaphore(1)
     runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)

@@ -2,9 +2,9 @@
 
 A file gets its final name only when it is complete. Rules:
 
-1. On a local disk, a file is written unnamed, synced, and then linked. Other programs see only complete files, and a killed
-   process leaves nothing behind. Where that is impossible (object stores, some network file systems), the file is written as
-   `_writing-…` and then renamed.
+1. On a local disk, a file is created without a name. It is written, synced, and then linked to its name. Other programs see
+   only complete files, and a killed process leaves nothing behind. Where that is impossible (object stores, some network file
+   systems), the file is written as `_writing-…` and then renamed.
 2. Only files whose names match the export's pattern are ever removed (`manifest.is_ours`).
 3. An export locks the directory while it writes, if the file system has locks. The lock is released when the process exits.
 """
@@ -111,8 +111,10 @@ class ExportTarget:
 
     @contextlib.contextmanager
     def writing(self, path: str, verify: Callable[[Any], None] | None = None) -> Iterator[Any]:
-        """Yield a stream to a new file, which appears at `path` when the `with` block ends. Before that, `verify` is called
-        with the finished file. If `verify` or the block raises, the new file is discarded."""
+        """Yield a stream to a new file, which appears at `path` when the `with` block ends.
+
+        `verify` is called with the finished file before it appears. If `verify` or the block raises, the new file is discarded.
+        """
 
         def check(written: str) -> None:
             if verify is not None:
@@ -161,12 +163,13 @@ class ExportTarget:
             self.system.create_dir(self._at(folder), recursive=True)
         except OSError:
             # An object store needs no folders. Creating one would access the bucket and every parent folder, which fails if the
-            # credentials are limited to one prefix. Any real problem makes the following write fail.
+            # credentials are limited to one prefix. The error can be ignored, because a real problem also makes the next write
+            # fail.
             if self.is_local:
                 raise
 
     def files(self) -> set[str]:
-        """Return the paths of all files written by exports, complete or not, and of other files that readers would load."""
+        """Return the paths of all files that exports wrote, complete or not. Include other files that readers would load."""
         root = self._list("")
         folders = [name for name, is_folder in root if is_folder and name.startswith("partition=")]
         inside = [one for folder in folders for one in self._list(folder, recursive=True)]
@@ -203,7 +206,7 @@ def _open_unnamed(folder: str) -> int | None:
 def _link(descriptor: int, temporary: str, path: str) -> None:
     """Link an unnamed file to `path`, replacing any existing file."""
 
-    def link(name: str) -> None:  # Python follows the /proc link only if given `src_dir_fd`, whose value is ignored.
+    def link(name: str) -> None:  # `os.link` follows the /proc link only if `src_dir_fd` is passed. Any value works.
         os.link(f"/proc/self/fd/{descriptor}", name, src_dir_fd=descriptor, follow_symlinks=True)
 
     try:

@@ -2,10 +2,10 @@
 
 1. Rights are checked before the catalogue, so a refusal does not reveal which classes exist. Arguments are checked before
    anything is stored.
-2. The cached catalogue is refreshed when it is older than `CATALOGUE_FRESH_S`, and before a call is refused because of it.
-   While the catalogue's partition does not respond, valid calls are served with the cached copy.
-3. A call goes through the gateway's in-memory outbox, under the member's name. After a 503 or 504 it may still run.
-4. A traceback is shown only to a member that may read the actor's commits, which contain it anyway.
+2. The cached catalogue is refreshed when it is older than `CATALOGUE_FRESH_S`. It is also refreshed before the gateway refuses
+   a call that does not match it. While the catalogue's partition does not respond, valid calls are served with the cached copy.
+3. A call goes through the gateway's in-memory outbox, under the member's name. After a 503 or 504 the call may still run.
+4. A member sees a traceback only if it may read the actor's commits, because those contain the traceback anyway.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ CATALOGUE_PATIENCE_S: Final = 0.25
 WAIT_S_MIN: Final = 0.25
 WAIT_S_MAX: Final = 240.0
 INLINE_BYTES_MAX: Final = 8 * KIB
-"""Larger arguments are validated in a thread, so that other requests continue."""
+"""Arguments above this size are validated in a thread, so that they do not block other requests."""
 _EXPECTED_ERRORS: Final = frozenset(map(name_of, (TerminalError, InvalidArguments)))
 _UNKNOWN: Final = "the system does not answer. The call may still run: repeat it only with the same Idempotency-Key"
 
@@ -192,7 +192,7 @@ class ActorRoutes:
     async def _responded(
         self, responding: Awaitable[HttpResponse], late: Callable[[int | None], HttpResponse] | None = None
     ) -> HttpResponse:
-        """Await the response, and convert errors to responses. After a timeout, `late` builds one from the call's seq."""
+        """Await the response, and convert errors to responses. After a timeout, return ``late(seq of the call)``."""
         try:
             return await responding
         except ConflictingKey:
@@ -206,7 +206,7 @@ class ActorRoutes:
         except (Unavailable, ClientClosed) as error:
             if isinstance(error, CallTimeout) and late is not None:
                 return late(error.seq)
-            logger.warning("a call has failed: %s", error)  # The error may contain internal addresses.
+            logger.warning("a call has failed: %s", error)  # Only log the error: it may contain internal addresses.
             return problem(503, _UNKNOWN, RETRY_SOON)
 
 
@@ -233,7 +233,7 @@ def _timed_out(results: str | None, seq: int | None) -> HttpResponse:
 async def _checked(
     admitted: AdmittedRequest, target: _Target, pairs: list[tuple[str, str]], catalogue: Catalogue
 ) -> tuple[ClassDescription, dict[str, str]]:
-    """Check the method, the right to call it and its arguments. Return its class and the encoded arguments."""
+    """Check the method, the member's rights and the arguments. Return the actor class and the encoded arguments."""
     request, described = admitted.request, catalogue.described(target.class_name)
     if not described.method(target.last).is_read_only:
         if request.method != "POST":
@@ -255,7 +255,7 @@ def _target_of(admitted: AdmittedRequest, form: str) -> _Target:
     actor_id, _, last = rest.rpartition("/")
     if not (class_name and actor_id and last):
         raise BadRequest(404, f"nothing is here: the path must be /v1/{form}")
-    try:  # The server replaces invalid bytes, so different ids would name the same actor.
+    try:  # Refuse invalid UTF-8. The server replaces invalid bytes, so different ids would name the same actor.
         unquote_to_bytes(admitted.scope.get("raw_path") or b"").decode()
     except UnicodeDecodeError:
         raise BadRequest(400, "the path is not valid UTF-8") from None
@@ -278,7 +278,7 @@ def _is_one_way(pairs: list[tuple[str, str]]) -> bool:
 
 
 def _preferences(headers: dict[bytes, bytes]) -> tuple[bool, float | None]:
-    """Return whether Prefer (RFC 7240) has `respond-async`, and its `wait` in seconds. Other preferences are ignored."""
+    """Parse the Prefer header (RFC 7240) into (whether it has `respond-async`, `wait` in seconds). Ignore other preferences."""
     found: dict[Any, bytes] = {}
     for preference in headers.get(b"prefer", b"").lower().split(b","):
         name, _, value = preference.partition(b";")[0].partition(b"=")

@@ -1,8 +1,9 @@
 """`GET /v1/follow`: the messages of all sessions that match a pattern, as one page or as server-sent events. Rules:
 
-1. Each request has its own `PatternSubscription`, limited to the sessions that the member may read. It advances only when the
-   socket has room, so a slow reader builds no queue.
-2. Every event's id is the cursor after it, so a browser resumes exactly with `Last-Event-ID`.
+1. Each request has its own `PatternSubscription`, limited to the sessions that the member may read. The subscription advances
+   only when the socket has room, so a slow reader builds no queue.
+2. An event's id is the cursor just after that event. A browser sends it as `Last-Event-ID`, and so resumes at exactly that
+   point.
 3. Removed messages are reported in a page's `trimmed`, and the page's cursor points past them.
 """
 
@@ -69,7 +70,10 @@ def _row_of(message: Message) -> dict[str, Any]:
 
 
 class PatternResponse:
-    """Builds the response to one request. Enter `subscription` first. Raises `BadRequest` or `UsageError` for a bad request."""
+    """Builds the response to one request. The constructor raises `BadRequest` or `UsageError` for a bad request.
+
+    Call the methods inside an `async with` block on the attribute `subscription`.
+    """
 
     def __init__(self, client: Client, query: FollowQuery, rights: Rights, limits: Limits) -> None:
         if not (readable := [pattern for pattern in rights.read if not pattern.startswith(HIDDEN)]):
@@ -85,7 +89,7 @@ class PatternResponse:
         )  # fmt: skip
 
     async def page(self) -> HttpResponse:
-        """Return the next stored messages. A search that takes `long_poll_ms` ends early, with the cursor that it reached."""
+        """Return the next stored messages. After `long_poll_ms`, stop searching and return the page and cursor so far."""
         rows, trimmed = list[dict[str, Any]](), dict[str, int]()
         room, is_up_to_date = self._limits.page_bytes_max, False
         with contextlib.suppress(TimeoutError):
@@ -113,7 +117,8 @@ class PatternResponse:
             try:
                 while not (event.done() or reader.is_over):
                     await reader.wait()
-                    if not (event.done() or reader.is_over):  # The cursor also advances over other sessions' messages.
+                    # Even without an event, the cursor may have moved past messages of sessions that do not match.
+                    if not (event.done() or reader.is_over):
                         known, cursor = cursor, self.subscription.cursor
                         await send(KEEP_ALIVE if cursor == known else self._event("control", {"cursor": cursor}))
             finally:

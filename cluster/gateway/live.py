@@ -2,8 +2,8 @@
 
 1. A reader holds only its offset. It fetches the next page when its socket has room, from the cache of recent messages or else
    from a store. A slow reader therefore builds no queue and delays no other reader.
-2. After an edit in the session, older messages are not served from the cache, because they may have been edited.
-3. Each reader is woken every `sse_comment_ms`, in batches spread over that interval.
+2. After an edit in the session, the messages cached before the edit are no longer served, because they may be outdated.
+3. Each reader is woken every `sse_comment_ms` to send a keep-alive. Readers are woken in batches, spread over that interval.
 4. A subscription outlives its last reader for a while, because long polls reconnect at once.
 """
 
@@ -72,7 +72,7 @@ class FollowedSession:
         self._events: dict[str, tuple[tuple[int, ...], bytes]] = {}  # view -> (cache key, last encoded event)
 
     def merge(self, state: MutationResult) -> None:
-        """Merge a reported session state, which may be older than the cached one."""
+        """Merge `state` into the cached session state. The cached state may be the newer of the two."""
         known, head = self.state, max(state.head, self.state.head)
         if state.properties.revision > known.properties.revision:
             self.clear_cache()
@@ -102,7 +102,7 @@ class FollowedSession:
         return self._newest[skip : skip + limit] if skip >= 0 else []
 
     def event(self, page: StreamPage, view: str) -> bytes:
-        """Return the page's `data_event`, encoded once for all readers at the same offset."""
+        """Return the page as an SSE data event. The event is encoded once for all readers at the same offset."""
         key = page.upto, len(page.messages), page.state.properties.revision
         if view not in self._events or self._events[view][0] != key:
             self._events[view] = key, data_event(page, view)
@@ -130,7 +130,7 @@ class Live:
 
     @contextlib.contextmanager
     def reading(self, session: str, state: MutationResult, reader: LiveReader) -> Iterator[FollowedSession]:
-        """Wake `reader` for any change to the session after `state`, for the duration of the block."""
+        """During the `with` block, wake `reader` whenever the session has a change that is newer than `state`."""
         if session not in self._sessions or self._sessions[session][1].done():
             followed = FollowedSession(state, self._limits.live_bytes_max)
             self._sessions[session] = followed, self._tasks.spawn(self._follow(session, followed), "a followed session")
@@ -145,7 +145,7 @@ class Live:
 
     @contextlib.contextmanager
     def registered(self, reader: LiveReader) -> Iterator[None]:
-        """Count `reader`, wake it for keep-alives and end it at shutdown, for the duration of the block."""
+        """Register `reader` during the `with` block, so that it is counted, woken for keep-alives and ended at shutdown."""
         batch = next(self._next_batch)
         batch.add(reader)
         try:

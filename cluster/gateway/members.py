@@ -1,11 +1,13 @@
 """Authenticates requests, and applies each member's limits. Rules:
 
 1. A *member* (an end user) proves its name and its `Rights` with a JWT from the application's back end or identity provider.
-   The key, never the token, determines the algorithm. ``protocol.rights`` checks each request, as on every port.
-2. A gateway without a key accepts any name, so it serves only this machine: no proxy, and no web page of another origin.
+   The key, never the token, determines the algorithm. ``protocol.rights`` checks each request, as it does on the system's other
+   ports.
+2. A gateway without a key accepts any name, so it serves only this machine. It refuses requests from a proxy or from a web page
+   of another origin.
 3. In each gateway, all tokens with the same name share their limits. A request above a limit waits in a FIFO queue, because the
-   official clients lose data or stop on 429. It gets 429 only if the queue is too long or too slow.
-4. Live reads have separate slots, so that they cannot block the same member's writes.
+   official clients lose data or stop on 429. A request gets 429 only if the queue is too long or too slow.
+4. A member's live reads are counted separately from its other requests, so that they cannot block its writes.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ CLAIMS: Final = ("read", "write", "trim", "requests_per_s", "bytes_per_s", "conn
 """The keys allowed in a token's "trilogue" claim."""
 ALL: Final = ("*",)
 EARLY_S: Final = 60
-"""How many seconds before its `nbf` a token is accepted, if no leeway is configured. `exp` then has no tolerance."""
+"""If no leeway is configured, a token is accepted this many seconds before its `nbf`, but never after its `exp`."""
 LEEWAY_S_MAX: Final = 3600
 _BEARER: Final = b"www-authenticate", b"Bearer"
 
@@ -112,7 +114,8 @@ class Members:
             token, key.value, [key.algorithm], options, audience=[*audiences] or None, issuer=[*issuers] or None,
             leeway=EARLY_S if leeway_s is None else leeway_s,
         )  # fmt: skip
-        # An identity provider uses one key for many applications, so `aud` matters. A shared secret serves one application.
+        # An identity provider uses one key for many applications, so its tokens' `aud` must be checked. A shared secret serves
+        # only one application, so it needs no such check.
         if claims.get("aud") and not audiences and not key.is_secret:
             raise UsageError("it has an audience, and this gateway was started without --audience")
         return claims
@@ -137,7 +140,7 @@ def _unverified_rights(name: bytes) -> Rights:
 
 
 def check_member_may(rights: Rights, mutation: Mutation) -> None:
-    """Raise `BadRequest` unless the member may apply the mutation, and `InvalidSession` if its session's name is invalid."""
+    """Raise `BadRequest` unless the member may apply the mutation. Raise `InvalidSession` for an invalid session name."""
     check_session(mutation.session)
     if refusal := rights.relay_refusal(mutation, rights.name):
         raise BadRequest(403, f"{refusal.rpartition(': ask for')[0]}: ask the application for a token that may")
@@ -216,7 +219,7 @@ class Ticket:
         self.held: dict[Capacity, int] = {}
 
     def reduce(self, capacity: Capacity, amount: int = 0) -> None:
-        """Reduce this request's share of the `capacity` semaphore to `amount`, and release the rest."""
+        """Reduce this request's share of the semaphore `capacity` to `amount`, and release the rest."""
         if (spare := self.held.get(capacity, 0) - amount) > 0:
             self.held[capacity] = amount
             capacity.release(spare)
@@ -243,7 +246,8 @@ class Admission:
             (account.live_reads if is_live else account.requests, 1, rights.connections_max),
             (account.bodies, body_bytes, share_bytes),
             (account.rate_wait, 1, 1),
-            (self._bodies, body_bytes, limits.http_bodies_bytes_max),  # Acquired last, so waiting requests do not hold it.
+            # The gateway-wide capacity is acquired last, so that a request does not hold it while it waits for other limits.
+            (self._bodies, body_bytes, limits.http_bodies_bytes_max),
         )
         was_delayed = False
         try:
@@ -273,7 +277,7 @@ class Admission:
 
     @contextlib.asynccontextmanager
     async def _queued(self, account: Account, rights: Rights) -> AsyncIterator[None]:
-        """Limit the length of the member's queue and the time spent in it, raising a 429 error beyond either."""
+        """Raise a 429 error if the member's queue is too long, or if the request waits in it for too long."""
         if account.queued >= self._limits.http_queued_max:
             raise BadRequest(429, f"{rights.name} has {account.queued} waiting requests: send fewer at once", RETRY_SOON)
         account.queued += 1
@@ -308,6 +312,6 @@ class Admission:
                 wait.reschedule(self._loop.time())
 
     def drop_idle_accounts(self) -> None:
-        """Drop the accounts of members that have no open requests and whose rate limits have fully recovered."""
+        """Drop a member's account once the member has no open requests and its rate limits have fully recovered."""
         now_s = self._loop.time()
         self._accounts = {name: one for name, one in self._accounts.items() if one.open or one.budget.owed_s(now_s)}

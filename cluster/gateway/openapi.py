@@ -64,7 +64,10 @@ _ONE_WAY: Final = _parameter("one_way", "query", {"type": "boolean"}, "Store the
 
 
 def document(catalogue: Catalogue, rights: Rights, root: str, has_keys: bool) -> dict[str, Any]:
-    """Return the document. It has only the methods that the rights allow for some id. `root` is the gateway's path."""
+    """Return the OpenAPI document. `root` is the path at which the gateway is mounted.
+
+    A method is included only if the rights allow calling it on at least one actor.
+    """
     paths: dict[str, Any] = {}
     schemas, tags = dict[str, Any](_SHARED_SCHEMAS), []
     for name in catalogue.names:
@@ -85,7 +88,10 @@ def document(catalogue: Catalogue, rights: Rights, root: str, has_keys: bool) ->
 
 
 def _matches_some_id(patterns: Sequence[str], class_name: str) -> bool:
-    """Return whether any glob can match an actor of this class: its start must match `CLASS/`, and its remainder some id."""
+    """Return whether any of the globs can match an actor of this class.
+
+    The start of the glob must match `CLASS/`, and the rest of the glob must match at least one actor id.
+    """
     for parts in map(_GLOB_PART.findall, patterns):
         for end in range(1, len(parts) + 1):
             if (end < len(parts) or parts[-1] == "*") and fnmatchcase(f"{class_name}/", "".join(parts[:end])):
@@ -94,7 +100,7 @@ def _matches_some_id(patterns: Sequence[str], class_name: str) -> bool:
 
 
 class _ClassPaths:
-    """Builds the paths of one class, and adds the definitions that they use to `schemas`."""
+    """Builds the OpenAPI paths of one actor class. The schema definitions that the paths use are added to `schemas`."""
 
     def __init__(self, described: ClassDescription, schemas: dict[str, Any]) -> None:
         self._class, self._schemas = described, schemas
@@ -161,12 +167,12 @@ class _ClassPaths:
         if type(item) is str and item.startswith(DEFINITIONS) and (name := item[len(DEFINITIONS) :]) in self._class.definitions:
             key = f"{_escaped(self._class.name)}.{_escaped(name)}"
             if key not in self._schemas:
-                self._schemas[key] = {}  # A definition may refer to itself.
+                self._schemas[key] = {}  # Reserve the key first, because a definition may refer to itself.
                 self._schemas[key] = self._converted(self._class.definitions[name])
             return _SCHEMAS + key
         return item
 
 
 def _escaped(name: str) -> str:
-    """Escape the characters that an OpenAPI component key forbids, and also dots, which separate the names in a key."""
+    """Escape the characters that are forbidden in an OpenAPI component key. Escape dots too: they separate a key's names."""
     return re.sub(r"[^A-Za-z0-9_-]", lambda found: f"-{ord(found[0]):x}-", name)

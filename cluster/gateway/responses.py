@@ -60,7 +60,7 @@ def json_response(value: Any, status: int = 200) -> HttpResponse:
 
 
 _WINDOW_BITS: Final = {b"gzip": 31, b"x-gzip": 31, b"deflate": 15}
-_MEMBERS_MAX: Final = 1024  # limit on concatenated gzip streams in a body, since each copies the remaining input
+_MEMBERS_MAX: Final = 1024  # limit on concatenated gzip streams in a body; decoding each one copies the rest of the body
 
 
 def too_large(bytes_max: int) -> BadRequest:
@@ -99,7 +99,7 @@ def decoded(body: bytes, encoding: bytes, bytes_max: int) -> bytes:
 
 
 def query_of(request: Request, known: Sequence[str] | None = None) -> list[tuple[str, str]]:
-    """Parse the query. Raises `BadRequest` if it is invalid, or if `known` is given and does not list a parameter."""
+    """Parse the query. Raises `BadRequest` if it is invalid, or has a parameter that is not in `known` (if given)."""
     try:
         pairs = parse_qsl(request.query.decode(), keep_blank_values=True, errors="strict")
     except UnicodeDecodeError:

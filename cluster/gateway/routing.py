@@ -4,8 +4,8 @@
 2. Checks run in this order: token, the member's limits, body, rights. All of them precede any request to the system, so a
    refusal does not reveal whether a session exists.
 3. At most `http_bodies_bytes_max` of request bodies are held in memory. Further requests wait before their body is read.
-4. After a 503, a write may have been applied. After any other error status it was not (G8). Calls to actors have
-   their own rules (``actor_calls``).
+4. After a 503, a write may have been applied. After any other error status, the write was not applied (G8). Calls to actors
+   have their own rules (``actor_calls``).
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ PROXY_HEADERS: Final = frozenset((
 LIST_HEADERS: Final = frozenset((b"content-encoding", b"prefer"))
 """Headers that may be repeated. Their values are joined into one list."""
 STOPPING_S: Final = 120
-"""For this many seconds after a stop signal, new streams are closed too, because the server may still accept requests."""
+"""The server may still accept requests after a stop signal. So for this many seconds, the gateway also closes new streams."""
 
 
 Route = Callable[[AdmittedRequest], Awaitable[HttpResponse | None]]
@@ -103,7 +103,9 @@ Route = Callable[[AdmittedRequest], Awaitable[HttpResponse | None]]
 
 
 class Gateway:
-    """Serves sessions and actors: `uvicorn.run(Gateway(keys=["jwt.key"]), lifespan="on")`, or in FastAPI or Ray Serve.
+    """An ASGI application that serves sessions and actors.
+
+    Run it with `uvicorn.run(Gateway(keys=["jwt.key"]), lifespan="on")`, or inside FastAPI or Ray Serve.
 
     Args:
         keys: Files with the keys that verify tokens, reread when they change. Without keys, only this machine is served.
@@ -152,7 +154,7 @@ class Gateway:
     async def open(self, url: str = "") -> None:
         """Read the keys and connect to the system. `url` appears in `trilogue status`. Raises the errors of `Client.open`.
 
-        An ASGI server calls this at startup. For a mounted app, which gets no startup event, the first request calls it.
+        An ASGI server calls this at startup. A mounted app gets no startup event, so its first request calls this method.
         """
         limits = self._limits
         self._members, self._admission = Members(self._keys, limits, self._policy), Admission(limits)
@@ -187,7 +189,7 @@ class Gateway:
         client, reporter = self._client, self._reporter
         await self._tasks.end(ClientClosed("this gateway is shutting down"))
         await reporter.report(STOPPED)
-        with contextlib.suppress(Unsent):  # The requests for the unsent calls have already received a 503.
+        with contextlib.suppress(Unsent):  # If calls remain unsent, their HTTP requests have already received a 503.
             await client.close()
 
     async def _open_on_demand(self) -> None:
@@ -319,7 +321,7 @@ class Gateway:
             try:
                 body = responses.decoded(body, encoding, bytes_max)
             except BadRequest:
-                self._admission.received(ticket, rights, bytes_max)  # An undecodable body counts at the maximum size.
+                self._admission.received(ticket, rights, bytes_max)  # Charge the maximum size for an undecodable body.
                 raise
             self._admission.received(ticket, rights, len(body))
             response = await route(AdmittedRequest(request._replace(body=body), rights, ticket.account, scope, receive, send))
@@ -330,7 +332,7 @@ class Gateway:
             self._admission.leave(ticket)
 
     def _is_local(self, scope: Scope, headers: dict[bytes, bytes]) -> bool:
-        """Return whether the request is local and from an allowed origin. Host is checked too, to stop DNS rebinding."""
+        """Return whether the request is local and from an allowed origin. Check the Host header too, against DNS rebinding."""
         host, origin = headers.get(b"host", b""), headers.get(b"origin")
         name = (host if host.endswith(b"]") else host.rsplit(b":", 1)[0]).strip(b"[]").decode("latin-1")
         is_own = origin is None or origin.partition(b"://")[2] == host or bool(self._origins & {b"*", origin})
@@ -395,7 +397,7 @@ class Gateway:
         return await (mutations.of_producer(mutation, sender, producer) if producer else mutations.once(mutation, sender))
 
     async def _delay_repeated_gap(self, gap: int) -> None:
-        """Delay a producer that keeps being refused for the same Producer-Seq gap, for example after a session is recreated."""
+        """Delay the response if the same Producer-Seq gap was refused before. This can happen after a session is recreated."""
         if gap in self._gaps:
             await asyncio.sleep(self._limits.http_repeated_gap_ms / 1000)
         elif len(self._gaps) < self._limits.http_connections_max:

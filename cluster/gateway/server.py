@@ -2,7 +2,8 @@
 
 1. A request's headers and body each have a deadline, and the headers have a size limit.
 2. Above the connection limit, the oldest connection without a request in progress is closed.
-3. The rest of a refused body is read slowly and discarded, because some clients read no response until they have sent it all.
+3. The rest of a refused body is read slowly and discarded, because some clients read no response until they have sent the whole
+   body.
 4. A connection carries one request at a time. If a second request is pipelined, the connection closes after the first response.
 5. An `Upgrade` header is ignored. The parser would skip such a request's body, so the request is parsed again without it.
 """
@@ -74,7 +75,7 @@ async def serve(
     await server.startup([listener])
     try:
         on_ready(url)
-        while True:  # uvicorn's own main loop would install signal handlers and wake ten times a second.
+        while True:  # Avoid uvicorn's own main loop, which would install signal handlers and wake ten times a second.
             await server.on_tick(0)
             await asyncio.sleep(1)
             tracker.sweep(asyncio.get_running_loop().time())
@@ -113,13 +114,13 @@ class HttpConnection(HttpToolsProtocol):
 
     @property
     def is_delayed(self) -> bool:
-        """Whether the rest of the body cannot arrive, because the gateway has not started to read it."""
+        """Whether the gateway itself is delaying the request, by not reading its body yet."""
         if not self._has_head or self.cycle.response_started:
             return False
         return self.flow.read_paused or self.cycle.waiting_for_100_continue
 
     def refuse(self, status: int, detail: str) -> None:
-        """Close the connection, after sending this error unless a response has already started."""
+        """Close the connection. If no response has started yet, send this error first."""
         if not (self._has_head and self.cycle.response_started) and not self.transport.is_closing():
             _, headers, body = problem(status, detail, (b"connection", b"close"))
             lines = [f"HTTP/1.1 {status} {HTTPStatus(status).phrase}".encode(), *map(b": ".join, headers)]
@@ -163,7 +164,7 @@ class HttpConnection(HttpToolsProtocol):
         except httptools.HttpParserUpgrade as upgrade:
             head, self._head_without_upgrade = self._head_without_upgrade, b""
             self.parser = httptools.HttpRequestParser(self)
-            self.parser.set_dangerous_leniencies(lenient_data_after_close=True)  # uvicorn's own parser does the same.
+            self.parser.set_dangerous_leniencies(lenient_data_after_close=True)  # uvicorn's own parser has this setting too.
             self._parse(head + data[upgrade.args[0] :])
 
     def send_400_response(self, msg: str) -> None:
@@ -205,7 +206,8 @@ class HttpConnection(HttpToolsProtocol):
         if self._head_without_upgrade:
             return
         self._has_head = False
-        if not self.cycle.response_complete:  # If the response was sent early, keep our deadline: uvicorn sets no idle timer.
+        # If the response was sent before the request ended, uvicorn sets no idle timer. The connection then keeps its deadline.
+        if not self.cycle.response_complete:
             self._tracker.deadline_s.pop(self, None)
         super().on_message_complete()
 

@@ -86,7 +86,8 @@ def _secrets(text: str, data: bytes) -> list[Key]:
     if len(text) < SECRET_BYTES_MIN or not text.isascii() or text.startswith(("ssh-", "ecdsa-", "http://", "https://", "<")):
         return []
     secrets = {text.encode()}
-    if data.isascii() and b"\0" not in data:  # An issuer that reads this file as bytes signs with the CRLFs included.
+    # Also accept the raw bytes as the secret. An issuer may read this file in binary mode, which keeps any CRLF line ends.
+    if data.isascii() and b"\0" not in data:
         secrets.add(data.strip())
     return [Key(secret, "HS256") for secret in sorted(secrets)]
 
@@ -121,7 +122,7 @@ def _keys_in_json(text: str, path: str | Path) -> list[Key]:
 
 
 def _usable(value: object, algorithm: str | None = None, kid: str | None = None) -> list[Key]:
-    """Return a list with one `Key`, or [] if the key is weak, unsupported or meant for another algorithm."""
+    """Return a list with one `Key`. Return [] if the key is weak, unsupported or meant for another algorithm."""
     algorithms: Sequence[str] = ()
     if isinstance(value, Ed25519PublicKey):
         algorithms = ("EdDSA",)
@@ -144,8 +145,10 @@ class KeyFiles:
         return [key for keys in self._keys.values() for key in keys]
 
     def reload(self) -> bool:
-        """Reread the files that have changed, and return whether any keys were reloaded. If a file is missing or damaged, such
-        as a partial download, its previous keys stay in use."""
+        """Reread the files that have changed, and return whether any keys were reloaded.
+
+        If a file is missing or damaged, for example by a partial download, its previous keys stay in use.
+        """
         changed = False
         for path, known in self._versions.items():
             if known != () and (version := _version_of(path)) != known:
@@ -162,7 +165,10 @@ class KeyFiles:
 
 
 def _version_of(path: str | Path) -> tuple[int, ...] | None:
-    """Return a value that changes whenever the file does. None means missing, and () means a pipe, which is read only once."""
+    """Return a value that changes whenever the file does.
+
+    The value is None for a missing file. It is always () for a pipe, so that a pipe is read only once.
+    """
     try:
         found = os.stat(path)
     except OSError:

@@ -3,11 +3,13 @@
 1. A stream is a session, and one POST is one message. An *offset* is a 16-digit seq; a read starts after it.
 2. For a JSON array, the text between its brackets is stored. A read joins the bodies with commas and adds brackets.
 3. Python clients may write any bytes to any session. In a JSON response, a non-JSON body is returned as a string.
-4. A request that reuses a Producer-Seq with a different body is refused (G5). The protocol would silently drop it.
+4. A request that reuses a Producer-Seq with a different body is refused (G5). Durable Streams itself specifies that such a
+   request is silently dropped.
 5. Messages can be erased, so caches must always revalidate. The ETag includes the session's revision.
-6. The official producers retry at once after a 403, and after a 409 that looks like a gap. A producer therefore gets 403 only
-   for a stale epoch, and every 409 carries a Producer-Expected-Seq.
-7. Of a content type's parameters, only the charset is stored. JSON is always UTF-8, so its charset is dropped too.
+6. The official producer clients retry at once after a 403, and after a 409 that looks like a gap in Producer-Seq. To avoid
+   useless retries, a producer gets 403 only for a stale epoch, and every 409 carries a Producer-Expected-Seq.
+7. A content type is stored without its parameters, except for the charset. For JSON, which is always UTF-8, the charset is
+   dropped too.
 8. A message's headers arrive as a JSON object in Message-Headers. They are returned only inside JSON, never as HTTP headers.
 """
 
@@ -125,7 +127,7 @@ def change_of(request: Request, *, is_traced: bool = False) -> tuple[Mutation, s
 
 
 def message_headers(headers: dict[bytes, bytes], *, has_message: bool = True, is_traced: bool = False) -> bytes:
-    """Pack the headers of a request's message. If `is_traced`, they include its trace. Raises `BadRequest`."""
+    """Pack the headers of a request's message. If `is_traced`, add the request's trace context. Raises `BadRequest`."""
     text = headers.get(b"message-headers")
     if text is not None and not has_message:
         raise BadRequest(400, "Message-Headers needs a new message: leave it out")
@@ -287,7 +289,7 @@ class StreamReadQuery(NamedTuple):
 
 
 class StreamPage(NamedTuple):
-    """A page of `messages` ending at seq `upto`. `state` is the session's state from before the read."""
+    """A page of `messages` ending at seq `upto`. `state` is the session's state just before the page was read."""
 
     state: MutationResult
     upto: int
@@ -325,8 +327,10 @@ def read_query_of(request: Request, limits: Limits) -> StreamReadQuery:
 
 
 def cursor_of(query: StreamReadQuery, now_s: float, chance: float) -> int:
-    """Return a Stream-Cursor greater than the request's, so that no HTTP cache repeats an empty response. `chance` is a random
-    number in [0, 1)."""
+    """Return a Stream-Cursor that is greater than the request's cursor, so that no HTTP cache repeats an empty response.
+
+    `chance` is a random number in [0, 1).
+    """
     now = int(now_s - CURSOR_BEGIN_S) // CURSOR_STEP_S
     return now if query.cursor < now else query.cursor + 1 + int(chance * CURSOR_JUMP_MAX)
 
@@ -404,7 +408,7 @@ def read(request: Request, query: StreamReadQuery, page: StreamPage, cursor: int
 
 
 def edits_read(state: MutationResult, edits: list[Edit], upto: int | None) -> HttpResponse:
-    """Return the response for `view=edits`. If more edits remain, `upto` is the revision to resume after; otherwise None."""
+    """Return the response for `view=edits`. `upto` is the revision to resume after, or None if no edits remain."""
     rows = ((one.seq, _content(state, one.body or b"", "erased" if one.body is None else "replaced")) for one in edits)
     revision = b"%d" % (state.properties.revision if upto is None else upto)
     headers = [(b"content-type", JSON.encode()), NO_STORE, (b"stream-revision", revision), *[UP_TO_DATE] * (upto is None)]
@@ -422,7 +426,8 @@ def data_event(page: StreamPage, view: str) -> bytes:
     if _is_text(kind) and _codec_of(kind) not in ("utf-8", ""):  # An event stream is always UTF-8.
         data = "".join(_text_of(one.body, kind) for one in page.messages).encode(errors="replace")
     lines = re.split(rb"\r\n|\r|\n", data) if _is_text(kind) else [base64.b64encode(data)]
-    fields = b"".join(b"data:%b%b\n" % (b" " * line.startswith(b" "), line) for line in lines)  # SSE strips a leading space.
+    # Double a leading space, because SSE strips one.
+    fields = b"".join(b"data:%b%b\n" % (b" " * line.startswith(b" "), line) for line in lines)
     return b"event: data\n%bid:%b\n\n" % (fields, offset_of(page.upto))
 
 

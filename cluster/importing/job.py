@@ -31,10 +31,10 @@ class ImportReport:
 
     Attributes:
         messages: The number of messages in the input, without the excluded ones.
-        sessions: The number of sessions with such messages.
-        stored: The messages that this call stored.
-        already_present: The messages that the system had received before.
-        edited: The already present messages that were replaced or erased to match the export.
+        sessions: The number of sessions that those messages belong to.
+        stored: The number of messages that this call stored.
+        already_present: The number of messages that the system had received before this call.
+        edited: The number of messages that were already present, and were replaced or erased to match the export.
         notes: Everything that was left out or assumed, such as unused columns and title rows.
         seconds: The duration of the call.
     """
@@ -62,12 +62,13 @@ def import_messages(
 ) -> ImportReport:
     """Import an export, or a JSON Lines, Parquet or CSV file with the columns session, sender and body. The call blocks.
 
-    Each message gets the seq that the input gives it, or else its position in its session. The whole input and all its sessions
-    are checked before anything is stored. The call may be repeated at any time, and stores only the messages that are missing.
+    Each message keeps the seq that it has in the input. If the input has no seqs, each session's messages are numbered in
+    order. The whole input and all its sessions are checked before anything is stored. The call may be repeated at any time, and
+    stores only the messages that are missing.
 
     Args:
         source: The directory or URL of an export, the path of a file, or "-" for standard input.
-        columns: The input's names for fields, such as ``{"body": "message"}``. An empty name ignores an optional field.
+        columns: Maps fields to column names, such as ``{"body": "message"}``. An empty name ignores an optional field.
         exclude: Shell patterns for the sessions to leave out.
         encoding: The encoding of a text file that is not in UTF-8, UTF-16 or UTF-32.
         progress: Called with a line of text at each step, and about once a second.
@@ -76,8 +77,8 @@ def import_messages(
         tls: As for `Client`.
         limits: As for `Client`.
 
-    Raises `InvalidImport` for bad rows, `ImportConflict` for sessions that have other messages, `Forbidden`, `UsageError` or
-    `OSError`. After `Unavailable`, repeat the call to import the rest.
+    Raises `InvalidImport` for bad rows, and `ImportConflict` for sessions that already have different messages. It can also
+    raise `Forbidden`, `UsageError` or `OSError`. After `Unavailable`, repeat the call to import the rest.
     """
     if isinstance(exclude, str):
         raise UsageError(f"exclude takes a list of patterns: write exclude=[{exclude!r}]")
@@ -157,7 +158,7 @@ def _stage(source: Source, reader: _RowReader, staging: Staging, findings: Findi
 
 
 async def _check_access(client: Client) -> None:
-    """Fail before a large input is read if the system is unreachable or the token is restricted."""
+    """Raise if the system is unreachable or the token is restricted. This runs first, because reading the input may be slow."""
     async with client:
         parts_of(client)[0].links.routes.trust.need_all_rights("import messages")
 

@@ -1,12 +1,14 @@
 """Stores a staged input in a system, as *placements*: appends at given seqs (``protocol.sequencing.placements``). Rules:
 
-1. Progress is recorded only in the system: each placement leaves a *marker*, derived from the input's fingerprint. If a session
-   has the marker for its last seq, the import resumes after that seq. Otherwise the session is compared with the input.
-2. Every session is checked before anything is stored. A session with other messages is a *conflict*.
-3. A session has one placement in flight. If another client writes between two placements, the rest of that session is a
-   conflict, and the other sessions continue.
-4. An export's message matches a stored one with the same seq, sender and send time. A different body means an edit since the
-   last import, which is then applied to this system too. A replacement never overrides an edit made in this system.
+1. Progress is recorded only in the system. Each placement leaves a *marker*, which is derived from the fingerprint of its last
+   message (``staging``, rule 3). If the marker at a session's last seq matches the input, the import resumes after that seq. If
+   it does not, the session's messages are compared with the input.
+2. Every session is checked before anything is stored. A session whose messages differ from the input is a *conflict*.
+3. A session has at most one placement in flight. If another client writes to the session between two placements, that session
+   stops with a conflict. The import of the other sessions continues.
+4. A message of an export matches a stored message if they have the same seq, sender and send time. If their bodies differ, the
+   original was edited since the last import, and the import applies that edit to this system too. But if the message is already
+   edited in this system, the import never replaces its body, and can only erase it.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ from trilogue.cluster.importing.staging import IMPORT_SENDER, StagedMessage, Sta
 SESSIONS_AT_ONCE: Final = 64
 PLACEMENT_BYTES: Final = 256 * KIB
 IMPORTED_ID: Final = "1".zfill(OUTBOX_ID_HEX_DIGITS)
-"""Takes the place of the outbox id in the sender ids of imported messages."""
+"""The sender ids of imported messages contain this value instead of an outbox id."""
 _CLOSED: Final = "is closed"
 
 
@@ -59,7 +61,7 @@ class Loader:
         self._raise_conflicts("Every stored message has its own seq, and all other sessions are complete")
 
     async def _for_each_session(self, work: Callable[[StagedSession], Awaitable[str]], on_step: Callable[[], object]) -> None:
-        """Call `work`, which returns the session's conflict or "", for several sessions at a time."""
+        """Call `work` for each session, several at a time. `work` returns a description of the session's conflict, or ""."""
         sessions = self._staging.sessions()
 
         async def take_sessions() -> None:

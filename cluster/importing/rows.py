@@ -27,10 +27,14 @@ FIELDS: Final = ("session", "sender", "body", "body_base64", "headers", "seq", "
 PROBLEMS_SHOWN_MAX: Final = 5
 NOTES_MAX: Final = 50
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-_DERIVED: Final = {"n", "stored_at", "stored_at_us", "partition"}  # Columns of an export that the new system assigns itself.
+# Export columns whose values the importing system assigns anew.
+_DERIVED: Final = {"n", "stored_at", "stored_at_us", "partition"}
 _NUMBER: Final = re.compile(r"[0-9]{1,20}(\.[0-9]{1,9})?")
 _EPOCH_UNITS: Final = ((10**11, Decimal(10**6)), (10**14, Decimal(1000)), (10**17, Decimal(1)), (10**20, Decimal("0.001")))
-"""(upper bound, microseconds per unit) for seconds, ms, µs and ns. The ranges are unambiguous from 1973 to 5138."""
+"""The unit of a Unix time is inferred from its size. This is unambiguous for the years 1973 to 5138.
+
+The entries are (upper bound, microseconds per unit) for seconds, ms, µs and ns.
+"""
 
 
 class Row(NamedTuple):
@@ -39,7 +43,8 @@ class Row(NamedTuple):
     session: str
     seq: int | None
     sender: str
-    is_written: bool  # True if `Client.write` stored the original, so later writes must continue its numbering.
+    # True if `Client.write` stored the original message. Later writes must then continue its sender's numbering.
+    is_written: bool
     sent_at_us: int | None
     body: bytes | None  # None for an erased message
     headers: bytes = b""  # packed
@@ -96,7 +101,7 @@ class RowParser:
         """Maps a tuple of column names to {field: column}. Raises `ValueError` if a column is missing or ambiguous."""
 
     def missing(self, names: Iterable[str]) -> list[str]:
-        """Return the required fields that none of these columns holds."""
+        """Return the required fields that are missing from these columns."""
         found = self._match(names)
         absent = [field for field in ("session", "sender", "body") if field not in found]
         return [field for field in absent if field != "body" or "body_base64" not in found]
@@ -145,7 +150,8 @@ class RowParser:
         if _NUMBER.fullmatch(text):
             number, is_exact = Decimal(text), field == "sent_at_us" or isinstance(value, Microseconds)
             time_us = int(number if is_exact else number * next(unit for below, unit in _EPOCH_UNITS if number < below))
-            if not is_exact and 0 < number < 10**8:  # This may be a year, a date such as 20240131, or a spreadsheet date.
+            # Refuse a small number, because it may be a year, a date such as 20240131, or a spreadsheet date.
+            if not is_exact and 0 < number < 10**8:
                 time_us = -1
         else:
             time_us = self._iso_time_us(text)

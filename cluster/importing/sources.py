@@ -35,7 +35,7 @@ _UNSUPPORTED: Final = {
 
 
 class InputFile(NamedTuple):
-    """The records of one file. A record's location is `label`, followed by its number."""
+    """The records of one file. Errors locate a record by `label` followed by the record's number."""
 
     label: str
     records: Records
@@ -56,7 +56,7 @@ class Source:
         self.is_export = "://" in where or os.path.isdir(where)
 
     def files(self) -> Iterator[InputFile]:
-        """Yield the files. Read each to its end before the next. Raises `Unreadable`, `UsageError` or `OSError`."""
+        """Yield the files. The caller must finish each one before the next. Raises `Unreadable`, `UsageError` or `OSError`."""
         if self.is_export:
             yield from self._export_files()
             return

@@ -1,11 +1,13 @@
 """The validated input of an import, grouped by session in a temporary SQLite file, so that memory stays bounded.
 
-The input is read once, so it may be a pipe, and it may change afterwards. SQLite removes the file even after a crash. Rules:
+The input is read only once, so it may be a pipe, and later changes to it do no harm. SQLite removes the temporary file even
+after a crash. Rules:
 
-1. If a session's rows have seqs, they are sorted by them. Otherwise they get the seqs 1, 2, 3, … in the order of the input.
+1. If a session's rows have seqs, the rows are sorted by seq. Rows without seqs get the seqs 1, 2, 3, … in the order of the
+   input.
 2. A missing seq between two rows gets a *filler*, which is imported as an erased message.
 3. A message's *fingerprint* is a hash of that message and all earlier ones in its session. Two inputs therefore have the same
-   fingerprint at a seq only if they agree up to it.
+   fingerprint at a seq only if they have the same messages up to that seq.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, RELAYED
 from trilogue.cluster.importing.rows import Findings, Row
 
 IMPORT_SENDER: Final = "import"
-"""The sender of fillers, and of the markers and edits that ``loading`` stores."""
+"""The sender name for fillers, and for the markers and edits that ``loading`` stores."""
 FILLERS_PER_SESSION_MAX: Final = 100_000
 SESSIONS_PER_QUERY: Final = 1024
 _FINGERPRINT_BYTES: Final = (OUTBOX_ID_HEX_DIGITS - len(RELAYED)) // 2
@@ -67,7 +69,8 @@ class Staging:
 
     def __init__(self, findings: Findings) -> None:
         self._findings = findings
-        self._database = sqlite3.connect("", check_same_thread=False)  # `terminal.run` may use another thread.
+        # `terminal.run` may use this connection from another thread.
+        self._database = sqlite3.connect("", check_same_thread=False)
         self._database.executescript(_TABLES)
         self._labels: list[str] = []
         self.session_count = self.message_count = 0
@@ -140,7 +143,7 @@ class Staging:
         return map(StagedMessage._make, self._database.execute(query, (session, after)))
 
     def rows_upto(self, session: str, seq: int) -> int:
-        """Return how many rows of the input the session has up to this seq."""
+        """Count the session's input rows up to this seq. Fillers do not count."""
         [(rows,)] = self._database.execute("SELECT count(row) FROM messages WHERE session = ? AND seq <= ?", (session, seq))
         return int(rows)
 

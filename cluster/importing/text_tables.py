@@ -1,9 +1,10 @@
 """Reads JSON Lines and CSV, in their common variants, one line at a time. Rules:
 
 1. The encoding is UTF-8, UTF-16 or UTF-32, with or without a byte order mark, unless the caller names another one.
-2. The CSV header is the first line with all required columns when split at one of the `DELIMITERS`. Earlier lines are titles.
+2. The CSV header is the first line that names all required columns, separated by one of the `DELIMITERS`. Earlier lines are
+   treated as titles.
 3. A record is identified by the number of its first line. Only titles and empty lines are skipped, with a note to the user.
-4. A body is never changed: a JSON value keeps its spelling, and a quoted CSV field keeps its line ends.
+4. A body is never changed: a JSON value keeps its exact text, and a quoted CSV field keeps its line ends.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from trilogue.cluster.importing.rows import Findings, RowParser
 DELIMITERS: Final = ",;\t|"
 TITLE_LINES_MAX: Final = 20
 LINE_CHARACTERS_MAX: Final = 32 << 20
-"""This leaves room for the largest body, even if each of its bytes is escaped."""
+"""A line of this length can hold the largest body, even if each of its bytes is escaped."""
 EMPTY: Final = "empty rows were skipped"
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")
 
@@ -88,7 +89,10 @@ def _without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _spelling(decoder: json.JSONDecoder, line: str, key: str) -> str:
-    """Return the text of the key's value in a valid JSON object. Serializing the value again could round its numbers."""
+    """Return the source text of the key's value in a valid JSON object.
+
+    The text is copied, because parsing and serializing the value could round its numbers.
+    """
     end = 1
     while True:
         name, end = decoder.raw_decode(line, _next_value(line, end))
@@ -134,7 +138,7 @@ def csv_records(lines: Iterator[str], parser: RowParser, findings: Findings) -> 
 
 
 def _find_header(top: list[str], parser: RowParser) -> tuple[int, str, tuple[str, ...]]:
-    """Return the index, delimiter and column names of the line that lacks the fewest required columns."""
+    """Find the line that names the most required columns. Return its index, delimiter and column names."""
     candidates = []
     for index, line in enumerate(top):
         for delimiter in DELIMITERS:

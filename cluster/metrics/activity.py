@@ -10,7 +10,7 @@ from trilogue.actors.runtime.counters import BUCKETS_S
 
 
 class ActorActivity(NamedTuple):
-    """An actor's activity since the last poll: messages per second in and out (bytes for a store), and latency quantiles."""
+    """An actor's input and output rates and latency quantiles since the last poll. Rates count messages, or a store's bytes."""
 
     in_per_s: float = 0.0
     out_per_s: float = 0.0

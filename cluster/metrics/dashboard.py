@@ -86,7 +86,10 @@ ROWS: Final = {
 
 
 class Alert(NamedTuple):
-    """An alert that fires when `query` keeps returning a result for `lasts`. In `text`, `{name}` stands for a label's value."""
+    """An alert that fires when `query` keeps returning a result for the duration `lasts`.
+
+    In `text`, `{name}` stands for the value of the label `name`.
+    """
 
     name: str
     query: str
@@ -95,7 +98,8 @@ class Alert(NamedTuple):
     text: str
 
 
-# A system is known if it reported metrics or had a TrilogueSilent alert within a day. The alert thus keeps itself active.
+# A system is known if it reported metrics or had a TrilogueSilent alert within the last day. The second condition keeps that
+# alert firing when a system is silent for more than a day.
 _KNOWN_SYSTEMS: Final = (
     "group by (system) (last_over_time(@partition_open[1d]))"
     ' or group by (system) (last_over_time(ALERTS{alertname="TrilogueSilent"}[1d]))'

@@ -22,8 +22,11 @@ USUAL_REFUSALS: Final = dict.fromkeys((Code.FORBIDDEN.name, Code.UNAVAILABLE.nam
 
 
 class Metric(NamedTuple):
-    """A metric definition. `value` maps a status to a number, or to None if there is currently none. With a `label`, it returns
-    one number per label value. For a histogram, whose label is "le", it returns `Counts`."""
+    """A metric definition. The function `value` maps a status to a number, or to None if the metric has no value now.
+
+    If the metric has a `label`, the function returns one number per label value. A histogram has the label "le", and its
+    function returns `Counts`.
+    """
 
     name: str
     help: str
@@ -125,7 +128,7 @@ class MetricSample(NamedTuple):
 
 
 def samples_of(system: str, status: Status) -> Iterator[MetricSample]:
-    """Yield a sample for each time series in one status. The status of an actor of an older release yields nothing."""
+    """Yield a sample for each time series in one status. Yield nothing if the actor runs an older release."""
     if "group" in status:
         yield from _samples(OF_GROUPS, status, {"system": system, "group": status["group"]})
     elif "counts" in status:
@@ -157,7 +160,10 @@ def _samples(metrics: Iterable[Metric], status: Status, labels: dict[str, str]) 
 
 
 class RayExport:
-    """Exports samples through `ray.util.metrics`. Buckets become gauges, because Ray's histogram needs one call per value."""
+    """Exports samples through `ray.util.metrics`.
+
+    Histogram buckets are exported as gauges, because Ray's own histogram would need one call per observed value.
+    """
 
     def __init__(self) -> None:
         self._metrics: dict[str, Any] = {}
@@ -177,6 +183,7 @@ class RayExport:
             if not is_counter:
                 self._metrics[name].set(value, labels)
             elif value > self._counted.get(series, -1.0):
-                # Ray rejects an increment of 0, and Prometheus misses the first increase of a counter that it has never seen.
+                # Publish a new counter even at 0, or Prometheus would miss its first increase. Ray rejects an increment of 0,
+                # so use the smallest positive float instead.
                 self._metrics[name].inc(value - self._counted.get(series, 0.0) or sys.float_info.min, labels)
                 self._counted[series] = value

@@ -23,7 +23,7 @@ from trilogue.cluster.status import StatusPoller
 
 
 class SystemCollector(Collector):
-    """Queries the actors on each scrape, but at most once per `watch_ms`, because scrapes are unauthenticated.
+    """Queries the actors on each scrape. Scrapes are unauthenticated, so it queries at most once per `watch_ms`.
 
     While no actor responds, a scrape returns no metrics. Handler metrics require the system's token.
     """

@@ -46,6 +46,6 @@ async def run_worker(parent: Parent, target: LoadTarget) -> None:
 
 @asynccontextmanager
 async def connect(target: LoadTarget) -> AsyncIterator[Counters]:
-    """Connect to the counters. Each call builds its own reference, as a request handler of a web server would."""
+    """Connect to the counters. Each call builds its own actor reference, as a web server's request handler would."""
     async with target.client() as client:
         yield Counters(lambda name: client.actor(Counter, name).add(1), lambda name: client.actor(Counter, name).value())

@@ -1,10 +1,10 @@
 """The loads of `bench fanout` (many readers of one session) and `bench catchup` (one lagging reader).
 
-The sender and each group of readers run in separate processes. Each reader checks every message that it receives, which is how
-these benchmarks are verified. Rules:
+The sender and each group of readers run in separate processes. The readers verify these benchmarks, by checking every message
+that they receive. Rules:
 
 1. Without a target rate, the sender stays a bounded distance ahead of the slowest reader.
-2. Readers that make no progress after all messages are acked are stopped, and their missing messages count as lost.
+2. Once all messages are acked, a reader is stopped if it makes no progress. Its missing messages count as lost.
 3. A delivery is timed when the reader's application code receives it.
 """
 
@@ -54,7 +54,8 @@ class ReaderProgress(NamedTuple):
 class ReaderResult(NamedTuple):
     """The final result of one reader process. `got` is each reader's message count.
 
-    `taken` holds the number of the oldest message in each batch, and `taken_ns` the time at which a reader received it.
+    `taken` holds the number of the oldest message in each batch, and `taken_ns` holds the time at which a reader received that
+    message.
     """
 
     got: list[int]
@@ -218,7 +219,8 @@ def _delivery_report(
         if missing := sum(load.submitted - got for got in one.got):
             load.verdict.found("lost", f"readers of process {number} lack messages", missing)
     numbers, submitted_ns, acked_ns = np.array(load.numbers), np.array(load.submitted_ns), np.array(load.acked_ns)
-    # Only some messages were timed. For each batch's oldest message, use the submission time of the last timed one before it.
+    # The lag is measured on each batch's oldest message, but only some messages were timed. So use the submission time of the
+    # nearest timed message at or before that message.
     taken, taken_ns = (np.concatenate(each) for each in zip(*((one.taken, one.taken_ns) for one in results), strict=True))
     timed = np.searchsorted(numbers, taken, side="right") - 1
     taken_ns, timed = taken_ns[timed >= 0], timed[timed >= 0]

@@ -24,7 +24,7 @@ PAGE_SESSIONS: Final = 100
 PROBES: Final = 300
 BATCH_MESSAGES: Final = 256
 IN_FLIGHT_MESSAGES_MAX: Final = 1_024
-"""Enough to keep all processes working, and few enough that a slow machine acks them before the client sends them again."""
+"""This many messages keep all processes busy. Even a slow machine acks them before the client would resend them."""
 LONG_SENDERS: Final = 32
 """The long session has many senders, so that its runs are short, as in a chat."""
 BODY: Final = bytes(64)
@@ -33,19 +33,19 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FindingReport(Report):
-    """The latencies of listings and of seeks by time. The plain sends are in the fields of `Report`."""
+    """The latencies of listings and of seeks by time. The inherited fields describe the plain sends."""
 
     pages_ns: Ints
     seeks_ns: Ints
 
 
 def name_of(number: int) -> str:
-    """Return the name of a session. The names that differ only in their last two digits fill one page."""
+    """Return the name of a session. Names that differ only in their last two digits fill one page of a listing."""
     return f"chat-{number:08}"
 
 
 async def grow(parent: Parent, target: LoadTarget, before: int, size: int, seed: int) -> None:
-    """Grow the system from `before` to `size` sessions, in random order, and the long session to as many messages."""
+    """Grow the system from `before` to `size` sessions, created in random order. Grow the long session to `size` messages."""
     numbers = [*range(before, size)]
     random.Random(seed).shuffle(numbers)
     async with target.client() as client:

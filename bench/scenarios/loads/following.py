@@ -38,7 +38,10 @@ class FollowerResult(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FollowedReport(Report):
-    """The sender's report with the reader's result. `late_s` lasts from the last ack until the reader has every message."""
+    """The sender's report with the reader's result.
+
+    `late_s` is the time from the last ack until the reader has every message.
+    """
 
     follower: FollowerResult
     late_s: float
@@ -75,7 +78,7 @@ class _ArrivalChecker:
 
 
 async def read_pattern(parent: Parent, target: LoadTarget, workload: Workload, prefix: str, warm_up: int) -> FollowerResult:
-    """Follow the workload's sessions until all messages have arrived, or until none has for `STUCK_S`."""
+    """Follow the workload's sessions until all messages have arrived, or until none has arrived for `STUCK_S`."""
     checker, process, lags_ns = _ArrivalChecker(workload), psutil.Process(), array("q")
     async with target.client() as client, client.follow(f"{glob.escape(prefix)}session-*", "now") as messages:
         rss_start = rss_max = process.memory_info().rss

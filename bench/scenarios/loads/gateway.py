@@ -1,6 +1,6 @@
 """The loads of `bench gateway`, and the gateway subprocess that they run against.
 
-They use a minimal HTTP client, because httpx takes longer per request than the gateway and the system together.
+They use a minimal HTTP client, because httpx would add more time to a request than the gateway and the system need together.
 """
 
 from __future__ import annotations
@@ -110,7 +110,7 @@ def verify_numbers(who: str, got: list[int], count: int, verdict: Verdict) -> No
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PostedReport(Report):
-    """A report on the HTTP POSTs. `sends_ns` are the latencies of the `Client.send` calls that alternated with them."""
+    """A report on the HTTP POSTs. `sends_ns` has the latencies of the `Client.send` calls made between the POSTs."""
 
     sends_ns: list[int]
 
@@ -156,7 +156,10 @@ async def _readers(parent: Parent, gateway: RunningGateway, sessions: list[str])
 async def idle_readers(
     parent: Parent, target: LoadTarget, gateway: RunningGateway, count: int, seconds: int
 ) -> tuple[float, float, Verdict]:
-    """Keep one idle reader per session. Return the gateway's KiB per reader, its CPU use in percent, and any anomalies."""
+    """Keep one idle reader per session.
+
+    Return the gateway's memory per reader in KiB, the gateway's CPU use in percent, and any anomalies.
+    """
     process, verdict = psutil.Process(gateway.pid), Verdict()
     before = process.memory_info().rss
     async with _readers(parent, gateway, [f"idle-{k}" for k in range(count)]) as readers, target.client() as client:

@@ -1,6 +1,7 @@
 """The handlers that `bench handlers` runs, and their loads.
 
-A session's state is a count and a CRC of its message numbers, which reveals lost, duplicated and reordered messages.
+A session's state holds the count of its messages and a CRC of their numbers. Together these reveal lost, duplicated and
+reordered messages.
 """
 
 from __future__ import annotations
@@ -57,8 +58,10 @@ async def trouble(event: Event, _: Context) -> None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HandledReport(Report):
-    """A report on handled messages. `seconds` lasts from the first send to the last commit. `memory_mib` has one sample per
-    second of each role's largest process."""
+    """A report on handled messages. `seconds` lasts from the first send to the last commit.
+
+    `memory_mib` has the memory use of each role's largest process, sampled once per second.
+    """
 
     commits: int
     memory_mib: dict[str, list[float]]
@@ -114,7 +117,7 @@ def _memory_mib(pid: int) -> float:
 
 
 async def _verify_states(parent: Parent, client: Client, workload: Workload, verdict: Verdict) -> tuple[int, int]:
-    """Check all states against the workload. Return the number of commits and the time of the last one, in µs."""
+    """Check all states against the workload. Return the number of commits and the last commit's timestamp in µs."""
     parent.enter("reading the states", len(workload.names))
     wanted: dict[str, tuple[int, int]] = {}
     for session, body, _ in workload.items(0, workload.messages):
@@ -171,9 +174,12 @@ async def _timed(parent: Parent, once: Callable[[], Awaitable[object]], times: i
 
 
 async def waits(parent: Parent, target: LoadTarget, probes: int) -> dict[str, list[int]]:
-    """Return lists of latencies in ns. `plain` is measured to the ack, and `handled` to the handler's commit. `beside` is
-    measured to the commit while one other session is parked and another is slow. Messages are sent back to back, except for the
-    keys that end in `_alone`: there, each message reaches an idle system."""
+    """Return lists of latencies in ns, by key.
+
+    A `plain` latency ends at the ack, and a `handled` latency ends at the handler's commit. `beside` is like `handled`, but one
+    other session is parked and another is slow. For the keys that end in `_alone`, each message reaches an idle system. For the
+    other keys, messages are sent back to back.
+    """
     parent.enter("handling one by one")
     disable_gc()
     found: dict[str, list[int]] = {"plain": [], "handled": [], "plain_alone": [], "handled_alone": []}

@@ -1,13 +1,13 @@
 """The Redis recipe that trilogue replaces, implemented carefully with redis-py: SET NX EX, INCR, XADD (and WAIT).
 
-1. A message is claimed (`SET dedupe:… NX EX 86400`), numbered (`INCR seq:…`) and then appended (`XADD stream:…`). A sender that
-   finds a message already claimed assumes that it is stored; the recipe has no other duplicate detection.
-2. A message is stored once XADD returns and, with replicas, `WAIT` has counted all of them. With `appendfsync always`, Redis
-   responds after its own fsync. `WAIT` counts the replicas that have received the message, synced or not.
+1. A message is claimed (`SET dedupe:… NX EX 86400`), numbered (`INCR seq:…`) and then appended (`XADD stream:…`). If a message
+   is already claimed, the sender assumes that the message is stored. The recipe has no other duplicate detection.
+2. A message is stored once XADD returns. If there are replicas, `WAIT` must also have counted all of them. With `appendfsync
+   always`, Redis responds after its own fsync. `WAIT` counts the replicas that have received the message, synced or not.
 3. A batch runs each step for all its messages in one pipeline. All messages of a session use the same connection.
 
-A crash test repeatedly kills the sender, whose successor resends the messages that got no response. Half of the kills are
-targeted, right after SET NX or INCR. The others happen at random times.
+A crash test repeatedly kills the sender. Each new sender resends the messages that got no response. Half of the kills are
+targeted: they happen right after SET NX or INCR. The others happen at random times.
 """
 
 from __future__ import annotations
@@ -110,7 +110,7 @@ class Recipe:
         return int(await self._client.get(f"seq:{session}") or 0)
 
     async def claimed(self, session: str, numbers: Sequence[int]) -> set[int]:
-        """Return those of `numbers` that have a dedupe key. A retry of such a message would be treated as a duplicate."""
+        """Return the message numbers that have a dedupe key. A retry of such a message would be treated as a duplicate."""
         responses = await self._execute([("EXISTS", _dedupe(session, n)) for n in numbers])
         return {n for n, exists in zip(numbers, responses, strict=True) if exists}
 
@@ -155,7 +155,7 @@ class RecipeReport(Report):
 async def send_by_recipe(
     parent: Parent, url: str, replicas: int, pids: Sequence[int], workload: Workload, warm_up: int, singles: int
 ) -> RecipeReport:
-    """Send the workload in batches, except its last `singles` messages, which go one at a time. Then verify all of them."""
+    """Send the workload in batches, but send its last `singles` messages one at a time. Then verify all messages."""
     messages = recipe_messages_of(workload)
     responses: dict[int, RecipeAck] = {}
     last = workload.messages - singles
@@ -236,7 +236,10 @@ def rows_in(entries: Sequence[StreamEntry]) -> MessageColumns:
 
 
 class SenderJob(NamedTuple):
-    """A request to send messages `first` to `last`, halting at step `halt_step` of message `halt_at` (0: never halt)."""
+    """A request to send the messages `first` to `last`.
+
+    The sender halts at step `halt_step` of message `halt_at`. If `halt_at` is 0, it never halts.
+    """
 
     url: str
     replicas: int
@@ -269,7 +272,8 @@ async def send_until_killed(parent: Parent, job: SenderJob) -> None:
 class SenderReports:
     """The combined reports of all senders: the last submitted message number, and the message numbers by report kind.
 
-    `killed_at` has one entry per kill: the message left without a response (0 if none), and the step if the kill was targeted.
+    `killed_at` has one pair per kill. The first item is the message that got no response, or 0. The second item is the step at
+    which a targeted kill happened.
     """
 
     submitted_upto: int = 0
@@ -327,9 +331,9 @@ async def count_losses(url: str, reports: SenderReports, body_bytes: int, seed: 
 def losses(reports: SenderReports, entries: Sequence[StreamEntry], last_seq: int, claimed: Collection[int]) -> dict[str, int]:
     """Count the losses caused by the kills, for the `crash` key of `--json`.
 
-    A submitted message is permanently lost if it has a dedupe key but is not in the stream, because every retry is then treated
-    as a duplicate (counted in `told_duplicate`). `lost_between` counts the losses from the targeted kills (`kills_between`). A
-    hole is an assigned seq without a message.
+    A submitted message is permanently lost if it has a dedupe key but is not in the stream. Every retry of such a message is
+    treated as a duplicate. `told_duplicate` counts the messages that were treated as duplicates. `kills_between` counts the
+    targeted kills, and `lost_between` counts the losses that they caused. A hole is an assigned seq without a message.
     """
     lost = {n for n in range(1, reports.submitted_upto + 1) if n in claimed} - {entry.n for entry in entries}
     exact = {n for n, step in reports.killed_at if step}

@@ -29,9 +29,9 @@ async def access_cold_sessions(
 ) -> ColdAccessReport:
     """Time the first access to sessions that have not been used since the system started.
 
-    The workload's first `filled` messages are already stored. Read the first page of each session in `to_read`, and send each
-    remaining message to a different session. Then check the last seq of every session, and all messages of the accessed
-    sessions and of the sessions in `also`.
+    The workload's first `filled` messages are already stored. Read the first page of each session in `to_read`. Send the
+    workload's remaining messages, each to a different session. Then check the last seq of every session. Check the messages
+    too, but only in the accessed sessions and in the sessions in `also`.
     """
     verdict, pages_ns, sends_ns = Verdict(), list[int](), list[int]()
     held = np.bincount(workload.order, minlength=len(workload.names)).tolist()
@@ -39,7 +39,9 @@ async def access_cold_sessions(
 
     def rows(page: Sequence[Message]) -> MessageColumns:
         by_columns = rows_of(page)
-        return by_columns._replace(ns=by_columns.seqs)  # two clients have sent, and each numbered its messages from 1
+        # Two clients sent these messages, and each started at n = 1. Replace the numbers with the seqs, which the checker
+        # expects.
+        return by_columns._replace(ns=by_columns.seqs)
 
     async with target.client() as client:
         await client.send("first", b"warm")

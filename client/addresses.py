@@ -11,7 +11,7 @@ URL_ADVICE = "write HOST:PORT of an actor, as `trilogue status` shows it; a gate
 
 
 def split_addresses(named: str, source: str) -> list[str]:
-    """Split "host:port,host:port" into addresses. If it is invalid, raise a `UsageError` that names `source` and the cause."""
+    """Split "host:port,host:port" into addresses. For invalid text, raise a `UsageError` naming `source` and the cause."""
     if not isinstance(named, str):
         raise UsageError(f"{source} is a {type(named).__name__}, not a str: {ADVICE}, with commas between several")
     addresses = [part.strip() for part in named.split(",") if part.strip()]
@@ -39,7 +39,7 @@ def host_problem(host: str, address: str) -> str:
     if host.count(":") == 1:
         return "it has two ports"
     try:
-        host.encode("idna")  # `socket` encodes the host like this, and would not raise an `OSError` on failure.
+        host.encode("idna")  # `socket` encodes the host the same way, but its failure would not be an `OSError`.
     except UnicodeError:
         return "its host is not a valid name"
     return ""

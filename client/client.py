@@ -68,15 +68,17 @@ class Client:
     """Sends messages to sessions and reads them: ``async with Client(sender="alice", outbox="alice.db") as client: …``.
 
     A client belongs to the event loop and process that opened it. Calls from another loop or thread raise `UsageError` and have
-    no effect; only `waiting`, `state`, `trouble` and `conflicts` may be read there. After a fork, every call in the child
-    raises `UsageError`, except `close`, which does nothing. Any call that the token does not permit raises `Forbidden`.
+    no effect. The exceptions are `waiting`, `state`, `trouble` and `conflicts`, which any thread may read.
+
+    After a fork, every call in the child raises `UsageError`, except `close`, which does nothing. Any call that the token does
+    not permit raises `Forbidden`.
 
     Args:
         sender: The default sender name for `send` and `post`.
         outbox: A file that keeps unacked messages across crashes of this process (G10). By default they are kept in memory.
         address: "host:port", or several separated by commas. By default the client tries the environment, this process's Ray
             cluster and the file that `trilogue up` wrote, in that order.
-        token: The token, or a `Path` to its file, which is read again when the token is refused. Discovered like `address`.
+        token: The token, or a `Path` to its file, which is reread if the token is refused. The default is found like `address`.
         tls: A directory of certificates. Defaults to TRILOGUE_TLS_DIR.
         limits: The size limits and timeouts of this client.
         close_timeout_s: How long `close` waits for outstanding acks.
@@ -130,23 +132,25 @@ class Client:
         """Enqueue `body` for `session`, and immediately return a future for its `Ack`.
 
         One sender's messages in one session are stored in call order (G4), each exactly once (G5). Cancelling the future only
-        stops the waiting. The future fails with `ConflictingRetry` or `ProofOfLoss` if the system detects either, and with
-        `ClientClosed` or `Unsent` if the client closes first. `body` is bytes; a bytearray or memoryview is copied.
+        stops the waiting. The future fails with `ConflictingRetry` if the message's number is already used, with `ProofOfLoss`
+        if the system has lost acked messages, and with `ClientClosed` or `Unsent` if the client closes first. `body` is bytes;
+        a bytearray or memoryview is copied.
 
         By default a message never times out. With `deadline_s`, a message that is unacked after that many seconds is given up:
-        no process sends it again, and the sender's later messages still follow. If it was never sent, the future fails with
-        `GivenUp` immediately. If it was in flight, the client waits up to one more second for its outcome, and returns the
-        `Ack` if it was stored. `GivenUp.may_be_stored` is false if the message is certainly not stored, and true if there was
-        no response (0 or 1 copies). Deadlines do not survive a crash: the next client of the outbox file sends every message
-        not yet given up.
+        no process sends it again, and the sender's later messages still follow. If the message was never sent, the future fails
+        with `GivenUp` immediately. If it was in flight, the client waits up to one more second for its outcome, and returns the
+        `Ack` if it was stored. `GivenUp.may_be_stored` is false if the message is certainly not stored. It is true if there was
+        no response; the message is then stored once or not at all. Deadlines do not survive a crash: the next client of the
+        outbox file sends every message not yet given up.
 
-        `key` is an idempotency key. For 24 hours of log time, a second message with that key in this session is not stored,
-        from any client or sender. Its `Ack` has the original's seq and `duplicate`. If its body differs, it fails with
-        `ConflictingKey`.
+        `key` is an idempotency key. For 24 hours of log time, the session stores no second message with that key, from any
+        client or sender. The second message's `Ack` has the original's seq, and `duplicate` is true. If the two bodies differ,
+        the second message fails with `ConflictingKey`.
 
-        `headers` maps text to text, and readers get it as `Message.headers`: at most 64 headers, with 8,192 bytes in all, which
-        count towards the body's size limit. Duplicates are recognized by their bodies alone, and keep the original's headers.
-        While a machine runs a release without headers, the future fails with `VersionMismatch`, and nothing is stored.
+        `headers` maps text to text, and readers get it as `Message.headers`. A message may have 64 headers, with 8,192 bytes in
+        all. These bytes count towards the body's size limit. Duplicates are recognized by their bodies alone, and keep the
+        original's headers. While a machine runs a release that does not support headers, a message with headers fails with
+        `VersionMismatch`, and nothing is stored.
 
         Raises `InvalidSession`, `InvalidSender`, `InvalidRange`, `InvalidKey`, `InvalidHeaders`, `MessageTooLarge`, `TypeError`
         (for a str body) or `Overloaded` (the outbox is full: await `drain`). In all these cases nothing was enqueued.
@@ -199,15 +203,17 @@ class Client:
     ) -> Ack:
         """Store `body` as message number `n` of `sender` in this session, unless another `write` has taken that number.
 
-        All clients that write under one sender name share its numbers 1, 2, 3, …, which readers see as `Message.n`. To compare
-        and set, read up to number k and write k + 1: exactly one concurrent caller succeeds. `send` uses separate numbers.
+        All clients that write under one sender name share its numbers 1, 2, 3, …, which readers see as `Message.n`. For a
+        compare-and-set, read up to number k and then write number k + 1: exactly one concurrent caller succeeds. `send` uses
+        separate numbers.
 
-        Raises `ConflictingRetry` if the number is taken, and `NumberTooHigh` if number n - 1 is still free; nothing was stored.
-        If the number holds an equal body, the call succeeds with `Ack.duplicate`, so include a unique id in the body. A trimmed
-        message cannot be compared and counts as a conflict, even if this call stored it and lost the response.
+        Raises `ConflictingRetry` if the number is taken, and `NumberTooHigh` if number n - 1 is still free. In both cases
+        nothing was stored. If the message with that number has an equal body, the call succeeds with `Ack.duplicate`. So
+        include a unique id in the body, to tell your write from another caller's. A trimmed message cannot be compared, so it
+        counts as a conflict, even if this call stored it and lost the response.
 
-        The message bypasses the outbox. After `Unavailable` or a cancellation it may be stored; repeat the call to find out.
-        Invalid names, bodies and headers raise the same errors as in `post`.
+        The message bypasses the outbox. After `Unavailable` or a cancellation, the message may have been stored; repeat the
+        call to find out. Invalid names, bodies and headers raise the same errors as in `post`.
         """
         self._owner.check_open()
         content = with_headers(self._outbox.check(session, body, sender), headers)
@@ -231,15 +237,19 @@ class Client:
     ) -> list[Ack]:
         """Store `bodies` under consecutive seqs, all or none (G19), and return an `Ack` for each.
 
-        A batch has 1 to 1,000 messages, whose bodies and headers, plus 16 bytes each, must fit `body_bytes_max`. `headers` is
-        one mapping for all messages, or a list with one for each. With `expected_seq`, the batch is stored only if that is the
-        session's last seq (0 for a new session). Otherwise this raises `UnexpectedSeq`, whose `last_seq` is the actual one.
+        A batch has 1 to 1,000 messages. All bodies and headers together, plus 16 bytes per message, must fit in
+        `body_bytes_max`. `headers` is one mapping for all messages, or a list with one mapping per message. With
+        `expected_seq`, the batch is stored only if the session's last seq equals it (0 for a new session). If not, the call
+        raises `UnexpectedSeq`, which has the actual `last_seq`.
 
-        The batch follows the messages that this client has posted to the session under the same sender, but it bypasses the
-        outbox. After `Unavailable` or a cancellation it may be stored. Repeat the call: if the batch is stored, the acks have
-        its seqs and `duplicate`, whatever the session's last seq is by then. This client remembers its last 1,024 such calls.
-        With `key`, any client can repeat the batch under the same sender name, until the session is deleted. Different bodies
-        under a used key raise `ConflictingKey`. The keys of batches are separate from those of `post`.
+        The batch bypasses the outbox, but is stored after the messages that this client has already posted to the session under
+        the same sender.
+
+        After `Unavailable` or a cancellation, the batch may have been stored, so repeat the call. If it was stored, the acks
+        have the original seqs and `duplicate` is true, even if the session's last seq has changed. To recognize a repeat, this
+        client remembers its last 1,024 calls that got no response. With `key`, any client can repeat the batch under the same
+        sender name, until the session is deleted. Different bodies under a used key raise `ConflictingKey`. The keys of batches
+        are separate from those of `post`.
 
         Raises `InvalidBatch`, `SessionClosed`, `VersionMismatch` if the session's SessionActor is too old, and the errors of
         `post` for invalid arguments. In these cases the call stored nothing.
@@ -251,15 +261,15 @@ class Client:
     def cancel(self, future: asyncio.Future[Ack]) -> bool:
         """Give up the message of a future from `post`, if the message has not been sent yet.
 
-        Returns True, also on repeated calls, if the message will never be stored. The future then fails with `GivenUp`, after
-        that is recorded in the outbox file if there is one. Returns False and changes nothing if the message was already sent
-        or settled. In contrast, ``future.cancel()`` only stops the waiting.
+        Returns True, also on repeated calls, if the message will never be stored. The future then fails with `GivenUp`. With an
+        outbox file, it fails only once the file records the message as given up. Returns False and changes nothing if the
+        message was already sent or settled. In contrast, ``future.cancel()`` only stops the waiting.
         """
         self._owner.check_open()
         return self._give_up(future)
 
     async def drain(self) -> None:
-        """Wait until the outbox has room for a message of any size. If it is full, wait until it is half empty."""
+        """Wait until the outbox has room for a message of any size. If the outbox is full, wait until it is half empty."""
         self._owner.check_open()
         outbox = self._outbox
         if not outbox.has_room:
@@ -278,7 +288,8 @@ class Client:
     async def flush(self) -> None:
         """Wait until all messages posted so far are acked, including those that a previous process left in the outbox file.
 
-        If a message is permanently refused, its error is raised after all others are acked. Its own future fails too.
+        If a message is permanently refused, `flush` raises its error after all other messages are acked. The message's own
+        future fails too.
         """
         self._owner.check_open()
         await self._flush()
@@ -291,7 +302,10 @@ class Client:
 
     @property
     def conflicts(self) -> list[str]:
-        """Descriptions of the last 1000 permanently refused messages that a previous process left, each with the reason."""
+        """Descriptions of the messages that a previous process left in the outbox file and that were permanently refused.
+
+        Each description includes the reason. The last 1000 are kept.
+        """
         self._owner.check_process()
         return list(self._outbox.conflicts)
 
@@ -299,9 +313,9 @@ class Client:
     def state(self) -> ClientState:
         """The connection state: `standing`, `since_s` (Unix time, for display), `waiting` (pending messages) and `trouble`.
 
-        `standing` is "online" if no partition in use has a known error. It is "connecting" if an error has lasted less than two
-        seconds, or some process of the system is still reachable, and "offline" otherwise. An unresponsive connection is
-        detected within 6 s while a response is due, and within 14 s while it is idle.
+        `standing` is "online" if no partition in use has a known error. It is "connecting" during the first two seconds of an
+        error, and for as long as some process of the system is reachable. In all other cases it is "offline". An unresponsive
+        connection is detected within 6 s while a response is due, and within 14 s while it is idle.
         """
         self._owner.check_process()
         return self._tracker.state
@@ -334,13 +348,14 @@ class Client:
     # ------------------------------------------------------------------ reading
 
     async def sessions(self, pattern: str = "*", *, prefix: str = "", after: str = "", limit: int = 100) -> list[SessionInfo]:
-        """Return up to `limit` sessions that match `pattern`, ordered by name (by code point), after the name `after`.
+        """Return up to `limit` sessions that match `pattern` and whose names sort after `after`, in code point order.
 
         A shorter result means that there are no more. For the next page, pass ``after=page[-1].session``. `pattern` is a
         case-sensitive shell glob. `prefix` is literal text that the names must start with, even if it contains `*`, `?` or `[`.
-        A page's cost depends on the number of names that share the pattern's literal start, and lie before the page's end.
+        A page's cost depends on how many names are scanned to fill it. Only names that begin with the pattern's literal start
+        are scanned.
 
-        Every session with a message acked to this client before the call is listed, even if all its messages are trimmed.
+        If this client got an ack for a session before the call, that session is listed, even if all its messages are trimmed.
         Deleted and internal sessions, and those that the token may not read, are omitted. Raises `InvalidSession`,
         `InvalidRange`, or `Unavailable` if the system does not respond in time.
         """
@@ -357,8 +372,9 @@ class Client:
         Raises `HistoryTrimmed` if a requested message was trimmed, before or during the read. Pass
         ``after=error.first_available - 1`` to read the rest. With `last`, trimmed messages are omitted instead.
 
-        `since` leaves out the messages that were stored before a time: a `datetime` with a time zone, or a `timedelta` for that
-        long ago. It applies in addition to `after` or `last`. Without `after`, trimmed messages are omitted.
+        `since` leaves out the messages that were stored before a given time. Pass a `datetime` with a time zone, or a
+        `timedelta` to mean that long ago. `since` applies in addition to `after` or `last`. With `since` but no `after`,
+        trimmed messages are omitted.
         """
         return await self._open_history().history(session, after, limit, last, since)
 
@@ -411,10 +427,10 @@ class Client:
 
         With `cursor="name"`, `Subscription.confirm` saves the position in the outbox file, and a saved position overrides
         `after`. A message is delivered once, even if it is edited later. `on_change` is called in the event loop with a
-        session's name whenever `edits` may have changed: after an edit, on subscribing and after each reconnect.
+        session's name whenever that session's `edits` may have changed: after an edit, on subscribing and after each reconnect.
 
-        `since` leaves out older messages, as in `history`. If the time is in the future, delivery begins then. An age counts
-        from the start of the iteration. A cursor's saved position overrides `since` too.
+        `since` leaves out older messages, as in `history`. If the time is in the future, delivery begins then. A `timedelta` is
+        counted back from the start of the iteration. A cursor's saved position overrides `since` too.
 
         Raises `InvalidSession`, `InvalidRange`, or `UsageError` for a cursor without an outbox file. The iteration raises
         `HistoryTrimmed` if the next message of a session was trimmed (see `Subscription`).
@@ -435,8 +451,9 @@ class Client:
         `cursor`. With `live=False`, the iteration ends after the messages that were stored when it started.
 
         If messages are trimmed, expired or deleted before the reader gets to them, the iteration raises `HistoryTrimmed`, and
-        can then continue. With `on_trimmed`, that function gets the error instead. A reader from "start" is not told about
-        what had expired before it started, nor about trims and deletions of the messages that were stored by then.
+        can then continue. With `on_trimmed`, that function gets the error instead. A reader that begins at "start" gets no
+        error for messages that had already expired. Nor does it get one if a message that was stored before it began is trimmed
+        or deleted.
 
         Raises `InvalidSession` for a bad pattern, and `InvalidRange` for a bad cursor. Entering or iterating raises
         `InvalidRange` for another system's cursor, `VersionMismatch` if the system is too old, and `Unavailable` if a partition
@@ -462,9 +479,9 @@ class Client:
     async def replace(self, session: str, seq: int, body: bytes, *, sender: str | None = None) -> None:
         """Replace the body of a message. It keeps its seq and headers, and `Message.edit` becomes "replaced".
 
-        The old body stays on disk. A restricted token may replace its own sender's messages, and any message of a session that
-        it may trim. Raises `SessionClosed`, or `InvalidRange` if the message is missing or erased. After `Unavailable` the edit
-        may still take effect.
+        The old body stays on disk. A restricted token may replace its own sender's messages. With the right to trim the
+        session, it may replace any message. Raises `SessionClosed`, or `InvalidRange` if the message is missing or erased.
+        After `Unavailable` the edit may still take effect.
         """
         self._owner.check_open()
         body = as_bytes(body)
@@ -483,8 +500,9 @@ class Client:
         """Permanently delete the session's messages and properties, as HTTP's DELETE does. Returns False if it does not exist.
 
         The session is open again afterwards, and later messages get later seqs. The stores remove the bodies from their files
-        within about `erase_every_ms`. Handlers keep their states: use `forget` for a session that is handled. The deletion
-        follows the messages that this client has posted to the session under the same sender, and needs the right to trim.
+        within about `erase_every_ms`. Handlers keep their states for the session; use `forget` to delete those too. The
+        deletion needs the right to trim. It takes effect after the messages that this client has already posted to the session
+        under the same sender.
 
         Raises `UnexpectedSeq` if `expected_seq` is not the last seq; nothing was deleted. After `Unavailable` the deletion may
         still take effect. A repeated call also deletes the messages that have arrived since, unless it has `expected_seq`.
@@ -546,8 +564,8 @@ class Client:
         """Open the client and return it, for use without ``async with``. Call `close` when you are done.
 
         Like entering the block, this raises `OutboxInUse`, `OutboxUnusable`, `NotAuthorized`, or `Unavailable` if no system is
-        reachable. With an outbox file it is enough that the address is known: messages wait in the file until the system
-        responds.
+        reachable. With an outbox file, the system need not be reachable as long as its address is known: messages wait in the
+        file until the system responds.
         """
         self._owner.check_process()
         if self._owner.is_shut:
@@ -582,8 +600,8 @@ class Client:
         """Wait up to `close_timeout_s` for outstanding acks, then close the client. Idempotent.
 
         Unacked messages stay in the outbox file; without a file, this raises `Unsent`. If the call is cancelled, the client
-        closes without waiting, and the next call raises `Unsent`. In a forked child it does nothing, because the parent owns
-        the client.
+        closes without waiting, and the next call of `close` raises `Unsent`. In a forked child `close` does nothing, because
+        the parent owns the client.
         """
         owner = self._owner
         if owner.is_inherited:
@@ -665,7 +683,7 @@ class Client:
             left = self._outbox.messages - self._outbox.given_up
             for waiter in self._outbox.fail_rest():
                 if isinstance(waiter, asyncio.Future):
-                    waiter.exception()  # Mark the exception as retrieved: `close` raises it, or the file keeps the message.
+                    waiter.exception()  # Silence asyncio's warning: `close` raises this error, or the file keeps the message.
         return left
 
     # ------------------------------------------------------------------ internal callbacks

@@ -1,7 +1,9 @@
 """Rejects calls to a client from any process, thread or event loop other than the one that opened it.
 
-A fork copies clients and connections but not their threads, so they do not work in the child, and closing them there would harm
-the parent. `pid` caches `os.getpid()`, which is a system call (50 ns, or 500 ns in some containers).
+A fork copies clients and connections, but not their threads. The copies do not work in the child, and closing them there would
+harm the parent.
+
+`pid` caches `os.getpid()`, to save a system call in each check (50 ns, or 500 ns in some containers).
 """
 
 from __future__ import annotations

@@ -36,7 +36,7 @@ def absolute_data_path(path: str | os.PathLike[str]) -> Path:
 
 
 def users_directory(variable: str, under_home: str) -> Path | None:
-    """Return trilogue's directory under `$variable`, or else under `~/under_home`, or None if the user has no home.
+    """Return trilogue's directory under `$variable`, or else under `~/under_home`. Return None if the user has no home.
 
     A relative path in the variable is ignored, as the XDG specification requires.
     """

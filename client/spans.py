@@ -1,6 +1,6 @@
 """Creates OpenTelemetry spans, and carries their context in the W3C headers `traceparent` and `tracestate`. Rules:
 
-1. The parent of a send's span is the current span or, if there is none, the trace in the message's own headers.
+1. The parent of a send's span is the current span. If there is no current span, the parent is taken from the message's headers.
 2. The parent of a handler's span is the span that sent its message, never a span that happens to be current in the worker.
 3. Tracing does not make a message too large: if the trace's headers do not fit, the message is sent without them.
 """
@@ -24,13 +24,16 @@ _W3C: Final = TraceContextTextMapPropagator()
 
 
 class Spans:
-    """Creates the spans of one process. Their names leave out the session, which is an attribute."""
+    """Creates the spans of one process. The session's name is an attribute of a span, not part of the span's name."""
 
     def __init__(self, tracer_provider: trace.TracerProvider | None) -> None:
         self._tracer = trace.get_tracer("trilogue", tracer_provider=tracer_provider)
 
     def begin_send(self, name: str, session: str, content: Content, bytes_max: int) -> tuple[Span, Content]:
-        """Start the span of an outgoing message. Return it, and the message with the span's headers. The caller ends it."""
+        """Start the span of an outgoing message.
+
+        Return the span, and the message with the span's headers. The caller must end the span.
+        """
         body, headers = (content.body, unpack_headers(content.headers)) if isinstance(content, HeadedBody) else (content, {})
         parent = None if trace.get_current_span().get_span_context().is_valid else _W3C.extract(headers, Context())
         span = self._tracer.start_span(name, parent, SpanKind.PRODUCER, _attributes("send", session))
@@ -50,7 +53,7 @@ class Spans:
         return content
 
     def ending(self, span: Span) -> AbstractContextManager[Span]:
-        """Return a context manager that records an exception in the span, and ends it."""
+        """Return a context manager that records any exception in the span, and ends the span on exit."""
         return trace.use_span(span, end_on_exit=True)
 
     def step(self, name: str) -> AbstractContextManager[Span]:

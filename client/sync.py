@@ -1,11 +1,11 @@
 """The client for programs without an event loop: a `Client` that runs in its own thread. Rules:
 
 1. Posts from one thread are enqueued in call order. When `post` returns, the message is in the client's outbox or in the queue
-   in front of it. The outbox's limits apply to both together.
-2. A call can be interrupted at any moment, by Ctrl-C in a notebook, a soft time limit or a signal handler that raises. So the
-   client's thread buffers what it reads, and a call removes a message from that buffer as its last step. Closing also runs in
-   the client's thread, so an interrupt cannot stop it halfway.
-3. A forked child lacks the thread and must not use the sockets, so each call checks for a fork before it takes a lock.
+   that leads to the outbox. The outbox's limits apply to the sum of both.
+2. A call can be interrupted at any moment, by Ctrl-C in a notebook, a soft time limit or a signal handler that raises. So that
+   no message is lost, the client's thread buffers what it reads, and a call removes a message from that buffer only as its last
+   step. Closing also runs in the client's thread, so an interrupt cannot stop it halfway.
+3. A forked child lacks the client's thread and must not use the sockets, so each call checks for a fork before it takes a lock.
 """
 
 from __future__ import annotations
@@ -67,8 +67,8 @@ class SyncClient:
     """A blocking `Client` for code without an event loop: ``with SyncClient(sender="alice") as client: client.send(…)``.
 
     It is thread-safe. `post` returns a `concurrent.futures.Future`, which can be cancelled until the client's thread has picked
-    up the message. An interrupted call (Ctrl-C, `signal.alarm`) only stops waiting: a reader resumes with the next message and
-    misses none.
+    up the message. An interrupted call (Ctrl-C, `signal.alarm`) only stops waiting. An interrupted reader resumes with the next
+    message and misses none.
 
     After a fork, every call in the child raises `UsageError`, except `close`, which does nothing. The parent is unaffected.
     """
@@ -298,8 +298,9 @@ class SyncClient:
         """Return a subscription for ``for message in …`` and ``with …``. See `Client.subscribe`.
 
         `on_change` is a plain function. It runs in a background thread of this subscription, one call at a time, so it may
-        block and may call the client. Changes of one session that arrive meanwhile result in one further call. An exception is
-        logged, and the calls continue. They end when the subscription or the client is closed.
+        block and may call the client. If a session changes several times during a call, only one further call is made for it.
+        If `on_change` raises, the exception is logged and the calls continue. The calls end when the subscription or the client
+        is closed.
         """
         if on_change is not None and (not callable(on_change) or inspect.iscoroutinefunction(on_change)):
             raise UsageError(f"on_change={on_change!r}: pass a plain function that takes a session's name")
@@ -375,7 +376,7 @@ class SyncClient:
             error.add_note(f"and when the client closed: {unsent}")
 
     def close(self) -> None:
-        """Close the client; see `Client.close`. If the call is interrupted, closing continues: call it again to wait."""
+        """Close the client; see `Client.close`. After an interrupt, closing continues; call `close` again to wait for it."""
         thread = self._thread
         if thread is None or self._has_reported or self._pid != ownership.pid:
             return
@@ -520,7 +521,10 @@ class SyncClient:
 
 
 def with_client(client: SyncClient, work: Callable[[Client], Coroutine[Any, Any, Result]]) -> Result:
-    """Run `work` with the underlying `Client` in its thread and return the result, so that code can support both clients."""
+    """Run `work` with the underlying `Client` in its thread and return the result.
+
+    This lets the same code serve a `Client` and a `SyncClient`.
+    """
     return client._call(lambda: work(client._client))
 
 
@@ -531,7 +535,7 @@ async def with_client_async(client: SyncClient, work: Callable[[Client], Corouti
     """
     call: Future[Result] = Future()
     outcome: Future[Result] = Future()
-    outcome.set_running_or_notify_cancel()  # A running future ignores the cancellation of its waiter.
+    outcome.set_running_or_notify_cancel()  # A running future cannot be cancelled, even if its waiter is.
 
     def finish(_: object) -> None:
         client._calls.discard(call)
@@ -598,7 +602,7 @@ class _Messages(Iterator[Message]):
             if not self._client._call(self._fill):
                 raise StopIteration
         message = taken[0]
-        del taken[0]  # Not `popleft`: CPython handles signals after a call, which could lose the message.
+        del taken[0]  # Not `popleft`: CPython runs signal handlers after a call, and one that raises would lose the message.
         return message
 
     def close(self) -> None:
@@ -640,7 +644,10 @@ class SyncSubscription(_Messages):
         self.close()
 
     def confirm(self, message: Message | HistoryTrimmed) -> None:
-        """Confirm a message and wait until the cursor is on disk. This covers earlier messages; see `Subscription.confirm`."""
+        """Confirm a message and wait until the cursor is on disk.
+
+        This also confirms the session's earlier messages. See `Subscription.confirm`.
+        """
 
         async def confirm() -> None:
             await self._source.confirm(message)

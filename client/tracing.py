@@ -20,7 +20,7 @@ def enable_tracing(tracer_provider: Any = None) -> None:
     """Trace this process's sends, calls, handlers and steps with OpenTelemetry, by default with the global provider.
 
     Each message then carries its trace in the header `traceparent`. Workers in other processes need `TRILOGUE_TRACING=1`, or
-    their own call. Raises `UsageError` if the extra `tracing` is not installed.
+    must call this function themselves. Raises `UsageError` if the extra `tracing` is not installed.
     """
     global spans
     try:

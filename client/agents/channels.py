@@ -1,11 +1,11 @@
 """Decides which channel values a LangGraph checkpoint stores, and which it shares with its parent checkpoint. Rules:
 
 1. Small values are always stored in the checkpoint.
-2. A large value is shared if its bytes are unchanged. Channel versions are unreliable here: a node may return an equal value,
-   or change a value in place. Versions are compared only if the serializer is not deterministic, as with encryption.
+2. A large value is shared if its bytes are unchanged. Channel versions do not show this reliably: a node may return an equal
+   value, or change a value in place. So versions are compared only if the serializer is not deterministic, as with encryption.
 3. Retention deletes a shared value earlier than the checkpoints that refer to it. So a value is stored again when its age
-   reaches a small fraction of the retention period, and whenever it is found to be trimmed. Under a rule that keeps only the
-   last messages, nothing is shared.
+   reaches a small fraction of the retention period, and whenever it is found to be trimmed. Under a retention rule that keeps
+   only the last messages, nothing is shared.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class SharedValues:
                 self._references.popitem(last=False)
 
     async def share(self, client: Client, thread: Thread, entry: CheckpointEntry, unchanged: set[str]) -> CheckpointEntry:
-        """Return the entry with references in place of the large values that its parent checkpoint has already stored."""
+        """Return the entry without the large values that its parent checkpoint has stored. It refers to those instead."""
         parent = self._references.get((thread.session, entry.ns, entry.parent), {})
         by_digest = {one.digest: one for one in parent.values()}
         shared = {}
@@ -96,7 +96,11 @@ class SharedValues:
 
 
 def next_text_version(current: str) -> str:
-    """Return a version that sorts after `current`. LangGraph's own savers use a padded counter, a dot and a random suffix."""
+    """Return a version that sorts after `current`.
+
+    If `current` has the format of LangGraph's own savers (a padded counter, a dot and a random suffix), the result has it too,
+    unless the counter would overflow.
+    """
     counter, suffix = current.partition(".")[0], secrets.randbelow(10**16)
     if counter.isascii() and counter.isdigit() and counter.strip("9"):
         return f"{int(counter) + 1:0{len(counter)}}.{suffix:016}"
@@ -107,7 +111,10 @@ def next_text_version(current: str) -> str:
 
 
 def unify_versions(checkpoint: Mapping[str, Any]) -> None:
-    """Convert integer channel versions to text if any version is text. LangGraph starts a new channel with an integer."""
+    """Convert integer channel versions to text if any version is text.
+
+    The two types can be mixed, because LangGraph starts a new channel with an integer version.
+    """
     if any(isinstance(version, str) for version in checkpoint.get("channel_versions", {}).values()):
         for versions in checkpoint["channel_versions"], *checkpoint.get("versions_seen", {}).values():
             versions.update({name: f"{one:0{VERSION_DIGITS}}" for name, one in versions.items() if isinstance(one, int)})

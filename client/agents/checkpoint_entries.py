@@ -1,13 +1,14 @@
 """The records of a LangGraph thread. Each record is a list of `CheckpointEntry`. Rules:
 
 1. The latest checkpoint is the one that was stored last, regardless of timestamps.
-2. A task's writes may be stored before their checkpoint. So each record's `mark` is the highest checkpoint id referred to so
-   far, and a reader scans backwards until `mark` is below the id that it is searching for.
-3. A large channel value is stored beside its checkpoint, which has a `Reference` to it. A later checkpoint may refer to the
-   same copy. A reference names the record that has the bytes, never another reference.
+2. A task's writes may be stored before their checkpoint. So each record has a `mark`: the highest checkpoint id that this or
+   any earlier record refers to. To find all writes of a checkpoint, a reader scans backwards until `mark` is below that
+   checkpoint's id.
+3. A large channel value is stored outside its checkpoint, in the same record. The checkpoint has a `Reference` to the value. A
+   later checkpoint may refer to the same copy. A reference names the record that has the bytes, never another reference.
 4. A record without references has format 1: its entries end after the `parent` field.
-5. LangGraph yields an interrupt before storing it, so the interrupt's write can race with the first writes of the resuming
-   graph run. An interrupt changes no state, so these writes do not conflict.
+5. LangGraph yields an interrupt before storing it, so the resuming graph run may start to write before the interrupt is stored.
+   An interrupt changes no state, so this race does not count as a conflict.
 """
 
 from __future__ import annotations
@@ -56,7 +57,10 @@ async def append(
 
 
 async def append_for_run(thread: Thread, entry: CheckpointEntry, view: View | None, mark: str) -> RecordSpan | None:
-    """Store a graph run's entry, even if it races with an interrupt (rule 5). Return None for an already resumed interrupt."""
+    """Store a graph run's entry, even if it races with an interrupt (rule 5).
+
+    Return None, and store nothing, if the entry is an interrupt that was already resumed.
+    """
     try:
         return await append(thread, [entry], view, mark=mark)
     except ConflictingRetry:
@@ -73,7 +77,7 @@ async def append_for_run(thread: Thread, entry: CheckpointEntry, view: View | No
 
 
 async def _written_by_others(view: View, records: AsyncIterator[ThreadRecord]) -> list[CheckpointEntry] | None:
-    """Return the entries stored since this graph run last read or wrote, or None if that point has been trimmed."""
+    """Return the entries stored since this graph run last read or wrote, or None if the record that it saw last was trimmed."""
     others: list[CheckpointEntry] = []
     async for record in records:
         if record.writer == view.writer or record.n == view.n:

@@ -1,7 +1,8 @@
 """A checkpoint saver for LangGraph. ``checkpoint_entries`` describes its records.
 
-Each graph run writes under its own id. It begins with `get_tuple`, which puts a `View` (that id and the last message number
-read) into its config. LangGraph passes the config on to all writes of the graph run, and to its subgraphs.
+Each graph run writes under its own id. A graph run begins with `get_tuple`, which puts a `View` into the run's config. The
+`View` holds the run's id and the last message number that the run has read. LangGraph passes the config on to all writes of the
+graph run, and to its subgraphs.
 """
 
 from __future__ import annotations
@@ -62,12 +63,12 @@ Histories = Mapping[str, DeltaChannelHistory]
 class TrilogueSaver(BaseCheckpointSaver[int]):
     """A LangGraph checkpoint saver: ``builder.compile(checkpointer=TrilogueSaver(client))``.
 
-    With a `SyncClient` it supports all methods, and with a `Client` the async ones. A LangGraph thread is stored in the session
-    `prefix + thread_id`. A graph run raises `ConflictingRetry`, and stores nothing more, once another graph run has written to
-    its thread through any saver.
+    With a `SyncClient`, the saver supports all methods. With a `Client`, it supports only the async methods. A LangGraph thread
+    is stored in the session `prefix + thread_id`. If another graph run writes to the same thread, through any saver, the first
+    run raises `ConflictingRetry` and stores nothing more.
 
-    A large channel value is stored only when it changes. With `whole_checkpoints=True` each checkpoint has all its values, so
-    it survives any `Client.trim` of earlier messages, and trilogue 0.1 can read it.
+    A large channel value is stored only when it changes. With `whole_checkpoints=True` each checkpoint stores all its values.
+    Such a checkpoint survives any `Client.trim` of earlier messages, and trilogue 0.1 can read it.
     """
 
     def __init__(
@@ -167,7 +168,10 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
         checkpoint_id: str | None,
         serialize: Callable[[RunnableConfig], tuple[CheckpointEntry, set[str]]],
     ) -> Iterator[Work[RunnableConfig]]:
-        """Yield a function that stores an entry. The write counts as pending before serialization, so local reads wait."""
+        """Yield a function that stores an entry.
+
+        The write counts as pending even while the entry is being serialized, so reads in this process wait for it.
+        """
         with pending_writes(self._prefix + _place(config)[0]).writing(checkpoint_id or "") as finish:
             entry, unchanged = serialize(config)
 
@@ -175,7 +179,7 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
                 try:
                     return await self._put(config, entry, unchanged, client)
                 finally:
-                    finish()  # Finish here, because a sync reader may be blocking the caller's event loop.
+                    finish()  # Finish in the client's loop, because a synchronous read may be blocking the caller's loop.
 
             yield work
 
@@ -249,7 +253,7 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
             async for one in checkpoints(records, config["configurable"].get("checkpoint_ns"), wanted or ""):
                 if (not wanted or one.id == wanted) and (not below or one.id < below):
                     matches = all(self._load(one.metadata).get(key) == value for key, value in like.items())
-                    if matches and (complete := await resolver.complete(one)):  # Skip it if its values were trimmed.
+                    if matches and (complete := await resolver.complete(one)):  # Skip checkpoints with trimmed values.
                         found.append(complete)
                     if limit is not None and len(found) >= limit:
                         break
@@ -259,7 +263,10 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
         return (self._tuple(thread_id, one) for one in entries)
 
     async def _deltas(self, config: RunnableConfig, channels: Sequence[str], client: Client) -> Histories:
-        """Collect `DeltaChannel` histories in one pass. The base class would reset the `View` by calling `get_tuple`."""
+        """Collect `DeltaChannel` histories in one pass.
+
+        The base class's implementation is not used, because it calls `get_tuple`, which would reset the `View`.
+        """
         thread_id, ns = _place(config)
         thread = self._thread(client, thread_id)
 
@@ -346,7 +353,8 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
 
     def _tuple(self, thread_id: str, entry: CheckpointEntry) -> CheckpointTuple:
         rows: dict[tuple[str, int], Any] = {}
-        for row in entry.writes:  # Of a task's repeated writes, keep the first result, but the last error, interrupt or resume.
+        # If a task repeats a write, the first result wins. For errors, interrupts and resumes, the last write wins.
+        for row in entry.writes:
             _, task_id, index, _, _ = row
             if index < 0 or (task_id, index) not in rows:
                 rows[task_id, index] = row

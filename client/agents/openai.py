@@ -1,8 +1,8 @@
-"""A `Session` for the OpenAI Agents SDK. Each record of its thread is a list of JSON items, or None for a popped item.
+"""A `Session` for the OpenAI Agents SDK. Each record of its thread is a list of JSON items, or None to record a pop.
 
-The SDK's compaction session looks for three private methods on the session that it wraps. Without them it clears the session
-and then adds the summary, which is neither atomic nor conditional. Here a compaction is one conditional record that replaces
-all earlier ones.
+The SDK's compaction session looks for three private methods on the session that it wraps. Without these methods, the SDK clears
+the wrapped session and then adds the summary, which is neither atomic nor conditional. `TrilogueSession` has the methods, so a
+compaction is one conditional record that replaces all earlier ones.
 """
 
 from __future__ import annotations
@@ -35,7 +35,8 @@ class TrilogueSession:
     `add_items` and `pop_item` raise `ConflictingRetry`, and change nothing, if another object has written since the last
     `get_items`.
 
-    The items are stored in the session `prefix + session_id`. While they fit into `cache_bytes_max`, only new items are read.
+    The items are stored in the session `prefix + session_id`. They are cached as long as they fit into `cache_bytes_max`, so
+    that a read fetches only the new items.
     """
 
     def __init__(
@@ -52,7 +53,8 @@ class TrilogueSession:
         self._thread = lru_cache(1)(partial(Thread, session=prefix + session_id))
         self._view = View(new_id(), None)
         self._cache: tuple[int, list[str]] = 0, []  # The seq of the last cached record, and all items up to that record.
-        # A summary covers the items up to this object's last write or, if it has not written, the items read for the summary.
+        # A summary covers the items up to this object's last write. If this object has not written, the summary covers the
+        # items that were read for it.
         self._last_change_n: int | None = None
         self._not_summarized: list[str] = []  # Items from other clients that the last compaction kept.
         self._compaction_read_n: int | None = None
@@ -103,7 +105,7 @@ class TrilogueSession:
         from agents.memory.session import _CompactionSnapshot
 
         if any(getattr(type(self), name) is not getattr(TrilogueSession, name) for name in ("get_items", "add_items")):
-            return None  # A subclass may transform items. The SDK then uses `_atomic_replace_items`.
+            return None  # A subclass may transform items, so make the SDK use `_atomic_replace_items` instead.
         newest, view = await self._read(limit + 1)
         items = newest[max(len(newest) - limit, 0) :]
 
@@ -131,7 +133,7 @@ class TrilogueSession:
             await self.add_items(items)  # Go through `add_items`, because a subclass may transform the items.
         finally:
             _summary.reset(token)
-        # The SDK reads twice: the items to summarize, and then a copy for its rollback.
+        # The SDK reads the items twice: first to summarize them, and then to keep a copy for a rollback.
         candidates = self._last_change_n, self._compaction_read_n, *self._last_reads_n
         covered_n = next((n for n in candidates if n is not None), 0)
         has_written, earlier = self._last_change_n is not None, self._not_summarized

@@ -1,8 +1,8 @@
 """Lets a read of a LangGraph thread wait for this process's pending writes to that thread.
 
 LangGraph yields an interrupt while the graph run's writes are still queued, and passes checkpoints to the saver one at a time.
-A new graph run that read the thread before those writes would miss the interrupt, and then conflict with them. All savers of
-the process share this module's state, because programs often create one saver per request.
+If a new graph run read the thread before those writes were stored, it would miss the interrupt and then conflict with the
+writes. All savers of the process share this module's state, because programs often create one saver per request.
 """
 
 from __future__ import annotations
@@ -53,7 +53,8 @@ class PendingWrites:
     async def read_after(self, read: Callable[[], Awaitable[Result]], id_of_now: Callable[[], str]) -> Result:
         """Repeat `read` until no write overlaps it, and return its last result.
 
-        This does not wait for a graph run that is still active, meaning that it writes checkpoint ids above `id_of_now()`.
+        This does not wait for the writes of an active graph run. A run counts as active if it writes checkpoint ids above
+        `id_of_now()`.
         """
         deadline, reads_of_active_run = monotonic() + WAIT_S_MAX, 0
         is_busy = bool(self._in_flight)

@@ -1,9 +1,12 @@
-"""An agent's conversation thread: records of any size in one session, written with `Client.write`, read newest first. Rules:
+"""An agent's conversation thread, which is a list of records in one session.
 
-1. A *writer* is one agent run or SDK session. It may append only if the thread is unchanged since its read, or ends with the
-   writer's own message.
+Records can have any size. They are written with `Client.write`, and read newest first. Rules:
+
+1. A *writer* is one agent run or SDK session. A writer may append in two cases: the thread is unchanged since the writer read
+   it, or the thread ends with the writer's own message.
 2. A record consists of one or more consecutive messages. It takes effect when its last message is stored.
-3. A record may replace all earlier records. Readers stop at that record, so a crash before the trim does not restore them.
+3. A record may replace all earlier records. The earlier records are then trimmed. Readers stop at the replacing record, so they
+   ignore the earlier records even if a crash prevents the trim.
 4. A body is the msgpack of `[format, *RecordPart]`, in the lowest format that fits. Messages of other senders are ignored.
 """
 
@@ -58,7 +61,10 @@ class RecordPart(NamedTuple):
 
 
 class ThreadRecord(NamedTuple):
-    """A decoded record. `mark` is the highest mark passed to `Thread.append` so far, and tells a backward scan when to stop."""
+    """A decoded record.
+
+    `mark` is the highest `mark` argument of `Thread.append` up to this record. A backward scan uses it to decide when to stop.
+    """
 
     span: RecordSpan
     n: int  # The number of the record's last message.
@@ -78,7 +84,10 @@ class ThreadHead(NamedTuple):
 
 
 class Thread:
-    """An agent's conversation thread. It caches only its last message, which may be stale. Use it in the client's loop."""
+    """An agent's conversation thread.
+
+    Use it in the client's event loop. Only the thread's last message is cached, and that cache may be stale.
+    """
 
     def __init__(self, client: Client, session: str) -> None:
         self._client, self.session = client, session
@@ -86,7 +95,10 @@ class Thread:
         self._write_lock = asyncio.Lock()
 
     async def read(self, take: Callable[[AsyncIterator[ThreadRecord]], Awaitable[Result]]) -> tuple[Result, int]:
-        """Pass the records to `take`, newest first. Return its result and the last message number, for a `View`."""
+        """Pass the records to `take`, newest first.
+
+        Return the result of `take`, and the thread's last message number, from which the caller can build a `View`.
+        """
         while True:
             end = self._end = await self._find_end()
             with contextlib.suppress(HistoryTrimmed):  # The thread was replaced meanwhile, so read it again.
@@ -153,7 +165,7 @@ class Thread:
             with contextlib.suppress(HistoryTrimmed):
                 async for last_n, seq, part in self._parts(head):
                     return ThreadHead(last_n, seq, part.writer, part.mark)
-            try:  # All messages are trimmed, but numbering continues. A refused write reports the next number.
+            try:  # All messages are trimmed. To learn the next number, send a write that is certain to be refused.
                 await self._client.write(self.session, b"", n=NEVER_N, sender=SENDER)
             except NumberTooHigh as refusal:
                 n, seen = refusal.expected - 1, head

@@ -43,7 +43,7 @@ class DiscoveredSystem(NamedTuple):
 _known: dict[str, DiscoveredSystem] = {}
 """The systems that this process has found or launched, by namespace. The latest one is the default, even after a fork."""
 test_systems: list[DiscoveredSystem] = []
-"""The open systems of `trilogue.testing`. The latest replaces all discovery, so that a test cannot reach a real system."""
+"""The open systems of `trilogue.testing`. The latest one is used instead of discovery, so tests cannot reach a real system."""
 
 
 def namespace_of(name: str) -> str:
@@ -83,7 +83,7 @@ async def find(address: str | None, token: str | os.PathLike[str] | None, tls: s
         token = Path(file)
     if isinstance(token, os.PathLike):
         token = read_token(Path(token))
-    if token == "":  # This may be an unset environment variable, so do not fall back to the system's token.
+    if token == "":  # It may come from an unset environment variable, so do not fall back to the system's token.
         raise NotAuthorized("token= is empty: pass a token, or omit the argument")
     if named is not None:
         addresses = split_addresses(named, source)

@@ -3,13 +3,13 @@
 A *link* is one partition's connection, which is reopened whenever it is lost. It carries submissions and deliveries. Rules:
 
 1. A link has at most one connection and one connection attempt. It ignores messages from an older connection.
-2. After a loss, the link looks up the partition immediately and then with backoff, and connects as soon as it knows a newer
-   writer. It retries the lost address only if no newer writer appears for a while, since another process may listen there now.
-   A hanging attempt is abandoned when the partition has moved.
-3. A quiet connection is pinged, and closed if there is no reply: within 6 s while a response is due, and within 15 s otherwise.
-   The timer restarts if this process was itself stopped or busy.
-4. While a response is due and nothing arrives, the link looks up the partition every 300 ms, and closes the connection if the
-   partition has moved. While the SessionActor waits for a store, the link does a look-up with each ping.
+2. When its connection is lost, the link looks up the partition's writer at once, and then again with backoff. It connects as
+   soon as it learns of a newer writer. Another process may now listen at the old address, so the link retries that address only
+   if no newer writer appears for a while. A hanging connection attempt is abandoned when the partition has moved.
+3. A quiet connection is pinged, and is closed if there is no reply. This takes at most 6 s while a response is due, and at most
+   15 s on an idle connection. The timer restarts if this process was itself stopped or busy.
+4. While a response is due and nothing arrives, the link looks up the partition's writer every 300 ms. If the partition has
+   moved, the link closes the connection. While the SessionActor waits for a store, the link does a look-up with each ping.
 5. A request is retried, at a new address if needed, until its deadline. A permanent refusal is raised immediately.
 6. A client that has never reached the system still accepts messages. They wait until the partitions are known.
 """
@@ -43,7 +43,7 @@ logger = logging.getLogger(__name__)
 
 Result = TypeVar("Result")
 Read = Callable[[Any], Result]
-"""Converts a response into a result. It raises `Unavailable` for an unusable response, which causes a retry elsewhere."""
+"""Converts a response into a result. For an unusable response it raises `Unavailable`, and the request is retried elsewhere."""
 
 
 class Delivery(NamedTuple):
@@ -104,7 +104,7 @@ class ResultListener(Protocol):
     """The callbacks through which the links notify the callers of durable actors."""
 
     def opened(self, link: PartitionLink) -> None:
-        """Handle a link that has just opened. Nothing has been submitted on it since."""
+        """Handle a link that has just opened. Nothing has been submitted on it yet."""
 
     def returned(self, results: list[Any]) -> None:
         """Handle the items of a RETURNED message."""
@@ -141,7 +141,7 @@ class PartitionLink:
         self._retry_at = 0.0  # When `PartitionFlow.retry` is due.
         self._check_at = 0.0  # When the timer fires.
         self._timer = Timer(self._check_connection)
-        self._is_watched = False  # True if the liveness timer uses the short interval for a due response, not the idle one.
+        self._is_watched = False  # True while a response is due, so that the connection is checked at short intervals.
         self._move_watch: asyncio.Task[None] | None = None  # Polls whether the partition has moved.
         self._check_s = limits.look_ms / 1000
         self._tick_s, self._tick_min_s = limits.link_tick_ms / 1000, limits.link_tick_min_ms / 1000
@@ -200,7 +200,7 @@ class PartitionLink:
         return self.connection is not None and self._readable.is_set()
 
     async def readable(self, deadline: float) -> Connection:
-        """Return the connection once the SessionActor serves reads, which it also does while it waits for a store.
+        """Return the connection once the SessionActor serves reads. It serves them even while it waits for a store.
 
         Raises `Unavailable` with the reason at `deadline`.
         """
@@ -645,9 +645,10 @@ class Links:
         check: Callable[[Connection], None] | None = None,
         deadline: float | None = None,
     ) -> Result:
-        """Retry a request to the SessionActor of a session or partition until `read` accepts the response; return its result.
+        """Retry a request until `read` accepts the response, and return the result of `read`.
 
-        `check` is called with the connection before each attempt, and may raise. Pass `deadline` to continue earlier attempts.
+        The request goes to the SessionActor of `where`, which is a session or a partition. `check` is called with the
+        connection before each attempt, and may raise. Pass `deadline` to keep the deadline of earlier attempts.
         """
         deadline = deadline or self.deadline()
 

@@ -1,12 +1,13 @@
 """Requests to SessionActors for history pages, times, heads and trims. A session's *head* is its last seq. Rules:
 
 1. A page may be shorter than requested, and the next page continues from its end. A result never has a gap.
-2. If a head is below a seq that this client saw before the request, the response came from a stale SessionActor. The client
-   looks up the partition and retries.
+2. A response is stale if its head is below a seq that this client saw before the request. The client then looks up the
+   partition and retries.
 3. If the first message of a page was trimmed, `HistoryTrimmed` is raised and earlier pages are discarded. A request for the
    newest messages (`last=`) omits trimmed messages instead.
-4. A read from a time (`since=`) starts at the first available message that follows `after` and is not older than that time.
-   If `after` is given and such a message may have been trimmed, `HistoryTrimmed` is raised, so that paging misses nothing.
+4. A read from a time (`since=`) starts at the first available message that is not older than that time. If `after` is given
+   too, the message must also follow `after`. In that case, `HistoryTrimmed` is raised if a requested message may have been
+   trimmed, so that a caller who reads page by page misses nothing.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ def check_count(name: str, value: object, low: int, high: int) -> int:
 
 
 def check_since(since: object) -> tuple[int, bool]:
-    """Return (µs, whether that is an age) for an aware `datetime` or a `timedelta`. Raises `InvalidRange`."""
+    """Convert an aware `datetime` to (Unix time in µs, False), or a `timedelta` to (age in µs, True). Raises `InvalidRange`."""
     if isinstance(since, timedelta):
         if since < timedelta(0):
             raise InvalidRange("since= must not be negative: timedelta(minutes=10) means ten minutes ago")
@@ -126,7 +127,10 @@ class History:
         return []
 
     async def seek(self, sessions: Iterable[str], since: Since) -> dict[str, TimePosition]:
-        """Locate a time in each session. An age is measured in log time, so this machine's clock does not matter."""
+        """Find the position of the time `since` in each session.
+
+        A `timedelta` is measured in log time, so this machine's clock does not matter.
+        """
         time, partitions = check_since(since), await self.links.partitions()
         groups: dict[int, list[str]] = {}
         for session in sessions:

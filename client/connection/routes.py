@@ -1,17 +1,19 @@
 """Locates the partitions' writers and opens all connections of a client. Rules:
 
-1. All connections of a client share one backoff (``protocol.timing.backoff``), so during an outage a client with many
-   partitions makes no more attempts than a client with one. Each address has one attempt at a time, and concurrent callers
-   share its failure.
-2. Requests to actors and stores use separate connections, one per address, because on a link they would queue behind messages.
-   These connections stay open for a while.
+1. All connections of a client share one backoff (``protocol.timing.backoff``). During an outage, the number of connection
+   attempts therefore does not grow with the number of partitions. Each address has one attempt at a time. If that attempt
+   fails, all callers that wait for the address get its error.
+2. Requests to actors and stores do not use the links, where they would queue behind messages. They use one separate connection
+   per address, which stays open for a while after the last request.
 3. Any actor responds to WHERE. The client remembers a bounded number of reported addresses, so it depends on no single actor.
-4. If responses differ, a partition's writer is the one with the higher epoch. An OPEN from a SessionActor counts as a response.
+4. If responses name different writers for a partition, the writer with the higher epoch wins. An OPEN from a SessionActor
+   counts as a response.
 5. One look-up runs at a time. It queries a few addresses concurrently, then more, and finishes at the first valid response.
-   Later responses are also applied. The least recently queried address goes first, and each has one query in flight at most.
-6. That order alternates between machines, since all addresses of a machine fail together. An address is *stale* if it has
-   failed and the last response did not list it. A look-up queries one stale address, and the rest only if no other address
-   responds: they accumulate over time and would use up the attempts that rule 1 allows.
+   Later responses are also applied. The least recently queried address goes first. Each address has at most one query in
+   flight.
+6. The query order also alternates between machines, since all addresses of a machine fail together. An address is *stale* if it
+   has failed and the last response did not list it. Stale addresses accumulate over time, and would use up the attempts that
+   rule 1 allows. So a look-up queries only one of them, unless no other address responds.
 """
 
 from __future__ import annotations
@@ -166,7 +168,7 @@ class Routes:
             await self._query_addresses()
 
     async def _query_addresses(self) -> None:
-        """Query known and newly learned addresses until a response is valid. If none is, raise the most severe error."""
+        """Query known and newly learned addresses until a response is valid. If all fail, raise the most severe error."""
         problems: list[TrilogueError] = []
 
         async def ask(address: str) -> None:

@@ -1,7 +1,8 @@
 """Atomic batches and deletions, which are sent as mutations (``protocol.sequencing.mutations``). Rules:
 
 1. A call first waits for the outcomes of the messages that this client has posted to the session under the same sender.
-2. A batch with an idempotency key is sent as the only mutation of a producer named after the key, so any process can repeat it.
+2. Each idempotency key names a producer, and the batch with that key is the producer's only mutation. So any process can repeat
+   the batch.
 3. A batch without a key uses a channel (see ``mutation_requests``). If the call ends without a response, the next call with the
    same arguments reuses that channel, and so repeats the batch under the same numbers.
 """
@@ -99,7 +100,7 @@ class Batches:
             return await self._store(self._with_trace(mutation, traced), sender, key)
 
     def _with_trace(self, mutation: Mutation, traced: Content) -> Mutation:
-        """Add the trace's headers to each message, unless that exceeds a bound. A message's own trace takes precedence."""
+        """Add the trace's headers to each message, unless that exceeds a limit. A message's own trace takes precedence."""
         trace = unpack_headers(traced.headers) if isinstance(traced, HeadedBody) else {}
         try:
             batch = [(body, pack_headers(trace | unpack_headers(packed))) for body, packed in mutation.batch]

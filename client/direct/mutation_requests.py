@@ -1,10 +1,12 @@
 """Sends mutations (``protocol.sequencing.mutations``) for gateways, edits and read positions, bypassing the outbox. Rules:
 
 1. Like any request, a mutation is retried until its deadline. This is safe because each number is applied only once.
-2. If the caller supplies no number, the mutation uses a *channel*: a random sender id with one mutation in flight at a time,
-   each in a new producer epoch. The client therefore does not need to know any session's numbers.
-3. A session's `life` is its generation, which changes on deletion. Its *creator* is the sender that has stored a mutation as
-   the producer `_CREATOR` in this generation. The log keeps senders' numbers permanently, so no separate record is needed.
+2. If the caller supplies no number, the mutation uses a *channel*, which is a random sender id. A channel has one mutation in
+   flight at a time, and starts a new producer epoch for each. Numbering restarts in each epoch, so the client need not know any
+   session's last number.
+3. A session's `life` is its generation, which changes on deletion. The session's *creator* is the sender that has stored a
+   mutation as the producer `_CREATOR` in this generation. The log keeps each sender's last number permanently, so that number
+   identifies the creator without a separate record.
 """
 
 from __future__ import annotations
@@ -91,7 +93,10 @@ class MutationSender:
         return result
 
     async def of_producer(self, mutation: Mutation, sender: str, producer: str) -> MutationResult:
-        """Apply the producer's mutation number `mutation.n`. It targets the session generation `life`, or the current one."""
+        """Apply the producer's mutation number `mutation.n`.
+
+        The mutation applies to the session generation `mutation.life`, or to the current generation if that is `ANY`.
+        """
         life = max(mutation.life, 0)
         while True:
             sender_id = producer_id_of(sender, producer, life)
@@ -115,7 +120,8 @@ class MutationSender:
 
     async def created_life(self, session: str, sender: str) -> int | None:
         """Return the session's current generation (`life`) if `sender` created the session, and otherwise None."""
-        # This probe is always refused (stale epoch or impossible `if_head`), and the refusal reports the last used number.
+        # This probe is always refused, for its stale epoch or its impossible `if_head`. The refusal reports the sender's last
+        # number as `_CREATOR`, which is 0 unless the sender created the session.
         result = await self.of_producer(Mutation(session, APPEND, n=1, if_head=_IMPOSSIBLE_HEAD), sender, _CREATOR)
         return result.properties.life if result.last_n else None
 

@@ -2,9 +2,10 @@
 
 1. A member's positions are stored in the ordinary session `~read/NAME`. Each message is a JSON object {session: seq}. The
    higher seq wins, and null removes the session from the member's list. Any other content is ignored.
-2. Counts are never stored. Each call reads the new positions first and the heads second, so a count is never too low.
-3. When the session gets long, a client appends a contiguous snapshot of all positions and trims the older messages.
-   Retention does not apply to the session.
+2. Counts are never stored. Each call reads the latest positions first and the sessions' heads second, so a count is never too
+   low.
+3. When `~read/NAME` gets long, a client appends a snapshot of all positions, in consecutive messages, and trims the older
+   messages. Retention does not apply to `~read/NAME`.
 """
 
 from __future__ import annotations

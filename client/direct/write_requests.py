@@ -1,8 +1,11 @@
-"""Conditional writes: the caller chooses the number (``protocol.sequencing.conditional_writes``); no outbox is used. Rules:
+"""Conditional writes, in which the caller chooses the message's number (``protocol.sequencing.conditional_writes``).
+
+They bypass the outbox. Rules:
 
 1. Runs that are posted for a partition in one event loop iteration are sent in order, and share a WRITE if they fit.
 2. Like any request, a WRITE is retried until its deadline. This is safe because each number is stored only once.
-3. If the original message was trimmed, the system reports a duplicate for any body. So `write` verifies the stored body.
+3. If the message with that number was trimmed, the system reports a duplicate whatever the new body is. So after a duplicate,
+   `write` reads the stored body and compares it.
 4. Runs with and without headers never share a WRITE, because a WRITE with headers cannot be sent to an older SessionActor.
 """
 
@@ -188,7 +191,7 @@ class _TooOld(Exception):
 
 
 class _HeadersCheck:
-    """Checks the SessionActor before each attempt of one WRITE with headers."""
+    """Checks that the SessionActor supports headers, before each attempt to send one WRITE with headers."""
 
     was_sent = False
 

@@ -1,9 +1,9 @@
 """Gives up a message at its deadline, or on `cancel` if it was never submitted. Pure. Rules:
 
-1. If the message was never submitted, its waiter gets `GivenUp` immediately. Otherwise the client waits `settle_ms` for the
-   outcome, and then reports `GivenUp` with `may_be_stored` (G8).
-2. With an outbox file, `GivenUp` is reported only after it is recorded, because the next process must not send the message
-   (G10).
+1. If the message was never submitted, its waiter gets `GivenUp` immediately. If it was submitted, the client waits `settle_ms`
+   for the outcome. If no outcome arrives, the waiter gets `GivenUp` with `may_be_stored` (G8).
+2. With an outbox file, `GivenUp` is reported only after the file records the message as given up, so that the next process does
+   not send it (G10).
 """
 
 from __future__ import annotations
@@ -122,6 +122,7 @@ class Deadlines:
         def saved(failure: TrilogueError | None) -> None:
             request.is_durable = True
             if failure is not None or not request.was_submitted:
-                request.notify(may_be_stored=failure is not None)  # After a disk failure, the next process may still send it.
+                # After a disk failure, the next process may send the message.
+                request.notify(may_be_stored=failure is not None)
 
         self._outbox.give_up(queue, n, saved)

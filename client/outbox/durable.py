@@ -5,14 +5,16 @@ form a *batch*. A message is *settled* once it has an outcome. A `SenderQueue` i
 
 1. A message is submitted only after its commit has returned, so a number is never reused for another body after a crash (G5).
 2. One commit is in flight at a time. Messages that are enqueued meanwhile go into the next commit. There is no timer.
-3. A batch is deleted once all its messages are settled, in or after the transaction that records the numbers of its queues.
-   Deletes join the next commit. If there is nothing to save, they get their own commit after a short delay.
-4. A number that was given up is recorded in or after the commit of its message, and before its waiter gets the error.
+3. A batch is deleted once all its messages are settled. The same or an earlier transaction records the first unsettled number
+   of each queue in the batch. Deletes are added to the next commit. If there is nothing to save, they get their own commit
+   after a short delay.
+4. When a message is given up, its number is recorded in the commit that saves the message, or in a later commit. Only then does
+   its waiter get the error.
 5. When a queue is renumbered, a single commit saves all its messages under the new numbers and retires the old numbering.
 6. A commit that finds the disk full is retried until there is space, and its messages wait. From the fourth failure on, all
-   messages that are not in the file are refused: no copy of them is stored, and their numbers can be reused (G8).
+   messages that are not in the file are refused. They are stored nowhere, so their numbers can be reused (G8).
 7. A reader's cursor never moves backwards: the higher of two confirmations is written.
-8. A partly settled batch that outlives two calls of `prune` is rewritten without its settled messages.
+8. If two consecutive calls of `prune` find a batch partly settled, the batch is rewritten without its settled messages.
 """
 
 from __future__ import annotations
@@ -142,7 +144,10 @@ class GivenUpNumbers:
         return tuple(rows)
 
     def notify_unsaved(self) -> None:
-        """On a full disk, notify the waiters of unsaved given-up messages now. Any commit that saves one marks it given up."""
+        """On a full disk, notify the waiters of the given-up messages that are not in the file yet.
+
+        They need not wait for space: any commit that saves such a message also records it as given up.
+        """
         for entries in (self._waiting, self._in_flight):
             for at, (queue, place, notify) in enumerate(entries):
                 if place - queue.shift >= queue.first_n + queue.saved:
@@ -192,7 +197,8 @@ class FileOutbox(Outbox):
         self._in_flight: tuple[OutboxCommit, list[QueueSlice], int] | None = None
         self._awaits_space = False  # True while a commit that found the disk full waits for its retry.
         self._marks_done = 0  # Total number of sender queues that commits have removed from `dirty`.
-        self._savers: deque[tuple[int, OnDurable]] = deque()  # `when_saved` callbacks, each due at a value of `_marks_done`.
+        # `when_saved` callbacks, each with the value of `_marks_done` at which it is called.
+        self._savers: deque[tuple[int, OnDurable]] = deque()
         self._rows: list[QueueRow] = []  # Final rows of retired or stopped sender queues, for the next commit.
         self._retired = False  # True if the file has rows of retired sender queues.
         self._released: list[FileBatch] = []  # Batches whose messages the next commit stores under new numbers.
@@ -289,7 +295,10 @@ class FileOutbox(Outbox):
             self._begin(tidying=True)
 
     def prune(self) -> bool:
-        """Rewrite partly settled batches (rule 8). Call it some time after each commit, and regularly while it returns True."""
+        """Rewrite partly settled batches (rule 8), and return whether the file still has any batch.
+
+        Call this some time after each commit, and then regularly for as long as it returns True.
+        """
         self._prunable += [batch for batch, is_seen in self._partly_settled.items() if is_seen]
         self._partly_settled = {batch: True for batch, is_seen in self._partly_settled.items() if not is_seen}
         if self._prunable:
@@ -346,7 +355,10 @@ class FileOutbox(Outbox):
         self._start(commit)
 
     def _take_dirty(self, batch: FileBatch) -> tuple[list[QueueSlice], int]:
-        """Select about `outbox_commit_bytes_max` of unsaved messages. Return them, and the number of queues fully taken."""
+        """Select about `outbox_commit_bytes_max` of unsaved messages.
+
+        Return them, and the number of queues that have no unsaved message left over.
+        """
         saving: list[QueueSlice] = []
         room = self.limits.outbox_commit_bytes_max
         dirty, done = self.dirty, 0
@@ -527,7 +539,10 @@ class FileOutbox(Outbox):
 
     @property
     def _should_piggyback_deletes(self) -> bool:
-        """Whether the next commit should also delete settled batches: yes if that affects few queues or frees much data."""
+        """Whether the next commit should also delete settled batches.
+
+        It should if that affects few queues or frees much data.
+        """
         return (
             len(self._deletable_queues) <= PIGGYBACK_QUEUES_MAX
             or self._deletable_messages >= OUTBOX_DELETABLE_MAX
@@ -571,7 +586,7 @@ class FileOutbox(Outbox):
             self.dirty.remove(queue)
             self.dirty.insert(0, queue)
             waiting, self._savers = self._savers, deque()
-            for _, notify in waiting:  # The order has changed, so each waiter must wait for all dirty queues.
+            for _, notify in waiting:  # `dirty` was reordered, so each waiter must wait for all dirty queues.
                 self.when_saved(notify)
 
     def abandon(self, queue: SenderQueue) -> None:

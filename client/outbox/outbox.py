@@ -1,37 +1,39 @@
 """The outbox: tracks pending messages, decides which to submit next, and interprets the responses.
 
 Pure: events are method calls that receive `now`, and `PartitionFlow.take` returns what to submit. Each message has a `Waiter`,
-usually a future, for its outcome. A `SenderQueue` is the queue of one sender in one session; only this package
-modifies it. Its messages are numbered 1, 2, 3, … (n), and pass through these stages:
+usually a future, for its outcome. A `SenderQueue` is the queue of one sender in one session; only this package modifies it. A
+queue's messages are numbered 1, 2, 3, … (n), and pass through these stages:
 
     enqueued              saved                    in flight             settled: stored, skipped or refused
     bodies[saved:]  ──▶   bodies[sent:saved]  ──▶  bodies[:sent]   ──▶   removed from the front
 
-An `Outbox` has all queues of a client, and a `PartitionFlow` those of one partition. ``durable`` adds a file, and
+An `Outbox` has all queues of a client, and a `PartitionFlow` has the queues of one partition. ``durable`` adds a file, and
 ``deadlines`` gives up messages that take too long. Rules:
 
 *Numbers*
-1. No number is used for two bodies. `submitted_n` is the highest number that a SessionActor may have seen. After a conflict,
-   the messages above `submitted_n` are renumbered under a new outbox id, once all others are settled.
+1. No number is used for two bodies. `submitted_n` is the highest number that a SessionActor may have seen. After a conflict
+   (`ConflictingRetry`), the queue waits until all messages up to `submitted_n` are settled. Its remaining messages are then
+   renumbered under a new outbox id.
 2. Idle queues are evicted when there are too many. Their numbering is never continued: new queues get a new outbox id.
 
 *Submissions*
-3. A message is submitted only after it is saved: immediately in memory, and after its commit returns with a file.
-4. Nothing is submitted before the SessionActor sends OPEN, or if its epoch is below the highest seen. After each OPEN, a queue
-   restarts from its lowest unsettled number.
+3. A message is submitted only after it is saved. An in-memory outbox counts it as saved immediately. With an outbox file, it is
+   saved once its commit returns.
+4. Nothing is submitted before the SessionActor sends OPEN, or if the SessionActor's epoch is below the highest epoch seen.
+   After each OPEN, a queue restarts from its lowest unsettled number.
 5. An unacked queue is resubmitted after 1, 3, 5, 5 … seconds, and any outcome resets this backoff. While earlier submissions
-   are still being acked, the delay counts from the last such ack. Acks of later submissions have no effect, because sessions in
-   the SessionActor's cache overtake sessions that it must look up.
+   are still being acked, the delay counts from the last such ack. Acks of later submissions do not extend the delay. They can
+   arrive first, because the SessionActor handles cached sessions ahead of sessions that it must look up.
 6. A submission has at most one run per queue, and queues are served round-robin, so each queue is submitted in order. A flow
    with a `Pacer` lets new messages accumulate while its last submission has no response (``submit_pacing``).
 
 *Responses*
-7. Each number has one outcome (G5). Outcomes are reported in the order of n, so an early outcome is buffered. Responses from an
-   older epoch are ignored, including buffered ones.
-8. After a transient refusal, the queue waits for its next retry. A permanently refused message is *given up*: instead of
-   resubmitting it, the client asks the SessionActor to skip its number, so that later messages can follow. If the message turns
-   out to be stored, that is its outcome. A refused session or sender name stops the queue. A message with headers
-   is also given up if the SessionActor is too old for them.
+7. Each number has one outcome (G5). Outcomes are reported in the order of n, so an outcome that arrives out of order is
+   buffered. Responses from an older epoch are ignored, and outcomes buffered in that epoch are dropped.
+8. After a transient refusal, the queue waits for its next retry. A permanently refused message is *given up*: the client asks
+   the SessionActor to skip the message's number, so that later messages can follow. If the message turns out to be stored, it
+   is acked instead. A message with headers is also given up if the SessionActor is too old to support headers. If the session
+   name or the sender name is refused, the queue stops.
 9. If a SessionActor expects a number that is already settled, the system has lost messages, and the queue stops.
 """
 
@@ -158,7 +160,7 @@ class SenderQueue:
         self.flow: PartitionFlow | None = None  # The flow of the session's partition, once the partition is known.
         self.rename(outbox_id)
         self.overhead_bytes = RUN_OVERHEAD_BYTES + len(session.encode()) + len(self.sender_id.encode())
-        self.first_n = first_n  # The lowest unsettled number, which is that of bodies[0].
+        self.first_n = first_n  # The lowest unsettled number. It belongs to bodies[0].
         self.shift = 0
         self.submitted_n = first_n - 1
         self.retried_n = 0  # Messages up to this number may have been submitted more than once.
@@ -321,8 +323,8 @@ class SenderQueue:
 class Heads:
     """A cache of the highest seq that this client has seen in each session, used to reject stale responses.
 
-    Two cache generations hold at least the `sessions_max / 2` latest sessions. Hot paths write to `recent` directly, then call
-    `bound`.
+    The cache has two generations, which together hold at least the `sessions_max / 2` latest sessions. Hot paths write to
+    `recent` directly, and then call `bound`.
     """
 
     __slots__ = ("_older", "half", "recent")
@@ -428,7 +430,7 @@ class Outbox:
         queue.size_bytes += size
         if key is not None:
             queue.keys[queue.next_n - 1 + queue.shift] = key
-        # Fast path for a single message, which skips a loop iteration, `save` and `take` (3.2 µs instead of 5.5 µs).
+        # Fast path for a lone message. It skips `save`, `take` and one loop iteration, and takes 3.2 µs instead of 5.5 µs.
         if awaited and (flow := queue.flow) is not None:
             if self.messages == 1 and not self.durable and flow.submit_now(queue):
                 return queue
@@ -452,7 +454,10 @@ class Outbox:
         return body if type(body) is bytes else as_bytes(body)
 
     def check_room(self, more_messages: int, more_bytes: int, body_bytes: int, key_bytes: int) -> None:
-        """Raise `MessageTooLarge` or `Overloaded` if the message does not fit. `more_…` counts posts not yet enqueued."""
+        """Raise `MessageTooLarge` or `Overloaded` if the message does not fit.
+
+        `more_messages` and `more_bytes` count the posts that are not enqueued yet.
+        """
         check_size(body_bytes, self.limits)
         messages = self.messages + more_messages
         size = self.bytes + more_bytes + more_messages * MESSAGE_OVERHEAD_BYTES
@@ -621,7 +626,10 @@ class Outbox:
                     drainer.set_result(None)
 
     def flush(self, waiter: Waiter, queues: Iterable[SenderQueue] | None = None) -> None:
-        """Resolve `waiter` when the messages now in `queues` (default: all) are settled, with an error if any was refused."""
+        """Resolve `waiter` when the messages now in `queues` (default: all) are settled.
+
+        If any of them was refused, `waiter` gets the error.
+        """
         flush = Flush(waiter)
         for queue in self.queues.values() if queues is None else queues:
             if queue.bodies:
@@ -789,7 +797,7 @@ class PartitionFlow:
                 self._refuse_headers(queue)
             if queue.conflicted or queue.refusals or queue.stopped is not None or queue.held:
                 upto = self._submittable_upto(queue, given_up, min(messages_left, run_messages_max), now)
-                # Given-up numbers were just added, so the queue's other messages go in the next submission.
+                # If this queue has just added numbers to `given_up`, its other messages wait for the next submission.
                 if queue.sent != first:
                     messages_left -= queue.sent - first
                     bytes_left -= (queue.sent - first) * queue.overhead_bytes
@@ -823,7 +831,10 @@ class PartitionFlow:
         return (runs, given_up) if runs or given_up else None
 
     def take_alone(self, queue: SenderQueue, now: float) -> list[Any] | None:
-        """Return a run with the client's only message, or None to fall back to `take`. Serialize the run immediately."""
+        """Return a run with the client's only message, or None to fall back to `take`.
+
+        The run shares the queue's lists, so the caller must serialize it immediately.
+        """
         if not self.is_open or queue.conflicted or queue.refusals or queue.held or queue.keys or queue.stopped is not None:
             return None
         if (queue.has_headers and not self.takes_headers) or not self.pacer.submits_alone(now):
@@ -1072,8 +1083,8 @@ class PartitionFlow:
         for future in self._pop(queue, messages):
             queue.refusals.pop(n, None)
             if future is not None and not future.done():
-                # A message is a duplicate if its key was used before, or if its number was stored without being submitted from
-                # here (a copied or restored outbox). The client's own retries are not duplicates.
+                # A message is a duplicate if its key was used before, or if its number was stored before this client submitted
+                # it, as happens with a copied or restored outbox file. The client's own retries are not duplicates.
                 duplicate = outcome.duplicate == REPEATED_KEY or (bool(outcome.duplicate) and n > queue.retried_n)
                 details = outcome.copies, outcome.epoch, duplicate, outcome.machines
                 future.set_result(_new(Ack, (queue.session, seq, queue.sender, sender_id, n, *details)))

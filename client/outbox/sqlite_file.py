@@ -1,32 +1,37 @@
 """The outbox file, which is an SQLite database in WAL mode, and its I/O thread.
 
-`OutboxFile` has the schema, the lock and all SQL. It blocks, and is used by one thread only. `OutboxOnDisk` owns that thread
-and executes the commits that ``durable`` prepares. Rules:
+`OutboxFile` has the schema, the lock and all SQL. Its methods block, and only one thread calls them. `OutboxOnDisk` owns that
+thread and executes the commits that ``durable`` prepares. Rules:
 
 1. A commit is one transaction, with one row in `batches` for its new messages. It returns after SQLite's fsync (WAL,
    ``synchronous=FULL``).
-2. All numbers of a sender queue below its `next_n` in `lanes` are settled. A batch can be deleted once all its messages are.
-3. The numbering of a `retired` queue is never continued. Its row stays until no batch can hold one of its messages.
+2. The table `lanes` has a `next_n` for each sender queue. The queue's messages below that number are settled. A batch can be
+   deleted once all its messages are settled.
+3. The numbering of a `retired` queue is never continued. The queue's row stays for as long as a batch may hold one of its
+   messages.
 4. One process holds the file, through SQLite's own lock (``locking_mode=EXCLUSIVE``). The lock is released when the process
    exits, is not inherited by a forked child, and also excludes other SQLite programs. No other code in the process may open the
    file, because closing any descriptor of it releases the lock.
 5. A batch's CRC is checked before its messages are used.
 6. Only `close` closes a connection. If garbage collection closed it in a forked child, the parent's WAL (``FILE-wal``) would be
    truncated.
-7. If the file or its WAL is removed, the next commit recreates it. Closing ends WAL mode, so a file in WAL mode without
-   ``FILE-wal`` has lost its WAL. No number may then be reused; `log_is_lost` marks this while old numbers remain.
-8. After a failed fsync the disk contents are unknown, and the outbox accepts nothing more. On a full disk it waits for space.
+7. If the file or its WAL is removed, the next commit recreates it. A clean close takes the file out of WAL mode. So if a file
+   is opened in WAL mode and ``FILE-wal`` is missing, the last commits may be lost. Those commits may have used further message
+   numbers, so no existing numbering is continued. The table `log_is_lost` records this until the old numberings are gone from
+   the file.
+8. After a failed fsync the disk contents are unknown, so the outbox accepts nothing more. On a full disk, the outbox waits for
+   space.
 9. A file in an earlier format is migrated when it is opened (``actors.migrations.outbox``).
 10. Settled messages are wiped from disk: deleted batches are zeroed, and a *scrub* empties the WAL within `SCRUB_S`.
     A batch that still has pending messages is rewritten without its settled ones (``durable``, rule 8).
-11. The file has format 4 from its first message with headers until it is closed without messages. Otherwise it has format 3,
-    which an earlier release can open.
+11. The file normally has format 3, which an earlier release can open. The first message with headers switches it to format 4.
+    It returns to format 3 when it is closed with no messages in it.
 
     outbox   one row: the outbox id for new sender queues
     lanes    (session, sender, outbox_id) -> next_n, retired
     cursors  (name, session) -> seq: the last seq that the named reader has confirmed
     given_up (session, sender, outbox_id, n): a number that no process may send again
-    log_is_lost   rule 7: the existence of this table is the flag
+    log_is_lost   no rows: the table exists only after the WAL was lost (rule 7)
     batches  id, payload: msgpack [[session, sender, outbox_id, first_n, [sent_at_us ...], [body ...]] ...], crc: its crc32
              a run may have a seventh item: [key or None ...], and in format 4 an eighth: [packed headers ...]
 """
@@ -64,7 +69,10 @@ PAGE_BYTES = 16_384
 CHECKPOINT_PAGES = 1024
 UPSERT_ROWS = (512, 64, 8, 1)
 SCRUB_S = 4.0
-"""The minimum interval between scrubs. Commits are slower while an emptied WAL grows again."""
+"""The minimum interval between scrubs.
+
+Frequent scrubs would hurt, because commits are slower while an emptied WAL grows again.
+"""
 
 Result = TypeVar("Result")
 
@@ -104,7 +112,7 @@ _open_files: dict[_FileId, int] = {}  # The pid that opened each file, so that a
 
 
 class OutboxFile:
-    """An open outbox file. Only the thread that created the object may use it, except for `path`."""
+    """An open outbox file. Only the thread that created the object may use it, but any thread may read `path`."""
 
     def __init__(self, path: str, fresh_id: Callable[[], str]) -> None:
         """Open or create the outbox. Raises `OutboxInUse` or `OutboxUnusable`."""
@@ -259,7 +267,7 @@ class OutboxFile:
             execute(f"PRAGMA user_version = {_KIND.format}")
 
     def _try_recreate(self) -> bool:
-        """Recreate the removed file. If that fails, return False if the file held no messages, and raise otherwise."""
+        """Recreate the removed file, and return whether that worked. A failure is raised only if the file held messages."""
         try:
             self._recreate()
         except (TrilogueError, sqlite3.Error, OSError):
@@ -341,7 +349,7 @@ def _opened(path: str, log: str, outbox_id: str | None) -> tuple[sqlite3.Connect
 
 def _open_current(path: str, outbox_id: str | None) -> sqlite3.Connection:
     connect = partial(open_sqlite, path, _KIND, ("INSERT INTO outbox VALUES (?)", (outbox_id,)), timeout_s=0)
-    # If FILE-shm exists, an earlier release may have the file open. Only `migrate` checks that release's lock.
+    # If FILE-shm exists, an earlier release may have the file open. So use `migrate`, which checks that release's lock.
     if not (os.path.exists(f"{path}-shm") and os.path.exists(path)):
         with contextlib.suppress(OlderFormat):
             return connect()
@@ -472,7 +480,7 @@ class OutboxOnDisk:
             self._submit(lambda: self._opened.scrub(), lambda _, error: self._scrubbed(error))
 
     def _scrubbed(self, error: BaseException | None) -> None:
-        """Retry a failed scrub. It has lost nothing, because the WAL is emptied only after a successful merge."""
+        """Retry a failed scrub. The failure loses no data, because the WAL is emptied only after a successful merge."""
         if error is not None and self._closing_commit is None and self._file is not None:
             self._has_remains = True
             self._scrubbing.after(SCRUB_S)

@@ -4,13 +4,16 @@ For the client, the SessionActor and the stores, an extra submission costs far m
 
 1. An idle client submits at once.
 2. While a submission has no response, new messages accumulate.
-3. After the response, they accumulate until one iteration of the event loop adds none. The callers that the ack woke then join
-   the same submission instead of drifting apart, and a program that posts without pause gets large batches.
-4. The delay ends `post_linger_s` after the previous submission. If a caller of `send` is waiting, `send_linger_s` applies.
-5. If a submission has calls to durable actors, their results count as its response, as they wake the callers. A method may be
-   slow, so this delay lasts at most `RESULT_ROUND_TRIPS` times as long as the ack took, and at most `post_linger_s`.
-6. A run costs several times as much as a message in a run. So when `post_linger_s` ends a delay, only the `FLOOD_RUNS_MAX`
-   sessions that have waited longest are submitted. The others keep accumulating until their turn, or until the program pauses.
+3. After the response, messages keep accumulating until an iteration of the event loop adds none. So all callers that the ack
+   woke get their next messages into the same submission. A program that posts without pause gets large submissions.
+4. The delay ends at most `post_linger_s` after the previous submission. If a caller of `send` is waiting, the limit is
+   `send_linger_s` instead.
+5. Callers of durable actors are woken by their results, not by the ack. So if a submission has such calls, their results count
+   as its response. A method may be slow, so the wait for results lasts at most `RESULT_ROUND_TRIPS` times the ack's latency,
+   and at most `post_linger_s`.
+6. An extra run costs several times as much as an extra message in a run. So when `post_linger_s` ends a delay, the submission
+   includes only the `FLOOD_RUNS_MAX` sessions that have waited longest. The other sessions keep accumulating messages until
+   their turn, or until the program pauses.
 """
 
 from __future__ import annotations
@@ -26,8 +29,8 @@ FLOOD_RUNS_MAX: Final = 1_500
 class Pacer:
     """Decides when one partition's waiting messages are submitted. Without arguments it delays nothing.
 
-    `submit_at(time)` must make the client try to submit at that time. `poll(pacer)` must make it call `is_ready` after each
-    iteration of the event loop, and submit when that is true. The outbox sets `has_grown` when it adds messages, and
+    `submit_at(time)` must make the client try to submit at that time. `poll(pacer)` must make the client call `is_ready` after
+    each iteration of the event loop, and submit once the result is True. The outbox sets `has_grown` when it adds messages, and
     `is_awaited` when one of them comes from `send`.
     """
 
@@ -90,7 +93,10 @@ class Pacer:
             self._runs_left, self.is_awaited = inf, False
 
     def submits_alone(self, now: float) -> bool:
-        """Return whether the client's only pending message may skip batching: False if other callers are about to send too."""
+        """Return whether the client's only pending message may skip batching.
+
+        It may not if other callers are about to send too.
+        """
         if self._post_linger_s:
             if self._has_several_callers or self._results_until > now:
                 return False

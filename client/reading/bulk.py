@@ -4,19 +4,20 @@ Pages bypass the partition's SessionActor, so a large read does not delay writer
 history. Rules:
 
 *What is read*
-1. Each requested message is returned once, in span order and then in seq order (G7).
+1. Each requested message is returned once. Spans are returned in the requested order, and each span in seq order (G7).
 2. A few requests are in flight at a time, and only their responses are held in memory. A long span is split into *windows*. The
    response for a window has the runs that *begin* in it, because run boundaries are not known in advance.
 3. If a page ends early or has a gap, the data after that point is discarded and requested again. Messages that were trimmed in
    the meantime either raise an error or are skipped, as the caller chooses.
 
 *Which store is queried*
-4. The partition's SessionActor reports which stores hold the partition and its last committed frame. It is queried at the
-   start, and again when all those stores have failed. No later frame is requested.
-5. If a store is unreachable, refuses or sends an unusable response, the next store is tried. When all have failed, all are
-   retried until the request's deadline.
-6. If a store sends nothing for `hedge_ms` after a request, the request also goes to the next store. For `request_timeout_ms`,
-   all reads of the client then try the unresponsive store last. A store that is sending a large response is responsive.
+4. The partition's SessionActor reports the last committed frame, and the stores that hold the partition. No request reads
+   beyond that frame. The SessionActor is queried at the start, and again when all those stores have failed.
+5. If a store is unreachable, refuses or sends an unusable response, the next store is tried. When all stores have failed, they
+   are retried until the request's deadline.
+6. If a store sends nothing for `hedge_ms` after a request, the request also goes to the next store. All reads of the client
+   then try the unresponsive store last, for the next `request_timeout_ms`. A store that is still sending a large response
+   counts as responsive.
 """
 
 from __future__ import annotations
@@ -115,7 +116,7 @@ class ReadPlanner:
         return pending
 
     def match(self, pending: list[Window], page: RecordsPage) -> tuple[list[Run], list[Window]]:
-        """Return the usable runs of a response, and the seq ranges that must be requested again before any others.
+        """Return the usable runs of a response, and the seq ranges to request again. Those ranges must be read next.
 
         Pass responses in request order. Raises `HistoryTrimmed` for trimmed messages unless `passes_over_gone` is set.
         """
@@ -346,9 +347,10 @@ class BulkReader:
     async def edits(
         self, stores: PartitionStores, after: tuple[str, int], above: int | None = None
     ) -> tuple[list[Edit], tuple[str, int] | None]:
-        """Return a page of current edits, and the `after` of the next page (None at the end). `after` is (session, revision).
+        """Return a page of current edits, and the `after` for the next page (None at the end). `after` is (session, revision).
 
-        Without `above`, only that session is read. With it, later sessions are read too, but only from frames after `above`.
+        Without `above`, only the session in `after` is read. With `above`, the read continues with sessions whose names sort
+        later, and includes only the edits in frames after `above`.
         """
 
         def read(response: Any) -> tuple[list[Edit], tuple[str, int] | None]:

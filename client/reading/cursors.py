@@ -1,7 +1,8 @@
 """The text form of a cursor, which is a position in every partition of one system.
 
-A cursor is "c1" followed by unpadded URL-safe base64 of a msgpack array and its CRC-32 (4 bytes, big-endian). The array has a
-digest of the system's id, and then `frame` and `passed` of each partition's `LogPosition`.
+A cursor is "c1" followed by unpadded URL-safe base64. The encoded bytes are a msgpack array and its CRC-32 (4 bytes,
+big-endian). The array starts with a digest of the system's id. Then come two numbers per partition: the fields `frame` and
+`passed` of its `LogPosition`.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """`PatternSubscription`: the messages of all sessions that match a pattern, with one cursor. Rules:
 
-1. One task per partition requests pages (``pattern_source``). It requests the next page only when the program has started on
-   the previous one, so a slow program holds a bounded number of pages and the system holds nothing for it.
-2. Each request names the position after the previous page. A repeated request, also to another writer, therefore neither
-   repeats nor skips a message.
+1. One task per partition requests pages (``pattern_source``). The task requests the next page only when the program has started
+   to read the previous one. So a slow program holds a bounded number of pages, and the system buffers nothing for it.
+2. Each request names the position after the previous page. So a retry neither repeats nor skips a message, even if it goes to
+   another writer.
 3. The cursor advances in the same step in which the program gets a message or the report of a gap.
 """
 
@@ -108,7 +108,10 @@ class PatternSubscription:
         raise StopAsyncIteration
 
     async def batch(self) -> list[Message]:
-        """Wait for a message, and return it with those that have arrived with it. Raises `StopAsyncIteration` at the end."""
+        """Wait for a message, and return it together with the messages that arrived in the same page.
+
+        Raises `StopAsyncIteration` at the end.
+        """
         messages, steps = [await self.__anext__()], self._steps
         while steps and isinstance(message := steps[0][2], Message):
             partition, position, _ = steps.popleft()
@@ -142,7 +145,10 @@ class PatternSubscription:
         self._stop()
 
     def _take(self) -> Message | None:
-        """Perform the next step. It calls nothing after advancing the position, so a signal cannot lose the message."""
+        """Perform the next step.
+
+        No function is called after the position advances, so a signal handler cannot interrupt there and lose the message.
+        """
         partition, position, item = self._steps[0]
         if isinstance(item, HistoryTrimmed):
             if self._on_trimmed is not None:

@@ -21,7 +21,7 @@ PROBE_BYTES: Final = 16 * 1024
 
 
 async def newest_matches(links: Links, bulk: BulkReader, patterns: list[str], count: int) -> tuple[list[Message], str]:
-    """Return the `count` newest matching messages by the time they were stored, and the cursor after them."""
+    """Return the `count` matching messages that were stored last, and the cursor after them."""
     opened = await open_sources(links, bulk, [patterns], NOW, links.limits.credit_bytes_max)
     newest = deque[Message]()
     for source, span in opened:
@@ -43,7 +43,10 @@ async def _last_messages(source: PatternSource, last: int, count: int) -> list[M
 
 
 async def cursor_before(links: Links, bulk: BulkReader, patterns: list[str], time_us: int) -> str:
-    """Return a cursor before all matching messages stored at or after `time_us`. A few older ones may follow it too."""
+    """Return a cursor before all matching messages stored at or after `time_us`.
+
+    A few older messages may also come after the cursor.
+    """
     positions = list[LogPosition]()
     for source, span in await open_sources(links, bulk, [patterns], NOW, PROBE_BYTES * await bulk.partitions()):
         low, high = (await source.origin())[0], span.last  # Matches in frames up to `low` are older than `time_us`.

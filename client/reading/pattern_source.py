@@ -1,4 +1,7 @@
-"""Requests the pages of a pattern from one partition: new ones from its SessionActor's feed, and older ones from a store."""
+"""Reads the messages that match a pattern from one partition, in pages.
+
+New messages come from the SessionActor's feed, and older messages from a store.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,11 @@ Entry = TypeVar("Entry")
 
 
 class PatternPage(NamedTuple, Generic[Entry]):
-    """Entries and gaps in log order, as (frame, passed, item) with the position before the item. `end` is after the last."""
+    """A page of entries and gaps, in log order.
+
+    Each is listed as (frame, passed, item), where `frame` and `passed` are the position before the item. `end` is the position
+    after the page.
+    """
 
     entries: list[tuple[int, int, Entry | Gap]]
     end: LogPosition
@@ -40,7 +47,10 @@ MessagePage = PatternPage[list[Message]]
 
 
 class LogSpan(NamedTuple):
-    """A reader's start in a partition, and the last frame that had records then. ``store.pattern_scan`` explains `baseline`."""
+    """A reader's starting position in a partition, and the last frame that had records when the reader started.
+
+    ``store.pattern_scan`` explains `baseline`.
+    """
 
     start: LogPosition
     last: int
@@ -94,7 +104,10 @@ class PatternSource:
         self._filters, self._size_bytes = filters, size_bytes
 
     async def span(self, start: LogPosition | str) -> LogSpan:
-        """Resolve `START` or `NOW`, or check a position. Raises `InvalidRange`, `Forbidden` or `VersionMismatch`."""
+        """Return the `LogSpan` of a reader that begins at `START`, at `NOW` or at a given position.
+
+        Raises `InvalidRange`, `Forbidden` or `VersionMismatch`.
+        """
         position = start if isinstance(start, LogPosition) else LogPosition()
         query = PageQuery(position, self._filters, 0)
         last: int = await self._links.ask(

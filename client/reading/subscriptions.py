@@ -9,13 +9,13 @@ at the partition's SessionActor and fills the buffer. Rules:
 2. Missing messages are fetched before any later message of the session is delivered. If they were trimmed, the subscription
    raises `HistoryTrimmed` after the earlier messages. A gap is never skipped.
 3. Outstanding credit plus buffered messages never exceed `WINDOW_MESSAGES` and `WINDOW_BYTES` (plus one message), for any
-   number of sessions. Each PartitionReader has an equal share, and at least `SHARE_MESSAGES_MIN` and `SHARE_BYTES_MIN`. Credit
-   is returned when a quarter of a share is free, not per message.
+   number of sessions. Each PartitionReader has an equal share, and at least `SHARE_MESSAGES_MIN` and `SHARE_BYTES_MIN`. New
+   credit is granted whenever a quarter of a share is free, not after each message.
 4. When one PartitionReader fails permanently, all stop. The program gets the buffered messages and then the error.
 5. A subscription is closed when the program drops its last reference; its tasks do not keep it alive.
 6. A cancelled wait consumes no message.
-7. With `since`, a session that has no message from that time on starts at its end. `since` may be in the future, so new
-   messages are dropped until one arrives that is not older than it.
+7. With `since`, if a session has no message at or after that time, reading starts at the session's end. The time may be in the
+   future, so new messages are dropped until the first one that was stored at or after it.
 """
 
 from __future__ import annotations
@@ -154,7 +154,7 @@ class PartitionReader:
         self._link: PartitionLink | None = None
         self._connection: Connection | None = None
         self._number = 0
-        self._over = False  # True when the SessionActor's subscription `_number` has ended and must be renewed.
+        self._over = False  # True when the subscription at the SessionActor has ended and must be renewed.
         self._work = asyncio.Event()
 
     def give(self, messages: int, size_bytes: int) -> None:
@@ -427,13 +427,13 @@ class Buffer:
 class Subscription:
     """Delivers each session's messages in seq order, exactly once and without gaps: ``async for message in subscription``.
 
-    It is also an async context manager. With ``async with``, `after=None` means "from the moment the block is entered". It
-    waits indefinitely while the system is unreachable, and ends only on `aclose`, on closing the client, or on a permanent
-    error.
+    It is also an async context manager. With ``async with``, `after=None` means "from the moment the block is entered". The
+    subscription waits indefinitely while the system is unreachable, and ends only on `aclose`, on closing the client, or on a
+    permanent error.
 
-    `HistoryTrimmed` is such an error: the next message of a session was trimmed. The iteration raises it after all messages
-    that were received earlier, from any session; entering the block never raises it. To continue with the remaining messages,
-    subscribe again with ``after=error.first_available - 1`` for that session.
+    One permanent error is `HistoryTrimmed`, which means that the next message of a session was trimmed. The iteration raises it
+    after all messages that were received earlier, from any session; entering the block never raises it. To continue with the
+    remaining messages, subscribe again with ``after=error.first_available - 1`` for that session.
 
     A cancelled wait, such as ``asyncio.wait_for(anext(subscription), 1)``, consumes no message.
     """
@@ -479,8 +479,8 @@ class Subscription:
         """Mark this message and all earlier messages of its session as handled, so that the cursor resumes after it.
 
         Pass a `HistoryTrimmed` to mark all trimmed messages as handled. The write starts immediately. Once the returned future
-        is done, the cursor is on disk and the message is never redelivered under it, even after a crash. Unconfirmed messages
-        are redelivered, so confirm a message after handling it.
+        is done, the cursor is on disk and the message is never redelivered under that cursor, even after a crash. Unconfirmed
+        messages are redelivered, so confirm a message after handling it.
 
         The future can fail with `OutboxUnusable`. Raises `UsageError` if the subscription has no cursor.
         """
@@ -697,8 +697,11 @@ class SubscriptionManager:
     async def _cursor_starts(
         self, file: OutboxOnDisk, cursor: str, wanted: StartSeqs, since: Since | None, not_before: NotBefore
     ) -> StartSeqs:
-        """Return each session's starting seq for a cursor. A start that depends on the current time (`after=None`, or an age)
-        is first stored in the cursor, so that a crash before the program's first `confirm` skips no messages."""
+        """Return each session's starting seq for a cursor.
+
+        With `after=None` or a `timedelta`, the start depends on the current time. Such a start is saved in the cursor first, so
+        that a crash before the program's first `confirm` skips no messages.
+        """
         known = await file.cursors(cursor)
         unsaved = await self._starts({name: after for name, after in wanted.items() if name not in known}, since, not_before)
         if isinstance(since, timedelta):

@@ -1,4 +1,4 @@
-"""Converts histories that ``bulk`` reads into Arrow tables. Imported on first use, because Arrow is slow to load.
+"""Builds Arrow tables from the runs that ``bulk`` reads. Imported on first use, because Arrow is slow to load.
 
 numpy expands the per-run fields (session, sender, first numbers), and the per-message fields (bodies, times) are passed to
 Arrow as whole lists. No step loops over messages in Python, except over those with headers.
@@ -175,7 +175,7 @@ def headers_column(rows: int, packed: Mapping[int, bytes] | None = None) -> pa.A
 
 
 def with_headers_column(rows: pa.Table) -> pa.Table:
-    """Return the rows with an empty column `headers` if they lack it, as the exports of earlier releases do."""
+    """Return the rows, with an empty column `headers` added if it is missing. Exports of earlier releases lack that column."""
     return rows if "headers" in rows.column_names else rows.append_column("headers", headers_column(rows.num_rows))
 
 

@@ -1,7 +1,7 @@
 """All errors that trilogue raises to users.
 
-Each message explains what to do next. Each error can be pickled (it passes positional arguments to ``super().__init__``),
-because Ray carries errors between processes.
+Each message explains what to do next. Ray carries errors between processes, so each error must be picklable. Its constructor
+therefore passes positional arguments to ``super().__init__``.
 
 ::
 
@@ -95,7 +95,7 @@ class InvalidBatch(UsageError, ValueError):
 
 
 class InvalidHeaders(UsageError, ValueError):
-    """The headers do not map text to text, or exceed 64 headers, 255 bytes in a name or 8,192 bytes in all."""
+    """The headers do not map text to text, or exceed a limit: 64 headers, 255 bytes per name, or 8,192 bytes in total."""
 
 
 class InvalidRange(UsageError, ValueError):
@@ -128,20 +128,21 @@ class InvalidSettings(UsageError, ValueError):
 class ConflictingRetry(TrilogueError):
     """The message's number was already used for a different body. This message was **not** stored.
 
-    After `write`, another client used the number first. After `send`, the outbox was copied or restored, and later messages
-    continue under a new sender_id.
+    If `write` raises this, another client used the number first. If `send` raises it, the outbox was copied or restored, and
+    later messages continue under a new sender_id.
     """
 
 
 class ImportConflict(TrilogueError):
-    """A session has other messages at the seqs of an import, or is closed. The error names the sessions and the outcome."""
+    """An import's seqs already hold different messages, or its session is closed. The error names the affected sessions, and
+    says how the import ended."""
 
 
 class ConflictingKey(TrilogueError):
     """The idempotency key was used in this session within the last 24 hours for a message with a different body.
 
-    This message was **not** stored. Later messages from the same sender are not affected. After `send_batch`, the sender has
-    used the key for a different batch, and nothing of this batch was stored.
+    This message was **not** stored. Later messages from the same sender are not affected. If `send_batch` raises this, the
+    sender has already used the key for a different batch, and no message of this batch was stored.
     """
 
     _original_seq = 0  # The seq of the message that has used the key. An old SessionActor reports an unrelated number.
@@ -172,7 +173,8 @@ class OutboxDiskFull(OutboxUnusable):
 
 
 class ClientClosed(TrilogueError):
-    """The client was closed before the operation finished. The next client to open an outbox file sends what is left in it."""
+    """The client was closed before the operation finished. Messages that remain in an outbox file are sent by the next
+    client that opens the file."""
 
 
 class Unsent(ClientClosed):
@@ -194,7 +196,7 @@ class GivenUp(TrilogueError):
     """The message was abandoned because its deadline passed or it was cancelled. No process sends it again.
 
     If `may_be_stored` is false, the message is not stored and never will be. If it is true, the message was in flight and no
-    response arrived, so it is stored at most once: read the session to find out.
+    response arrived. The message is then stored once or not at all; read the session to find out which.
     """
 
     def __init__(self, text: str, may_be_stored: bool) -> None:
@@ -206,7 +208,7 @@ class GivenUp(TrilogueError):
 
 
 class NotAuthorized(TrilogueError):
-    """A token or a certificate is wrong or missing. Catch `VersionMismatch` first: it is not about credentials."""
+    """A token or a certificate is wrong or missing. Catch the subclass `VersionMismatch` first: it is not about credentials."""
 
 
 class VersionMismatch(NotAuthorized):
@@ -233,7 +235,7 @@ class Unavailable(TrilogueError):
 
 
 class CallTimeout(Unavailable, TimeoutError):
-    """A call to a durable actor has not returned in time. It may still run, and it counts at most once.
+    """A call to a durable actor has not returned in time. It may still run, but takes effect at most once.
 
     `seq` identifies the call, so that its result can be fetched later. It is None if the call was not acked yet, or is
     read-only.
@@ -253,9 +255,10 @@ class HistoryTrimmed(TrilogueError):
 
     They were trimmed explicitly, expired under the retention passed to `up`, or lost on every store (which `trilogue verify`
     reports). `first_gone` is the first missing seq. `first_available` is the next readable seq, or the seq that the next
-    message will get. `gone` maps each affected session to its `first_available`, because `sync` can cover several sessions.
+    message will get. One `sync` can cover several sessions, so `gone` maps each affected session to its `first_available`.
 
-    The constructor takes `(session, first_gone, first_available, gone=None)`. Omitting `first_gone` is deprecated and means 1.
+    The constructor takes `(session, first_gone, first_available, gone=None)`. Omitting `first_gone` is deprecated; it then
+    defaults to 1.
     """
 
     session: str
@@ -303,7 +306,8 @@ class CallFailed(TrilogueError):
     `message` and `traceback` describe the original.
     """
 
-    # No defaults: Ray wraps a task's error in a subclass that forwards through `__getattr__`, which defaults would bypass.
+    # These attributes must have no defaults. Ray wraps a task's error in a subclass that forwards attributes through
+    # `__getattr__`, and Python would find a default without calling that method.
     type_name: str
     message: str
     traceback: str
@@ -316,7 +320,7 @@ class NoResult(TrilogueError):
 class TerminalError(TrilogueError):
     """Raise this in a handler, an actor's method or a `ctx.once` step if a retry cannot help.
 
-    A caller that waits for the method gets the error. Any other event is parked or dead-lettered at once.
+    If a caller waits for the method's result, it gets the error. If nobody waits, the event is parked or dead-lettered at once.
     """
 
 

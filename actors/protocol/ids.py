@@ -23,7 +23,7 @@ POSITIONS = "~read/"
 HIDDEN = RESERVED, POSITIONS
 """Prefixes of sessions that the pattern `*` of a token or a handler does not match."""
 RELAYED = "e90c00000000"
-"""The outbox id prefix that identifies a sender of mutations. Such a sender's message numbers include a producer epoch."""
+"""A sender of mutations has an outbox id with this prefix. Such a sender's message numbers include a producer epoch."""
 EPOCH_NUMBERS = 1 << 32
 
 
@@ -102,7 +102,7 @@ def producer_id_of(sender: str, producer: str, life: int) -> str:
 
 
 def has_epochs(sender_id: str) -> bool:
-    """Return whether this sender's message numbers include a producer epoch, as those of mutations do (``mutations``)."""
+    """Return whether this is a sender of mutations, whose message numbers include a producer epoch (``mutations``)."""
     return sender_id.startswith(RELAYED, -OUTBOX_ID_HEX_DIGITS)
 
 

@@ -16,7 +16,8 @@ class InvariantBroken(AssertionError):
 def require(condition: object, what: str, *details: object) -> None:
     """Raise `InvariantBroken` with the message `what` unless `condition` holds, even under ``python -O``.
 
-    `details` are formatted into the ``{}`` of `what` only on failure. Eager formatting would take a fifth of an append's time.
+    `details` fill the ``{}`` placeholders of `what`, but only on failure. Formatting them on every call would take a fifth of
+    an append's time.
     """
     if not condition:
         violated(what, *details)

@@ -10,7 +10,8 @@ import msgpack
 class Message(NamedTuple):
     """One message of a session. `seq` defines the order; the timestamps are informational only.
 
-    `edit` is `"replaced"` if the original body was replaced, `"erased"` if it was erased (`body` is empty), and otherwise `""`.
+    `edit` is `"replaced"` if the original body was replaced, and `"erased"` if it was erased (`body` is then empty). For an
+    unedited message it is `""`.
 
     The tuple has these nine fields in every release, so unpacking it is safe. Later additions are attributes outside the tuple.
     """
@@ -37,7 +38,10 @@ class Message(NamedTuple):
 
 
 class WithHeaders:
-    """Gives a named tuple the attribute `headers`. Only messages with headers use this mixin, so the others cost no more."""
+    """Gives a named tuple the attribute `headers`.
+
+    Only messages with headers use this mixin, so it adds no overhead to other messages.
+    """
 
     packed_headers = b""
 
@@ -65,11 +69,11 @@ class MessageWithHeaders(WithHeaders, Message):
 
 
 class Ack(NamedTuple):
-    """Confirms that a message is stored, with its `seq` in the session and the number of disks and machines that hold it (G1).
+    """Confirms that a message is stored (G1). It gives the message's `seq`, and how many disks and machines hold the message.
 
-    `duplicate` is true if the program had already sent the message. It is then not stored again, and `seq` is the original's.
-    Duplicates are detected by idempotency key, or by number if an outbox file was copied or restored. The client's automatic
-    retries do not count as duplicates.
+    `duplicate` is true if the program had already sent the message. The message is then not stored again, and `seq` is the
+    original message's seq. Duplicates are detected by idempotency key, or by number if an outbox file was copied or restored.
+    The client's automatic retries do not count as duplicates.
 
     The tuple has these nine fields in every release, so unpacking it is safe. Later additions are attributes outside the tuple.
     """
@@ -88,8 +92,8 @@ class Ack(NamedTuple):
 class SessionInfo(NamedTuple):
     """One session in a listing. Its available messages have the seqs `first_seq` to `last_seq`.
 
-    `last_stored_at_us` is the last message's `Message.stored_at_us`. If no message is available, because all were trimmed or
-    the session was created empty, it is None and `first_seq` is `last_seq + 1`.
+    `last_stored_at_us` is the last message's `Message.stored_at_us`. A session has no available messages if all were trimmed,
+    or if it was created empty. In that case, `last_stored_at_us` is None and `first_seq` is `last_seq + 1`.
     """
 
     session: str
@@ -99,7 +103,10 @@ class SessionInfo(NamedTuple):
 
 
 class Edit(NamedTuple):
-    """Sets the body of the message `seq` as of this session `revision`. A body of None erases the message."""
+    """Replaces the body of the message `seq`, or erases it if `body` is None.
+
+    `revision` is the session's revision after this edit.
+    """
 
     kind: int
     session: str

@@ -1,8 +1,8 @@
-"""Selects the session names of a listing, and the ranges of the sorted names in which they can occur. Pure. Rules:
+"""Decides which session names a listing includes, and which ranges of the sorted names it must scan. Pure. Rules:
 
-1. A name is selected if it matches the pattern, starts with the prefix, and matches one of the `readable` patterns, if those
-   are given. Patterns are case-sensitive shell globs. The prefix is literal.
-2. Internal sessions (`HIDDEN`) are never selected, and lie outside all ranges, so a scan does not pass through them.
+1. A name is selected if it matches the pattern and starts with the prefix. If `readable` patterns are given, the name must also
+   match one of them. Patterns are case-sensitive shell globs. The prefix is literal.
+2. Internal sessions (`HIDDEN`) are never selected. The ranges exclude them, so a scan skips them entirely.
 3. Names are ordered by code point, which is also the order of their UTF-8 bytes.
 """
 
@@ -20,7 +20,7 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 
 ABOVE_ALL_NAMES: Final = chr(0x10FFFF) * 64
 PATTERN_BYTES_MAX: Final = 4 * SESSION_BYTES_MAX
-"""Enough for the longest name with every character escaped."""
+"""The maximum size of a pattern. It fits the longest session name, even if every character is escaped."""
 _LITERAL_START: Final = re.compile(r"(?:[^*?\[]|\[[^!]\])*")
 _ESCAPED: Final = re.compile(r"\[(.)\]", re.DOTALL)
 
@@ -29,7 +29,7 @@ NameRange = tuple[str, str]
 
 
 class NameFilter(NamedTuple):
-    """The selection of one listing. `readable` is None for a caller that may read everything."""
+    """The criteria by which a listing selects names. `readable` is None for a caller that may read everything."""
 
     pattern: str
     prefix: str = ""

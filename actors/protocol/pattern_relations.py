@@ -13,7 +13,10 @@ _TOKEN: Final = re.compile(r"\[!?+\]?+[^\]]*\]|.", re.DOTALL)  # a character cla
 
 @lru_cache(COMPARISONS_CACHED_MAX)
 def covers(wide: str, narrow: str) -> bool:
-    """Return True only if `wide` matches every name that `narrow` matches. Rare cases, such as nested ranges, are missed."""
+    """Return True only if `wide` matches every name that `narrow` matches.
+
+    In rare cases, such as nested character ranges, it returns False although `wide` does match them all.
+    """
     tokens = _TOKEN.findall(narrow)
     reached = {0}  # the lengths of the prefixes of `tokens` that `wide` covers so far
     for token in _TOKEN.findall(wide):

@@ -38,8 +38,8 @@ class RetentionPolicy(NamedTuple):
 
     Attributes:
         rules: The rules by session name. Only the first rule that matches a session applies to it.
-        keep_s: The age in seconds above which the messages of all other sessions are deleted, or 0 for no limit.
-        keep_bytes: The size of a partition above which the oldest messages of those sessions are deleted, or 0 for no limit.
+        keep_s: If no rule matches a session, its messages are deleted after this many seconds. 0 means no limit.
+        keep_bytes: If a partition exceeds this size, its oldest messages that no rule covers are deleted. 0 means no limit.
     """
 
     rules: tuple[RetentionRule, ...] = ()
@@ -67,7 +67,7 @@ def _is_rule(item: Any) -> bool:
 
 
 def policy_in(status: Mapping[str, Any]) -> RetentionPolicy:
-    """Return the policy in the status of a SessionActor or Supervisor. Earlier releases report no rules."""
+    """Extract the policy from the status of a SessionActor or Supervisor. Earlier releases report no rules."""
     return RetentionPolicy(rules_of(status.get("keep_rules", ())), status["keep_s"], status["keep_bytes"])
 
 

@@ -3,12 +3,13 @@
 The system's own token may do everything. Any other token names a *principal* and carries `Rights`. Rules:
 
 1. Only the messages listed here are allowed, so a new message type is forbidden until it is added.
-2. Patterns are shell globs (`room-*`). `$trilogue/` sessions can never be written or trimmed, and are read only with a pattern
-   that starts with their prefix. A user's read positions are accessible to any token that may send under that user's name,
-   regardless of patterns. Closing or deleting a session, or editing another sender's message, requires the right to trim.
-3. A request that names several sessions needs the right for all of them. Submitted runs are checked individually. A pattern
-   matches only the sessions that the principal may read.
-4. Getting the result of a call to a durable actor, or making a read-only call, requires the right to read the actor's session.
+2. Patterns are shell globs (`room-*`). A principal can never write or trim `$trilogue/` sessions. It can read them only through
+   a pattern that starts with `$trilogue/`. Patterns do not apply to a user's read positions: any token that may send under the
+   user's name can access them. The right to trim is also needed to close or delete a session, and to edit another sender's
+   message.
+3. A request that names several sessions needs the right for all of them. Submitted runs are checked individually. If a request
+   has a pattern, that pattern matches only the sessions that the principal may read.
+4. A principal needs the right to read a durable actor's session in order to get a call's result or to make a read-only call.
 5. A principal that exceeds its rates is delayed, not refused.
 """
 
@@ -30,11 +31,14 @@ NEEDS_ALL: Final = "use the system's own token (DATA/token)"
 
 @dataclass(frozen=True, slots=True)
 class Rights:
-    """The rights of the principal `name`: patterns for the sessions that it may `read`, `write` and `trim`, and for the
-    `senders` that it may write as (by default its own name). `watch` grants access to status, metrics and logs.
+    """The rights of the principal `name`.
 
-    The limits apply per actor, across all connections with this name. A request counts once for each session or run that it
-    names, and bytes count in both directions. The token expires at the Unix time `expires_s`, or never if that is 0.
+    `read`, `write` and `trim` list patterns of the sessions in which each operation is allowed. `senders` lists patterns of the
+    names under which the principal may write; the default is its own name. `watch` grants access to status, metrics and logs.
+
+    Each actor enforces the limits separately, across all connections of this principal. A request counts once for each session
+    or run that it names. Both sent and received bytes count. The token expires at the Unix time `expires_s`, or never if that
+    is 0.
     """
 
     name: str
@@ -50,7 +54,10 @@ class Rights:
     expires_s: int = field(default=0, compare=False)
 
     def refusal(self, message: list[Any]) -> str:
-        """Return why a message is forbidden, or "". `write_refusal` checks submitted runs. Raises `ProtocolError`."""
+        """Return why a wire message is forbidden, or "" if it is allowed.
+
+        The runs of a SUBMIT are checked separately, by `write_refusal`. Raises `ProtocolError`.
+        """
         match message:
             case (
                 [
@@ -107,7 +114,10 @@ class Rights:
         return self._refusal("write", [session]) or self._sender_refusal(sender)
 
     def relay_refusal(self, relay: Mutation, sender: str) -> str:
-        """Return why the mutation is forbidden, or "" if it is allowed. The SessionActor checks the edited message's sender."""
+        """Return why the mutation is forbidden, or "" if it is allowed.
+
+        This does not check who sent the message that is edited; the SessionActor does.
+        """
         session = relay.session
         if relay.action == LOOK:
             return self._refusal("read", [session])
@@ -158,8 +168,10 @@ def requests_in(message: list[Any]) -> int:
 
 
 class Budget:
-    """Rate-limits a principal with the generic cell rate algorithm (GCRA). For each rate limit, it stores the time until which
-    the allowance is already spent."""
+    """Rate-limits a principal with the generic cell rate algorithm (GCRA).
+
+    For each rate limit, it stores the time at which the principal's allowance will be full again.
+    """
 
     def __init__(self, limits: Limits, burst_ms: int = 0) -> None:
         self._burst_s, self._time_share = (burst_ms or limits.principal_burst_ms) / 1000, limits.principal_time_percent / 100

@@ -1,15 +1,19 @@
 """Decides which committed runs are sent to which subscriptions.
 
-For each subscription it tracks the last seq sent per session, and the reader's *credit*: how much more the reader accepts. New
-runs are sent *live*. Older runs are read from a store in pages (`ReadPage`, `PageReadEvent`). Rules:
+This module tracks the last seq that each subscription was sent in each session. It also tracks the reader's *credit*, which is
+how much more the reader accepts. New runs are sent *live*. Older runs are read from a store in pages (`ReadPage`,
+`PageReadEvent`). Rules:
 
 1. A subscription receives each session's committed runs in seq order, without gaps, and each seq once (G7).
-2. It never receives more messages than its credit, and exceeds its byte credit by at most one message. Its sessions share the
-   credit. Nothing is dropped or queued: runs that cannot be sent now are read from a store once there is credit again.
+2. A subscription never receives more messages than its credit allows, and exceeds its byte credit by at most one message. All
+   its sessions share the credit. Runs that cannot be sent now are neither dropped nor queued. They are read from a store once
+   there is credit again.
 3. A subscription has at most one page read in flight per session, and `PAGES_AT_ONCE` in total. Lagging sessions take turns.
-4. Subscriptions on one connection (*source*) that need the same runs share a `Deliver`. A page that several need is read once.
+4. Subscriptions on one connection (*source*) that need the same runs share a `Deliver`. If several subscriptions need the same
+   page, it is read only once.
 5. If a subscription's next page was trimmed, the subscription ends and its reader is given the session's first available seq.
-6. A blocked source (its socket is full) gets no live runs, so its subscriptions fall behind like those without credit.
+6. A source is *blocked* while its socket is full. It then gets no live runs, so its subscriptions fall behind as if they had no
+   credit.
 """
 
 from __future__ import annotations
@@ -27,7 +31,10 @@ Source = Hashable
 
 PAGES_AT_ONCE = 4
 MESSAGE_COST_BYTES = 128
-"""The flow-control credit that a message costs in addition to its body and headers. It approximates its memory overhead."""
+"""The flow-control credit that a message costs in addition to its body and headers.
+
+This approximates a message's overhead in memory.
+"""
 
 
 def cost_bytes(run: Run) -> int:
@@ -44,8 +51,10 @@ def cost_of_messages(messages: Sequence[Message]) -> int:
 
 
 class SubscribedEvent(NamedTuple):
-    """Add sessions and flow-control credit to a subscription, creating the subscription if it is new. Each session is (name,
-    seq to start after, last readable seq); the list may be empty."""
+    """Add sessions and flow-control credit to a subscription, and create the subscription if it is new.
+
+    Each item of `sessions` is (name, seq to start after, last readable seq). The list may be empty.
+    """
 
     source: Source
     subscription: int
@@ -166,7 +175,7 @@ class PartitionSubscriptions:
 
     def __init__(self, page_messages_max: int, page_bytes_max: int, credit_bytes_max: int) -> None:
         self._page_messages_max, self._page_bytes_max = page_messages_max, page_bytes_max
-        self._credit_bytes_max = credit_bytes_max  # per subscription; it also limits the size of a `Deliver`
+        self._credit_bytes_max = credit_bytes_max  # Applies to each subscription, and so limits the size of a `Deliver`.
         self._all: dict[Source, dict[int, _Subscription]] = {}
         self._counts: dict[Source, int] = {}  # the number of sessions that each connection subscribes to
         self._by_session: dict[str, dict[tuple[Source, int], _SubscriptionPosition]] = {}

@@ -1,18 +1,20 @@
 """A partition's *feed*: its newly committed runs, delivered to one worker of each handler group, and to pattern readers.
 
-Pure. Ownership only decides which worker does the work: two simultaneous owners duplicate work but cause no harm. Rules:
+Pure. In each group, one worker *owns* the partition. Ownership only decides which worker does the work, so two simultaneous
+owners duplicate work but cause no harm. Rules:
 
 1. Partition p is owned by the worker in slot (`place`) p modulo the number of slots. If that worker is gone, the next slot's
    worker takes over immediately. Workers in the same slot divide that slot's partitions among themselves.
-2. A worker that sends no new request within `feed_silent_ms` of a response is skipped. A worker that has lost ownership is
-   notified before it regains ownership, because its in-memory state is stale.
-3. A request gets a response when runs follow the frame that it names, when ownership changes, or after `feed_wait_ms`.
-4. The newest runs, up to `feed_bytes_max`, stay in memory while any worker is connected. A worker reads older frames, and
-   frames from before it connected, from the stores.
+2. After a response, a worker must send its next request within `feed_silent_ms`, or it cannot be the owner. A worker that has
+   lost ownership is always notified of the loss before it becomes the owner again, because its in-memory state is stale.
+3. A request names a frame. It gets a response once there are runs after that frame, when ownership changes, or after
+   `feed_wait_ms`.
+4. The newest runs, up to `feed_bytes_max`, stay in memory while any worker is connected. A worker reads from the stores if a
+   frame is no longer in memory, or was committed before the worker connected.
 5. Internal `$trilogue/` sessions are left out of the feed, except those that schedule handler timers (`ALARMS`).
-6. The feed is also kept for twice `feed_wait_ms` after a pattern reader's request. Such a reader gets each message once and in
-   its current form. It must therefore read from a store if its position is in the middle of a commit, or before a trim, an
-   edit or a deletion.
+6. After a pattern reader's request, the feed also stays in memory for twice `feed_wait_ms`. A pattern reader must get each
+   message once, and in its current form. It therefore reads from a store if its position is inside a group of frames that were
+   committed together. It also does so if a trim, an edit or a deletion follows its position.
 """
 
 from __future__ import annotations
@@ -64,7 +66,10 @@ class FeedResponse(NamedTuple):
 
 
 class _Commit(NamedTuple):
-    """The runs of the frames from `after` + 1 to `upto`. `chunks` are built only for pattern readers and share `pages`."""
+    """The runs of the frames from `after` + 1 to `upto`.
+
+    `chunks` are built only for pattern readers, and refer to the same bytes as `pages`.
+    """
 
     after: int
     upto: int
@@ -147,7 +152,7 @@ class Feeds:
     def fill(self, builder: PageBuilder, committed: int, now_ms: int, *, may_serve: bool) -> bool:
         """Add the runs after a pattern reader's position to its page. Return False if they must be read from a store.
 
-        Without `may_serve`, the position advances only if no runs follow it.
+        If `may_serve` is false, no runs are added. The position then advances only if no runs follow it.
         """
         self._keep(committed)
         self._followed_until_ms = now_ms + 2 * self._limits.feed_wait_ms
@@ -166,7 +171,7 @@ class Feeds:
         return True
 
     def dismiss(self, group: str, only: Hashable | None, now_ms: int) -> list[FeedResponse]:
-        """Instruct the group's current workers to exit, or just the worker `only` if it is given."""
+        """Instruct the group's current workers to exit. If `only` is given, instruct just the worker on that connection."""
         for one in self.groups.get(group, {}).values():
             one.ends |= only in (None, one.source)
         return self.tick(now_ms)

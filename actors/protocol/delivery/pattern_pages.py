@@ -1,11 +1,12 @@
 """Builds the pages of a reader that follows a pattern, from a partition's feed (``feeds``) or from a store's frames. Pure.
 
-1. A `LogPosition` counts messages, not records or bytes. A trimmed run keeps its count (``compacted_frame``), so a position
-   means the same before and after compaction, and in the feed as in a store.
+1. A `LogPosition` counts messages, not records or bytes. A trimmed run keeps its message count (``compacted_frame``), so
+   compaction does not change what a position means. The feed and the stores use the same positions.
 2. A position counts the messages of all sessions except the internal ones, so it does not depend on the pattern or on rights.
 3. A page has only the sessions that match each of the request's filters, and never an internal session.
 4. Removed messages appear in a page as a `Gap`, in their place in the log.
-5. A page ends between two runs, or inside a run whose edits do not fit. It always advances, unless nothing follows.
+5. A page normally ends between two runs. It ends inside a run if that run's edits do not fit. Every page advances the reader's
+   position, unless the reader is at the end of the log.
 6. The feed keeps its runs packed, in `Chunk`s. A chunk is decoded only if the page takes some of its messages but not all.
 """
 
@@ -29,7 +30,10 @@ FILTER_CHARACTERS_MAX: Final = 8192
 MESSAGE_OVERHEAD_BYTES: Final = 128
 """The size that each message adds to a page, besides its body and headers. A gap adds only this amount."""
 RUNS_MIN: Final = 1024
-"""The number of runs between checks of a page's time limit. If a page ends inside a frame, the next one decodes it again."""
+"""The number of runs between checks of a page's time limit.
+
+Checks are rare, because a page that ends inside a frame makes the next page decode that frame again.
+"""
 CHUNK_RUNS_MAX: Final = 256
 NUMBER_END: Final = 1 << 62
 
@@ -55,7 +59,10 @@ class Gap(NamedTuple):
 
 
 class Chunk(NamedTuple):
-    """Consecutive runs, packed. `sessions` is the packed list of their session names. `messages` excludes internal sessions."""
+    """Consecutive runs in packed form.
+
+    `sessions` is the packed list of their session names. `messages` counts their messages, except those of internal sessions.
+    """
 
     runs: bytes
     sessions: bytes
@@ -63,7 +70,7 @@ class Chunk(NamedTuple):
 
 
 def chunks_of(runs: Sequence[Sequence[Any]]) -> list[Chunk]:
-    """Pack the arrays of readers' runs into chunks."""
+    """Pack runs into chunks. Each run is an array in the form that readers receive."""
     chunks = []
     for first in range(0, len(runs), CHUNK_RUNS_MAX):
         some = [*runs[first : first + CHUNK_RUNS_MAX]]
@@ -89,14 +96,20 @@ class PageQuery(NamedTuple):
         raise ProtocolError("a request to follow a pattern has an unknown shape")
 
     def bounded(self, bytes_max: int, readable: Sequence[str] | None) -> PageQuery:
-        """Return the query with a page size of at most `bytes_max`, and limited to the `readable` patterns if there are any."""
+        """Return a copy that requests at most `bytes_max` bytes.
+
+        If `readable` patterns are given, they become an extra filter.
+        """
         filters = self.filters if readable is None else [readable, *self.filters]
         return PageQuery(self.position, filters, min(self.size_bytes, bytes_max))
 
 
 Current = Callable[[Run | TrimmedRun, int], Iterable[Run | Gap | int]]
-"""Takes a stored run and the number of its messages to skip. Returns the remaining messages, or a prefix of them, in their
-current form. An int in the result is a number of messages that the page omits."""
+"""A function that takes a stored run and the number of its messages to skip.
+
+It returns the current form of the remaining messages, or of only the first few of them. An int in the result stands for that
+many messages that the page omits.
+"""
 
 
 def _is_filter(item: Any) -> bool:
@@ -121,8 +134,11 @@ def _unchanged(run: Run | TrimmedRun, skip: int) -> tuple[Run]:
 
 
 class PageBuilder:
-    """Collects one page. `entries` has (frame, passed, item), where the numbers are the position before the item. An item is a
-    run, a gap, or the packed runs of a chunk."""
+    """Collects one page.
+
+    Each entry is (frame, passed, item), where `frame` and `passed` give the position before the item. An item is a run, a gap,
+    or the packed runs of a chunk.
+    """
 
     def __init__(self, query: PageQuery, has_time: Callable[[], bool]) -> None:
         """The page ends early once `has_time` returns False."""
@@ -132,7 +148,7 @@ class PageBuilder:
         self._bytes_max, self._matches = query.size_bytes, _matcher((*map(tuple, query.filters),))
 
     def add(self, upto: int, runs: Iterable[Run | TrimmedRun], current: Current = _unchanged) -> bool:
-        """Add the runs of the frames after the position's frame, up to frame `upto`. Return False if the page has ended."""
+        """Add `runs`, which come from the frames `position.frame` + 1 to `upto`. Return False if the page has ended."""
         if (counted := self._add_runs(runs, 0, current)) is None:
             return False
         self.position = LogPosition(upto, max(0, self.position.passed - counted))
@@ -164,7 +180,7 @@ class PageBuilder:
         return True
 
     def _add_matches(self, runs: Iterable[tuple[list[Any], object]], counted: int) -> None:
-        """Add the runs that match, given that all of them follow the position and fit the page."""
+        """Add the runs that match the filters. All of `runs` must lie after the position, and must fit the page."""
         frame, entries = self.position.frame, self.entries
         for item, is_match in runs:
             if is_match:
@@ -174,7 +190,11 @@ class PageBuilder:
                 counted += len(item[7])
 
     def _add_runs(self, runs: Iterable[Run | TrimmedRun], counted: int, current: Current) -> int | None:
-        """Add runs that follow `counted` messages. Return the new count, or None (setting `position`) if the page ends."""
+        """Add runs to the page, and return the updated message count.
+
+        `counted` is the number of messages between `position.frame` and these runs. If the page ends, set `position` and return
+        None instead.
+        """
         (frame, skip), taken = self.position, 0
         matches, entries = self._matches, self.entries
         for run in runs:
@@ -204,7 +224,7 @@ class PageBuilder:
         return counted
 
     def pass_over(self, upto: int) -> None:
-        """Advance to frame `upto`, given that the frames in between have no messages."""
+        """Advance the position to frame `upto`. The skipped frames must have no messages."""
         self.position = LogPosition(max(upto, self.position.frame), self.position.passed)
 
     @property

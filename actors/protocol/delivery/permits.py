@@ -1,15 +1,15 @@
 """The permits that cap the concurrent calls of actor classes, across all workers. Partition 0's SessionActor hosts them.
 
-Pure, and kept only in memory. A worker *declares* how many permits it holds and wants, whenever that changes and every
-`feed_tick_ms` while either is positive. Rules:
+Pure, and kept only in memory. A worker *declares* how many permits it holds and how many it wants, whenever either number
+changes. While either is positive, it repeats the declaration every `feed_tick_ms`. Rules:
 
-1. A permit is granted only while fewer than the cap are held or in flight. If workers declare different caps, as during a
-   deploy, the lowest applies.
-2. The worker that holds the fewest gets the next permit. A tie goes to the worker that has waited longest since it last got or
-   returned a permit.
-3. A worker that has declared nothing for `feed_silent_ms` loses its permits. A closed connection alone frees none, because the
-   worker may still be running its calls and may reconnect. Time in which no worker declares anything does not count, because
-   this process may be at fault.
+1. A permit is granted only while the number of permits that are held or in flight is below the cap. If workers declare
+   different caps, as during a deploy, the lowest cap applies.
+2. The next permit goes to the worker that holds the fewest permits. A tie goes to the worker that has waited longest since it
+   last got or returned a permit.
+3. A worker that has declared nothing for `feed_silent_ms` loses its permits. Closing its connection does not free them, because
+   the worker may still be running its calls and may reconnect. The timeout pauses while all workers are silent, because the
+   fault may then lie with the SessionActor.
 4. After a takeover, nothing is granted for `feed_silent_ms`, so that the workers can declare what they hold.
 """
 
@@ -69,7 +69,8 @@ class PermitTable:
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
-        self._holders: dict[str, dict[bytes, _Holder]] = {}  # By class and worker. Bounded by the workers' connections.
+        # By class and worker. The number of worker connections limits its size.
+        self._holders: dict[str, dict[bytes, _Holder]] = {}
         self._tickets = count()
         self._grants_from_ms: int | None = None
         self._listened_ms = self._last_ms = 0
@@ -79,7 +80,7 @@ class PermitTable:
         self._grants_from_ms = now_ms + (self._limits.feed_silent_ms if is_takeover else 0)
 
     def declare(self, source: Hashable, declared: Declaration, now_ms: int, *, may_grant: bool = True) -> list[Grant]:
-        """Record a worker's declaration, and return the permits that its class can now grant."""
+        """Record a worker's declaration, and return the permits that can now be granted for the declared actor class."""
         self._listened_ms += min(now_ms - self._last_ms, 2 * self._limits.feed_tick_ms)
         self._last_ms = now_ms
         holders = self._holders.setdefault(declared.name, {})

@@ -3,13 +3,15 @@
 Pure. A *source* is a client's connection. Rules:
 
 1. A result is delivered only once the actor's commit is stored, so a caller never sees an effect that can be lost.
-2. A source that has declared an actor class (`listen`) waits for each of its messages to that class from the moment of the ack.
-   No worker has seen the message by then, so every commit that handles it passes through `committed`.
-3. A call that was stored earlier may already be handled. Its waiter is *late*, and the log is searched for the result too.
-4. If a commit covers a call but has no result for it, the wait ends with None. A late waiter gets another lookup instead,
-   because an earlier commit may have the result. A source that cannot receive now also gets a lookup, so that no result is
-   buffered for it.
-5. Beyond `WAITERS_MAX`, new waiters are ignored. Clients repeat their requests periodically.
+2. A source can declare actor classes (`listen`). It then waits for the result of each call that it sends to them, starting at
+   the call's ack. No worker has seen the call at that point, so `committed` sees every commit that handles it.
+3. A call that was stored earlier may already be handled. Its waiter is called *late*. For a late waiter, a *lookup* also
+   searches the log for the result.
+4. If a commit has handled a call but has no result for it, the wait ends with None. For a late waiter, the lookup is repeated
+   instead, because an earlier commit may have the result. A lookup is also used if the source cannot receive at the moment, so
+   that its result need not be buffered.
+5. Once a source waits for `WAITERS_MAX` calls, its further requests are ignored. This is safe, because clients repeat their
+   requests periodically.
 """
 
 from __future__ import annotations
@@ -68,7 +70,7 @@ class ResultWaiters:
             raise ProtocolError("a LISTEN message has an unknown shape, or too many classes")
 
     def acked(self, source: Hashable, acks: Iterable[Sequence[Any]]) -> list[ResultLookup]:
-        """Let a listening source wait for the calls among its acked messages. Duplicates need a lookup (rule 3)."""
+        """Register a listening source as a waiter for its newly acked calls. Return lookups for the duplicates (rule 3)."""
         groups, lookups = self.listeners[source], list[ResultLookup]()
         for session, _, _, count, first_seq, duplicate in acks:
             group = groups.get(session.partition("/")[0])
@@ -87,7 +89,7 @@ class ResultWaiters:
         return lookups
 
     def wait_late(self, source: Hashable, group: str, session: str, seqs: Iterable[int]) -> list[ResultLookup]:
-        """Let a source wait for calls that were stored earlier. Calls that it already waits for are ignored."""
+        """Register a source as a waiter for calls that were stored earlier, unless it already waits for them."""
         new = []
         for seq in seqs:
             if self._counts[source] < WAITERS_MAX:

@@ -1,9 +1,10 @@
 """*Compacted* frames: frames without the bodies of trimmed and erased messages.
 
 1. A compacted frame contains the original frame's header byte for byte, so the CRC chain that stores compare does not change.
-   It has its own CRCs for the remaining content.
-2. Unaffected records keep their bytes and order. A trimmed run keeps its numbers (`TrimmedRun`), so ordering, deduplication
-   and responses to retries are still derived from the log. Only its bodies become unreadable.
+   The compacted frame also has its own CRCs, which cover the remaining content.
+2. Unaffected records keep their bytes and order. A trimmed run loses its bodies, but keeps its seqs and sender numbers
+   (`TrimmedRun`). The log therefore still has everything that is needed to order messages, detect duplicates and respond to
+   retries.
 3. Only committed frames are compacted, and only if that saves space or erases a body. A frame can be compacted repeatedly.
 4. Stores keep compacted frames and use them to backfill other stores. A writer never sends one in an APPEND.
 5. A frame that is lost on every store is replaced by a compacted frame without bodies, rebuilt from an index (`lost_frame`).
@@ -122,7 +123,9 @@ def compact_frame(
     keys_from_us: int,
     erased: Callable[[list[Any]], Collection[int]] = lambda _: (),
 ) -> bytes:
-    """Return the frame without trimmed and erased bodies, or the same frame if nothing is gained. See `encode_at_location`.
+    """Return the frame without trimmed and erased bodies, or the unchanged frame if compaction gains nothing.
+
+    The result has no location in a journal yet; `encode_at_location` adds one.
 
     `is_gone(run)` returns whether a run is trimmed. `erased(record)` returns the seqs whose bodies must be removed from a run
     or an edit. Both receive the record as an array. Idempotency keys stored since `keys_from_us` are kept.
@@ -174,8 +177,8 @@ def _encode(header: bytes, payload: bytes, segment: int, offset: int) -> bytes:
 def lost_frame(above: Header, crc: int, prev_crc: int, records: list[list[Any]]) -> bytes:
     """Build a substitute for the lost frame that precedes the frame `above`. `crc` is the lost frame's header CRC.
 
-    The original header is lost, but a header with the same CRC can be constructed: CRC-32 is linear, so the last field (the CRC
-    of the lost payload) can be chosen to produce it.
+    The original header is lost, so this constructs another header with the same CRC. That is possible because CRC-32 is linear:
+    a suitable value in the last field (the payload's CRC) gives the header any desired CRC.
     """
     header, _ = encode_frame(
         log_id=above.log_id, partition=above.partition, epoch=above.epoch, index=above.index - 1, prev_crc=prev_crc,

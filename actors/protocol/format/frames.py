@@ -2,7 +2,7 @@
 
 1. The header CRC covers all preceding header fields. No length is used before this CRC has been checked.
 2. `prev_crc` is the `header_crc` of the partition's previous frame (0 for the first frame), so frames form a chain.
-3. `log_id`, partition and index reveal a misplaced frame.
+3. The fields `log_id`, `partition` and `index` show where a frame belongs, so a misplaced frame is detected.
 4. A frame's bytes never change once it has been sent.
 5. Padding consists of zeros and is verified, so every byte of a frame is checked.
 
@@ -23,7 +23,8 @@ VERSION = 1
 CODEC_MSGPACK = 1
 HEADER_BYTES = 64
 ALIGNMENT = 8
-ANY_FRAME_BYTES = 1 << 33  # Exceeds any encodable size. Stored frames may have been written under higher limits.
+# A limit that every frame meets. Use it for stored frames, which may have been written under higher limits.
+ANY_FRAME_BYTES = 1 << 33
 
 _HEADER = struct.Struct("<IBBHQIQQIIIQII")
 _CRC = struct.Struct("<I")
@@ -119,7 +120,8 @@ def decode_frame(data: bytes | memoryview, frame_bytes_max: int) -> Header:
     """Return the header of `data`. Raises `ProtocolError` unless `data` is exactly one intact frame."""
     size = len(data)
     if HEADER_BYTES <= size <= frame_bytes_max and size % ALIGNMENT == 0:
-        # A store's hot path, so all checks are inlined (1.2 µs instead of 2.1). On failure, the code below finds the cause.
+        # This is a store's hot path, so all checks are inlined (1.2 µs instead of 2.1 µs). If one fails, the slower code below
+        # finds the cause.
         fields = _unpack(data)
         magic, version, codec, _, _, _, _, _, _, _, payload_bytes, _, payload_crc, header_crc = fields
         end = HEADER_BYTES + payload_bytes

@@ -1,5 +1,7 @@
-"""The parts of the handlers' stored data that a SessionActor reads: the names of a session's commits and results, and the
-results inside them. ``trilogue.client.handlers.commits`` defines the rest.
+"""The parts of the handlers' stored data that a SessionActor reads.
+
+These are the names of the reserved sessions for commits and results, and the call results in their messages.
+``trilogue.client.handlers.commits`` defines the rest of the format.
 
 The *outcome* of a call is its encoded return value or exception. The SessionActor treats it as opaque bytes.
 """
@@ -18,14 +20,17 @@ COMMITS: Final = f"{RESERVED}commits/"
 RESULTS: Final = f"{RESERVED}results/"
 PLAIN_NAME_BYTES_MAX: Final = 160
 RESULTS_FIELD: Final = 11
-"""The position of the results in a commit. The cursor is at position 0."""
+"""The index of the results in a commit's array of fields. Index 0 holds the cursor, which is the last handled seq."""
 
 Results = Mapping[int, bytes]
 """{seq of a call: its outcome}, in ascending order."""
 
 
 def plain_name(session: str) -> str:
-    """Return the session name if it is short and printable enough to embed in other names, and otherwise its digest."""
+    """Return a form of the session name that can be embedded in other names.
+
+    A long or unprintable name is replaced by its digest.
+    """
     encoded = session.encode()
     if len(encoded) <= PLAIN_NAME_BYTES_MAX and session.isprintable():
         return session

@@ -1,7 +1,7 @@
 """A message's headers: a small map from text to text. Rules:
 
-1. A sender validates the map and *packs* it as msgpack. Everything between the sender and the reader handles only these bytes,
-   which are empty for a message without headers.
+1. A sender validates the map and *packs* it as msgpack. All code between the sender and the reader handles only the packed
+   bytes. For a message without headers, these bytes are empty.
 2. The packed headers count towards every limit that the body counts towards.
 3. If any message of a run has headers, the run has one extra item that lists them. Other runs do not have this item.
 4. Headers are not a part of a message's identity: a retry or a repeated key is compared by its body alone.
@@ -29,7 +29,7 @@ Headers = Mapping[str, str]
 
 
 class HeadedBody:
-    """A body with its packed headers, while the message is queued. Its length is the size of both (rule 2)."""
+    """A body with its packed headers, while the message is queued. `len()` returns their combined size (rule 2)."""
 
     __slots__ = ("body", "headers")
 
@@ -79,7 +79,7 @@ def unpack_headers(packed: bytes) -> dict[str, str]:
 
 
 def check_packed(column: list[Any]) -> None:
-    """Raise `ProtocolError` unless each item is what `pack_headers` returns, so that readers need not check them."""
+    """Raise `ProtocolError` unless each item is valid output of `pack_headers`. Readers can then trust the headers."""
     if {*map(type, column)} != {bytes}:
         raise ProtocolError("the headers of a submitted run are not packed")
     try:
@@ -100,7 +100,7 @@ def joined(bodies: list[bytes], column: Sequence[bytes]) -> list[Any]:
 
 
 def split(contents: list[Any]) -> tuple[list[bytes], list[bytes]]:
-    """Return the bodies and the packed headers of a list of `Content`. The latter list is empty if no message has headers."""
+    """Return the bodies and the packed headers of a list of `Content`. The second list is empty if no message has headers."""
     if HeadedBody not in map(type, contents):
         return contents, []
     bodies = [one.body if type(one) is HeadedBody else one for one in contents]
@@ -108,7 +108,10 @@ def split(contents: list[Any]) -> tuple[list[bytes], list[bytes]]:
 
 
 def run_columns(contents: list[Any], keys: list[str | None]) -> list[list[Any]]:
-    """Return the last items of a submitted run: [bodies], [bodies, keys] or [bodies, keys, headers], as far as needed."""
+    """Return the last items of a submitted run, in the shortest form that holds them.
+
+    The forms are [bodies], [bodies, keys] and [bodies, keys, headers].
+    """
     bodies, column = split(contents)
     if column:
         return [bodies, keys or [None] * len(bodies), column]

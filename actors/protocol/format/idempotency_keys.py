@@ -1,11 +1,12 @@
 """Idempotency keys: decides when a message is a duplicate of an earlier one. Rules:
 
-1. A key is valid within its session for `key_honoured_ms` of *log time* (``log_clock``), measured between the `stored_at_us` of
-   the original and of the duplicate. Both times are in the log, so every writer and `verify` reach the same decision.
-2. A repeated key with the same body is acked with the original's seq, regardless of its number and sender. Its number is logged
-   as an alias of that seq, so that the sender's next number can follow.
-3. A repeated key with a different body is refused permanently: dropping the message would lose it silently, and storing it
-   would break the key's guarantee. Bodies are compared by a 128-bit digest.
+1. A key is valid within its session for `key_honoured_ms` of *log time* (``log_clock``). Its age is the difference between the
+   `stored_at_us` of the original message and of the repeated one. Both times are in the log, so every writer and `verify` reach
+   the same decision.
+2. A message that repeats a key with the same body is acked with the original's seq, whatever its own n and sender are. Its n is
+   logged as an alias of that seq, so that the sender's numbering has no gap.
+3. A message that repeats a key with a different body is refused permanently. Dropping the message would lose it silently, and
+   storing it would break the key's guarantee. Bodies are compared by a 128-bit digest.
 4. A duplicate does not extend a key's lifetime.
 """
 
@@ -19,8 +20,11 @@ DIGEST_BYTES = 16
 
 
 class KnownKey(NamedTuple):
-    """The message that first used an idempotency key. `record` counts the records that this writer has logged up to that
-    message. It is 0 if the key was loaded from a store."""
+    """The message that first used an idempotency key.
+
+    `record` is the number of records that this writer had logged when it reached that message. `record` is 0 if the key was
+    loaded from a store.
+    """
 
     seq: int  # 0 if no message has used the key
     stored_at_us: int

@@ -18,12 +18,13 @@ numbers n = first_n + k and seq = first_seq + k. The kinds are:
     EDIT  [10, session, seq, revision, stored_at_us, body or None]   the message's new body; None erases it permanently
     EXPIRY [13, [[pattern, upto, kept] …], stored_at_us]   low watermarks by session name (`ExpiryRule`, ``watermarks``)
 
-A RUN or KEYED in which a message has headers ends with one further item, [packed headers …] (``headers``). There is no separate
-record kind for this, because a worker of wire version 5 would skip such a record, whereas it merely ignores an extra item.
+If any message of a RUN or KEYED has headers, the record ends with one further item, [packed headers …] (``headers``). Such runs
+do not have their own record kind, because a worker of wire version 5 would skip a record of an unknown kind. An extra item is
+harmless, because that worker ignores it.
 
-Readers receive a KEYED as a RUN without the keys, and an edited message as a separate run of kind REPLACED or ERASED. In a
-compacted frame, a string replaces each removed body: its hex digest if its key is unexpired, and otherwise "". The message's
-headers are removed with it.
+Readers receive a KEYED as a RUN without the keys. They receive an edited message as a separate run of kind REPLACED or ERASED.
+In a compacted frame, a string replaces each removed body. The string is the body's hex digest if the message has an unexpired
+key, and is empty in all other cases. A message's headers are removed together with its body.
 """
 
 from __future__ import annotations
@@ -132,7 +133,7 @@ class LowWatermark(NamedTuple):
 
 
 class ExpiryRule(NamedTuple):
-    """Removes a matching session's messages in the frames up to `upto`, except the last `kept` of those messages."""
+    """Removes the messages of each matching session in the frames up to `upto`, but spares the last `kept` of them."""
 
     pattern: str  # a case-sensitive shell glob
     upto: int
@@ -178,7 +179,10 @@ class Properties(NamedTuple):
     revision: int = 0  # incremented by each edit and by each change of the other fields
 
     def exists_at(self, last_seq: int) -> bool:
-        """Return whether a session with this last seq was created or got a message since its last deletion."""
+        """Return whether the session exists, given its last seq.
+
+        It exists if it was created or got a message since its last deletion.
+        """
         return bool(self.content_type) or last_seq > self.after
 
 
@@ -292,17 +296,17 @@ def keys_of(item: list[Any]) -> list[str | None]:
 
 
 def headers_of(item: Sequence[Any]) -> Sequence[bytes]:
-    """Return the packed headers in the array of a record or of a reader's run, or nothing if it has none."""
+    """Return a run's packed headers, or an empty sequence. `item` is an array, as stored in a frame or as sent to readers."""
     return item[-1] if len(item) > 8 + (item[0] == KEYED) else ()
 
 
 def run_of(item: Sequence[Any]) -> Run:
-    """Convert the array of a reader's run, without validating it. Raises `TypeError` if it has too many or too few items."""
+    """Convert an array that a reader has received to a `Run`, without validation. Raises `TypeError` for a wrong length."""
     return _new(HeadedRun, item) if len(item) == 9 else Run._make(item)
 
 
 def without_headers(runs: Iterable[Sequence[Any]]) -> list[Any]:
-    """Return readers' runs without their headers, for a peer that is older than `HEADERS_SINCE`."""
+    """Remove the headers from runs that are sent to readers, for a peer that is older than `HEADERS_SINCE`."""
     return [run[:8] for run in runs]
 
 
@@ -325,14 +329,18 @@ def messages_of(run: Run) -> list[Message]:
 
 
 def messages_of_all(runs: Iterable[Sequence[Any]]) -> list[Message]:
-    """Expand the arrays of readers' runs, which may be of any sessions. Raises `ValueError` or `TypeError` for other arrays."""
+    """Expand run arrays from any number of sessions into messages.
+
+    Raises `ValueError` or `TypeError` if an array is not a run in the form that readers receive.
+    """
     messages: list[Message] = []
     known_id = sender = None
     for run in runs:
         if len(run) != 8 or run[0] != RUN or len(run[7]) != 1:
             messages += messages_of(run)  # type: ignore[arg-type]
             continue
-        _, session, sender_id, n, seq, stored_at_us, (sent_at_us,), (body,) = run  # Many sessions make most runs this short.
+        # With many sessions, most runs have only one message.
+        _, session, sender_id, n, seq, stored_at_us, (sent_at_us,), (body,) = run
         if sender_id != known_id:
             known_id, sender = sender_id, sender_of(sender_id)
         messages.append(_new(Message, (session, seq, sender, known_id, n, body, sent_at_us, stored_at_us, "")))

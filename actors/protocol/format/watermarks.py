@@ -1,9 +1,10 @@
-"""What retention has removed from one partition, according to its FLOOR and EXPIRY records (``records``). Rules:
+"""Tracks what retention has removed from one partition, according to its FLOOR and EXPIRY records (``records``). Rules:
 
-1. A FLOOR record applies to every session. In an EXPIRY record, the first rule whose pattern matches a session applies to it.
+1. A FLOOR record applies to every session. In an EXPIRY record, each session is subject only to the first rule whose pattern
+   matches its name.
 2. Removed messages stay removed: a message is gone if any record so far removes it.
-3. Records with the same patterns are merged, so the state grows only when the list of patterns changes. An earlier list is
-   dropped once the current one removes at least the same messages.
+3. EXPIRY records with the same list of patterns are merged, so `Watermarks` grows only when that list changes. An earlier list
+   of rules is dropped once the current list removes every message that the earlier one removed.
 """
 
 from __future__ import annotations
@@ -48,9 +49,12 @@ class Watermarks(NamedTuple):
         return max((rule.upto for rule in self.rules_of(session) if not rule.kept), default=self.floor)
 
     def upto_of(self, shape: Sequence[Sequence[Any]]) -> int:
-        """Return a rule's watermark. `shape` lists (pattern, kept) for all earlier rules and, last, for the rule itself.
+        """Return a rule's watermark.
 
-        The pattern alone does not identify a rule: with other earlier rules or another `kept`, it removes different messages.
+        `shape` identifies the rule: it lists (pattern, kept) for each preceding rule, and then for the rule itself.
+
+        The pattern alone does not identify a rule, because `kept` and the preceding rules also affect which messages it
+        removes.
         """
         wanted, count = tuple(map(tuple, shape)), len(shape)
         return max(
@@ -58,7 +62,10 @@ class Watermarks(NamedTuple):
         )
 
     def frames_since(self, earlier: Watermarks) -> list[range]:
-        """Return the frames above the FLOOR that some EXPIRY rule has passed since `earlier`, as disjoint ascending ranges."""
+        """Return the frames over which any EXPIRY rule's watermark has advanced since `earlier`.
+
+        The result is a list of disjoint, ascending ranges. It excludes the frames up to the FLOOR.
+        """
         known = {_shape(rules): rules for rules in earlier.expiries}
         moves = sorted(
             (known[_shape(rules)][k].upto if _shape(rules) in known else 0, rule.upto)

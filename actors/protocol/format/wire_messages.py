@@ -1,12 +1,14 @@
 """All messages exchanged between processes.
 
-A message is a msgpack array whose first item is a `MessageType` value. The comments below show the remaining items. A message
-that starts with `id` is a *request*: the sender chooses the id and gets exactly one `REPLY` with that id, whose value is shown
-after the arrow. All other messages are one-way. `Run`, `Skip`, `Alias` and `TrimmedRun` are records (``records``).
+A message is a msgpack array whose first item is a `MessageType` value. The comments below show the remaining items. If those
+items start with `id`, the message is a *request*. The sender chooses the id, and gets exactly one `REPLY` with that id. The
+reply's value is shown after the arrow. All other messages are one-way. `Run`, `Skip`, `Alias` and `TrimmedRun` are records
+(``records``).
 
 Two adjacent versions of trilogue interoperate. A later version may add messages, or items at the end of a message, but sends
-them only on connections whose `version` is high enough. An unknown message or item is therefore an error and closes the
-connection. Only the maps in WHERE, STATUS, WRITTEN and GATEWAY may gain keys at any time; unknown keys are ignored.
+these additions only on connections whose `version` is high enough. An unknown message or item is therefore an error and closes
+the connection. The only exceptions are the maps in WHERE, STATUS, WRITTEN and GATEWAY. They may gain keys at any time, and
+unknown keys are ignored.
 """
 
 from __future__ import annotations
@@ -43,7 +45,8 @@ class MessageType(IntEnum):
     # [id] -> [role, name]
     PING = 2
     # [id] -> {cluster, partitions, addresses, actors, writers}: other actors to query, and each partition's writer. `writers`
-    # is omitted if they are unknown. A Supervisor adds {name: address} of all actors, so that a store can pass them on
+    # is omitted if the writers are unknown. A Supervisor's request also carries {name: address} for all actors, so that a store
+    # can pass the addresses on
     WHERE = 3
     # [id] -> a map for status output
     STATUS = 4
@@ -64,34 +67,34 @@ class MessageType(IntEnum):
     REFUSED = 14
     # [[subscription …], [Run …]]: committed runs of one session, in seq order, for all these subscriptions of the connection
     DELIVER = 15
-    # [subscription, code, text]: the subscription has ended. The code TRIMMED adds [… session, first_available]: the trimmed
-    # session and its first remaining seq
+    # [subscription, code, text]: the subscription has ended. If the code is TRIMMED, two more items follow: the trimmed
+    # session, and its first available seq
     ENDED = 16
     # [subscription, session]: the session has a new revision. Since version 5
     CHANGED = 17
 
     # ---------------------------------------------------------------- a client to a SessionActor
 
-    # [[session, sender_id, first_n, [sent_at_us …], [body …]] …]: runs. A run with keys has a sixth item, [key or None …].
-    # Since version 7, a seventh may follow: [packed headers …] (``headers``)
+    # [[session, sender_id, first_n, [sent_at_us …], [body …]] …]: store these runs. A run with keys has a sixth item,
+    # [key or None …]. Since version 7, a seventh item may follow: [packed headers …] (``headers``)
     SUBMIT = 21
     # [[session, sender_id, n] …]: these numbers were abandoned. The log skips them, and each is ACKED with seq 0
     GIVE_UP = 22
     # [id, session, after, limit] -> [[Run …], last_seq], or [first_available, last_seq] if the first message was trimmed. Since
-    # version 5, an approximate size limit in bytes may follow
+    # version 5, the request may end with an approximate size limit in bytes
     HISTORY = 23
     # [id, session, last] -> [[Run …], last_seq]: the newest `last` messages
     NEWEST = 24
     # [id, [session …]] -> [last_seq …]
     HEADS = 25
     # [id, subscription, [[session, after or None] …], messages, bytes] -> [after …]: add these sessions to the subscription,
-    # which the first request creates. `messages` and `bytes` are added to its credit
+    # and add `messages` and `bytes` to its credit. The first request creates the subscription
     SUBSCRIBE = 26
     # [subscription, messages, bytes]: grant more credit
     CREDIT = 27
     # [subscription]
     UNSUBSCRIBE = 28
-    # [id, session, before] -> first_available: all messages below this seq are trimmed on all stores
+    # [id, session, before] -> first_available: trim the session's messages below the seq `before`, on all stores
     TRIM = 29
     # [id, partition] -> [committed, [address …]]: the last committed frame, and the stores that hold the whole log
     HOLDERS = 30
@@ -132,11 +135,12 @@ class MessageType(IntEnum):
 
     # ---------------------------------------------------------------- finding sessions and times. Since version 7
 
-    # [id, partition, pattern, prefix, readable or None, after, ticket, count] -> [[`SessionInfo` …], ticket or None at the
-    # end]: a client lists the sessions that this `NameFilter` selects, after the name `after`. The first ticket is 0
+    # [id, partition, pattern, prefix, readable or None, after, ticket, count] -> [[`SessionInfo` …], ticket or None]: a client
+    # lists the sessions that this `NameFilter` selects, after the name `after`. The ticket tells the SessionActor where to
+    # resume its scan. It is 0 in the first request, and None in the last response
     LIST = 113
-    # [id, partition, [session …], time_us, is_age] -> [time_us, the response to TIMES]: a client looks up the seqs at a log
-    # time. If `is_age`, the request's `time_us` is an age instead
+    # [id, partition, [session …], time_us, is_age] -> [time_us, the response to TIMES]: a client looks up each session's seq at
+    # the log time `time_us`. If `is_age` is true, the request's `time_us` is an age instead of a time
     SEEK = 114
     # [id, partition, upto, pattern, prefix, readable or None, start, count] -> [[`SessionInfo` …], the next `start` or None]:
     # a SessionActor queries a store to serve LIST
@@ -151,9 +155,10 @@ class MessageType(IntEnum):
     # [[[frame, passed, Run or Gap] …], [frame, passed]] (``pattern_pages``). In this response, an entry may hold several packed
     # runs instead of a Run. If the page is None, the client must query a store
     FOLLOW = 118
-    # [id, partition, upto, `PageQuery`, last, baseline] -> page: a store's page from the frames up to `last` (``pattern_scan``)
+    # [id, partition, upto, `PageQuery`, last, baseline] -> page: a store builds a page from the frames up to `last`
+    # (``pattern_scan``)
     SCAN = 119
-    # [id, partition, upto] -> [frame, baseline]: a store's starting point for a reader of all retained messages
+    # [id, partition, upto] -> [frame, baseline]: where a pattern reader starts if it wants all retained messages
     ORIGIN = 120
 
     # ---------------------------------------------------------------- a SessionActor to a store: writing
@@ -165,21 +170,23 @@ class MessageType(IntEnum):
     HEARD = 32
     # [id, partition, epoch, writer, address] -> a `FenceResponse` as an array
     FENCE = 33
-    # [partition, epoch, writer, warm]: the writer is alive. If `warm` is true, the store keeps its index current for the next
-    # writer. The store responds only to report another writer (NOT_STORED) or corruption (BAD_FRAMES)
+    # [partition, epoch, writer, warm]: the writer is alive. If `warm` is true, the store keeps its index up to date, so that
+    # the next writer can use it at once. The store responds only to report another writer (NOT_STORED) or corruption
+    # (BAD_FRAMES)
     HEARTBEAT = 34
     # [partition, epoch, writer, [frame …]]: the store responds with STORED or NOT_STORED
     APPEND = 35
     # [id, partition, epoch, writer, address, number, first, prev_crc, [[from, to] …]] -> a `FenceResponse`: become a replica
-    # from the frame `first` onward. The intervals are the frames that the partition record lists for this store
+    # from the frame `first` onward. The [from, to] intervals are the frames that the partition record lists for this store
     JOIN = 36
-    # [id, partition] -> [base, index, crc]: the frame at which the store's contiguous log starts, and the next frame that the
-    # store needs to have backfilled (index 0 if none)
+    # [id, partition] -> [base, index, crc]: `base` is the first frame of the store's contiguous log. `index` and `crc` identify
+    # the next frame that must be backfilled, and `index` is 0 if there is none
     LACKS = 37
     # [id, partition, epoch, writer, [frame …]] -> the same as LACKS: backfill frames that the store is missing
     FILL = 38
-    # [id, partition, index, crc] -> [prev_crc, certain, [TrimmedRun or Skip …] or None]: describes a frame that is lost on
-    # every store. The response has the previous frame's CRC, and the lost frame's seqs and sender numbers from the index
+    # [id, partition, index, crc] -> [prev_crc, certain, [TrimmedRun or Skip …] or None]: describe a frame that is lost on every
+    # store. The response has the previous frame's CRC. It also has the lost frame's seqs and sender numbers, which the store
+    # takes from its index
     OUTLINE = 39
     # [id] -> a `ClockReading` as an array
     CLOCK = 40
@@ -197,10 +204,10 @@ class MessageType(IntEnum):
 
     # [id, partition, first, last] -> [frame …]: as many frames as fit in one response
     FRAMES = 51
-    # [id, partition, upto, before_us, bytes] -> the last frame that exceeds a retention limit: it is older than `before_us`, or
-    # the frames after it total more than `bytes`. Since version 7, [[pattern, kept] …] may follow: an `ExpiryRule`, preceded
-    # by the earlier rules of its record. The response is never below that rule's watermark. Without a rule, the response is for
-    # a FLOOR, and stays at the current FLOOR if the log has internal sessions
+    # [id, partition, upto, before_us, bytes] -> the last frame that exceeds a retention limit. A frame does so if it is older
+    # than `before_us`, or if the frames after it total more than `bytes`. Since version 7, the request may end with
+    # [[pattern, kept] …], which identifies an `ExpiryRule` (`Watermarks.upto_of`). The response is then never below that rule's
+    # watermark. A request without a rule asks for the next FLOOR. If the log has internal sessions, the FLOOR does not advance
     OLD = 52
     # [id, partition, upto, session, after, limit] or [… bytes] -> [Run …] in seq order, or first_available
     RUNS = 53
@@ -209,35 +216,38 @@ class MessageType(IntEnum):
     RECALL = 54
     # [id] -> [partition …]: the partitions for which the store has frames
     PARTITIONS = 55
-    # [id, partition, upto, start, count] -> [[session …], the next start or None]: the sessions that have any state (see
-    # STATES), even without messages, from the name `start` on. Since version 8
+    # [id, partition, upto, start, count] -> [[session …], the next start or None]: list the sessions that have any state (see
+    # STATES), from the name `start` on. This includes sessions without messages. Since version 8
     KNOWN = 140
     # [id, partition, upto, [[session, [sender_id …], [key …]] …]]
     # -> [last_stored_at_us, covered_upto, [state …], [[from_us, to_us] …]], with the states of as many sessions as fit, in
-    # order. A state is [last_seq, {sender_id: last_n}, whole, {key: [seq, stored_at_us, digest]}, keys_whole]. If `whole`, the
-    # map has all senders of the session, otherwise only the requested ones. `keys_whole` is the equivalent for keys, which are
-    # returned only if any was requested. Since version 5, the session's properties follow if it has any
+    # order. A state is [last_seq, {sender_id: last_n}, whole, {key: [seq, stored_at_us, digest]}, keys_whole]. If `whole` is
+    # true, the first map has all senders of the session; if it is false, the map has only the requested senders. Likewise,
+    # `keys_whole` is true if the second map has all keys. Keys are returned only if the request names at least one. Since
+    # version 5, a state ends with the session's properties if the session has any
     STATES = 56
 
     # ---------------------------------------------------------------- a client to a store
 
-    # [id, partition, upto, [[session, after, last, inside] …]] -> [bytes, None or [session, first_available]]: packed runs as
-    # stored in frames, for each `HistoryRange` in order. The response stops at the size limit or at the first trimmed range
+    # [id, partition, upto, [[session, after, last, inside] …]] -> [bytes, None or [session, first_available]]: the runs of each
+    # `HistoryRange`, in order. They are packed exactly as they are stored in frames. The response stops at the size limit or at
+    # the first trimmed range
     RECORDS = 61
-    # [id, partition, upto, above] -> [[[session, first_seq, last_seq] …], above]: the non-empty sessions whose names sort after
-    # `above`, in order, and the `above` for the next request ("" on the last page)
+    # [id, partition, upto, above] -> [[[session, first_seq, last_seq] …], above]: list the non-empty sessions whose names sort
+    # after `above`, in order. The response also has the `above` for the next request, which is "" on the last page
     SESSIONS = 62
     # [id] -> a map for `trilogue doctor` (``host_checks``)
     CHECKUP = 63
-    # [id, partition, upto, session, revision, above] -> [[Edit …], None or [session, revision] for the next request]: the
-    # session's current edits after `revision`. If `above` is not None, the response continues with sessions whose names sort
-    # later, and includes only edits in frames after `above`. Since version 5
+    # [id, partition, upto, session, revision, above] -> [[Edit …], next]: list the session's edits after `revision` that are
+    # still in force. `next` is the [session, revision] for the next request, or None on the last page. `above` is None or a
+    # frame index. If it is a frame index, only edits in later frames are listed, and the list continues through all sessions
+    # whose names sort after `session`. Since version 5
     EDITS = 64
 
     # ---------------------------------------------------------------- anyone to a store, for the register
 
     # [id] or [id, number] -> [acceptor, number, {name: acceptor}]: the newest voter set that the store knows, or the one with
-    # the given number. The returned number is 0 if the store knows none
+    # the given number. The returned number is 0 if the store knows no such voter set
     VOTER_SET = 71
     # [id, number, {name: acceptor}] -> None: learn this voter set
     FOUND = 72
@@ -253,7 +263,8 @@ class MessageType(IntEnum):
     TAKE = 81
     # [changes, address, voter set number, {name: acceptor}, stores, leaving, copies, min_copies, keep_s, keep_bytes]: the
     # Supervisor's address, the voter set (number 0 if unknown) and the current `SessionConfig`. The receiver keeps the settings
-    # with the highest `changes` counter. Since version 7, [[pattern, keep_s, last] …] follows if there are retention rules
+    # with the highest `changes` counter. Since version 7, the message ends with the retention rules if there are any:
+    # [[pattern, keep_s, last] …]
     PLAN = 82
 
     # ---------------------------------------------------------------- a command to the Supervisor
@@ -310,8 +321,11 @@ SINCE: Final = {
 """Requests that older peers do not support, with the wire version that introduced each."""
 
 LARGE_BODIES_SINCE: Final = 6
-"""The first wire version that accepts bodies above `SMALL_BODY_BYTES_MAX`. Older stores can handle such bodies, but an older
-SessionActor refuses a run that contains one, and closes the connection if a mutation contains one."""
+"""The first wire version that accepts bodies above `SMALL_BODY_BYTES_MAX`.
+
+Older stores can handle such bodies, but an older SessionActor cannot. It refuses a run with a large body, and closes the
+connection if a mutation has one.
+"""
 
 REPEATED_KEY: Final = 2
 """The `duplicate` value in ACKED for a reused idempotency key. The other values are True (a retry) and False (a new run)."""
@@ -392,20 +406,23 @@ class TailEntry(NamedTuple):
 
 
 class StoreView(NamedTuple):
-    """The highest epoch and the last frame that a store has seen of a partition."""
+    """A store's view of a partition: the highest epoch that it has seen, and its last frame."""
 
     epoch: int  # from either a fence or a frame
     last_index: int
 
 
 class FenceResponse(NamedTuple):
-    """Describes a store's frames of a partition, including every frame that it has confirmed or will confirm to the old writer.
+    """Describes a store's frames of a partition.
 
-    `base` is the first index of its contiguous chain, or 1 if it has the whole log. `tail` lists the frames from
-    `committed_upto`, or from the base if that is higher, to the last frame. If the tail starts at a base above 1, it is
-    preceded by an entry (base - 1, 0, CRC). `certain` is false if the store may have lost data and has not received a JOIN
-    since; an absent frame then proves nothing. The store counts as a *replica* only if the partition record names its current
-    incarnation.
+    It covers every frame that the store has confirmed to the old writer, or will still confirm.
+
+    `base` is the index of the first frame in the store's chain, so it is 1 if the store has the whole log. `tail` lists the
+    frames from max(`committed_upto`, `base`) to the last frame. If the tail starts at a base above 1, an extra entry
+    (base - 1, 0, CRC) precedes it.
+
+    `certain` is false if the store may have lost data and has not received a JOIN since. In that case, the store may once have
+    held a frame that it now lacks. The store counts as a *replica* only if the partition record names its current incarnation.
     """
 
     committed_upto: int

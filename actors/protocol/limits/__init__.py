@@ -1,7 +1,7 @@
 """All limits, timeouts and intervals. Each name includes its unit.
 
-Everything that can grow has a limit. The fields of `Limits` are defined by topic, joined in ``fields``, and checked against
-each other in ``constraints``.
+Everything that can grow has a limit. Each topic has its own module, which defines some fields of `Limits`. ``fields`` combines
+them, and ``constraints`` checks them against each other.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from trilogue.actors.protocol.limits.units import MIB as MIB
 # Constants that are the same in every process.
 RAY_ANSWER_S = 30.0  # a client's timeout for looking up the system through Ray
 RAY_HEDGE_S = 1.0  # how long a lookup through Ray waits before it also queries the second Supervisor
-ABANDONED_OPENING_S = 1.0  # how long a SyncClient waits for cleanup after opening it failed or was interrupted
+ABANDONED_OPENING_S = 1.0  # how long a SyncClient waits for its cleanup after a failed or interrupted attempt to open
 OUTBOX_LOCK_TRIES = 4
-OUTBOX_LOCK_AGAIN_S = 0.05  # maximum random delay between attempts to lock an outbox file, which two processes may contend for
-OUTBOX_DISK_TRIES = 4  # how often a transaction may fail on a full disk before its waiting messages are refused
-OUTBOX_DELETABLE_MAX = 16_384  # acked or refused messages that may await deletion from the outbox file
+OUTBOX_LOCK_AGAIN_S = 0.05  # maximum delay between attempts to lock an outbox file; random, in case two processes compete
+OUTBOX_DISK_TRIES = 4  # how many times a transaction may fail on a full disk before its messages are refused
+OUTBOX_DELETABLE_MAX = 16_384  # how many acked or refused messages may await deletion from the outbox file
 CONFLICTS_KEPT_MAX = 1_000  # how many conflict errors a client remembers
 HEADS_KEPT_MAX = 131_072  # how many sessions' last seqs a client caches
 ANSWERS_KEPT_MAX = 4_096  # how many response times a client remembers per partition, to schedule retries
@@ -35,7 +35,7 @@ WINDOW_BYTES = 4 * MIB
 SHARE_MESSAGES_MIN = 64  # each partition may use at least this many messages of a subscription's buffer
 SHARE_BYTES_MIN = 64 * KIB
 TOKENS_MAX = 2  # how many full-access system tokens may be valid at the same time
-GRANT_BYTES_MAX = 3 * KIB  # the encoded size of a token's rights
+GRANT_BYTES_MAX = 3 * KIB  # the maximum encoded size of a token's rights
 LOG_FILE_BYTES = 1 * MIB  # the size of each of an actor's two event log files
 LOG_REPEATS_MAX = 20  # how many events of one kind are logged per minute, at most
 LOG_TEXT_MAX = 600  # characters per logged event
@@ -43,7 +43,7 @@ LOG_EVENTS_MAX = 2_000  # maximum number of logged events in one response
 LAGGING_PLACES_MAX = 10_000  # how many subscribed sessions are examined, at most, to measure reader lag
 CONTENT_TYPE_BYTES_MAX = 127
 SMALL_BODY_BYTES_MAX = 1 * MIB  # the body limit while a writer or one of its stores is older than wire version 6
-TIME_END_US = 253_402_300_800_000_000  # the year 10000; readers could not display timestamps from then on
+TIME_END_US = 253_402_300_800_000_000  # the start of the year 10000; readers cannot display later timestamps
 EARLY_MESSAGES = 1_024  # how many out-of-order messages a subscription buffers until the earlier ones arrive
 
 # Upper bounds on a system's settings.
@@ -110,8 +110,10 @@ _DEPENDENT_DEFAULTS: Final[dict[str, Callable[[Limits, int], int]]] = {
     "ask_timeout_ms": lambda x, default: max(default, x.supervisor_silent_ms + 1),
     "register_move_ms": lambda x, default: max(default, x.register_round_ms + 1),
 }
-"""Fields whose default is adjusted to the nearest value that is consistent with the other limits. This keeps the `Limits` of
-older programs valid, because they do not set fields that were added later."""
+"""The default of each of these fields is adjusted to the nearest value that is consistent with the other limits.
+
+An older program does not set the fields that were added later, and this adjustment keeps its `Limits` valid.
+"""
 
 DEFAULT_LIMITS = Limits()
 require(

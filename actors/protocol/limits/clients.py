@@ -10,7 +10,7 @@ class _ClientLimits:
     __slots__ = ()
 
     # Client submissions
-    submit_bytes_max: int = 1 * MIB  # Target submission size. One more body still fits wire version 5's 3 MiB limit.
+    submit_bytes_max: int = 1 * MIB  # Target submission size. With one more body, it still fits wire version 5's 3 MiB.
     in_flight_messages_max: int = 16_384  # Maximum number of submitted messages without a response, per partition.
     in_flight_bytes_max: int = 16 * MIB  # Maximum size of the submitted messages without a response, per partition.
     keyed_run_messages_max: int = 128  # Maximum number of messages in a run with idempotency keys.

@@ -1,4 +1,4 @@
-"""The constraints that every `Limits` must satisfy, including the small ones in tests, as (description, predicate) pairs."""
+"""The constraints on `Limits`, as (description, predicate) pairs. Even the reduced limits of tests must satisfy them."""
 
 from collections.abc import Callable
 from typing import Final

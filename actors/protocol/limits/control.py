@@ -34,6 +34,7 @@ class _ControlLimits:
 
     # Limits on the work in one event loop iteration. Heartbeats and all other connections wait for that work.
     turn_frames_max: int = 128  # Maximum number of wire frames handled from one connection per loop iteration.
-    turn_bytes: int = 256 * KIB  # Bytes handled per connection and loop iteration. The last wire frame may exceed it.
+    # Limit on the bytes handled per connection and loop iteration. The last wire frame may exceed the limit.
+    turn_bytes: int = 256 * KIB
     turn_runs_max: int = 4_096  # Maximum number of runs in one submission.
     turn_states_max: int = 512  # Maximum number of session lookup results that are processed per loop iteration.

@@ -27,7 +27,8 @@ class _DeliveryLimits:
     feed_bytes_max: int = 32 * MIB  # Size of the newest runs that a SessionActor keeps in memory for workers.
     feed_wait_ms: int = 5_000  # A worker's feed request gets a response after this long, even if there are no new runs.
     feed_silent_ms: int = 3_000  # A worker loses its partition if it sends no new feed request for this long.
-    feed_tick_ms: int = 500  # Interval of a SessionActor's feed timeout checks, and of a paused worker's heartbeats.
+    # Interval at which a SessionActor checks its feed for timeouts. A paused worker sends heartbeats at the same interval.
+    feed_tick_ms: int = 500
 
     # A handler worker, per partition
     call_ms: int = 20  # After running this long, a handler call takes no further messages and commits its work.
@@ -40,7 +41,7 @@ class _DeliveryLimits:
     trims_at_once_max: int = 256  # Maximum number of sessions whose old commits are trimmed in one batch.
     parked_text_max: int = 4_000  # Maximum number of characters in a parked session's traceback.
     busy_sessions_max: int = 16_384  # A worker pauses its feed while more than this many sessions have pending work.
-    busy_bytes_max: int = 128 * MIB  # Memory limit for unhandled messages. Those that do not fit are read again later.
+    busy_bytes_max: int = 128 * MIB  # Memory for unhandled messages. Messages that do not fit are read again later.
     idle_sessions_max: int = 16_384  # Maximum number of idle sessions whose latest commit stays in memory.
     idle_bytes_max: int = 32 * MIB  # Memory for the latest commits of idle sessions.
     checkpoint_ms: int = 1_000  # Interval between a worker's checkpoints.

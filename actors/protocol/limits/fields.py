@@ -1,4 +1,7 @@
-"""Combines the limits of all topics. Pickles and positional arguments depend on field order, so add new fields last here."""
+"""Combines the limits of all topics.
+
+Add new fields at the end of `_LimitFields`, because pickles and positional arguments depend on the order of the fields.
+"""
 
 from dataclasses import dataclass, field
 
@@ -13,19 +16,23 @@ from trilogue.actors.protocol.limits.units import MIB
 
 
 class DeprecatedDefault(int):
-    """The default of a deprecated field. Its type shows that the caller did not set it, even after `dataclasses.replace`."""
+    """The default of a deprecated field.
+
+    A value of this type shows that the caller did not set the field, even after `dataclasses.replace`.
+    """
 
 
 @dataclass(frozen=True, init=False, repr=False, eq=False)
 class _LimitFields(
     _OperationLimits, _DeliveryLimits, _ControlLimits, _GatewayLimits, _PartitionLimits, _ClientLimits, _NetworkLimits
 ):
-    __slots__ = ()  # A dataclass takes the fields of its last base first.
+    __slots__ = ()  # The bases are in reverse order, because a dataclass puts the fields of its last base first.
 
     # Gateways
     http_bytes_per_s: int = field(default=8 * MIB, kw_only=True)  # Byte rate limit per user, unless the token sets one.
     http_queued_max: int = field(default=1_024, kw_only=True)  # Maximum number of throttled requests per user.
-    http_queue_ms: int = field(default=240_000, kw_only=True)  # Longest throttling delay. Node's fetch gives up at 300 s.
+    # Longest time for which a request is throttled. It is below 300 s, after which Node's `fetch` gives up.
+    http_queue_ms: int = field(default=240_000, kw_only=True)
     http_member_bodies_percent: int = field(default=25, kw_only=True)  # One user's share of `http_bodies_bytes_max`.
     http_repeated_gap_ms: int = field(default=1_000, kw_only=True)  # Response delay for a repeated out-of-order request.
     http_keys_poll_ms: int = field(default=1_000, kw_only=True)  # Interval at which key files are checked for changes.
@@ -35,7 +42,8 @@ class _LimitFields(
 
     # Client submissions
     send_linger_ms: int = field(default=25, kw_only=True)  # A busy client batches `send` messages for up to this long.
-    post_linger_ms: int = field(default=100, kw_only=True)  # The batching delay for `post`, per 1,500 waiting sessions.
+    # A busy client batches `post` messages for this long per 1,500 sessions with waiting messages.
+    post_linger_ms: int = field(default=100, kw_only=True)
 
     # Deprecated
     redis_page_bytes: int = field(default=DeprecatedDefault(2 * MIB), kw_only=True)  # Has no effect.

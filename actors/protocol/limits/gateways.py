@@ -13,7 +13,8 @@ class _GatewayLimits:
     positions_sessions_max: int = 65_536  # Maximum number of sessions with a read position per user.
     positions_kept_max: int = 500_000  # Maximum number of read positions that a client caches across all users.
     positions_messages_max: int = 256  # After this many updates, a client compacts a user's read positions into a snapshot.
-    positions_message_sessions_max: int = 512  # Read positions per message. JSON may need six bytes per byte of a session name.
+    # Maximum number of read positions per message. They must fit even if JSON needs six bytes for each byte of a session name.
+    positions_message_sessions_max: int = 512
 
     # Gateways
     http_connections_max: int = 20_000  # Maximum number of connections to one gateway. The open file limit may lower it.
@@ -25,8 +26,9 @@ class _GatewayLimits:
     http_bodies_bytes_max: int = 64 * MIB  # Maximum total size of the bodies of all pending requests.
     http_requests_per_s: int = 500  # Request rate limit per user, unless the user's token sets another.
     http_request_sessions_max: int = 100  # The rate limit charges one extra request per this many sessions in a request.
-    http_burst_ms: int = 5_000  # A user may send a burst worth this much time at the user's rate limits.
-    http_open_max: int = 256  # A user's default limit on open live reads. Other open requests have an equal, separate limit.
+    http_burst_ms: int = 5_000  # In one burst, a user may send as much as its rate limits allow in this time.
+    # A user's default limit on open live reads. The same limit applies separately to the user's other open requests.
+    http_open_max: int = 256
     http_tokens_kept_max: int = 16_384  # Number of verified tokens that a gateway caches.
     http_refused_bytes_per_s: int = 16 * MIB  # Rate at which the rest of a refused request body is read and discarded.
     sse_ms: int = 3_600_000  # Lifetime of an SSE stream, after which its reader reconnects.

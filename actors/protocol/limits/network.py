@@ -26,14 +26,18 @@ class _NetworkLimits:
     stranger_bytes_max: int = 64 * KIB  # Maximum bytes from an unauthenticated peer, including its certificates.
     failure_ms: int = 50  # Each failed handshake adds this much penalty time to the peer's machine.
     suspect_ms: int = 3_000  # A machine's TLS handshakes are throttled while its accumulated penalty exceeds this time.
-    suspects_max: int = 64  # If this many handshakes are throttled, machines with an authenticated peer skip the queue.
+    # Once this many throttled handshakes are queued, a new one skips the queue if its machine also has an authenticated
+    # connection.
+    suspects_max: int = 64
     suspect_gap_ms: int = 5  # Interval between throttled handshakes.
     tokens_look_ms: int = 1_000  # Interval at which an actor checks its peers' tokens for expiry.
     answers_max: int = 512  # A SessionActor stops reading from a connection that has this many requests in progress.
-    principal_answers_max: int = 8  # Concurrent requests per connection, in any actor, for a token with restricted rights.
+    # Maximum number of concurrent requests per connection for a token with restricted rights. It applies in every actor.
+    principal_answers_max: int = 8
     principal_turns_max: int = 2  # Maximum number of concurrent reads at a store for one principal (a token's name).
-    principal_burst_ms: int = 1_000  # A principal may send a burst worth this much time at its rate limits.
-    principal_time_percent: int = 25  # Share of an actor's time that it may spend reading and authorizing a principal's input.
+    principal_burst_ms: int = 1_000  # In one burst, a principal may send as much as its rate limits allow in this time.
+    # An actor spends at most this share of its time on reading and authorizing one principal's input.
+    principal_time_percent: int = 25
 
     # Monitoring
     watch_ms: int = 1_000  # Minimum polling interval of `top`, `logs --follow` and the plain metrics endpoint.

@@ -14,7 +14,9 @@ class _OperationLimits:
     part_bytes: int = 16 * MIB  # Target size of the bodies in a block or row group. The last message may exceed it.
     export_file_rows_max: int = 2 * MIB  # An export starts a new file after this many rows.
     export_file_bytes: int = 256 * MIB  # Target size of the bodies in an export file.
-    export_file_ranges_max: int = 128 * KIB  # Maximum seq ranges per export file. Readers limit its metadata to 100 MB.
+    # Maximum number of seq ranges per export file. The file's metadata lists them, and readers accept at most 100 MB of
+    # metadata.
+    export_file_ranges_max: int = 128 * KIB
 
     # Timeouts for starting, querying and stopping a system
     wait_look_ms: int = 50  # Polling interval of a command that waits for a condition.
@@ -34,4 +36,4 @@ class _OperationLimits:
     process_end_ms: int = 500  # Grace period before a Ray process other than the raylet is killed on shutdown.
     process_kill_ms: int = 10_000  # Time to wait for killed processes to exit.
     command_close_ms: int = 200  # How long a command waits for its client to close after a send has timed out.
-    second_signal_ms: int = 10_000  # A second signal stops a command at once if it arrives this long after the first, or later.
+    second_signal_ms: int = 10_000  # A second signal stops a command at once, if at least this long has passed since the first.

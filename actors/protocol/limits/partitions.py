@@ -42,9 +42,11 @@ class _PartitionLimits:
     writer_rest_ping_ms: int = 500  # Heartbeat interval that replaces `writer_ping_ms` while the log is idle.
     writer_silent_ms: int = 700  # Heartbeat timeout after which a partition may be taken over.
     fence_wait_ms: int = 100  # How long a takeover waits for the slower replicas to accept its fence.
-    member_grace_ms: int = 3_000  # How long a replica may take to connect at first. Also how long a store stays marked slow.
+    # How long a new writer waits for a replica to connect. A slow store also stays marked as slow for this long.
+    member_grace_ms: int = 3_000
     member_lag_ms: int = 1_000  # A replica is marked as slow once it has delayed commits for this long.
-    spread_after_ms: int = 10_000  # A store must be connected this long before it gets a copy just to spread across machines.
+    # A writer moves copies to spread them across machines, but only to stores that have been connected for this long.
+    spread_after_ms: int = 10_000
     join_frames_max: int = 1_024  # A joining store is dropped if it has not caught up after this many new frames.
     copy_bytes_per_s: int = 64 * MIB  # Rate limit of a backfill.
     hedge_ms: int = 500  # Time to wait for a store's response before also querying another store.
@@ -66,7 +68,9 @@ class _PartitionLimits:
     index_recent_bytes_max: int = 48 * MIB  # Memory for index entries that are not on disk yet.
     index_resting_bytes_max: int = 1 * MIB  # An idle store flushes its index at once if this many bytes are unflushed.
     index_merge_segments_max: int = 8  # This many on-disk index segments of the same level are merged into one.
-    index_filters_max: int = 64  # Maximum Bloom filters in memory. Each takes under 1/200 of the size of its index entries.
+    # Maximum number of Bloom filters in memory. Each filter takes less than 1/200 of the size of the index entries that it
+    # covers.
+    index_filters_max: int = 64
     senders_answered_max: int = 64  # A store's STATES response lists all senders of a session if there are at most this many.
 
     # Retention

@@ -1,22 +1,24 @@
 """One proposer's operation on the register: runs CASPaxos rounds until the operation is decided.
 
-The caller executes the effects, delivers at most one response per acceptor and request, and calls `start` initially and after
-each `RetryRoundEffect`. Rules:
+The caller calls `start` at the beginning, and again after each `RetryRoundEffect`. It executes the effects, and delivers at
+most one response from each acceptor to each request. Rules:
 
-1. A round requests promises under a new ballot. Of the values that a majority reports, the one with the highest ballot wins.
-   The round then requests a majority to accept that value again, or the new value that the operation derives from it. Only
-   acceptance by a majority is an outcome.
+1. A round requests promises under a new ballot. Each promise reports the value that the acceptor last accepted. Once a majority
+   has promised, the reported value with the highest ballot wins. The round then asks the acceptors to accept either that value,
+   or the new value that the operation derives from it. The operation has an outcome only when a majority has accepted.
 2. A round without a majority is retried until there is an outcome. A missing response never means "no".
-3. A compare-and-set that finds its own data with the intended version has succeeded. If it finds another version, the outcome
-   is `VersionConflict`. `tried` shows whether it ever proposed its data, which may then have been current for a while. Two
-   proposers must therefore never propose the same data; the data names its writer.
-4. A value that a majority has accepted under the same ballot is current. A read first queries without a ballot, which writes
-   nothing, and runs a full round only if that does not reveal a current value.
-5. A value marked as moved is the last under its voter set. The operation continues under the next one (`VOTER_SET_KEY`).
+3. A compare-and-set has succeeded if it finds its own data with the intended version. Two proposers must therefore never
+   propose the same data, so the data names its writer. If the operation finds another version, the outcome is
+   `VersionConflict`. The field `tried` is then true if the operation ever proposed its data, because that data may have been
+   current for a while.
+4. A value that a majority has accepted under the same ballot is current. A read first queries the acceptors without a ballot,
+   which writes nothing. It runs a full round only if their responses do not reveal a current value.
+5. Once a key's value is marked as moved, the key never changes again under that voter set. The operation continues under the
+   next voter set, which is stored in `VOTER_SET_KEY`.
 6. A key that is empty under voter set v > 1 may have a value under v - 1. That value (or its absence) is first marked as moved,
    and then carried over to voter set v.
-7. The first voter set after a quorum rescue starts with the values that the rescue restores. An empty key has not been restored
-   yet: only `Restore` may write it, and all other operations retry.
+7. The first voter set after a quorum rescue starts with the values that the rescue restores. Under that voter set, an empty key
+   is one that has not been restored yet. Only `Restore` may write it, and all other operations retry.
 """
 
 from __future__ import annotations
@@ -41,7 +43,10 @@ class RegisterCompareAndSet(NamedTuple):
 
 
 class Restore(NamedTuple):
-    """Write `data` as `version` if the key is empty after a quorum rescue. Otherwise the outcome is `VersionConflict`."""
+    """Write `data` as `version` after a quorum rescue.
+
+    If the key already has another value, the outcome is `VersionConflict`.
+    """
 
     version: int
     data: bytes
@@ -135,7 +140,11 @@ class _ProposalPhase(Enum):
 
 
 class Proposal:
-    """One register operation. `pinned` restricts it to the voter set with that number, and is used only for `VOTER_SET_KEY`."""
+    """One register operation.
+
+    If `pinned` is not 0, the operation runs only under the voter set with that number. Only operations on `VOTER_SET_KEY` are
+    pinned.
+    """
 
     def __init__(self, key: str, operation: Operation, voter_sets: KnownVoterSets, ballots: Ballots, pinned: int = 0) -> None:
         require((key == VOTER_SET_KEY) == (pinned > 0), "an operation is pinned exactly if it is on the next voter set")
@@ -147,7 +156,8 @@ class Proposal:
         self._tried = False
         self._carried: tuple[int, Value] | None = None  # (voter set number, the value inherited from the previous voter set)
         self._lookup: Proposal | None = None
-        self._goal = pinned  # the operation runs under this voter set; under earlier sets it only marks the key as moved
+        # The number of the voter set under which the operation runs. Under earlier sets, it only marks the key as moved.
+        self._goal = pinned
         self._votes: dict[str, Vote] = {}
         self._failed: set[str] = set()
         self._then: Outcome | None = None
@@ -249,7 +259,10 @@ class Proposal:
         return VersionConflict(version, data, self._tried)
 
     def _propose(self, old: Value, new: Value, then: Outcome | None, in_force: bool) -> list[Effect]:
-        """Propose `new`. Once it is accepted, finish with outcome `then`, or move to the next voter set if `then` is None."""
+        """Propose `new`, and finish with the outcome `then` once it is accepted.
+
+        If `then` is None, continue under the next voter set instead of finishing.
+        """
         self._value, self._then = new, then
         if new == old and in_force:
             return self._conclude()
@@ -270,7 +283,7 @@ class Proposal:
     # ------------------------------------------------------------------ changes of voter set
 
     def _follow(self) -> list[Effect]:
-        """Copy the value of a key that is marked as moved to the next voter set, and continue there (rules 5 and 6)."""
+        """Carry a moved key's value over to the next voter set, and continue there (rules 5 and 6)."""
         number = self._here + 1
         self._carried = (number, self._value._replace(moved=False))
         self._goal = max(self._goal, number)

@@ -1,13 +1,14 @@
 """The voter set (`VoterSet`): the stores that maintain the register. Rules:
 
-1. A voter set lists acceptors by ids that are created with their files. A wiped directory has a new id and does not vote.
+1. A voter set lists its acceptors by id. An acceptor gets its id when its file is created. A store whose directory was wiped
+   therefore has a new id, and does not vote.
 2. A decision needs a majority of *one* voter set; votes from two voter sets are never combined.
-3. Voter set 1 is formed when all its voters agree. Voter set v + 1 is the value of `VOTER_SET_KEY` under voter set v. It is
-   written once, and is not announced before it is decided.
+3. Voter set 1 is formed when all its voters agree. Voter set v + 1 is the value of `VOTER_SET_KEY` under voter set v. That
+   value is written once, and is not announced before it is decided.
 4. The voter set with a given number never changes.
-5. Numbers are grouped into eras. Within an era, each voter set was decided under its predecessor. A later era starts when an
-   operator declares the previous majority permanently lost (`rescued`). An acceptor that knows a voter set of a later era no
-   longer votes under an earlier one, so lost stores that return cannot form a majority.
+5. Voter set numbers are grouped into *eras*. Within an era, each voter set was decided under its predecessor. A later era
+   starts when an operator declares the previous majority permanently lost (`rescued`). Once an acceptor knows a voter set of a
+   later era, it no longer votes in earlier eras. Lost stores therefore cannot form a majority if they return.
 """
 
 from __future__ import annotations

@@ -5,7 +5,8 @@ An acceptor keeps one `AcceptorCell` (its promise and accepted value) per key. R
 1. A ballot is (n, proposer). `proposer` is new for every process start, and no n is used twice.
 2. An acceptor promises only a ballot above all its earlier promises. The response includes what it has accepted so far.
 3. An acceptor accepts a value unless it has promised a higher ballot. Each ballot has only one value.
-4. The caller writes the returned `AcceptorCell` to disk *before* it sends the response. None means that nothing changed.
+4. `prepare` and `accept` return the new `AcceptorCell`, or None if nothing changed. The caller writes the cell to disk *before*
+   it sends the response.
 5. `NO_BALLOT` is never promised, so a request with it is a pure read that writes nothing and disturbs no proposer.
 """
 
@@ -28,7 +29,11 @@ class Ballot(NamedTuple):
 
 
 class Value(NamedTuple):
-    """A key's value; version 0 means absent. If `moved` is true, the value is final here and the next voter set inherits it."""
+    """A key's value.
+
+    Version 0 means that the key is absent. If `moved` is true, the value is final under this voter set, and the next voter set
+    inherits it.
+    """
 
     version: int
     data: bytes

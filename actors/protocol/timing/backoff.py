@@ -1,16 +1,17 @@
 """Retry delays, which grow after each failure. The values are set in ``limits``.
 
 An unanswered message is resubmitted after 1, 3, 5, 5 … s. A failed round of the register restarts after a random delay, so that
-competing proposers do not collide again. All other delays start at 10 and 20 ms, because a spare takes over a dead writer's
-partition in about 50 ms and a failover should go unnoticed. They grow to one attempt per second.
+competing proposers do not collide again. All other delays start at 10 to 20 ms. A spare takes over a dead writer's partition in
+about 50 ms, and short delays let that failover go unnoticed. These delays then grow to one second.
 
 **The bound on connection attempts.** All connections of a client share one `ReconnectPacer`. In any t seconds without a
-response, a client makes at most
+response, the number of attempts that a client makes is at most
 
     attempts_max(t) = 15 + 2 · (t - 0.73)        (for t ≥ 0.73 s, fewer before that; 20 on average for t = 5 s)
 
-attempts: 15 delays of up to half a second, each shortened by the maximum jitter, then two attempts per second. Any response
-from the system resets the delays. A network outage of D seconds therefore costs at most `attempts_max(D)` attempts.
+The formula assumes that jitter shortens every delay as much as possible. The first 15 delays are then half a second or less,
+and two attempts per second follow. Any response from the system resets the delays. A network outage of D seconds therefore
+costs at most `attempts_max(D)` attempts.
 """
 
 from __future__ import annotations

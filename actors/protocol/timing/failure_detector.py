@@ -3,8 +3,8 @@
 1. A process counts only the time during which it was running itself (`AwakeTime`), because a paused or busy process cannot
    receive heartbeats.
 2. Any message from the peer counts as a heartbeat.
-3. A peer is dead after `silent_ms` without a heartbeat. If its heartbeats were late during the last 10 to 20 s, it may just be
-   busy, so the timeout grows to three times the longest delay, up to `silence_longest_ms`.
+3. A peer is dead after `silent_ms` without a heartbeat. A peer whose heartbeats were late during the last 10 to 20 s may just
+   be busy. Its timeout therefore grows to three times the longest recent delay, up to `silence_longest_ms`.
 
 The caller passes in the time, in ms. A wrong decision costs time, but never loses a message.
 """
@@ -19,8 +19,10 @@ DELAYS_WAITED: Final = 3
 
 
 class AwakeTime:
-    """Measures how long this process has been running, without stalls. It expects an update every `look_ms`, and counts at most
-    2 * `look_ms` between two updates."""
+    """Measures how long this process has been running, not counting stalls.
+
+    It expects an update every `look_ms`, and counts at most 2 * `look_ms` between two updates.
+    """
 
     __slots__ = ("_gap_ms_max", "_now_ms", "_rest_ms", "ms")
 

@@ -1,16 +1,17 @@
-"""Log time: the clock of a partition's log. It gives each message its `stored_at_us` and determines its age.
+"""Log time: the clock of a partition's log. It determines each message's `stored_at_us` and age.
 
 Log time does not follow any single wall clock, because a clock that is briefly a year ahead would age everything by a year. All
 times are in µs. `boot_us` is CLOCK_BOOTTIME, which never jumps and keeps running during suspend. Rules:
 
 1. A store accepts a jump of its wall clock only after the jump has persisted for `clock_stands_ms` (`SteadyClock`).
-2. A partition's writer follows the median of its stores' steady clocks. Between readings it uses its own `boot_us`.
-3. Log time never goes backwards. While it is ahead of the clock, it runs slower by one part in `AHEAD_SLOWER` until the clock
-   catches up. It does not stop, because then nothing would expire.
-4. A forward *clock jump* of log time counts as no elapsed time, so it ages nothing. Of the gap between two writers, only the
-   part during which the stores' clocks were running counts.
-5. A log that is ahead of the clock was written by a wrong clock. It is unknown when the error began, so the entire excess is
-   treated as a clock jump.
+2. A partition's writer follows the median of its stores' steady clocks. Between two readings of those clocks, the writer
+   measures time with its own `boot_us`.
+3. Log time never goes backwards. While it is ahead of the stores' clocks, it runs slower by one part in `AHEAD_SLOWER`, until
+   they catch up. Log time does not simply stop, because then nothing would expire.
+4. A forward *clock jump* of log time counts as no elapsed time, so it ages nothing. Time in which the partition had no writer
+   counts only as far as the stores' clocks were running.
+5. If a log's time is ahead of the stores' clocks, the log was written while a clock was wrong. It is unknown when the error
+   began, so the log's entire lead is treated as a clock jump.
 6. Clock jumps are recorded in the log (`ClockJumps`), so writers, stores and `verify` compute the same ages without a clock.
 """
 
@@ -23,8 +24,11 @@ from trilogue.actors.protocol.format.records import JUMPS, ClockJumps
 from trilogue.actors.protocol.limits import Limits
 
 AHEAD_SLOWER: Final = 20
-"""While log time is ahead of the clock it runs 1/20 slower, so a lead of one hour is gone in 20 hours. Meanwhile an idempotency
-key is valid for 25 h 16 min instead of 24 h, never for less."""
+"""While log time is ahead of the stores' clocks, it runs 1/20 slower.
+
+A lead of one hour is therefore gone in 20 hours. Meanwhile, an idempotency key is valid for up to 25 h 16 min, and never for
+less than the usual 24 h.
+"""
 
 Times = Sequence[Sequence[int]]
 """Clock jumps as [from_us, to_us] pairs, earliest first."""
@@ -41,7 +45,7 @@ def ago(jumps: Times, now_us: int, age_us: int) -> int:
 
 
 def expiry_cutoff_us(jumps: Times, last_us: int, wall_us: int, age_us: int) -> int:
-    """Return the log time before which a store's data is older than `age_us`. `last_us` is the time of the last record.
+    """Return the cutoff in log time: data stored before it is older than `age_us`. `last_us` is the time of the last record.
 
     If `last_us` is ahead of the wall clock and no writer has logged a clock jump yet, ages are measured from the wall clock.
     """
@@ -127,7 +131,10 @@ class LogClock:
         return self.now_us(boot_us) - boot_us - self._offset_us
 
     def look(self, clock_us: int, boot_us: int) -> ClockJumps | None:
-        """Synchronize with the stores' time `clock_us`. If a record is returned, it must be logged before any other record."""
+        """Synchronize with the stores' time `clock_us`.
+
+        If this returns a record, the caller must log it before any other record.
+        """
         if clock_us >= self._unset_before_us and abs(clock_us - boot_us - self._offset_us) > self._tolerance_us:
             now_us = self.now_us(boot_us)
             if clock_us > now_us:

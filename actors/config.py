@@ -15,8 +15,9 @@ Kind = TypeVar("Kind")
 def by_name(self: Any) -> tuple[Callable[..., Any], tuple[Any, ...]]:
     """Implement `__reduce__` for a dataclass that Ray sends to another process or keeps for an actor's restart.
 
-    The receiver may run another release, so fields are pickled by name. Fields with default values are omitted, so that each
-    release uses its own `limits`. A new field needs a default, and a name must never change its meaning.
+    The receiver may run another release, so fields are pickled by name. A field that has its default value is omitted, so that
+    each release applies its own defaults, such as its `limits`. A new field needs a default, and a field's name must never
+    change its meaning.
     """
     values = {one.name: value for one in fields(self) if (value := getattr(self, one.name)) != one.default}
     return made_of, (type(self), values)
@@ -76,11 +77,17 @@ class StoreConfig:
 class SessionConfig:
     """The configuration of one SessionActor, which starts as a spare.
 
-    The Supervisor assigns it a partition (`TAKE`) and notifies it of configuration changes (`PLAN`). Each frame is written to
-    `copies` stores, or to at least `min_copies` if fewer are available. `leaving` stores are replaced as soon as others are
-    available. `first_stores` are the stores that the data was created with (empty means all `stores`). Retention deletes
-    messages older than `keep_s`, and the oldest messages of a partition larger than `keep_bytes` (0 means no limit), except in
-    sessions that match one of `keep_rules` (`RetentionRule`). The fields from `data` to `mutual` are as in `StoreConfig`.
+    The Supervisor assigns the actor a partition (`TAKE`) and notifies it of configuration changes (`PLAN`).
+
+    Each frame is written to `copies` stores. If fewer stores are available, `min_copies` are enough. The stores in `leaving`
+    are replaced as soon as other stores are available. `first_stores` are the stores that the system was created with; if it is
+    empty, `stores` is used.
+
+    Retention deletes messages older than `keep_s`. It also deletes a partition's oldest messages while the partition is larger
+    than `keep_bytes`. For both limits, 0 means no limit. Neither limit applies to sessions that match one of `keep_rules`
+    (`RetentionRule`).
+
+    The fields from `data` to `mutual` are as in `StoreConfig`.
     """
 
     name: str
@@ -110,7 +117,11 @@ class SessionConfig:
 
 
 def trust_of(config: StoreConfig | SessionConfig) -> Trust:
-    """Return the actor's tokens and certificates. The token file overrides `config.token`, which is stale after a restart."""
+    """Return the actor's tokens and certificates.
+
+    The token file overrides `config.token`, because an actor restarts with its original configuration, whose token may be out
+    of date.
+    """
     return Trust(config.token, config.data and f"{config.data}/token", config.tls, config.mutual)
 
 

@@ -1,7 +1,7 @@
 """Reads text files that a person may have edited or saved: tokens, passwords, keys, certificates and settings.
 
-Editors and shells add byte order marks, write UTF-16 (`>` in Windows PowerShell does) and end lines with CRLF. None of that
-changes the text, so every such file is read through this module.
+Editors and shells may add byte order marks, end lines with CRLF, or write UTF-16 (as `>` does in Windows PowerShell). All such
+files are read through this module, so that these differences do not affect the text.
 """
 
 import codecs
@@ -12,7 +12,7 @@ __all__ = ["MAX_TEXT_FILE_BYTES", "TextFileError", "decode_text", "detect_encodi
 
 MAX_TEXT_FILE_BYTES = 16 << 20
 
-# UTF-32 is checked first, because its little-endian byte order mark starts with that of UTF-16.
+# UTF-32 is checked first, because its little-endian byte order mark starts with UTF-16's mark.
 _MARKS = (
     (codecs.BOM_UTF32_LE, "utf-32-le"),
     (codecs.BOM_UTF32_BE, "utf-32-be"),

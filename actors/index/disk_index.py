@@ -1,21 +1,21 @@
 """The on-disk index of all but the newest frames: the SQLite file `index.db` in the store's directory. Not thread-safe.
 
 1. The index can be rebuilt from the journal. A file that is unreadable, or belongs to another store, incarnation, log or
-   format, is deleted. Format 7 is converted in place, because a store serves no reads during a rebuild.
+   format, is deleted. A file of format 7 is converted in place instead, because a store serves no reads during a rebuild.
 2. An index *segment* (unrelated to a journal segment) covers a partition's frames from the end of the previous segment to its
-   `upto`. Its rows are written first, in several transactions, and become live when a final transaction adds it to the table
-   `segments`. For a merge, that transaction also removes the old segments from the table.
-3. An interrupted job leaves orphaned rows. They are deleted later, and their segment id is not reused.
-4. `index_merge_segments_max` segments of one level are merged into one of the next level, up to `LEVELS_MAX`, so a row is
-   written only a few times. A merge drops idempotency keys that have expired by log time.
-5. Each row has a CRC. A row that fails its CRC or does not follow the previous row raises `DiskIndexDamaged`, and the whole
+   `upto`. Its rows are written first, in several transactions. They become live when a final transaction adds the segment to
+   the table `segments`. For a merge, that transaction also removes the old segments from the table.
+3. An interrupted flush or merge leaves orphaned rows. They are deleted later, and their segment id is not reused.
+4. Once a level has `index_merge_segments_max` segments, they are merged into one segment of the next level. The highest level
+   is `LEVELS_MAX`, so a row is written only a few times. A merge drops idempotency keys that have expired by log time.
+5. Each row has a CRC. If a row fails its CRC or does not continue the previous row, `DiskIndexDamaged` is raised and the whole
    file is deleted.
-6. The write-ahead log is synced before each checkpoint (`synchronous=NORMAL`), so a power failure can lose the newest segments
-   but never part of one.
+6. SQLite syncs its write-ahead log before each checkpoint (`synchronous=NORMAL`). A power failure can therefore lose the newest
+   segments, but it never leaves a partial segment.
 7. The last `index_filters_max` segments written by this process keep a Bloom filter of their sessions in memory (``filters``).
-   For an unknown session, SQLite does one lookup per older segment. Once merging has caught up, each level has fewer than
-   `index_merge_segments_max` segments.
-8. Other queries read only the rows that they return; `CROSS JOIN` fixes the join order.
+   To search for a session, SQLite does one lookup in each segment that has no filter. Those segments are few: once merging has
+   caught up, each level has fewer than `index_merge_segments_max`.
+8. Other queries read only the rows that they return. They use `CROSS JOIN` to keep SQLite from reordering a join.
 
     identity  mark: a string that identifies the store, incarnation, log and format (rule 1)
     segments  id -> partition, level, upto, frame_crc (of the frame at `upto`), last_stored_at_us, leaps (jumps of the log
@@ -218,7 +218,10 @@ class Segment(NamedTuple):
 
     @property
     def row(self) -> tuple[int | bytes, ...]:
-        """The segment as a table row, including its CRC. The CRC omits empty `expiries`, so that migrated rows stay valid."""
+        """The segment as a table row, including its CRC.
+
+        The CRC does not cover an empty `expiries` column. Rows from format 7, which lacked that column, thus stay valid.
+        """
         covered = self[:-1] if self.packed_expiries == EMPTY_LIST else self
         return (*self[:-1], crc_of(*covered), self.packed_expiries)
 
@@ -237,7 +240,10 @@ class DiskIndex:
 
     @classmethod
     def open(cls, path: Path | None, mark: str) -> DiskIndex:
-        """Open the index at `path` (None: in memory). Recreate the file if it is damaged or its identity is not `mark`."""
+        """Open the index at `path`, or in memory if `path` is None.
+
+        The file is recreated if it is damaged, or if its stored identity differs from `mark`.
+        """
         if path is not None:
             with contextlib.suppress(sqlite3.Error, DiskIndexDamaged, OtherFile, NewerFormat):
                 return cls._opened(path, mark)
@@ -316,7 +322,7 @@ class DiskIndex:
             yield from names
             if len(rows) < count:
                 return
-            # The next query skips the rest of a long session's rows. Its row limit grows with the names just found.
+            # Skip the remaining rows of the last session. The more names this query found, the more rows the next one reads.
             low, count = just_after(names[-1]), max(NAME_ROWS_FIRST, min(2 * len(names), NAME_ROWS_MAX))
 
     def newest_part(self, segments: list[int], session: str) -> IndexPart | None:
@@ -390,7 +396,10 @@ class DiskIndex:
         return sorted(found.items())[:count]
 
     def filled(self, table: str, partition: int) -> list[int]:
-        """Return the index segments with rows in `table`. This saves queries, as most have no trims, properties or edits."""
+        """Return the ids of the partition's segments that have rows in `table`.
+
+        Most segments have no trims, properties or edits, so this list saves many queries.
+        """
         if (found := self._filled.get((table, partition))) is None:
             own = [one.id for one in self.segments if one.partition == partition]
             query = f"SELECT 1 FROM {table} WHERE segment = ? LIMIT 1"
@@ -421,8 +430,10 @@ class DiskIndex:
     def edits_behind(
         self, partition: int, above: int, after: tuple[str, int], last: str, count: int
     ) -> list[tuple[str, EditEntry]]:
-        """Return up to `count` edits from each segment that ends after frame `above`. The edits start after `after`, a
-        (session, revision) pair, and end with the session `last`."""
+        """Return up to `count` edits from each segment that ends after frame `above`.
+
+        The edits sort after the (session, revision) pair `after`. Sessions whose names sort after `last` are left out.
+        """
         segments = [one.id for one in self.segments if one.upto > above and one.id in self.filled("edits", partition)]
         return [*self._edits(segments, _EDITS_BEHIND, *after, last, count)]
 

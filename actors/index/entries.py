@@ -1,7 +1,8 @@
 """Index entries. Each entry gives the location of one record of a session.
 
-1. An `IndexPart` holds consecutive entries of one session, in log order. An entry's messages end before the next entry's
-   `first_seq`, and the last entry's end at `last_seq`. A skip has no messages and consumes one sender number.
+1. An `IndexPart` holds consecutive entries of one session, in log order. The messages of an entry end just before the next
+   entry's `first_seq`. The messages of the last entry end at `last_seq`. A skip record has no messages, but uses up one sender
+   number.
 2. An entry holds the CRC of its record's bytes, computed from a fully verified frame.
 3. An entry stores only a CRC of the sender_id, so the full sender_id must be compared when the record is read.
 """
@@ -53,7 +54,8 @@ class RecordLocation(NamedTuple):
 class EditEntry(NamedTuple):
     """The location of an edit record. If a message has several entries, the entry that sorts highest is in effect.
 
-    A negative revision marks a body that was removed from its run; the corresponding edit comes later in the log.
+    An entry with a negative revision means that compaction removed the message's body from its run. The edit that erased the
+    message comes later in the log.
     """
 
     seq: int
@@ -75,7 +77,7 @@ class IndexPart(NamedTuple):
 
     entries: bytes | bytearray
     last_seq: int
-    last_stored_at_us: int = 0  # The time of the message `last_seq`, or 0 if only the journal has it.
+    last_stored_at_us: int = 0  # When the message `last_seq` was stored, or 0 if that must be read from the journal.
 
     def __len__(self) -> int:
         return len(self.entries) // ENTRY_BYTES

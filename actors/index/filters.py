@@ -1,4 +1,4 @@
-"""Bloom filters of session names, which show without a query that a range of frames does not contain a session."""
+"""Bloom filters of session names. A filter can show, without an SQL query, that a session is absent from a range of frames."""
 
 from __future__ import annotations
 

@@ -1,11 +1,12 @@
 """Searches a partition's index: for sessions by name, and for a session's messages by time. Rules:
 
 1. A listing reads only the ranges of names that can match. It stops when its work budget is used up, even if it has found
-   nothing, and reports where to continue.
+   nothing. It then reports the name at which to continue.
 2. A session is listed if it exists (rule 1 of ``protocol.sequencing.mutations``), even if all of its messages are trimmed.
-3. The index holds the time of a session's last message, so a listing rarely reads the journal. Log time never decreases, so
-   any other time is found by a binary search that reads one record per step.
-4. Only the records of available messages are read, because finding a compacted record means decoding its whole frame.
+3. The index holds the time of a session's last message, so a listing rarely reads the journal. Other messages are found by time
+   with a binary search, which is possible because log time never decreases. Each step of the search reads one record.
+4. The records of trimmed messages are never read. They may be compacted, and finding a compacted record requires decoding its
+   whole frame.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ def _describe(index: PartitionIndex, session: str, segments: list[int], read: Re
 def find_times(
     index: PartitionIndex, sessions: Iterable[str], time_us: int, may_continue: MayContinue, read: ReadRecord
 ) -> list[list[int]]:
-    """Build the TIMES response. It covers the first session and as many further sessions as fit."""
+    """Build the TIMES response. It covers the first session, and further sessions while `may_continue` allows."""
     found: list[list[int]] = []
     for session in sessions:
         if found and not may_continue(len(found)):
@@ -77,7 +78,7 @@ def _first_since(index: PartitionIndex, session: str, low: int, high: int, time_
     runs_from = index.run_locator(session)
     while low < high:
         middle = (low + high) // 2
-        # A run that is lost on all stores has the time 0. Use the next run's time for it, so that the times stay in order.
+        # A run that all stores have lost has the time 0. The search needs ordered times, so use the next run's time.
         timed = ((one, _stored_at_us(session, one, read)) for one in runs_from(middle))
         location, stored_at_us = next((one for one in timed if one[1]), (None, 0))
         if location is None:
@@ -90,7 +91,7 @@ def _first_since(index: PartitionIndex, session: str, low: int, high: int, time_
 
 
 def _stored_at_us(session: str, location: RecordLocation, read: ReadRecord) -> int:
-    """Return the time of a run without decoding its bodies."""
+    """Return the time at which a run was stored, without decoding its bodies."""
     unpacker = msgpack.Unpacker(max_buffer_size=HEAD_BYTES)
     unpacker.feed(read(session, location)[:HEAD_BYTES])
     items = unpacker.read_array_header()

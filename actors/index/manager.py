@@ -2,15 +2,16 @@
 
 Only `status` is thread-safe. Rules:
 
-1. The in-memory indexes use about `index_recent_bytes_max` in total, and as much again during a flush. At that limit, the
-   largest is flushed, and indexing pauses until memory is available.
+1. Together, the in-memory indexes use about `index_recent_bytes_max` bytes, or twice that during a flush. When they reach the
+   limit, the largest index is flushed to disk, and indexing pauses until memory is available.
 2. A partition's on-disk index is used if its last frame matches the journal's frame at that index. Frames form a chain, so all
    earlier frames then match too.
 3. A damaged on-disk index is deleted and rebuilt from the journal. If the disk is full, the file is left unchanged, new entries
    stay in memory, and the flush is retried. If no file can be created, the SQLite database is kept in memory.
 4. Work is done in slices: each call returns soon after its deadline.
-5. The compactor's saved counts for a partition are used only if the journal holds the last counted frame and the on-disk index
-   does not extend past that frame. Trims in later frames are reported to the compactor again.
+5. The compactor saves its counts of reclaimable bytes in the index file. A partition's counts are used only if the journal
+   still holds the last counted frame. The on-disk index must also end at or before that frame. Trims in later frames are
+   reported to the compactor again.
 """
 
 from __future__ import annotations
@@ -132,8 +133,10 @@ class IndexManager:
                 return
 
     def tidy(self, deadline: float, *, rest: bool) -> bool:
-        """Flush and merge index segments until the deadline, and return True if work remains. An idle store sets `rest`, which
-        flushes nearly all in-memory entries."""
+        """Flush and merge index segments until the deadline. Return True if work remains.
+
+        An idle store passes `rest=True`, so that nearly all in-memory entries are flushed.
+        """
         while self._clock() < deadline:
             if self._flush is not None or self._is_full() or (rest and self._is_worth_writing()):
                 if not self._write_a_little(deadline):
@@ -160,7 +163,7 @@ class IndexManager:
         return self._flush is not None or self._clock() >= self._tried_at + RETRY_S
 
     def _write_a_little(self, deadline: float) -> bool:
-        """Continue the current flush, or start flushing the largest partition. Return False if the disk is full."""
+        """Continue the current flush, or start flushing the largest in-memory index. Return False if the disk is full."""
         try:
             if self._flush is None:
                 index = self._writing or max(self.indexes.values(), key=lambda one: one.recent.size_bytes)
@@ -202,8 +205,11 @@ class IndexManager:
     # ------------------------------------------------------------------ the compactor's counts
 
     def note_counted(self, counted: Mapping[int, tuple[int, Watermarks]], gone_bytes: Mapping[int, int]) -> None:
-        """Save the compactor's counts, unless the disk is full. `counted` maps each partition to the (frame index,
-        watermarks) up to which trims were counted. `gone_bytes` maps each journal segment to its reclaimable bytes."""
+        """Save the compactor's counts, unless the disk is full.
+
+        `counted` says how far each partition's trims have been counted, as (frame index, watermarks). `gone_bytes` maps each
+        journal segment to its reclaimable bytes.
+        """
         rows = [(partition, upto, self._crc_at(partition, upto) or 0, *marks) for partition, (upto, marks) in counted.items()]
         values: bytes = msgpack.packb([rows, list(gone_bytes.items())])
         with contextlib.suppress(sqlite3.OperationalError):

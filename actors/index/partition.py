@@ -1,15 +1,15 @@
-"""One partition's index, which combines the on-disk index, `leaving` (being flushed) and `recent` (the newest frames).
+"""One partition's index. It has three parts: the on-disk index, `leaving` (frames being flushed) and `recent` (newer frames).
 
 Not thread-safe. Rules:
 
-1. Only committed frames are indexed, in order, because they are never replaced.
-2. The on-disk index ends at its newest segment's `upto`, followed by `leaving` and then `recent`. Each frame is in exactly one
-   of them.
+1. Frames are indexed in order. Only committed frames are indexed, because a committed frame is never replaced.
+2. The on-disk index ends at its newest segment's `upto`. `leaving` covers the next frames, and `recent` covers the rest. Each
+   frame is in exactly one of the three parts.
 3. A gap in a session's messages is never skipped: it means that the on-disk index is damaged or an invariant is violated.
-4. An entry only says where a record should be, so each record read is checked against the request. `records` returns packed
-   records and checks only the session; the client checks the numbers.
-5. Trimmed messages are no longer returned, but their numbers stay in use. Instead of a page, the reader gets the session's
-   first available seq (`runs`, `records`).
+4. An index entry only says where a record should be, so every record that is read is checked against the request. The method
+   `records` does not unpack records, so it checks only their session. The client checks their numbers.
+5. Trimmed messages are no longer returned, but their numbers stay in use. A request for a trimmed message gets the session's
+   first available seq instead (see `runs` and `records`).
 6. No iterator is kept between calls, because the on-disk index may change.
 7. Messages are returned with their *effective* edit applied: an erasure if there is one, otherwise the newest edit.
 """
@@ -59,13 +59,14 @@ STATE_ITEM_BYTES = 24
 """The maximum size of an item in a STATES response, excluding its name."""
 
 PIECES_AT_LEAST = 64
-"""A RECORDS response may end while it is still empty, but only after this many of the requested seq ranges were searched."""
+"""A store searches at least this many of the requested seq ranges before it may return an empty RECORDS response."""
 
 EDITS_AT_ONCE = 256
 SEQ_END = 1 << 62
 KEY_ITEM_BYTES = 64
 KEYS_WHOLE = 64
-"""If a session has at most this many idempotency keys, a response lists them all, so the writer knows the others are new."""
+"""If a session has at most this many idempotency keys, a STATES response lists all of them. The writer then knows that any
+unlisted key is new."""
 
 _RUN_SHAPES = (RUN, 8), (KEYED, 9), (RUN, 9), (KEYED, 10)  # (kind, items), without and with headers
 
@@ -172,9 +173,9 @@ class PartitionIndex:
     def _keys(
         self, segments: list[int], memory: list[RecentSession], session: str, asked: list[str]
     ) -> tuple[dict[str, list[Any]], bool]:
-        """Return the session's idempotency keys and True, or only the requested keys and False if it has many.
+        """Return (all of the session's idempotency keys, True). If it has many keys, return (the requested keys, False).
 
-        Return {} if no keys are requested: most sessions have none, and a search costs one query per segment.
+        Return {} if no keys are requested, because most sessions have no keys and a search costs one query per segment.
         """
         if not asked:
             return {}, False
@@ -230,7 +231,10 @@ class PartitionIndex:
                 yield (previous := name), segments[age : age + 1]
 
     def known_names(self, start: str, count: int) -> list[Any]:
-        """Build the KNOWN response. A session that was created without messages has properties, but no entries."""
+        """Build the KNOWN response: up to `count` session names from `start` on, and the name at which to continue.
+
+        The properties are searched too, because a session that was created without messages has no index entries.
+        """
         end, disk_index = ABOVE_ALL_NAMES, self._disk_index
         sources: list[Iterable[str]] = [(name for name, _ in self.names_between(start, end))]
         in_memory = filter(None, (self.leaving, self.recent))
@@ -241,7 +245,7 @@ class PartitionIndex:
         return [names[:count], names[count] if len(names) > count else None]
 
     def newest_part(self, session: str, segments: list[int] | None = None) -> IndexPart | None:
-        """Return the session's last index entries, or None if it has none. Passing `segments` avoids looking those up."""
+        """Return the session's last index entries, or None if it has none. Passing `segments` saves a search for them."""
         for entry in reversed(self._in_memory(session)):
             return entry.part
         disk_index = self._disk_index
@@ -252,8 +256,11 @@ class PartitionIndex:
         return self._properties(self._disk_index.segments_with(self.partition, session), session).exists_at(last_seq)
 
     def run_locator(self, session: str) -> Callable[[int], Iterator[RecordLocation]]:
-        """Return a function that yields the locations of the session's runs, starting with the run that has a given seq. Its
-        cost does not grow with the number of index segments. It is valid until the index changes."""
+        """Return a function that takes a seq, and yields the locations of the session's runs from that seq on.
+
+        The cost of calling the function does not grow with the number of index segments. The function is valid until the index
+        changes.
+        """
         disk_index = self._disk_index
         ends = {one: disk_index.last_seq([one], session) for one in disk_index.segments_with(self.partition, session)}
         return lambda seq: self._locations_from(session, seq, [one for one, last_seq in ends.items() if last_seq >= seq])
@@ -294,8 +301,11 @@ class PartitionIndex:
         return found
 
     def records(self, asked: Iterable[HistoryRange], may_continue: MayContinue, read: ReadRecord) -> list[Any]:
-        """Build the RECORDS response: consecutive packed runs for each requested seq range, and at least one run if any exists.
-        If the next run is trimmed, the response includes its session's first available seq."""
+        """Build the RECORDS response: consecutive packed runs for each requested seq range.
+
+        The response has at least one run, if any exists. It ends before the first trimmed run, and then gives the first
+        available seq of that run's session.
+        """
         found: list[bytes] = []
         size = 0
         for number, (session, after, last, inside) in enumerate(asked):
@@ -370,8 +380,10 @@ class PartitionIndex:
         return entry.seq if entry is not None else 0
 
     def _in_force(self, session: str, first: int, count: int) -> dict[int, EditEntry]:
-        """Return the edit in effect for each edited message among the `count` messages that start at seq `first`. Superseded
-        edits do not slow the search."""
+        """Return the effective edit of each edited message among the `count` messages from seq `first` on.
+
+        Superseded edits do not slow the search.
+        """
         found, before = dict[int, EditEntry](), first + count
         while before > first and (entry := self._edit_below(session, (before, 0, 0))) and entry.seq >= first:
             found[before := entry.seq] = entry
@@ -393,9 +405,9 @@ class PartitionIndex:
         return edit if type(edit.body) is bytes else edit._replace(body=None)
 
     def _edited(self, run: Run, edits: dict[int, EditEntry], room: int, read: ReadRecord) -> tuple[list[Run], int, int]:
-        """Apply edits to the run while they fit into `room` bytes, always including the first message.
+        """Apply edits to the run until they exceed `room` bytes, and cut the run there. The first message is always included.
 
-        Return the resulting runs, their message count, and the edits' size, which exceeds `room` if the run was cut short.
+        Return (the resulting runs, their message count, the size of the edits). The size exceeds `room` if the run was cut.
         """
         bodies, size, count = dict[int, bytes | None](), 0, len(run.bodies)
         for seq in filter(edits.__contains__, range(run.first_seq, run.first_seq + count)):
@@ -409,11 +421,14 @@ class PartitionIndex:
         return edited(part_of(run, run.first_seq, count), bodies), count, size
 
     def with_edits(self, run: Run, room: int, read: ReadRecord) -> list[Run]:
-        """Return a stored run with its edits applied. If they exceed `room` bytes, return only its first messages."""
+        """Return a stored run with its edits applied. The run is cut short if the edits exceed `room` bytes."""
         return self._edited(run, self._in_force(run.session, run.first_seq, len(run.bodies)), room, read)[0]
 
     def edits_behind(self, after: tuple[str, int], above: int = 0, last: str = ABOVE_ALL_NAMES) -> list[tuple[str, EditEntry]]:
-        """Return the next edits, in order, after the (session, revision) `after`. Frames up to `above` may be left out."""
+        """Return, in order, the next edits that sort after the (session, revision) pair `after`.
+
+        Edits in frames up to index `above` may be left out.
+        """
         found = self._disk_index.edits_behind(self.partition, above, after, last, EDITS_AT_ONCE)
         for memory in filter(None, (self.leaving, self.recent)):
             names = [last] if after[0] == last else memory.edits
@@ -435,8 +450,10 @@ class PartitionIndex:
         return [found, after if len(entries) == EDITS_AT_ONCE else None]
 
     def erased(self, item: list[Any]) -> list[int]:
-        """Return the seqs whose bodies must be removed from this record. These are the seqs of erased messages and, if the
-        record is an edit of a trimmed message, the seq of that message."""
+        """Return the seqs whose bodies must be removed from this record.
+
+        These are the seqs of erased messages. The body in an edit record is also removed if the edited message is trimmed.
+        """
         first, count = (item[2], 1) if item[0] == EDIT else (item[4], len(item[7]))
         if item[0] == EDIT and first < self.first_available(item[1]):
             return [first]
@@ -501,8 +518,11 @@ class PartitionIndex:
         return max(self._disk_index.trimmed(self.partition, session), *memory)
 
     def removed(self, session: str, watermarks: Watermarks | None = None) -> tuple[int, int]:
-        """Return (seq, frame): a message of the session is removed if it is below `seq`, or in a frame up to `frame`. Pass
-        `watermarks` to use earlier watermarks instead of the current ones."""
+        """Return (seq, frame index), which together say which of the session's messages are removed.
+
+        A message is removed if it is below that seq, or if it is in that frame or an earlier one. Pass `watermarks` to use
+        earlier watermarks instead of the current ones.
+        """
         watermarks = watermarks or self.watermarks
         before, floor = self.trimmed(session), watermarks.floor
         for _, upto, kept in watermarks.rules_of(session) if watermarks.expiries else ():
@@ -513,8 +533,11 @@ class PartitionIndex:
         return before, floor
 
     def revised_since(self, frame: int) -> Callable[[str], bool]:
-        """Return a predicate that is True if a session's messages in this frame may have been removed or edited. It needs no
-        query, because a trim or an edit comes later in the log than its messages. It is valid until the index changes."""
+        """Return a predicate that tells whether a session's messages in this frame may have been removed or edited.
+
+        A trim or an edit always comes later in the log than the messages that it affects, so the predicate needs no SQL query.
+        The predicate is valid until the index changes.
+        """
         disk_index, (floor, expiries) = self._disk_index, self.watermarks
         revising = {*disk_index.filled("trims", self.partition), *disk_index.filled("edits", self.partition)}
         reached = [floor, *(rule.upto for rules in expiries for rule in rules)]
@@ -542,8 +565,10 @@ class PartitionIndex:
         return self._last_seq(session) + 1
 
     def gone(self) -> Callable[[int, list[Any]], bool]:
-        """Return a function of (frame index, record array) that is True if all of the record's messages are trimmed. The
-        function may miss trims that are indexed after this call."""
+        """Return a function that takes (frame index, record array) and tells whether all of the record's messages are trimmed.
+
+        The function may miss trims that are indexed after this call.
+        """
         floor_of, removed = cache(self.watermarks.floor_of), cache(self.removed)
 
         def is_gone(frame_index: int, item: list[Any]) -> bool:
@@ -562,8 +587,11 @@ class PartitionIndex:
         return self._disk_index.trimmed_sessions(self.partition, after, count)
 
     def gone_records(self, session: str, first: int, before: int, count: int) -> tuple[list[tuple[int, int]], int]:
-        """Find up to `count` of the session's records, starting at seq `first`. Only those that end below seq `before` qualify.
-        Return (frame index, uncompacted size) for each, and the `first` for the next call (0 if no records remain)."""
+        """Find up to `count` of the session's records that start at seq `first` or later and end below seq `before`.
+
+        Return a list of their (frame index, uncompacted size), and the seq at which the next call should start. That seq is 0
+        if no records remain.
+        """
         found: list[tuple[int, int]] = []
         locations, floor = list(islice(self._locations_from(session, first), count)), self.watermarks.floor_of(session)
         for location in locations:

@@ -1,7 +1,8 @@
 """The in-memory index of the newest committed frames.
 
 1. Frames are indexed in order, each exactly once. Some may already be compacted (``protocol.format.compacted_frame``).
-2. A session's seqs have no gaps (G3). ``partition`` checks that they continue those in the on-disk index.
+2. A session's seqs have no gaps (G3). The module ``partition`` checks that there is also no gap between the on-disk index and
+   this one.
 3. `size_bytes` grows with each frame, up to `limits.index_recent_bytes_max`.
 """
 
@@ -60,9 +61,10 @@ TrimmedBefore = Callable[[str], int]
 
 
 class TrimOrEdit(NamedTuple):
-    """A trim of the seqs from `first` up to but excluding `before`, or an edit of message `first` if `before` is 0.
+    """A trim, an edit or the deletion of a session.
 
-    If `first` is 0, the session was deleted.
+    A trim removes the seqs from `first` up to but excluding `before`. An edit changes message `first`, and has `before` = 0. A
+    deletion has `first` = 0.
     """
 
     frame_index: int
@@ -239,7 +241,7 @@ class Recent:
         frame_index = self.upto + 1
         if isinstance(record, Revised):
             self.properties[record.session] = record.properties
-            if self._last_trim == (frame_index, record.session, record.properties.after + 1):  # A deletion logs both records.
+            if self._last_trim == (frame_index, record.session, record.properties.after + 1):  # Deletion logs TRIM and REVISED.
                 self.changes.append(TrimOrEdit(frame_index, record.session, 0, record.properties.after + 1))
             return EDIT_BYTES + 2 * len(record.session)
         if isinstance(record, Edit):

@@ -1,11 +1,11 @@
 """Rewrites a closed segment without the bodies of trimmed messages.
 
 1. Each record is read and verified before it is copied, and the order is preserved. Frames may be compacted
-   (``protocol.format.compacted_frame``); other records are unchanged except for their embedded location.
-2. The new segment is completely written and read back before it atomically replaces the old one. It has exactly the same frames
-   in the same order.
-3. Unreadable or misplaced records are replaced by a GAP. After a gap, superseded frames are dropped too. The caller must ensure
-   that none of them is needed. This repairs a damaged or missing segment.
+   (``protocol.format.compacted_frame``); in other records, only the embedded location (segment and offset) changes.
+2. The new segment is completely written and read back before it atomically replaces the old one. Both segments have exactly the
+   same frames, in the same order.
+3. Compaction also repairs a damaged or missing segment: it replaces unreadable or misplaced records with a GAP record. After a
+   gap, it also drops superseded frames. The caller must ensure that nothing dropped is still needed.
 4. The last segment is never compacted, because it is still growing.
 """
 
@@ -45,7 +45,8 @@ from trilogue.actors.protocol.invariants import require
 
 STEP_BYTES: Final = 256 * 1024
 RECORD_COST_BYTES: Final = 32 * 1024
-"""Added to each record's size when a compaction step is measured. A record takes at least 0.1 ms; a step, ideally a few ms."""
+"""Each record counts as this many extra bytes towards `STEP_BYTES`. Copying even a small record takes 0.1 ms, and a step should
+take only a few ms."""
 _MAGIC_BYTES: Final = MAGIC.to_bytes(4, "little")
 
 LeftOf = Callable[[int, int, Position, bytes], bytes]
@@ -59,7 +60,10 @@ Record = tuple[int, Header, bytes]
 
 
 class Moves:
-    """The frames' new locations after a compaction, by partition, in segment order. Packed, as there can be over 100,000."""
+    """The new locations of a compacted segment's frames, by partition and in segment order.
+
+    They are kept in arrays, because a segment can have over 100,000 frames.
+    """
 
     def __init__(self) -> None:
         self._rows: dict[int, tuple[array[int], ...]] = {}
@@ -103,7 +107,8 @@ class Compaction:
         """
         draft = self._draft = self._medium.draft(self.number)
         own, following = self._head_of(self.number), self._head_of(self.number + 1)
-        head = own or HeadRecord(SEGMENT_FORMAT, self._identity.store, 1, 0, 0)  # Later segments repeat a lost HEAD's data.
+        # If the HEAD record is lost, write a placeholder. Later segments repeat its data.
+        head = own or HeadRecord(SEGMENT_FORMAT, self._identity.store, 1, 0, 0)
         should_end = head.end if head.original_bytes else following.previous_bytes if following is not None else 0
         first = self._encoded(head, 0)  # Reserves space for the final HEAD record, which has the same size.
         draft.write(first)
@@ -180,7 +185,7 @@ class Compaction:
             yield None
 
     def _next_record(self, old: SegmentReader, offset: int) -> int:
-        """Return the offset of the first intact header that follows the damage and passes `_belongs`, else the segment size."""
+        """Return the offset of the next intact header that passes `_belongs`. Return the segment size if there is none."""
         while offset < old.size:
             block = old.read(offset, BLOCK_BYTES + HEADER_BYTES)
             at = block.find(_MAGIC_BYTES)
@@ -200,7 +205,10 @@ class Compaction:
         return header.log_id == self._identity.log_id and self._belongs(offset, header)
 
     def _belongs(self, offset: int, header: Header) -> bool:
-        """Return True if the record belongs at `offset`: a control record must name it, and a frame must be expected there."""
+        """Return True if the record belongs at `offset`.
+
+        A control record must embed this location. For a frame, this must be the position at which the store expects it.
+        """
         if header.flags:
             return (header.count, header.index) == (self.number, offset)
         return self._is_held(header.partition, header.index, Position(self.number, offset, header.frame_bytes))

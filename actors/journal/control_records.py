@@ -3,12 +3,14 @@
 1. A record without flags is a frame of a partition's log. A record with exactly one known flag is a control record.
 2. A control record embeds its own location: the header's `count` is its segment, and `index` is its offset. This detects a
    misdirected write. (A misplaced frame is detected because it does not continue its chain.)
-3. HEAD is the first record of each segment. `previous_bytes` is where the previous segment's records end, which reveals a
-   truncated closed segment. `fences` is the number of fence records that follow: those in effect when the segment was created.
-4. A frame that is backfilled below a partition's base does not continue the chain, so it is wrapped in a FILL, which embeds its
-   location.
-5. A JOIN is also a fence; only the fence is repeated at the start of later segments. The JOIN also records the frame at which
-   the log resumes and the ranges kept below it, so both are known even if earlier records are damaged.
+3. HEAD is the first record of each segment. Its field `previous_bytes` is the end offset of the previous segment's records, so
+   truncation of that segment can be detected. HEAD is followed by the fences that were in effect when the segment was created,
+   and its field `fences` gives their count.
+4. A frame that is backfilled below a partition's base does not continue the chain. It is therefore wrapped in a FILL record,
+   which embeds its own location.
+5. A JOIN record names the frame at which a partition's log resumes, and the ranges of earlier frames that are kept. Both are
+   thus known even if earlier records are damaged. A JOIN also acts as a fence. Later segments start with a copy of that fence,
+   but not of the rest of the JOIN.
 6. A compacted frame (``protocol.format.compacted_frame``) is part of its partition's chain and embeds its location. Inside a
    FILL, the embedded location is optional.
 7. The HEAD of a compacted segment records the segment's original end and its current end. The next segment's `previous_bytes`
@@ -67,7 +69,7 @@ class FrameFound(NamedTuple):
 class FramesFound(NamedTuple):
     """A non-empty batch of chained frames that is replayed at once (``summary``, ``replay_batches``).
 
-    `committed_upto` is the highest value in any of their headers.
+    `committed_upto` is the highest `committed_upto` in the frames' headers.
     """
 
     partition: int

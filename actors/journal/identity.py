@@ -4,9 +4,9 @@ The identity is stored in `store.json`, or on the Redis server:
 
     {"format": 3, "store": "…32 hex digits…", "incarnation": 1, "cluster": "…", "log_id": 123, "crc32": 456}
 
-In every format, `crc32` covers the other fields. `incarnation` is 0 until the first segment is on disk. If it is higher and no
-segment exists, all data was lost and the store is treated as new. A damaged or missing identity is rebuilt from the segment
-heads, which name their store. The last incarnation is then unknown, so the next one is raised by a random amount.
+In every format, `crc32` covers the other fields. `incarnation` is 0 until the first segment is on disk. If it is above 0 and no
+segment exists, all data was lost, and the store is treated as new. A damaged or missing identity is rebuilt from the segments'
+HEAD records, which name their store. The latest incarnation is then unknown, so the incarnation is raised by a random amount.
 """
 
 from __future__ import annotations
@@ -129,7 +129,7 @@ def encode_identity(identity: Identity) -> bytes:
 
 
 def parse_identity(encoded: bytes) -> tuple[int, Identity | None] | None:
-    """Return (format, identity), or None if the data is damaged. The identity is None if it lacks the current fields."""
+    """Return (format, identity), or None if the data is damaged. The identity is None if a required field is missing."""
     try:
         fields = json.loads(encoded)
     except ValueError:
@@ -173,7 +173,10 @@ def unusable(directory: Path, error: OSError) -> DirectoryUnusable:
 
 
 def _try_to_write(directory: Path) -> None:
-    """Create and remove a test file, as permission bits mislead for root and on read-only mounts. A full disk is no error."""
+    """Check that the directory is writable by creating and removing a file. A full disk does not count as an error.
+
+    Permission bits would give the wrong answer for root and on read-only mounts.
+    """
     probe = directory / "probe.tmp"
     try:
         os.close(os.open(probe, os.O_WRONLY | os.O_CREAT, 0o600))

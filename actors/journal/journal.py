@@ -6,8 +6,8 @@ The log is a sequence of segments. One thread appends; any thread may read. Rule
 2. After `JournalBroken`, nothing is written or retried.
 3. After `JournalFull`, the segment ends where the last successful append ended.
 4. Each segment starts with the fences in effect when it was created.
-5. If the store may have lost acknowledged data (the log is damaged, or the backend reports a loss), its incarnation is raised
-   on disk before any truncation or append.
+5. The store may have lost acknowledged data if the log is damaged, or if the backend reports a loss. The store's incarnation is
+   then raised on disk before any truncation or append.
 """
 
 from __future__ import annotations
@@ -82,10 +82,12 @@ class Journal:
     def open(cls, medium: Medium, identity: Identity, replay: Callable[[Entry], None], *, summaries: bool = False) -> Journal:
         """Open the log on `medium` and replay its entries in order. The caller must own the log (see `open_identity`).
 
-        A damaged log still opens: unreadable records are skipped, and `IncarnationRaised` is replayed last if the store no
-        longer knows what it held. If the backend is full, the journal opens read-only with `full` set. With `summaries`, closed
-        segments are replayed from their summaries where possible. Raises `NewerFormat` (nothing was changed),
-        `DirectoryUnusable` (older format, or no space for a new log), `Unavailable` or `JournalBroken`.
+        A damaged log still opens, and its unreadable records are skipped. If the store then no longer knows what it held, the
+        last replayed entry is `IncarnationRaised`. If the backend is full, the journal opens read-only with `full` set. With
+        `summaries`, closed segments are replayed from their summaries where possible.
+
+        Raises `NewerFormat` (nothing was changed), `DirectoryUnusable` (older format, or no space for a new log), `Unavailable`
+        or `JournalBroken`.
         """
         numbers, lost = medium.segments(), medium.next_incarnation
         if identity.incarnation == 0:
@@ -143,9 +145,10 @@ class Journal:
         return self._append(entries, are_copies=True)
 
     def append(self, entries: Sequence[Buffer | Record]) -> list[Position]:
-        """Durably write frames and control records in order. Return their positions (for a `FillRecord`, the inner frame's).
+        """Durably write frames and control records in order, and return their positions.
 
-        Frames are not validated. Raises `JournalFull` (no entry was written) or `JournalBroken` (the process must exit).
+        For a `FillRecord`, the position of the frame inside it is returned. Frames are not validated. Raises `JournalFull` (no
+        entry was written) or `JournalBroken` (the process must exit).
         """
         if self._owes_incarnation:
             self._append([IncarnationRaised(self.incarnation)])
@@ -205,7 +208,10 @@ class Journal:
         return buffers
 
     def _with(self, controls: Sequence[Record | IncarnationRaised | Gap]) -> tuple[dict[int, FenceRecord], dict[int, int]]:
-        """Return the fences and join numbers in effect after these control records. A stale one violates an invariant."""
+        """Return the fences and join numbers in effect after these control records.
+
+        A stale fence or join violates an invariant.
+        """
         in_force, joins = dict(self._fences), dict(self._joins)
         for record in controls:
             if not isinstance(record, FenceRecord | JoinRecord):
@@ -301,7 +307,7 @@ class Journal:
         return data
 
     def check_frame(self, position: Position, key: FrameKey) -> None:
-        """Raise `Corrupt` unless the frame `key` is stored at `position`, bypassing any cache.
+        """Read the frame at `position`, bypassing any cache. Raise `Corrupt` unless it matches `key`.
 
         Thread-safe. Does nothing if the backend is unreachable.
         """

@@ -2,11 +2,11 @@
 
 A log is a sequence of *segments*, numbered from 1. Only the last one grows; the others are closed. Every backend guarantees:
 
-1. After `lock`, only this process can modify the log. Each write checks ownership atomically, so a paused former owner that
-   resumes cannot change anything.
+1. After `lock`, only this process can modify the log. Each write checks ownership atomically, so a former owner cannot change
+   anything when it wakes from a pause.
 2. A write that has returned is on disk. After `JournalFull`, the write did not happen. After `JournalBroken`, its outcome is
    unknown: all further writes stop, and the process exits.
-3. Any thread may read. One thread appends. The reader thread also replaces closed segments.
+3. Any thread may read. One thread appends. Closed segments are replaced by the store's reader thread.
 """
 
 from __future__ import annotations
@@ -28,8 +28,11 @@ ZEROS = bytes(BLOCK_BYTES)
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """A store's identity. `incarnation` is raised when the store may have lost acknowledged data; the store is then no longer a
-    replica of any partition until it rejoins."""
+    """A store's identity.
+
+    `incarnation` is raised when the store may have lost acknowledged data. The store is then not a replica of any partition
+    until it rejoins.
+    """
 
     store: str
     incarnation: int
@@ -97,7 +100,7 @@ class Medium(Source, Protocol):
     capacity: int
     """The capacity of the last segment, in bytes."""
     next_incarnation: int
-    """An incarnation number that the store has never used, or 0. It is set if the backend may have lost acknowledged data."""
+    """Normally 0. If the backend may have lost acknowledged data, an incarnation number that the store has never used."""
 
     def read_identity(self) -> bytes | None:
         """Return the identity stored by `write_identity`, or None for a new store."""
@@ -117,7 +120,7 @@ class Medium(Source, Protocol):
     def append(self, segment: int, offset: int, buffers: Sequence[Buffer], total: int, following: int = 0) -> None:
         """Write `total` bytes at `offset`, the end of the log, and sync them.
 
-        Offset 0 atomically creates a new segment with room for `following` more bytes.
+        If `offset` is 0, a new segment is created atomically, with room for `following` more bytes.
         """
 
     def draft(self, segment: int) -> Draft:

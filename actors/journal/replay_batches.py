@@ -1,10 +1,11 @@
 """Collects consecutive ordinary records of a segment (a *stretch*), so that they can be replayed as a batch.
 
-A restarted store cannot act as a spare until its journal is open, and replaying frames one by one takes several times as long
-as verifying them. Rules:
+Replaying frames one by one takes several times as long as verifying them. The speed matters because a restarted store cannot
+act as a spare until its journal is open. Rules:
 
-1. Only two kinds of records are collected: an intact frame that extends its partition's chain, and an intact FILL directly
-   below a non-empty chain and above all older frames. The two kinds can be replayed in either order.
+1. Only intact records of two kinds are collected. The first is a frame that extends its partition's chain. The second is a FILL
+   whose frame directly precedes a non-empty chain, and has a higher index than all other frames before that chain. The two
+   kinds can be replayed in either order.
 2. Any other record ends the stretch. ``scan`` replays the batch and then handles that record.
 """
 
@@ -20,7 +21,7 @@ from trilogue.actors.protocol.format.compacted_frame import header_of
 from trilogue.actors.protocol.format.frames import HEADER_BYTES, Header, decode_frame, padded
 from trilogue.actors.protocol.storage.partition_state import PartitionState
 
-_RECORD_BYTES_MAX = 1024 * 1024  # Bounds a length whose CRC is not checked yet. Larger records need no batching.
+_RECORD_BYTES_MAX = 1024 * 1024  # Limits a record's length before its CRC is checked. Larger records need no batching.
 
 
 class _Frames:

@@ -5,30 +5,33 @@ control record must also embed its own location (``control_records``).
 
 **Damage is a hole.** Unreadable bytes are skipped, and the scan resumes after them:
 
-1. After a hole, the next frame of each partition may start a new chain (`ChainBroken`), as may a frame of a higher epoch. The
-   missing frames are backfilled from other stores (``protocol.storage.partition_state``). Any other frame that does not
-   continue its chain is a *stray*, the result of a misdirected write, and is skipped.
-2. The unreadable bytes may have been a fence, a join or the end of the log, so the incarnation is raised; `lost` gives the
-   reason. Damage that precedes an INCARNATION record does not raise the incarnation again.
-3. If the damaged record's header is intact, it identifies the record. A frame stays in its chain, and only its bytes are
-   backfilled (`FrameUnreadable`). A backfilled or compacted frame is simply missing. Neither case raises the incarnation,
-   unless the frame is not known to be committed: a new writer that reaches only this store would wait for it forever.
+1. After a hole, the next frame of each partition may start a new chain (`ChainBroken`). A later frame may do so too if it has a
+   higher epoch. The missing frames are backfilled from other stores (``protocol.storage.partition_state``). Any other frame
+   that does not continue its chain is a *stray*, the result of a misdirected write, and is skipped.
+2. The unreadable bytes may have been a fence, a join or the end of the log, so the incarnation is raised. `Scanner.lost` gives
+   the reason. Damage that precedes an INCARNATION record does not raise the incarnation again.
+3. If the damaged record's header is intact, it identifies the record. A damaged frame stays in its chain, and only its bytes
+   are backfilled (`FrameUnreadable`). A damaged frame that was backfilled or compacted is treated as missing. In both cases,
+   the incarnation is raised only if the frame is not known to be committed. Without that, a new writer that reaches only this
+   store would wait for the frame forever.
 4. Damage at the end of the last segment may be a torn write, which was never acknowledged. The segment is truncated there, and
    the incarnation is raised. The damage is not a torn write if a later record proves that the data had reached the disk:
    - an intact header whose `committed_upto` is above the partition's last replayed index;
-   - an intact header from a higher epoch than the last replayed frame, whose `committed_upto` is above the known commit index
-     and not below the base (the missing frames may replace the last replayed frame);
+   - an intact header with a higher epoch than the last replayed frame, if its `committed_upto` is above the known commit index
+     and not below the base. (In this case, the missing frames may replace the last replayed frame.)
    - an INCARNATION record (rule 2).
 5. The end is clean if the last record is followed only by zeros or by the end of the segment.
 
-A user's message may contain bytes that look like a record. So if the damaged record's header is intact, the scan resumes after
-that record. Otherwise it resumes at the next intact record that belongs at its location: a control record that embeds that
-location, or a frame that continues its partition's chain, has a higher index or epoch, or is known to be missing.
+A user's message may contain bytes that look like a record, so the scan must choose carefully where to resume. If the damaged
+record's header is intact, the scan resumes after that record. Otherwise it resumes at the next intact record that belongs at
+its location. A control record belongs there if it embeds that location. A frame belongs there if it continues its partition's
+chain, has a higher index or epoch than the chain, or is known to be missing.
 
-Data written by another version is not damage: it raises `NewerFormat`, or `DirectoryUnusable` for an older format.
+Data in another format is not treated as damage. A newer format raises `NewerFormat`, and an older one raises
+`DirectoryUnusable`.
 
-A closed segment may be replayed from its summary (``summary``), whose records were verified when it was built. Later damage is
-detected by reads and by the scrubber. The last segment is always read.
+A closed segment may be replayed from its summary (``summary``). The segment's records were verified when the summary was built,
+and later damage is detected by reads and by the scrubber. The last segment is always read in full.
 """
 
 from __future__ import annotations
@@ -185,7 +188,7 @@ class Scanner:
             self._lose(*segment.damage)
 
     def _opened(self, number: int, there: set[int]) -> _Segment:
-        """Open a segment and read its HEAD record. An unreadable segment, or one of another store, is treated as lost."""
+        """Open a segment and read its HEAD record. A segment counts as lost if it is unreadable or belongs to another store."""
         try:
             if number not in there:
                 raise self.medium.damaged(number, 0, "it is missing")
@@ -366,8 +369,10 @@ class Scanner:
         return False
 
     def _intact_headers(self, file: SegmentReader, offset: int) -> Iterator[tuple[int, Header, bool]]:
-        """Yield (offset, header, True if the payload is intact) for each intact header from `offset` on. Headers that lie
-        inside another record are skipped."""
+        """Yield (offset, header, whether the payload is intact) for each intact header from `offset` on.
+
+        Headers that lie inside another record are skipped.
+        """
         skip_to = offset
         while offset < file.size:
             block = file.read(offset, BLOCK_BYTES + HEADER_BYTES)
@@ -532,7 +537,7 @@ class Scanner:
         self._take_fill(inner, position, payload_of_records(fill.frame))
 
     def _take_fill(self, header: Header, position: Position, payload: memoryview) -> None:
-        """Replay a backfilled frame. It replaces any different frame at its index, because it is known to belong in the log."""
+        """Replay a backfilled frame. It is known to belong in the log, so it replaces any other frame with its index."""
         partition, state, index = header.partition, self._partition(header.partition), header.index
         if index >= state.base and state.crc_at(index) != header.header_crc:
             state.pass_over(index + 1, header.header_crc)

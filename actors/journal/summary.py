@@ -1,8 +1,8 @@
 """Summaries of closed segments (`journal-00000001.sum`), so that startup need not read every segment.
 
 1. A summary is built from an intact closed segment, after all of its records have been read and verified.
-2. A summary is used only if its own CRC is valid and it matches the segment: same head, size and last record, and the end
-   offset that the next segment records.
+2. A summary is used only if its own CRC is valid and it matches the segment. The segment's HEAD record, size and last record
+   must be the same as in the summary. The end offset must be the one that the next segment records.
 3. A summary holds the epoch, CRC and location of each frame, so the chain is still verified at startup. Damage in an old
    segment is detected later, by a read or by the scrubber.
 4. A summary may be deleted; the segment is then read instead. Summaries are in the store's directory even if the log is on
@@ -41,7 +41,7 @@ _STEP_RECORDS: Final = 64
 
 
 class Summary(NamedTuple):
-    """A loaded summary. `items` are as in the module docstring, except that consecutive frames are a `FramesFound`."""
+    """A loaded summary. `items` is as in the module docstring, but items of type `FRAMES` are decoded to `FramesFound`."""
 
     end: int
     records: int

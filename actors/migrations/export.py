@@ -6,14 +6,17 @@ Format number 1 was used for two layouts:
   `lock`, and unfinished files `….writing`. Its data files declare the column `body` as not null.
 - The *Parquet layout* is the layout of format 2.
 
-Neither layout has the column `headers`, and their manifests have only fields that the current one has too. A migration follows
+Neither layout has the column `headers`. Every field of their manifests also exists in the current manifest. A migration follows
 these rules:
 
-1. It writes and verifies everything else first, then the new manifest. It removes `manifest.json` after it has read the new
-   manifest back, and the rest of the folder last. An interrupted migration is repeated, and skips the finished data files.
-2. While both manifests exist, `manifest.json` wins if it names more files, since an earlier release then added them.
-3. Each data file is rewritten under the same name with a nullable `body` and an empty `headers`, because readers take the
-   schema of a dataset from one of its files. The copy replaces the original only after their rows have been compared.
+1. The new manifest is written only after all other files are written and verified. `manifest.json` is removed once the new
+   manifest has been read back. The rest of the folder `_trilogue` is removed last. An interrupted migration is run again, and
+   then skips the data files that are finished.
+2. While both manifests exist, `manifest.json` takes precedence if it names more files. An earlier release must have added those
+   files after the new manifest was written.
+3. Each data file is rewritten under the same name with a nullable `body` and an empty `headers`. All files need the same
+   columns, because readers take a dataset's schema from any one of its files. The copy replaces the original only after their
+   rows have been compared.
 4. A missing or damaged file stays missing or damaged, and `verify --export` reports it.
 """
 
@@ -140,7 +143,7 @@ def _add_headers(migration: Migration, manifest: Fields) -> Fields:
         migration.progress(f"migrating the export: file {done + 1} of {len(files)}")
         _update_columns(migration, file["path"], check_alone)
         with contextlib.suppress(pa.ArrowInvalid):  # A damaged file stays damaged (rule 4).
-            if (ranges := location.read(file["ranges"])) is not None:  # Rewritten because it has the data file's columns.
+            if (ranges := location.read(file["ranges"])) is not None:  # A ranges file has the same columns as its data file.
                 _write_verified(location, file["ranges"], ranges)
     check_alone()
     return manifest
@@ -155,8 +158,9 @@ STEPS: Final[tuple[Step[Callable[[Migration, Fields], Fields]], ...]] = (
 def migrate(migration: Migration, read_manifest: Callable[[], tuple[Fields, int] | None]) -> None:
     """Bring an export to the current format, and remove leftover JSON layout files. The caller holds the export's lock.
 
-    `read_manifest` returns the validated manifest and its number in `STEPS`. Raises `DirectoryInUse` while an earlier release
-    exports, `TrilogueError` or `OSError`. After an error the export is still complete, and the next call continues.
+    `read_manifest` returns the validated manifest and its format number, as used in `STEPS`. Raises `DirectoryInUse` if an
+    earlier release is writing to the export. May also raise `TrilogueError` or `OSError`. After an error the export is still
+    complete, and the next call continues the migration.
     """
     location = migration.location
     with _lock_file_held(location):

@@ -1,13 +1,15 @@
 """Migrates an outbox file of an earlier format, in place.
 
-Formats 1 and 2 store rows and batch payloads exactly as format 3 does. They differ from it as follows:
+Formats 1 and 2 store rows and batch payloads exactly as format 3 does. They differ from format 3 as follows:
 
 - The tables `cursors` and `given_up` exist only after their first use. Format 1 has no idempotency keys and no `given_up`.
-- A client locks the separate file ``FILE.lock`` with `flock`, and SQLite keeps the index of the log in ``FILE-shm``.
-- A closed file stays in WAL mode. From format 3 on, WAL mode without a log means that the log is lost.
+- A client locks the separate file ``FILE.lock`` with `flock`, and SQLite keeps the index of its write-ahead log in
+  ``FILE-shm``.
+- A closed file stays in WAL mode. From format 3 on, a file in WAL mode without ``FILE-wal`` has lost its write-ahead log.
 
-All steps run in one transaction, which is committed only after the client's own reader has read the result. A process that is
-killed at any point therefore leaves either the earlier format or the current one, with the same contents.
+All steps run in one transaction. It is committed only after the client's usual code for reading an outbox has read the
+converted data. A process that is killed at any point therefore leaves either the earlier format or the current one, with the
+same contents.
 """
 
 from __future__ import annotations
@@ -109,7 +111,10 @@ def _lock_file_held(path: str) -> Iterator[None]:
 
 
 def _check_free_space(path: str) -> None:
-    """Raise `OutboxDiskFull` unless there is room to merge the write-ahead log, which adds at most its own size to the file."""
+    """Raise `OutboxDiskFull` unless there is room to merge the write-ahead log into the database file.
+
+    The file grows by at most the size of the log.
+    """
     log = Path(f"{path}-wal")
     needed_bytes = TRANSACTION_BYTES + (log.stat().st_size if log.exists() else 0)
     free_bytes = shutil.disk_usage(os.path.dirname(path)).free

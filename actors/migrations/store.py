@@ -1,7 +1,8 @@
 """Migrates the stores of one machine to the current format.
 
 All stores are locked and checked before the first is changed. Each original is kept until its replacement is verified. After a
-crash at any point, running the migration again completes it. The votes in `register.db` have the same format in every release.
+crash at any point, running the migration again completes it. `register.db` needs no migration, because its format is the same
+in every release.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ REDIS_STEPS: Final = (Step(1, 3, _Migration(store_redis_v1.check_space, store_re
 
 @contextlib.contextmanager
 def lock_out_old_release(directory: Path) -> Iterator[None]:
-    """Hold the lock that a store of format 1 takes, which is a file in its directory. Raises `DirectoryInUse`."""
+    """Lock the file that a store of format 1 uses to lock its directory. Raises `DirectoryInUse`."""
     path = directory / _OLD_LOCK_FILE
     with contextlib.ExitStack() as held:
         with contextlib.suppress(FileNotFoundError):
@@ -54,7 +55,7 @@ def lock_out_old_release(directory: Path) -> Iterator[None]:
 def migrate_stores(stores: Sequence[StoreLocation], progress: Callable[[str, str, float], None], *, check_only: bool) -> None:
     """Migrate each of these stores that has an earlier format. `progress` receives the store's name, a phase and a fraction.
 
-    With `check_only`, only the locks and the free space are checked. Raises a `DataError`; no data is lost then.
+    With `check_only`, only the locks and the free space are checked. A failure raises a `DataError`, and loses no data.
     """
     with contextlib.ExitStack() as locks:
         present = []
@@ -85,7 +86,7 @@ def migrate_stores(stores: Sequence[StoreLocation], progress: Callable[[str, str
 
 
 def _identity_of(store: StoreLocation) -> tuple[int, Identity] | None:
-    """Return the store's (format, identity), or None if none is found. The store's process handles that case at startup."""
+    """Return the store's (format, identity), or None if the identity is missing. The store deals with that when it starts."""
     encoded = store_redis_v1.read_identity(store) if store.url else FilesMedium(store.directory).read_identity()
     version, identity = parse_identity(encoded or b"") or (1, None if store.url else store_files_v1.identity_in_log(store))
     if identity is not None and (identity.cluster, identity.log_id) != (store.cluster, store.log_id):

@@ -4,10 +4,11 @@ The frames are unchanged. But the first record of each segment changes size, and
 the whole journal is rewritten:
 
 1. The new journal is built in `migration.tmp` and verified. After a crash, that directory is discarded.
-2. It is renamed to `migration.done`. From then on the migration only moves forward.
-3. Its files replace the old ones. Each replacement can be repeated after a crash.
+2. The directory is renamed to `migration.done`. After this step, an interrupted migration is completed, not discarded.
+3. The files in that directory replace the old files. Each replacement can be repeated after a crash.
 
-Damage is handled as when a store opens: unreadable records are left out, the incarnation is raised, and other stores backfill.
+Damage is handled in the same way as when a store opens. Unreadable records are left out, the incarnation is raised, and the
+missing frames are backfilled from other stores.
 """
 
 from __future__ import annotations
@@ -75,7 +76,7 @@ def recover(directory: Path) -> None:
 
 
 def identity_in_log(store: StoreLocation) -> Identity | None:
-    """Rebuild a lost store identity from the newest readable old-format segment. It gets an unused incarnation number."""
+    """Rebuild a lost store identity from the newest readable old-format segment. The identity gets an unused incarnation."""
     medium = FilesMedium(store.directory)
     for number in reversed(medium.segments()):
         with contextlib.suppress(Corrupt, ProtocolError):
@@ -89,7 +90,7 @@ def check_space(store: StoreLocation, identity: Identity) -> None:
     """Raise `DirectoryUnusable` unless the disk has room for a second copy of the journal."""
     directory = store.directory
     journal_bytes = sum(segment_path(directory, number).stat().st_size for number in segments_in(directory))
-    # A new segment is closed when the next batch does not fit, so a small part of each remains unused.
+    # A new segment is closed when the next batch does not fit, so a small part of each segment stays unused.
     needed = journal_bytes + journal_bytes // 16 + DEFAULT_LIMITS.journal_file_bytes
     free = shutil.disk_usage(directory).free
     if free < needed:
@@ -166,7 +167,7 @@ class _OldScanner(Scanner):
         self._copied_incarnation = 0
 
     def copy_all(self) -> Identity:
-        """Copy the whole journal, and return the store's identity: its incarnation is higher if something was unreadable."""
+        """Copy the whole journal, and return the store's identity. The incarnation is raised if any data was unreadable."""
         self.run(self._numbers)
         incarnation = max(self.identity.incarnation, self._copied_incarnation)
         if self.damage or self._copied_incarnation > max(1, self.identity.incarnation):

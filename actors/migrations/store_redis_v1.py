@@ -1,15 +1,16 @@
 """Migrates a store of format 1 whose journal is on a Redis server.
 
-Format 1 has one log for each partition P, beside the store's hash with its identity:
+In format 1, the store's hash holds its identity, and each partition P has its own log in two more keys:
 
     trilogue:{CLUSTER/NAME/STORE/P}:head    hash: `end`, the sum of the entries' sizes; `chain`, a CRC over their headers
     trilogue:{CLUSTER/NAME/STORE/P}:log     hash: offset -> a frame or a control record
 
 For a compacted entry, `end` and `chain` use the original entry's size and header. `witness.json` records an `[end, chain]` that
-each log has reached. A log that lacks this point was restored from a backup, so the incarnation is raised.
+each log has reached. A log that does not pass through this point was restored from a backup, so the incarnation is raised.
 
-The segments are written beside the old keys and verified. Replacing the identity commits the migration. After a crash before
-that, the segments are written again. The old keys are deleted last, unless some entry was unreadable.
+The new segments are written and verified while the old keys still exist. Replacing the identity commits the migration. If a
+crash happens before that commit, the segments are written again. The old keys are deleted last, unless some entry was
+unreadable.
 """
 
 from __future__ import annotations
@@ -268,7 +269,10 @@ def migrate(store: StoreLocation, identity: Identity, progress: Progress) -> Non
 
 
 def clean_up(store: StoreLocation, identity: Identity) -> None:
-    """Delete a migrated store's format 1 keys and its index. A damaged log's keys are kept, as they may hold uncopied data."""
+    """Delete a migrated store's format 1 keys and its index.
+
+    If a log was damaged, the keys are kept, because they may hold data that was not copied.
+    """
     for path in store.directory.glob("index.db*"):
         path.unlink()
     with contextlib.closing(_Connections(store)) as connections:

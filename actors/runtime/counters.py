@@ -15,7 +15,11 @@ BUCKETS_S: Final = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 
 
 @dataclass(slots=True)
 class Counts:
-    """Totals since the process started. `waits` counts commit or disk latencies in `BUCKETS_S` and an overflow bucket."""
+    """Totals since the process started.
+
+    `waits` is a histogram of commit or disk latencies. It has one bucket for each limit in `BUCKETS_S`, and one for longer
+    waits.
+    """
 
     bytes_in: int = 0
     bytes_out: int = 0

@@ -1,7 +1,8 @@
 """An actor's diagnostic log, with one line per event. Rules:
 
 1. An event has a time, a level, the system, the actor and a text. A writer's events also have its partition and epoch.
-2. Events are written as JSON to `DATA/logs/ACTOR.jsonl`, which outlives the process, and as text to stderr, which Ray keeps.
+2. Events are written as JSON to `DATA/logs/ACTOR.jsonl`, a file that outlives the process. They are also written as text to
+   stderr, which Ray saves.
 3. At most `LOG_REPEATS_MAX` events of one kind are written per minute. The next event reports how many were suppressed.
 4. A failure to write the log is ignored.
 """
@@ -81,7 +82,7 @@ def line_of(event: Mapping[str, Any]) -> str:
 
 
 def read_own_logs(after: str, level: int, last: int) -> list[Event]:
-    """Call `read_logs` on this process's log directory, which covers all actors that have run on this machine."""
+    """Call `read_logs` on this process's log directory. It holds the logs of all actors that have run on this machine."""
     logs = [one for one in logging.getLogger("trilogue").handlers if isinstance(one, EventLog)]
     return read_logs(logs[0].directory, after, level, last) if logs else []
 

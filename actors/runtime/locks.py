@@ -1,6 +1,6 @@
 """Locks a directory for one process, and finds the process that holds a lock.
 
-The lock is on the directory itself, because a cleanup job could delete a lock file and so admit a second process. Rules:
+The lock is on the directory itself, because a cleanup job could delete a lock file and thereby let a second process in. Rules:
 
 1. A renamed directory stays locked. A new directory under the old name is not locked.
 2. The lock is released when the process that took it exits. A forked child does not hold it.
@@ -73,7 +73,7 @@ def lock_directory(directory: str | os.PathLike[str]) -> DirectoryLock:
 def holder_of(path: str | os.PathLike[str]) -> str:
     """Describe the holder of a lock on `path`: "process 123", or "another process" if unknown.
 
-    `path` is never opened, because closing it would release all of this process's POSIX locks on it.
+    `path` is never opened, because closing the descriptor would release all of this process's POSIX locks on the file.
     """
     try:
         seen = os.stat(path)

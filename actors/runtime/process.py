@@ -1,6 +1,6 @@
 """Tunes an actor's process, and terminates it when a callback or a background task fails.
 
-Ray restarts a process that exits. If a method only raised an exception, Ray would let the actor continue to serve.
+The process must exit so that Ray restarts it. After a mere exception, Ray would let the failed actor continue to serve.
 """
 
 from __future__ import annotations
@@ -44,8 +44,10 @@ _embedding = _Embedding()
 
 
 def embed(end: Callable[[str], NoReturn]) -> None:
-    """Declare that the calling thread's actors run inside another program. They do not tune the process, and they call
-    `end` with the reason instead of exiting."""
+    """Declare that the calling thread's actors run inside another program.
+
+    These actors do not tune the process. Instead of exiting, they call `end` with the reason.
+    """
     _embedding.end = end
 
 
@@ -83,18 +85,21 @@ spawn = Tasks(_died).spawn
 
 
 def aligned_delay_s(period_s: float) -> float:
-    """Return the delay until the monotonic clock reaches a multiple of `period_s`: between 1/8 and 9/8 of the period.
+    """Return the delay until the monotonic clock reaches a multiple of `period_s`. The delay is 1/8 to 9/8 of the period.
 
-    Processes on one machine with the same period then wake together, and their messages arrive together. An idle system wakes
-    the CPUs a few times per second instead of a hundred times.
+    Processes on one machine with the same period then wake together, and their messages arrive together. As a result, an idle
+    system wakes the CPUs a few times per second instead of a hundred times.
     """
     rest_s = period_s - time.monotonic() % period_s
     return rest_s if rest_s > period_s / 8 else rest_s + period_s
 
 
 def settle_process() -> None:
-    """Tune this process after its actor has started. Garbage collection skips imported objects and runs rarely (messages create
-    no cycles). The thread switch interval is short, so that reads do not delay appends."""
+    """Tune this process after its actor has started.
+
+    Garbage collection skips all objects that exist at this point. It also runs rarely, because messages create no reference
+    cycles. The thread switch interval is short, so that reads do not delay appends.
+    """
     if _embedding.end is not None:
         return
     gc.collect()

@@ -1,7 +1,7 @@
 """Opens all of the project's SQLite files.
 
 Each kind of file has an application id and a format version, which are checked before anything is written. A new file gets its
-tables, its initial rows and both numbers in one transaction.
+tables, its initial rows, its application id and its format version in one transaction.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from trilogue.actors.protocol.errors import NewerFormat
 class FileKind(NamedTuple):
     """A kind of SQLite file. `settings` are connection pragmas, and `schema` holds the statements that create the tables.
 
-    The journal mode is set to WAL unless `keeps_journal_mode` is true. `from_previous` holds the statements, if there are any,
-    that convert a file of the previous format when it is opened.
+    The journal mode is set to WAL unless `keeps_journal_mode` is true. If `from_previous` has statements, they are run to
+    convert a file of the previous format when it is opened.
     """
 
     application_id: int
@@ -26,7 +26,8 @@ class FileKind(NamedTuple):
     schema: tuple[str, ...]
     keeps_journal_mode: bool = False
     from_previous: tuple[str, ...] = ()
-    extended_format: int = 0  # The format number used while a file has data that `format` does not allow (same schema).
+    # A file has this format number while it holds data that `format` does not allow. The schema is the same.
+    extended_format: int = 0
 
 
 class OtherFile(Exception):
@@ -42,8 +43,8 @@ def open_sqlite(
 ) -> sqlite3.Connection:
     """Open the file in autocommit mode, or an in-memory database if `path` is None. Use it from one thread at a time.
 
-    `rows` are statements that run after the schema of a new file. Raises `OtherFile` or `NewerFormat`, which leave the file
-    unchanged, or `sqlite3.Error`.
+    `rows` are statements that insert the initial rows into a new file. Raises `OtherFile` or `NewerFormat`, which leave the
+    file unchanged, or `sqlite3.Error`.
     """
     database = sqlite3.connect(
         path or ":memory:", timeout=timeout_s, isolation_level=None, check_same_thread=False, cached_statements=64

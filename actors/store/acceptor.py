@@ -3,11 +3,12 @@
 It serves VOTER_SET, FOUND, PREPARE and ACCEPT requests. ``protocol.register`` defines the voting rules.
 
 1. A response is sent only after its transaction has committed. The write-ahead log is synced per commit (`synchronous=FULL`).
-2. The file and the acceptor's id are created in one transaction. A wiped directory therefore yields a different acceptor, which
-   does not vote in voter sets that name the old one (``protocol.register.voter_set``, rule 1).
+2. The file and the acceptor's id are created in one transaction. A store whose directory was wiped therefore gets a new
+   acceptor id. It cannot vote in voter sets that name the old id (``protocol.register.voter_set``, rule 1).
 3. A dedicated thread accesses the file and runs all queued requests in one transaction, so the event loop never blocks.
 4. If a row fails its CRC or SQLite reports corruption, votes may be lost, so the acceptor never votes again (`Corrupt`).
-5. An acceptor that knows of a rescue does not vote in voter sets from before it, but still reports what it accepted there.
+5. Once an acceptor knows of a rescue, it stops voting in the voter sets from before the rescue. It still reports the values
+   that it accepted in those sets.
 6. If the disk is full, the transaction is rolled back and its requests are refused. Any other disk error makes the process
    exit, because the file's state is unknown after a failed sync.
 """

@@ -1,22 +1,23 @@
 """A store's process, which writes frames to disk and serves reads.
 
-``protocol.storage.store_state`` decides how to handle a writer's requests, the journal writes, and ``reader`` reads. Rules:
+``protocol.storage.store_state`` decides how to handle a writer's requests. The journal does the writing, and the module
+``reader`` serves the reads. Rules:
 
 1. All pending writes share one `append` and one `fdatasync`, after which the responses are sent. This runs on the event loop
    thread, because switching to another thread would cost 84 µs.
 2. Reads run in a dedicated thread and see only committed frames.
 3. When the disk is full (or Redis is out of memory), the store refuses appends and fences but serves reads. Once space is
-   available, the process exits and its successor reopens the journal.
+   available, the process exits, and the restarted process reopens the journal.
 4. If the journal cannot be opened, every request is refused and `status` gives the reason. The process exits when a retry may
    succeed (``opening``).
-5. The register's acceptor has its own file. It keeps serving while the journal is full or cannot be opened, and the journal
-   keeps working if the acceptor cannot be opened.
-6. If the store's directory is removed or replaced, its acknowledged data is lost. The process exits, and its successor is a new
+5. The register's acceptor has its own file. The acceptor keeps serving while the journal is full or cannot be opened. Likewise,
+   the journal keeps working if the acceptor cannot be opened.
+6. If the store's directory is removed or replaced, its acknowledged data is lost. The process exits, and restarts as a new
    store.
-7. The store records when it last received a request or heartbeat from each partition's current writer. A spare queries this
-   (`HEARD`) before it takes over. A writer whose connection is closed counts as unresponsive.
-8. If frames are missing because the store is new or damaged, it reports them to the partition's writer (`LACKS`), which
-   backfills them from other stores (`FILL`). The store accepts only frames whose CRC it already knows.
+7. The store records when it last received a request or heartbeat from each partition's current writer. A spare SessionActor
+   asks for this time (`HEARD`) before it takes over. A writer whose connection is closed counts as unresponsive.
+8. A new or damaged store reports its missing frames to the partition's writer (`LACKS`). The writer backfills them from other
+   stores (`FILL`). The store accepts a backfilled frame only if it already knows the frame's CRC.
 """
 
 from __future__ import annotations
@@ -116,8 +117,10 @@ class StoreActor:
     # ------------------------------------------------------------------ called by Ray and by commands
 
     async def ready(self) -> str:
-        """Wait until the journal is open or is waiting for Redis, and return the store's address. Raises `DataError` if the
-        journal cannot be opened."""
+        """Wait until the journal is open, or until an attempt to use its Redis server has failed. Return the store's address.
+
+        Raises `DataError` if the journal cannot be opened for any other reason.
+        """
         await asyncio.shield(self._settled)
         if self._problem is not None and not isinstance(self._problem, ServerUnusable):
             raise self._problem
@@ -194,7 +197,7 @@ class StoreActor:
         self._indexes = IndexManager(self._index_directory(journal), mark, self._held.crc_at, self._limits)
         for partition, state in self._held.state.partitions.items():
             newest = self._indexes.catalogue.newest(partition)
-            if newest is not None:  # Every indexed frame was committed, so the index reveals frames that all stores lost.
+            if newest is not None:  # Indexed frames count as committed, even if all stores have since lost them.
                 state.committed_upto = max(state.committed_upto, newest.upto)
         self._reader = StoreReader(journal, self._held, self._indexes, self._found_bad, self._limits)
         frames = FramesOnDisk(self._held.state.partitions, self._held.places)
@@ -326,7 +329,7 @@ class StoreActor:
         elif message_type == MessageType.INSPECT and len(arguments) == 1 and arguments[0] in range(self._partitions):
             connection.reply(request, list(self._held.state.view(arguments[0])))
         elif message_type == MessageType.HEARD and len(arguments) == 1 and arguments[0] in range(self._partitions):
-            # Wait two loop iterations, so that messages the writer sent while this store was busy are read first.
+            # The writer may have sent messages while this store was busy. Wait two loop iterations, so they are read first.
             self._loop.call_soon(self._loop.call_soon, self._report_heartbeat, connection, request, arguments[0])
         elif message_type == MessageType.LACKS and len(arguments) == 1 and arguments[0] in range(self._partitions):
             connection.reply(request, self._held.state.lacks(arguments[0]))
@@ -342,7 +345,11 @@ class StoreActor:
             raise ProtocolError(f"a store knows no request {message_type} of this shape")
 
     def _read_for_principal(self, read: Callable[[], Any], message_type: int, partition: int, upto: int) -> Any:
-        """Serve a read for a restricted token. Frame `upto` must be known to be committed, as only such frames are indexed."""
+        """Serve a read for a token with restricted rights.
+
+        The read makes the store index all frames up to `upto`, and only committed frames may be indexed. So the store must
+        already know that frame `upto` is committed.
+        """
         if not 0 <= partition < self._partitions or upto > self._held.committed_upto(partition):
             raise Unavailable(
                 f"this store has not heard yet that frame {upto} of partition {partition} is committed: ask again"
@@ -423,7 +430,8 @@ class StoreActor:
             elif isinstance(effect, RespondEffect):
                 if effect.after_sync:
                     self._tells.append(effect)
-                    # Only the current writer gets a response after a sync, so its request counts as a heartbeat.
+                    # A response waits for a sync only if the request came from the current writer. Such a request therefore
+                    # counts as the writer's heartbeat.
                     self._note_heard(event.partition, effect.source)
                 else:
                     effect.source.send(effect.message)
@@ -463,7 +471,8 @@ class StoreActor:
             source.send(message)
         if buffers:
             self._server.counts.waited(took_s)
-        # This comes last, so that responses wait only for the disk. No read can run earlier in this loop iteration.
+        # Record the positions last, so that the responses wait only for the disk. This is safe because no read request is
+        # handled in between.
         self._held.stored(writes, positions)
 
     def _on_full(self, responses: list[RespondEffect]) -> None:

@@ -2,16 +2,18 @@
 
 The compactor counts the reclaimable bytes of each segment. It runs in small steps in the reader thread. Rules:
 
-1. A segment is compacted when about a quarter of its current size is reclaimable, so a segment whose messages are trimmed
-   gradually keeps shrinking. If the new file saves too little, the old one is kept. A damaged segment is compacted as soon as
-   all of its frames have been backfilled into later segments.
+1. A segment is compacted when about a quarter of its current size is reclaimable. If its messages are trimmed gradually, it is
+   compacted repeatedly and keeps shrinking. If a compaction saves too little space, the old segment is kept. A damaged segment
+   is compacted as soon as all of its frames have been backfilled into later segments.
 2. The indexes determine which messages are trimmed. A frame is compacted only if it is indexed and this store itself knows that
-   it is committed. An index may be further ahead, but the next writer could still need such a frame intact, to replicate it.
-3. Each trim is counted once. The counts are stored in the index file and survive restarts. They are estimates; if they are
-   lost, everything is recounted.
-4. A segment with an erased body is compacted regardless of the saving; if it is the last segment, it is closed first. Erasures
-   are collected for `erase_every_ms`, so that each one does not rewrite a whole segment. A backfilled frame may reintroduce an
-   erased body. The messages of a deleted session count as erased.
+   it is committed. The index may cover later frames too. Those are left intact, because the next writer may still need to
+   replicate them.
+3. Each trim is counted once. The counts are stored in the index file and survive restarts. The counts are only estimates. If
+   they are lost, everything is recounted.
+4. A segment that contains an erased body is compacted even if that saves little space. If it is the last segment, it is closed
+   first. Erasures are collected for `erase_every_ms` and handled together, to avoid rewriting a whole segment for each one.
+   Backfill can bring an erased body back into the journal, so backfilled frames are checked too. The messages of a deleted
+   session count as erased.
 """
 
 from __future__ import annotations
@@ -65,7 +67,8 @@ class Compactor:
         compacted: Callable[[int], None],
         found_bad: Callable[[int, int, str], None],
     ) -> None:
-        """`compacted` receives each compacted segment. `found_bad` receives a damaged frame's (partition, index, reason)."""
+        """`compacted` is called with the number of each compacted segment. `found_bad` is called with (partition, index,
+        reason) for each damaged frame."""
         self.segments_compacted = 0
         self._journal, self._held, self._places, self._indexes = journal, held, held.places, indexes
         self._key_honoured_us = limits.key_honoured_ms * 1000
@@ -85,7 +88,10 @@ class Compactor:
 
     @property
     def erases_upto(self) -> int:
-        """The highest journal segment that is due for erasure, or 0 if none. The store must close it. Thread-safe."""
+        """The highest journal segment whose erased bodies are due for removal, or 0 if there is none. Thread-safe.
+
+        The store must close that segment, so that it can be compacted.
+        """
         return max(self._erasing, default=0)
 
     def to_erase(self) -> set[int]:
@@ -141,8 +147,11 @@ class Compactor:
     def _count(
         self, index: PartitionIndex, counted: Watermarks | None, watermarks: Watermarks, changes: list[TrimOrEdit]
     ) -> Iterator[None]:
-        """Count the bytes made reclaimable by the rise of the watermarks since `counted`, and by the trims and edits in
-        `changes`. If `counted` is None, count all trims in the index."""
+        """Count the bytes that have become reclaimable since the last count.
+
+        There are two causes: the watermarks have risen from `counted` to `watermarks`, and `changes` lists new trims and edits.
+        If `counted` is None, all trims in the index are counted.
+        """
         earlier = counted or NO_WATERMARKS
         for frames in watermarks.frames_since(earlier):
             for at in range(0, len(frames), STEP_FRAMES):
@@ -172,7 +181,8 @@ class Compactor:
     def _count_expired(self, index: PartitionIndex, frames: range, earlier: Watermarks, now: Watermarks) -> Iterator[None]:
         """Count the bytes that became reclaimable when the watermarks of the EXPIRY rules advanced over these frames.
 
-        The rules apply per session. If a rule keeps a session's last messages, each message here displaces an earlier one.
+        The rules apply per session. A rule may keep a fixed number of a session's newest messages. Each message in these frames
+        then makes one earlier message reclaimable.
         """
         rules_of, counted_of = cache(now.rules_of), cache(earlier.rules_of)
         displaced: dict[str, tuple[int, int]] = {}  # session -> the seqs that are removed, as (first, before)
@@ -199,7 +209,10 @@ class Compactor:
             yield
 
     def _message_records(self, position: Position) -> list[tuple[list[Any], int]]:
-        """Return (record, size) for the runs and edits of a frame. An unreadable frame has none; the scrubber reports it."""
+        """Return (record, size) for each run and edit in a frame.
+
+        If the frame is unreadable, return [] and leave it to the scrubber to report the damage.
+        """
         try:
             frame = self._journal.read(position)
         except (Corrupt, Unavailable):

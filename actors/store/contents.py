@@ -1,7 +1,9 @@
 """The contents of one store: the frames that it holds (`state`) and their journal positions (`places`).
 
-1. `state` includes everything submitted to the journal; `places` includes only what is on disk (`stored` follows the sync).
-2. After a replay, both are the same as in the previous process (``protocol.storage.partition_state``).
+1. `state` includes everything that was submitted to the journal. `places` includes only what is on disk, because the method
+   `stored` updates it after the sync.
+2. A replay of the journal restores `state` and `places` to what they were before the restart
+   (``protocol.storage.partition_state``).
 """
 
 from __future__ import annotations
@@ -119,7 +121,7 @@ class StoreContents:
 
     def _note_filled(self, partition: int, segment: int) -> None:
         if segment not in (segments := self.filled.get(partition, set())):
-            self.filled[partition] = segments | {segment}  # Copy the set, because another thread may have taken it.
+            self.filled[partition] = segments | {segment}  # Copy the set, as the compactor's thread may be using it.
 
     def _positions_of(self, partition: int) -> FramePositions:
         places = self.places.get(partition)

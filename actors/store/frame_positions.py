@@ -4,8 +4,9 @@
 
 1. The event loop updates the positions after a write is on disk; any thread may read them. Only the reader thread moves frames,
    after compacting their segment (`move`).
-2. A lookup that runs while the event loop changes the chain returns the correct frame's position or None.
-3. The lock is held only briefly, because the event loop also waits for it. Loops over many frames release it periodically.
+2. If the event loop changes the chain during a lookup, the lookup may return None. It never returns another frame's position.
+3. The lock is held only briefly, because the event loop also waits for it. Loops over many frames release the lock
+   periodically.
 4. Segment and offset are packed into one integer. A position that does not fit violates an invariant.
 """
 
@@ -24,7 +25,7 @@ from trilogue.actors.protocol.invariants import require, violated
 from trilogue.actors.protocol.storage.partition_state import Interval, TwoEndedArray
 
 _OFFSET_BITS: Final = 36
-"""The width of an offset, counted in `ALIGNMENT` units. This allows 2^28 segments of up to 512 GiB each."""
+"""The width of an offset, counted in `ALIGNMENT` units. A 64-bit position then allows 2^28 segments of up to 512 GiB each."""
 _MASK: Final = (1 << _OFFSET_BITS) - 1
 _SEGMENTS: Final = 1 << 64 - _OFFSET_BITS
 _OFFSET_BYTES: Final = ALIGNMENT << _OFFSET_BITS
@@ -81,7 +82,10 @@ class PackedPositions:
             self._where[at], self._sizes[at] = now, size
 
     def move_row(self, at: int, frames: MovedFrames) -> bool:
-        """Apply the new positions of consecutive frames. Return False and change nothing if any is not at its old position."""
+        """Apply the new positions of consecutive frames, starting at entry `at`.
+
+        If any frame is no longer at its old position, change nothing and return False.
+        """
         if not 0 <= at <= len(self) - len(frames.was) or self._where.part(at, at + len(frames.was)).plain() != frames.was:
             return False
         self._where.replace(at, frames.now)
@@ -167,7 +171,8 @@ class FramePositions:
     def prepare(self, segment: int, moves: Iterable[tuple[int, int, int, int]]) -> Iterator[MovedFrames]:
         """Pack frame moves into small batches for `move`. Each move is (index, old offset, new offset, new size).
 
-        Packing in advance keeps `move` fast, which matters because the frames are unreadable until all have moved.
+        `move` must be fast, because the segment's frames are unreadable until all positions are updated. So the packing is done
+        in advance.
         """
         moves = iter(moves)
         while some := list(islice(moves, _MOVED_AT_ONCE)):
@@ -205,9 +210,10 @@ class FramePositions:
                 yield index
 
     def row(self, first: int, last: int, bytes_max: int) -> list[Position]:
-        """Return the positions of as many frames from `first` to `last` as one read of about `bytes_max` bytes can cover.
+        """Return the positions of the frames from `first` on that fit into one read of about `bytes_max` bytes.
 
-        Frames of other partitions may lie between them, and backfilled frames are stored in reverse order.
+        The result ends at frame `last` or earlier. The read may span frames of other partitions. Offsets may also decrease,
+        because backfilled frames are stored in reverse order.
         """
         with self._lock:
             at = first - self.base
@@ -234,7 +240,8 @@ class FramePositions:
     def before_last(self, upto: int, floor: int, bytes_max: int, may_continue: Callable[[], bool] = lambda: True) -> int:
         """Return the lowest index i >= `floor` such that frames i + 1 to `upto` total at most `bytes_max` bytes.
 
-        Return `floor` if `may_continue` returns False first. Partial sums are cached, so the next call gets further.
+        If `may_continue` returns False before the search is done, return `floor`. Partial sums are cached, so the next call
+        gets further.
         """
         while upto > floor and may_continue():
             first = max(floor + 1, upto & -_SUMMED_AT_ONCE)
@@ -311,7 +318,10 @@ class FramePositions:
             self._settle(base)
 
     def fill_run(self, segment: int, offsets: array[int], sizes: array[int], base: int) -> None:
-        """Record consecutive backfilled frames of one segment. They lie directly below the chain, above all older frames."""
+        """Record consecutive backfilled frames of one segment.
+
+        The frames must directly precede the chain, and have higher indexes than all frames in `_older`.
+        """
         places = PackedPositions()
         places.extend(segment, offsets, sizes)
         with self._lock:

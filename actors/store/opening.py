@@ -1,10 +1,10 @@
 """Locks a store's directory and opens its journal, in files or on a Redis server.
 
 1. If the previous process still holds the directory lock, locking is retried for up to `directory_lock_wait_ms`.
-2. If a server is unreachable or not configured for durability, opening is retried every second. Meanwhile the store refuses all
-   requests and gives the reason.
-3. If the data on a server is unusable, it is polled every second. Once it has been removed or replaced, the process exits and
-   the next process opens it.
+2. If a Redis server is unreachable or not configured for durability, opening is retried every second. Meanwhile the store
+   refuses all requests and gives the reason.
+3. If the store's data on a Redis server is unusable, the store polls that data every second. Once the data has been removed or
+   replaced, the process exits, and the restarted process opens the journal.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ def _identity(config: StoreConfig, medium: FilesMedium | RedisMedium) -> Identit
 async def open_journal(
     config: StoreConfig, identity: Identity | None, not_yet: Callable[[ServerUnusable], None]
 ) -> tuple[Journal, StoreContents]:
-    """Open the journal and return it with its contents. Each `ServerUnusable` is passed to `not_yet` and retried.
+    """Open the journal and return it with its contents. Each `ServerUnusable` is passed to `not_yet`, and opening is retried.
 
     Raises any other `DataError`, in which case nothing was changed.
     """

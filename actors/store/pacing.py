@@ -1,13 +1,14 @@
 """Decides how long a store pauses between slices of background work: indexing, summarising and compacting.
 
-Pure: time is passed in. A *warm* index is one that the partition's next writer would query first. Rules:
+Pure: time is passed in. A partition's index is *warm* if the partition's next writer would query this store first. Rules:
 
 1. While a request is waiting for an index, the store does not pause.
 2. While the store is writing, background work gets a quarter of the time, because it competes with appends.
-3. Once the warm indexes have lagged for `BEHIND_S`, background work gets half of the time. If their backlog still grows, the
-   store does not pause until it has shrunk again. This keeps the takeover delay independent of the log's length.
-4. An idle store spends only half of its time on other indexes, because it may be a restarted spare that shares a machine with
-   active replicas. It does all other work without pausing.
+3. Once the warm indexes have lagged for `BEHIND_S`, background work gets half of the time. If the indexing backlog still grows,
+   the store stops pausing until the backlog has shrunk again. As a result, the duration of a takeover does not depend on the
+   log's length.
+4. An idle store spends only half of its time on indexes that are not warm. The reason is that it may be a restarted spare,
+   which could slow down active replicas on the same machine. An idle store does all other work without pausing.
 """
 
 from __future__ import annotations
@@ -35,7 +36,10 @@ class Pacing:
         self._lowest_frames: int | None = None  # The smallest indexing backlog since indexing fell behind (rule 3).
 
     def rest_s(self, done: Slice, now_s: float, *, busy: bool, asked: bool) -> float:
-        """Return the pause after a slice, in seconds. `busy`: the store wrote recently. `asked`: a request awaits an index."""
+        """Return the pause after a slice, in seconds.
+
+        `busy` is True if the store wrote recently. `asked` is True if a request is waiting for an index.
+        """
         if not done.warm_frames:
             self._behind_since_s = self._lowest_frames = None
         elif self._behind_since_s is None:

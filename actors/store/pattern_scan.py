@@ -1,9 +1,10 @@
 """Reads a partition's frames in order for a reader that follows a pattern (``protocol.delivery.pattern_pages``). Rules:
 
-1. Every message is checked against the index, so it is returned in its current form whatever its frame still contains.
-2. A reader that starts at the beginning first gets a *baseline*: the last indexed frame, and the watermarks at that time. Up to
-   that frame, its pages omit messages that were removed by those watermarks, a trim or a deletion. Any other removed message is
-   reported as a gap.
+1. A frame may still contain messages that were later edited or removed. So every message is checked against the index, and is
+   returned in its current form.
+2. A reader that starts at the beginning first gets a *baseline*: the last indexed frame, and the watermarks at that time. In
+   the frames up to the baseline, a message is silently omitted if those watermarks, a trim or a deletion removed it. Any other
+   removed message is reported as a gap.
 """
 
 from __future__ import annotations
@@ -37,15 +38,21 @@ def origin_of(index: PartitionIndex) -> list[Any]:
 
 
 def _keys_of(rules: Rules) -> Iterator[int]:
-    """Yield a key for each rule. The key also covers the earlier rules, because they affect which sessions the rule gets."""
+    """Yield a key (a checksum) that identifies each retention rule.
+
+    The key also covers the preceding rules, because they affect which sessions the rule applies to.
+    """
     key = 0
     for rule in rules:
         yield (key := zlib.crc32(f"{rule.pattern}\0{rule.kept}\0".encode(), key))
 
 
 def _watermarks_at(baseline: Sequence[int], now: Watermarks) -> Watermarks:
-    """Rebuild the watermarks of a baseline, which lists (key, upto) for each rule. A rule that was added later gets `upto` 0.
-    If a rule was dropped later (rule 3 of ``watermarks``), the messages that it removed are reported as gaps."""
+    """Rebuild the watermarks from a baseline, which lists (key, upto) for each retention rule.
+
+    A rule that was added after the baseline gets an `upto` of 0. If a rule was dropped later (rule 3 of ``watermarks``), the
+    messages that it removed are reported as gaps.
+    """
     reached = dict(zip(baseline[2::2], baseline[3::2], strict=False))
     expiries = (
         tuple(rule._replace(upto=reached.get(key, 0)) for key, rule in zip(_keys_of(rules), rules, strict=True))

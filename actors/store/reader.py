@@ -4,18 +4,20 @@ The same thread maintains the indexes and compacts the journal. Rules:
 
 1. Only this thread uses the indexes. A frame is indexed once the store, or a requesting writer, knows that it is committed.
 2. All returned data is verified by CRC after it is read.
-3. A partition is indexed only if the store has its log from frame 1. Otherwise requests fail with `Unavailable`, because the
-   store could wrongly report that a session does not exist. Individual frames are always served.
+3. A partition is indexed only if the store has its log from frame 1. With an incomplete log, the store could wrongly report
+   that a session does not exist, so index queries fail with `Unavailable`. Individual frames are always served.
 4. The indexes are updated in the background (``pacing``), so that a takeover need not wait for them. While the store is
-   writing, this applies only to partitions whose next writer would query this store first (indexing on all three stores adds 80
-   µs per single message). If a needed index is far behind, the request is refused as retryable and the index catches up
-   immediately.
-5. An index that lags by more than one journal segment always catches up, or the store would not learn about trims.
+   writing, it indexes only the partitions whose next writer would query this store first. (Indexing on all three stores would
+   add 80 µs to each message that is sent alone.) If a request needs an index that is far behind, the request is refused as
+   retryable. The index then catches up immediately.
+5. An index that lags by more than one journal segment is updated even while the store is writing, because the store learns
+   about trims only by indexing them.
 6. Closed segments are summarised (``journal.summary``) even while indexes lag, because a restart must read every segment that
-   has no summary. When there is no other work, they are compacted in small steps (``compactor``).
+   has no summary. When there is no other work, closed segments are compacted in small steps (``compactor``).
 7. `found_bad` is called in this thread for each unreadable frame, so that the frame is backfilled.
-8. All other reads of the journal also run in this thread, because it moves frames.
-9. At most `records_pages_at_once_max` pages of records are in flight. A client gets no new page until it has read the last one.
+8. All other reads of the journal also run in this thread, because compaction moves frames in this thread.
+9. At most `records_pages_at_once_max` pages of records are in flight. A client gets no new page until it has read its previous
+   page.
 """
 
 from __future__ import annotations
@@ -79,7 +81,8 @@ SLICE_S = 0.002
 ASKED_SLICE_S = 0.25
 """A request waits at most this long for a lagging index to catch up. It is then refused, and may be retried."""
 STATES_SLICE_S = 0.05
-"""One request may spend this long on looking up sessions (70 µs each) or reading records. Its response is then cut short."""
+"""The maximum time that one request may spend looking up sessions (70 µs each) or reading records. When the time is up, the
+response is cut short."""
 OLD_SLICE_S = 0.02
 """The maximum duration of one retention search. The search resumes after `retention_look_ms`."""
 READ_AHEAD_BYTES = 256 * 1024
@@ -355,7 +358,11 @@ class StoreReader:
         return scan.page(last, lambda number: ahead.take(number) or self._frame(partition, number))
 
     def _old(self, index: PartitionIndex, upto: int, before_us: int, bytes_max: int, shape: list[Any]) -> int:
-        """Build the OLD response. A request without a rule is for a FLOOR, which must not advance over handlers' states."""
+        """Build the OLD response: the last frame that retention may remove.
+
+        `shape` describes a retention rule. If it is empty, the result will be written as a FLOOR record. A FLOOR applies to all
+        sessions, so it must not advance in a partition that holds handlers' states.
+        """
         partition, floor = index.partition, index.watermarks.upto_of(shape)
         if not shape and (partition in self._protected or index.has_internal_sessions()):
             if partition not in self._protected:
@@ -406,7 +413,10 @@ class StoreReader:
 
 
 def read_without_headers(read: Callable[[], Any], message_type: int) -> Any:
-    """Serve a read without headers, for an older peer. Frames are immutable and keep their headers, which the peer ignores."""
+    """Serve a read for an older peer, and strip the message headers from the response.
+
+    Whole frames are immutable, so they keep their message headers. The peer ignores those.
+    """
     response = read()
     if message_type == MessageType.RUNS and type(response) is list:
         return without_headers(response)
@@ -427,7 +437,8 @@ class ReadAhead:
         self._read_upto = 0
 
     def take(self, index: int) -> bytes | None:
-        """Return the frame at `index`, or None if the batched read failed; the caller must then read that frame separately."""
+        """Return the frame at `index`. If the batched read failed, return None, and the caller must read the frame
+        separately."""
         if index > self._read_upto and (row := self._places.row(index, self.upto, READ_AHEAD_BYTES)):
             self._read_upto = index + len(row) - 1
             positions, indexes = zip(*sorted(zip(row, count(index))), strict=True)
@@ -437,7 +448,7 @@ class ReadAhead:
 
 
 def _within_time_slice(sessions: list[SessionStateQuery]) -> Iterator[SessionStateQuery]:
-    """Yield the first session query, and further ones until the time slice ends, because other requests share this thread."""
+    """Yield session queries until the time slice ends, so that other requests get their turn. Always yield the first query."""
     deadline = monotonic() + STATES_SLICE_S
     for k, session in enumerate(sessions):
         if k and monotonic() >= deadline:

@@ -1,11 +1,11 @@
-"""Finds a partition's newest frame that is outside the retention limits for age or size, for ``session.retention``.
+"""Finds a partition's newest frame that exceeds the retention limit for age or size. ``session.retention`` uses the result.
 
-It runs in the reader thread and caches its results, so a search is cheap regardless of the log's length.
+The search runs in the reader thread. It caches its results, so it is cheap regardless of the log's length.
 
 1. A search stops soon after its deadline, and the next search resumes from there.
-2. The result is never a frame without messages. A new low watermark is itself logged in such a frame, so an idle partition
-   would otherwise log another watermark after every search.
-3. A frame without messages never gains any, so rule 2 reads each frame only once.
+2. The result is never a frame without messages. The reason is that each new low watermark is logged in such a frame. If that
+   frame could expire, an idle partition would log another watermark after every search.
+3. The search remembers which frames have no messages. That never changes, so each frame is read only once for rule 2.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Slowly and continuously rereads a store's frames to detect corruption.
 
-1. The scrubber reads at most `scrub_bytes_per_s`, charging each frame its size plus `FRAME_COST_BYTES`. It starts at most one
-   round per `scrub_round_ms`.
+1. The scrubber reads at most `scrub_bytes_per_s`. Each frame counts as its size plus `FRAME_COST_BYTES`. A new pass over all
+   frames starts at most once per `scrub_round_ms`.
 2. It reads only frames that are known to be committed, because those are never replaced.
 3. It reads in the reader thread (``reader``), because compaction moves frames in that thread.
 """
@@ -21,7 +21,8 @@ from trilogue.actors.protocol.storage.partition_state import PartitionState
 from trilogue.actors.store.frame_positions import FramePositions
 
 FRAME_COST_BYTES = 48 * 1024
-"""Each frame counts as this many extra bytes, for its disk read. At 4 KiB, tiny frames would use 50% of the reader thread."""
+"""Each frame counts as this many extra bytes, to account for the fixed cost of a disk read. With a value of 4 KiB, scrubbing
+tiny frames would take 50% of the reader thread's time."""
 BATCH_BYTES = 256 * 1024
 
 InThread = Callable[[Callable[[], Any]], Awaitable[Any]]

@@ -3,8 +3,8 @@
 The caller holds the directory's lock. Files are created atomically: each is written under a temporary name, synced and renamed,
 and then the directory is synced. A failed sync is never retried.
 
-New files are preallocated, not zero-filled. Preallocating 64 MiB takes 0.4 ms. Zero-filling takes at least 230 ms, delays other
-syncs on that disk by 20 to 35 ms, and saves only 0.07 ms on a 64 KiB append and nothing on a small one.
+New files are preallocated, not zero-filled. Preallocating 64 MiB takes 0.4 ms. Zero-filling takes at least 230 ms, and delays
+other syncs on that disk by 20 to 35 ms. It would make a 64 KiB append only 0.07 ms faster, and a small append no faster.
 """
 
 from __future__ import annotations
@@ -90,7 +90,10 @@ class FilesMedium:
         return segments_in(self.directory)
 
     def sync(self, segment: int) -> int:
-        """Sync the file and drop its cached pages: after a failed sync, pages that look clean may differ from the disk."""
+        """Sync the file, drop its cached pages and return its size.
+
+        The pages are dropped because a failed sync can leave cached pages that look clean but differ from the disk.
+        """
         path = segment_path(self.directory, segment)
         fd = self._open(path, 0)
         try:
@@ -143,7 +146,7 @@ class FilesMedium:
     # ------------------------------------------------------------------ writing
 
     def resume(self, segment: int, end: int, *, cut: bool) -> None:
-        """Truncate the file if `cut` is set, and preallocate the remainder."""
+        """Truncate the file if `cut` is set, and preallocate space up to the full segment size."""
         self.close()
         self._segment, self._path = segment, segment_path(self.directory, segment)
         self._fd = os.open(self._path, os.O_RDWR)
@@ -227,7 +230,7 @@ class FilesMedium:
     # ------------------------------------------------------------------ monitoring
 
     def reason_to_end(self, full: bool) -> str:
-        """Return a reason to restart if a full disk has space again, otherwise ""."""
+        """If the disk was full and has space again, return that as the reason to restart. Otherwise return ""."""
         if full and shutil.disk_usage(self.directory).free >= 2 * self.segment_bytes:
             return "the disk has room again: the journal is reopened"
         return ""
@@ -294,7 +297,7 @@ class FileDraft:
         self._temporary.unlink(missing_ok=True)
 
 
-@lru_cache(maxsize=1024)  # Cached because every record read needs a path, which takes twice as long to build as to open.
+@lru_cache(maxsize=1024)  # Every record read needs a path, and building it takes twice as long as opening the file.
 def segment_path(directory: Path, segment: int) -> Path:
     return directory / f"journal-{segment:08d}.trl"
 

@@ -6,17 +6,19 @@ A store has these keys, all in one hash slot:
                                         (the number of appends and truncations)
     trilogue:{CLUSTER/NAME}:STORE:1 …   the segments. STORE is the store's UUID, so another store's old segments are never used
 
-1. Each write is one atomic script, which succeeds only for the owner and only if the log ends where the owner expects. A
-   process that opens a log becomes its owner and locks out the former owner.
+1. Each write is one atomic script. The script succeeds only if the caller owns the log, and the log ends where the caller
+   expects. A process that opens a log becomes its owner and locks out the former owner.
 2. A write returns once it is on the server's disk, because the server syncs before it responds. The sync settings can change at
-   any time, so they are read with every write. WAITAOF waits for the disks of the number of replicas given in the URL.
+   any time, so they are read with every write. If the URL asks for N replicas, WAITAOF also waits until N replicas have synced
+   the write.
 3. If a script is refused because the server is out of memory, the store still serves reads (`JournalFull`). Any other failure
    stops all writes (`JournalBroken`).
 4. The server is checked every second. The process exits if the server was flushed, restored or made less durable, or if another
    process took ownership. The check uses every connection, so none is closed for being idle.
-5. `witness.json` in the store's directory records what the server has acknowledged (`Witness`). A server that has less was
-   restored from a backup or was a lagging replica. In that case, or without a witness, the store may have lost data:
-   `next_incarnation` stays set until an identity with that incarnation has been written.
+5. `witness.json` in the store's directory records what the server has acknowledged (`Witness`). A server with less data than
+   that was restored from a backup, or was a lagging replica. The store may then have lost data. The same is assumed if the
+   witness file is missing. In both cases, `next_incarnation` stays set until an identity with that incarnation has been
+   written.
 """
 
 from __future__ import annotations
@@ -112,9 +114,12 @@ def store_key(cluster: str, name: str) -> str:
 class Witness(NamedTuple):
     """A record, kept in the store's own directory, of what the Redis server has acknowledged.
 
-    It lags by about a second while the store is writing, but is updated and synced before the process exits because of a server
-    problem. After `changes` writes, the server's `owner` was one of `owners`. An owner stops at its first failure, so these two
-    fields suffice to detect data loss. `nodes` lists the Redis Cluster's nodes, in case the node in the URL is gone.
+    While the store is writing, the witness lags by about a second. If the process exits because of a server problem, it first
+    updates and syncs the witness.
+
+    The witness states that the server had executed `changes` writes, and that the log's owner was then one of `owners`. These
+    two fields suffice to detect data loss, because an owner stops writing at its first failure. `nodes` lists the Redis
+    Cluster's nodes, which are tried if the node in the URL is gone.
     """
 
     store: str
@@ -175,8 +180,8 @@ class RedisMedium:
     ) -> None:
         """Connect to the server. Raises `ServerUnusable` if it is unreachable or not configured for durability.
 
-        `owner` is a UUID for this process. `jump` is a random number that is added to the next incarnation if the earlier ones
-        are unknown. Read-only use needs neither.
+        `owner` is a UUID for this process. `jump` is a random number. It is added to the next incarnation if the store's
+        earlier incarnations are unknown. A caller that only reads needs neither argument.
         """
         self.name = address.shown
         self.directory = directory
@@ -209,7 +214,11 @@ class RedisMedium:
         return stored
 
     def lock(self, known: Identity | None) -> None:
-        """Become the log's owner. Raises `ServerUnusable` if another process competes, or if a new store does not fit."""
+        """Become the log's owner.
+
+        Raises `ServerUnusable` if another process is opening the log at the same time, or if the server has no room for a new
+        store.
+        """
         owner, changes = (word.decode() if word else "" for word in self._reads.ask("HMGET", self._key, "owner", "changes"))
         if known is not None and known.incarnation:
             self._compare(known, owner, int(changes or 0))
@@ -226,7 +235,11 @@ class RedisMedium:
         self._identity = known if not self.next_incarnation else None
 
     def _compare(self, known: Identity, owner: str, changes: int) -> None:
-        """Check if the server has lost data. The result is saved, and survives restarts until the incarnation is raised."""
+        """Compare the server's state with the witness, and set `next_incarnation` if the server may have lost data.
+
+        A detected loss is recorded in the witness file. It is thus detected again after a restart, until the incarnation has
+        been raised.
+        """
         witness = self._witness
         if witness is None or witness.store != known.store:
             self.next_incarnation = known.incarnation + 1 + self._jump
@@ -380,7 +393,10 @@ class RedisMedium:
     # ------------------------------------------------------------------ monitoring the server
 
     def reason_to_end(self, full: bool) -> str:
-        """Check the server and update `witness.json`. Return why the process must restart (all writes then stop), or ""."""
+        """Check the server and update `witness.json`.
+
+        If the process must restart, stop all writes and return the reason. Otherwise return "".
+        """
         reason = self._reason_to_end(full)
         if reason:
             self._stop(reason)

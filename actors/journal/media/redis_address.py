@@ -65,7 +65,7 @@ def is_redis(url: str) -> bool:
 
 
 def parse_redis_url(url: str) -> RedisAddress:
-    """Parse a Redis URL. Raises `InvalidSettings`, whose message never includes a possible password."""
+    """Parse a Redis URL. Raises `InvalidSettings`, whose message omits any part of the URL that could be a password."""
     shown = redact_store_url(url)
     scheme, _, rest = url.partition("://")
     if "@" in rest:
@@ -96,7 +96,7 @@ def parse_redis_url(url: str) -> RedisAddress:
 
 
 def redact_store_url(url: str) -> str:
-    """Return the part of a URL that is safe to display: its scheme, and its host if that cannot be a password."""
+    """Return the part of a URL that is safe to display: its scheme, and its host unless that might be part of a password."""
     scheme, separator, rest = url.partition("://")
     if not separator or not scheme.isalpha():
         return "…"

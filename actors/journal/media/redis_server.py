@@ -4,11 +4,13 @@
 2. An error reply from the server is returned as a response (`RedisErrorReply`), not raised.
 3. No error message contains a user name or password.
 4. A server is used only if it guarantees durability (`inspect_redis_server`): acknowledged writes are on its disk and stay
-   there. It must write an append-only file and sync it before it responds. It must not skip syncs, evict keys or be a replica,
-   and must have as many replicas as the URL specifies. A hidden setting counts as wrong. WAITAOF is no substitute for
-   `appendfsync always`: with `everysec`, Valkey 8.0 responds to it before the sync.
-5. All keys of a store are in one hash slot, whose node is located when connecting. If the slot moves later, the response is
-   MOVED, a `RedisErrorReply`. If the node in the URL is gone or has become a replica, the other known cluster nodes are tried.
+   there. The server must write an append-only file, and sync it before it responds. It must not skip syncs, evict keys or be a
+   replica. It must have at least as many replicas as the URL specifies. A setting that the server does not reveal counts as
+   unsafe. WAITAOF cannot replace `appendfsync always`, because with `everysec` Valkey 8.0 responds to WAITAOF before it has
+   synced.
+5. All keys of a store are in one hash slot. The node with that slot is looked up when the store connects. If the slot moves
+   later, commands get the `RedisErrorReply` MOVED. If the node in the URL is gone or has become a replica, the other known
+   cluster nodes are tried.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ Command = Sequence[Word]
 
 
 class RedisConnectionLost(Exception):
-    """The server is unreachable or timed out, so the commands may or may not have run. The message is one actionable line."""
+    """The server is unreachable or timed out. The commands may or may not have run. The one-line message says what to do."""
 
 
 class RedisErrorReply(NamedTuple):
@@ -45,7 +47,10 @@ class RedisErrorReply(NamedTuple):
 
 
 def _authority(ca_file: str) -> dict[str, str | None]:
-    """Return redis-py's option for the CA certificate: the file's path, or the cleaned PEM text if the file was reformatted."""
+    """Return redis-py's option for the CA certificate.
+
+    The option is normally the file's path. If `read_pem` had to clean up the file's text, the option is the cleaned text.
+    """
     with contextlib.suppress(OSError):  # The first connection reports a file that cannot be read.
         if ca_file and (pem := read_pem(ca_file)) != Path(ca_file).read_bytes() and b"BEGIN CERTIFICATE" in pem:
             return {"ssl_ca_data": pem.decode("ascii", "ignore")}
@@ -162,7 +167,10 @@ def _line(error: Exception) -> str:
 
 
 class CheckedRedisServer:
-    """The Redis node with a store's keys. `promise` is its last reported `RedisServerInfo`; `nodes` are its cluster's nodes."""
+    """The Redis node that holds a store's keys.
+
+    `promise` is the `RedisServerInfo` that the node last reported. `nodes` lists all nodes of its Redis Cluster.
+    """
 
     def __init__(self, link: RedisConnection, promise: RedisServerInfo, nodes: Sequence[RedisClusterNode]) -> None:
         self.link, self.promise, self.nodes = link, promise, tuple(nodes)
@@ -212,7 +220,10 @@ class CheckedRedisServer:
 def _locate(
     link: RedisConnection, key: bytes, known: Sequence[RedisClusterNode]
 ) -> tuple[list[RedisClusterNode], tuple[str, int]]:
-    """Return the cluster's nodes and the address of the node with `key`. The nodes must overlap `known`, if it is given."""
+    """Return the cluster's nodes, and the address of the node that holds `key`.
+
+    If `known` is not empty, the cluster must contain at least one of those nodes.
+    """
     ranges = _slots(link)
     nodes = [node for _, _, some in ranges for node in some]
     if known and not {node.name for node in known} & {node.name for node in nodes}:
@@ -270,7 +281,7 @@ class RedisServerInfo(NamedTuple):
 
     @property
     def has_room(self) -> bool:
-        """True if the server has enough free memory that a store which ran out of space can write again for a while."""
+        """True if the server has enough free memory for a store to keep writing for a while."""
         free = self.bytes_free
         return free is None or free >= min(ROOM_BYTES, self.memory_max // ROOM_SHARE)
 
@@ -278,8 +289,8 @@ class RedisServerInfo(NamedTuple):
 def inspect_redis_server(link: RedisConnection, *, opening: bool = False) -> RedisServerInfo:
     """Check the server's settings and return its properties. Raises `ServerUnusable` with the problem found.
 
-    With `opening`, a server without WAITAOF is refused while it rewrites its append-only file: this may be the first file since
-    `appendonly no`, and it provides no durability until it is complete.
+    With `opening`, a server that lacks WAITAOF is refused while it rewrites its append-only file. The server may just have been
+    switched from `appendonly no`. In that case, no write is durable until the file is complete.
     """
     place = link.place
     try:

@@ -7,12 +7,13 @@
 3. A malformed wire frame closes its connection with a reason (`GOODBYE`) and affects nothing else.
 4. Nothing is ever pickled.
 5. Every request completes. If the connection is lost, it raises `Unavailable`.
-6. A connection handles at most `turn_frames_max` wire frames or `turn_bytes` per event loop iteration. The rest wait for the
-   next iteration, and the socket is not read until then.
+6. A connection handles at most `turn_frames_max` wire frames or `turn_bytes` per event loop iteration. The remaining wire
+   frames wait for the next iteration, and the socket is not read until then.
 7. The accepting side *holds back* a peer's wire frames while the peer does not read its responses, has too many requests in
-   flight, or is over its rate limits. The connecting side never holds any back, so the two sides cannot deadlock.
-8. Responses to the requests of one received chunk share a write, as do concurrent requests of one loop iteration. Any other
-   message is written immediately, after the batched ones, so the order never changes.
+   flight, or is over its rate limits. The connecting side never holds back wire frames, so the two sides cannot deadlock.
+8. If several requests arrive in one chunk, their responses are batched into one socket write. Concurrent requests that start in
+   one loop iteration are batched too. Any other message is written immediately, after the batched messages, so the order never
+   changes.
 """
 
 from __future__ import annotations
@@ -243,10 +244,10 @@ class Connection(asyncio.Protocol):
             self._loop.call_soon(self._resume_frames)
 
     async def request(self, message_type: MessageType, *items: Any, timeout_ms: int | None = None, urgent: bool = False) -> Any:
-        """Send a request and return its response. An `urgent` request does not wait for others to share its write (rule 8).
+        """Send a request and return its response. An `urgent` request is written at once, without batching (rule 8).
 
-        Raises `Refused`, `Forbidden`, or `Unavailable` if no response arrived, in which case the request may have been
-        executed.
+        Raises `Refused` or `Forbidden` if the peer refuses the request. Raises `Unavailable` if no response arrives; the
+        request may then have been executed.
         """
         request_id, future = self._start_request(message_type, items, timeout_ms, urgent)
         try:
@@ -500,7 +501,10 @@ class Connection(asyncio.Protocol):
         return offset
 
     def _unpack_untrusted(self, payload: memoryview) -> Any:
-        """Unpack untrusted data with limits: msgpack preallocates an array's declared length, and map keys may collide."""
+        """Unpack untrusted data with limits on arrays and map keys.
+
+        msgpack allocates an array's declared length in advance, and a peer could choose map keys whose hashes collide.
+        """
         whole = msgpack.Unpacker(read_size=len(payload) + 1, max_buffer_size=len(payload) + 1)
         whole.feed(payload)
         whole.skip()
@@ -524,8 +528,11 @@ class Connection(asyncio.Protocol):
 
     @contextlib.asynccontextmanager
     async def turn(self) -> AsyncIterator[None]:
-        """Hold one of the peer's concurrency slots while reading from a store. Slots are limited per token name and granted at
-        the token's rate, so other clients are not delayed. Raises `Unavailable` if the peer disconnects while waiting."""
+        """Hold one of the peer's concurrency slots while reading from a store.
+
+        Each principal has a limited number of slots, and gets them only as fast as its rate limits allow. It therefore cannot
+        delay other clients. Raises `Unavailable` if the peer disconnects while it waits for a slot.
+        """
         if (principal := self.principal) is None:
             yield
             return
@@ -594,7 +601,7 @@ class Connection(asyncio.Protocol):
             self.send(self._handshake.challenge())
 
     def _fail(self, error: TrilogueError) -> None:
-        # When the connecting side is refused, its caller gets the error, so it need not be logged.
+        # The connecting side does not log a refusal, because its caller gets the error.
         if self._acceptor is not None or isinstance(error, ProtocolError):
             logger.warning("connection with %s ended: %s", self.peer, error)
         self._fail_authentication(type(error)(*error.args))  # drop the traceback, which keeps all buffers alive

@@ -6,10 +6,11 @@ Rules:
 2. The acceptor sends its proof last, so a connector without the token learns nothing.
 3. Any unexpected message closes the connection.
 4. Each side sends its newest supported version, and both use the lower one. A side that no longer supports that version closes
-   the connection and reports which side to upgrade. These messages are the same in all versions.
-5. A token with rights also sends its grant (``tokens``; since version 4). The acceptor parses it only if the proof is valid.
-6. If the token later expires or is retired, the acceptor resends its challenge (since version 4). The response must prove a
-   valid token with the same rights, and the acceptor does not reply to it.
+   the connection and reports which side to upgrade. The handshake's messages are the same in all versions.
+5. If the connector's token has restricted rights, the connector also sends those rights, as a *grant* (``tokens``; since
+   version 4). The acceptor parses the grant only if the proof is valid.
+6. If the token later expires or is retired, the acceptor resends its challenge (since version 4). The connector must then prove
+   that it has a valid token with the same rights. The acceptor sends no verdict this time.
 
     acceptor    [b"TRLG", newest, nonce]                  challenge
     connector   [b"TRLG", newest, nonce, proof, grant?]   response
@@ -39,7 +40,7 @@ NONCE_BYTES: Final = 32
 TLS_ONLY: Final = "this port speaks only TLS"
 WRONG_TOKEN: Final = "the token is wrong, or was retired: use the token file that `trilogue up` wrote, or ask for a new token"
 TOO_OLD: Final = "is too old for the one that it talks to"
-"""The text that identifies a rejected handshake as a version mismatch. It must not change, and an error code cannot replace it,
+"""The text that identifies a rejected handshake as a version mismatch. It must not change. An error code cannot replace it,
 because released connectors accept a rejection only in the form `[1, text]`."""
 _CLIENT_IS_OLDER: Final = " (the client is the older side)"
 _SERVER_IS_OLDER: Final = " (the server is the older side)"
@@ -137,7 +138,8 @@ class Handshake:
         """Verify a response to the challenge. Return the matching system token, the peer's rights and this side's proof."""
         match answer if len(answer) != 4 else [*answer, ""]:
             case [b"TRLG", int(), bytes(nonce), bytes(proof), str(grant)] if len(nonce) == NONCE_BYTES:
-                # Earlier releases treat a file's byte order mark as part of the token, also when they derive restricted tokens.
+                # Also try the token with a byte order mark. Earlier releases treat a file's mark as part of the token, even
+                # when they derive restricted tokens from it.
                 for token, mark in product(self._trust.tokens(), ("", "\ufeff")):
                     secret = secret_of(mark + token, grant)
                     if hmac.compare_digest(proof, _proof(secret, b"connector", self._nonce, nonce)):
@@ -162,7 +164,10 @@ class Handshake:
                 raise ProtocolError("the handshake result has an unknown shape")
 
     def _too_old(self, peer: str, newest: int) -> str:
-        """Return a message that asks the user to upgrade `peer`. It says client or server, as both may be on one host."""
+        """Return a message that asks the user to upgrade `peer`.
+
+        The message says whether `peer` is the client or the server, because both may be on one host.
+        """
         host = peer.rpartition(":")[0] or peer
         need = f"it speaks version {newest}, and {self._oldest} is needed"
         side = _CLIENT_IS_OLDER if self.accepting else _SERVER_IS_OLDER

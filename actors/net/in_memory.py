@@ -1,4 +1,4 @@
-"""Connections between the event loops of one process, without sockets. Addresses with the host `HOST` use them.
+"""Connections between the event loops of one process, without sockets. They are used for addresses whose host is `HOST`.
 
 Like TCP, a connection delivers the written bytes in order, and pauses a writer whose peer does not read.
 """
@@ -16,7 +16,7 @@ from contextvars import copy_context
 from typing import Any, Final, TypeVar
 
 HOST: Final = "memory.invalid"
-"""The top-level domain is reserved, so no machine has this name."""
+"""The host name in the addresses of in-memory connections. `.invalid` is reserved, so no machine has this name."""
 UNREAD_BYTES_MAX: Final = 4 * 1024 * 1024
 Protocol = TypeVar("Protocol", bound=asyncio.Protocol)
 

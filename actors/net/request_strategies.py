@@ -48,8 +48,8 @@ async def retry_until(
 async def first_response(asks: Iterable[Ask[Answer]], patience_s: float, *, at_once: int = 1, at_once_max: int = 64) -> Answer:
     """Return the first successful response. Several requests may be executed, so they must be read-only.
 
-    Starts `at_once` requests, then another after each failure and after each `patience_s` without a response (hedged requests:
-    Dean & Barroso, The Tail at Scale, CACM 2013). Raises the last error if all fail.
+    Starts `at_once` requests. One more request starts after each failure, and whenever `patience_s` passes without a response
+    (hedged requests: Dean & Barroso, The Tail at Scale, CACM 2013). Raises the last error if all fail.
     """
     # `asyncio.staggered` is similar, but it is undocumented and swallows exceptions that indicate bugs.
     coming = iter(asks)
@@ -77,7 +77,10 @@ async def first_response(asks: Iterable[Ask[Answer]], patience_s: float, *, at_o
 
 
 async def responses_within(asks: Iterable[Ask[Answer]], patience_s: float, enough: int | None = None) -> list[Answer]:
-    """Send all requests concurrently and return the responses received within `patience_s`, or the first `enough` of them."""
+    """Send all requests concurrently, and return the responses that arrive within `patience_s`.
+
+    Return early once `enough` responses have arrived.
+    """
     asked = [asyncio.ensure_future(ask()) for ask in asks]
     answers: list[Answer] = []
     try:

@@ -1,12 +1,13 @@
 """Listens on an address and admits only authenticated peers. Rules:
 
-1. Unauthenticated connections never displace authenticated ones. When there are too many, the host that has the most of them
-   loses its oldest. TLS handshakes are expensive, so a host whose handshakes fail repeatedly is *suspect*: its new handshakes
-   run in a thread, and one starts every `suspect_gap_ms`. If that host also has authenticated peers, a new connection from it
-   waits behind at most `suspects_max` others.
+1. Unauthenticated connections never displace authenticated ones. If there are too many unauthenticated connections, the server
+   closes the oldest one of the host that has the most. A host whose handshakes fail repeatedly is *suspect*. Because TLS
+   handshakes are expensive, the handshakes of suspect hosts run in a thread, and only one starts every `suspect_gap_ms`. If a
+   suspect host also has authenticated peers, its new connection waits behind at most `suspects_max` others.
 2. Every message from a principal is authorized here, on every port (``protocol.rights``), and is read only as fast as its rate
    limits allow. A quarter of all connections is reserved for the system token.
-3. When a peer's token expires or is retired, the peer must prove another one with the same rights or be disconnected.
+3. When a peer's token expires or is retired, the peer must prove that it has another token with the same rights. If it cannot,
+   it is disconnected.
 """
 
 from __future__ import annotations

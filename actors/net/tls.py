@@ -3,8 +3,9 @@
 A certificate directory has the layout of a Kubernetes secret: `ca.crt` (the trusted authorities), plus `tls.crt` and `tls.key`,
 which a client needs only for mutual TLS. Rules:
 
-1. The actors' certificate names no address, as addresses change. It is for `trilogue`, or for the name in the file `name`.
-2. Each new connection uses the current files. While they are unusable, the last valid ones stay in use.
+1. The actors' certificate names no address, as addresses change. It is issued for the name `trilogue`, unless a file called
+   `name` gives another name.
+2. Each new connection uses the current files. If the current files are unusable, the last valid certificates stay in use.
 3. An acceptor first sends a fixed plaintext *preamble*, so that either side can report a mismatch in TLS settings. Neither side
    ever falls back to plaintext.
 """
@@ -186,7 +187,8 @@ def read_pem(path: str | os.PathLike[str]) -> bytes:
 
 @contextlib.contextmanager
 def _for_openssl(path: Path) -> Iterator[Path]:
-    """Yield a path with the contents that `read_pem` returns, because the `ssl` module loads keys only from files."""
+    """Yield the path of a file that has the cleaned contents (`read_pem`). A file is needed because the `ssl` module loads keys
+    only from files."""
     if (pem := read_pem(path)) == path.read_bytes():
         yield path
         return

@@ -2,8 +2,8 @@
 
 1. A token file has one token per line, newest first. All are valid, so tokens can be rotated without downtime.
 2. A token with rights is ``trl1.GRANT.SECRET``. The grant is its `Rights` as base64 JSON. The secret is the grant's HMAC under
-   the system token (as in macaroons), so actors keep no token list and a grant cannot be altered.
-3. A token with rights is valid until it expires or the system token that issued it is retired.
+   the system token (as in macaroons). Actors therefore need no list of issued tokens, and a grant cannot be altered.
+3. A token with rights is valid until it expires, or until the system token that issued it is retired.
 """
 
 from __future__ import annotations

@@ -2,15 +2,16 @@
 
 It executes the effects of ``protocol.register.proposal``, and discovers, creates and changes the voter set (`VoterSet`). Rules:
 
-1. A round is sent to all acceptors at once and continues with the first majority. Disconnected acceptors are not awaited.
+1. Each round of a proposal is sent to all acceptors (voting stores) at once. The proposal continues as soon as a majority has
+   responded, and never waits for a disconnected acceptor.
 2. A failed round is retried after a random delay (``backoff``) until the caller's timeout. `Unavailable` then lists the missing
    stores and warns that the change may have been applied.
-3. Voter set 1 is created only if no voter set is known to its voters (the *founders*) or to any other store that responds. It
-   is used once all founders have it on disk.
-4. An acceptor that does not know its voter set yet is sent it (FOUND), and the request is retried once.
+3. The voters of voter set 1 are the *founders*. That set is created only if no founder, and no other store that responds, knows
+   a voter set. It is used once all founders have it on disk.
+4. If an acceptor does not know its voter set yet, this client sends it the set (FOUND) and retries the request once.
 5. A voter set changes in steps, which another process can finish: migrate all keys in use to the current set, decide the next
-   set, notify its acceptors, and migrate all keys in use to it.
-6. Only a rescue adopts a voter set that no majority decided (``voter_set``, rule 5). It writes each key with `restore`.
+   set, notify the acceptors of the new set, and migrate the keys again, to the new set.
+6. Only a rescue adopts a voter set that no majority decided (``voter_set``, rule 5). The rescue writes each key with `restore`.
 """
 
 from __future__ import annotations
@@ -104,9 +105,9 @@ class RegisterClient:
     async def compare_and_set(
         self, key: str, version: int, data: bytes, *, timeout_ms: int | None = None
     ) -> ValueWritten | VersionConflict:
-        """Set `key` if its version is `version` (0 if absent). `data` must identify its writer, so that proposals are unique.
+        """Set `key` if its version is `version` (0 if absent). `data` must identify the caller, so that proposals are unique.
 
-        Raises `Unavailable` on timeout. The change may have been applied or may still be, so read the key again.
+        Raises `Unavailable` on timeout. The change may have been applied, or may be applied later, so read the key again.
         """
         if len(data) > self._limits.register_data_bytes_max:
             raise ProtocolError(f"a register value has {len(data)} bytes: {self._limits.register_data_bytes_max} at most")
@@ -116,7 +117,7 @@ class RegisterClient:
         return outcome
 
     def learn(self, voter_set: VoterSet) -> None:
-        """Cache a decided voter set that another process has reported, so that it need not be requested from a store."""
+        """Cache a decided voter set that another process has reported. This saves a request to the stores."""
         self._voter_sets.learn(voter_set)
 
     async def voter_set(self, *, timeout_ms: int | None = None) -> VoterSet:
@@ -155,7 +156,9 @@ class RegisterClient:
         return outcome
 
     async def move_voter_set(self, stores: Sequence[str], keys: Iterable[str], *, timeout_ms: int | None = None) -> VoterSet:
-        """Make `stores` the next voter set, and return the set that was decided. `keys` are all keys in use, even absent ones.
+        """Make `stores` the next voter set, and return the set that was decided.
+
+        `keys` must list all keys that the system uses, including those that have no value yet.
 
         If another process changed the voter set concurrently, the result may have other stores, and the caller should retry.
         Any process may safely repeat the call. Raises `Unavailable`.
@@ -261,8 +264,8 @@ class RegisterClient:
         return self._voter_sets.newest or await self._until_done(self._find_or_found)
 
     async def _find(self, number: int) -> None:
-        """Request voter set `number` from all stores and cache the first response. The voters of that set and of the next one
-        know it."""
+        """Request voter set `number` from all stores and cache the first response. That set is known to its own voters, and to
+        the voters of the next set."""
 
         async def ask(connection: Connection) -> VoterSet:
             match await self._request(connection, MessageType.VOTER_SET, number):
@@ -364,7 +367,10 @@ class RegisterClient:
         return await self._until_done(once)
 
     async def _announce(self, present: VoterSet, chosen: VoterSet) -> None:
-        """Announce `chosen` to old and new voters until a majority of the new voters confirm. The rest learn it by rule 4."""
+        """Announce the voter set `chosen` to the old and new voters, until a majority of the new voters confirm it.
+
+        The remaining voters get it with their next request (rule 4).
+        """
         names = list(dict.fromkeys([*chosen.acceptors, *present.acceptors]))
 
         async def once() -> None:

@@ -3,14 +3,14 @@
 It performs the I/O for the pure state machine in ``protocol.replication.partition_writer``. An *attempt* is one
 `PartitionWriter`. Rules:
 
-1. A spare only maintains its store connections and the register's voter set until it is ordered to `take` a partition.
+1. Until a spare is ordered to `take` a partition, it only stays connected to the stores and keeps track of the voter set.
 2. If an attempt fails during the takeover, the process is a spare again. If it fails later, the process exits: a writer never
    resumes.
 3. A writer sends every store a heartbeat every `writer_ping_ms`, or `writer_rest_ping_ms` when idle. A store responds only to
-   report another writer or corrupt frames, which are then backfilled from other stores.
-4. The attempt gets a `WriterTickEvent` every `tick_ms`. While idle, it gets one only with each heartbeat and before any other
-   event. Ticks count only the time that this process ran, so a suspended or busy writer does not mistake its stores for slow
-   (``protocol.timing.failure_detector``).
+   report another writer or corrupt frames. The writer backfills corrupt frames from other stores.
+4. The attempt gets a `WriterTickEvent` every `tick_ms`. While the log is idle, the attempt gets a tick only with each
+   heartbeat, and just before each other event. Ticks count only the time that this process ran, so a suspended or busy writer
+   does not mistake its stores for slow (``protocol.timing.failure_detector``).
 """
 
 from __future__ import annotations
@@ -111,7 +111,7 @@ class ReplicatedLog:
         spawn(self._warm_up(), "voter set discovery")
 
     def learn(self, voter_set: VoterSet) -> None:
-        """Cache the register's voter set. Discovering it would be slow just after a machine has become unresponsive."""
+        """Cache the register's voter set. Asking the stores for it would be slow if a machine has just stopped responding."""
         self._register.learn(voter_set)
 
     def change(self, config: SessionConfig) -> None:
@@ -217,7 +217,7 @@ class ReplicatedLog:
         return min((connection.version for connection in self._links.by_key.values()), default=0)
 
     def stores_too_old_for(self, kind: int) -> list[str]:
-        """Return the stores that cannot read this kind of record. A store that is down counts with its last known version."""
+        """Return the stores that cannot read this kind of record. A store that is down is judged by its last known version."""
         return self._links.older_than(KINDS_SINCE[kind])
 
     def allow_record(self, kind: int) -> bool:
@@ -260,7 +260,7 @@ class ReplicatedLog:
             raise Unavailable(f"no store of partition {self.partition} answers: {why}") from None
 
     async def confirm_epoch(self) -> None:
-        """Return once the stores confirm that no newer writer had committed when this call began. Raises `Unavailable`."""
+        """Check with the stores that no newer writer had committed a frame before this call. Raises `Unavailable`."""
         links, epoch = self._links.by_key, self.epoch
         keys = self._log.confirmers if self._log is not None else []
         if not keys or not all(key in links for key in keys):
@@ -427,8 +427,8 @@ class ReplicatedLog:
             connection.send([HEARTBEAT, self.partition, log.epoch, self.writer, key in warm])
 
     def _warm_stores(self, log: LogWriter) -> list[str]:
-        """Return the stores that must keep their index up to date, so that the next writer can query them without delay. The
-        stores are on two machines, because one machine may be lost together with this writer."""
+        """Return the stores that must keep their index up to date, so that the next writer can query them without delay. Stores
+        on two machines are chosen, because one machine may be lost together with this writer."""
         links, first_on = self._links.by_key, dict[str, str]()
         for key in log.whole:
             if key in links:

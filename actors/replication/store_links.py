@@ -1,11 +1,12 @@
 """One process's connections to all stores. Rules:
 
 1. A store is found by name and identified by its key, (UUID, incarnation). A different store may listen at an old address.
-2. A lost connection is retried at the old address immediately, then every `store_find_ms`: a restarted store usually keeps its
-   address and is up before Ray knows. The address book is queried every `store_ask_ray_ms`, in the background, because it can
-   take seconds to resolve a restarted store, which may be the partition's only spare.
-3. A store never receives a record that it cannot read. Once the log is known to have such a record, that store is disconnected
-   and stays so until it is upgraded.
+2. A lost connection is retried at the old address immediately, and then every `store_find_ms`. A restarted store usually keeps
+   its address, and is up before Ray knows of it. Meanwhile, the address book is queried every `store_ask_ray_ms`. That query
+   can take seconds, so it runs in the background. It must not delay reconnecting, because the store may be the partition's only
+   spare.
+3. A store never receives a record that it cannot read. Once the log is known to have such a record, the store is kept
+   disconnected until it is upgraded.
 """
 
 from __future__ import annotations
@@ -80,7 +81,7 @@ class StoreLinks:
             connection.close(reason)
 
     def older_than(self, version: int) -> list[str]:
-        """Return the stores in use that had an older wire version when they were last connected."""
+        """Return the stores in use whose wire version was below `version` when they were last connected."""
         seen = ((name, own) for name, own in self._versions.items() if name in self._wanted or name in self._by_name)
         return sorted(name for name, own in seen if self._version_min <= own < version)
 

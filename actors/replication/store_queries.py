@@ -1,4 +1,4 @@
-"""Queries several stores and merges their responses, for the writers' addresses and for the current time."""
+"""Asks several stores for the writers' addresses or for the current time, and merges their responses."""
 
 from __future__ import annotations
 
@@ -45,7 +45,9 @@ async def _route(store: Connection) -> dict[str, Any]:
 
 
 async def read_clocks(stores: Iterable[Connection], limits: Limits) -> ClockReading:
-    """Return the median clock (``protocol.timing.log_clock``) of a majority of the stores, or of those that respond in time.
+    """Return the median of the stores' clocks (``protocol.timing.log_clock``).
+
+    It waits until a majority of the stores have responded, but for at most `hedge_ms`.
 
     Raises `Unavailable` if no store responds in time.
     """
@@ -60,8 +62,8 @@ async def read_clocks(stores: Iterable[Connection], limits: Limits) -> ClockRead
 async def _offset(store: Connection) -> ClockReading:
     """Return the store's clock minus the local `boot_us`. This offset stays valid while other responses are awaited.
 
-    The store read its clock at some moment of the round trip. Of the offsets that this allows, choose the one nearest to this
-    machine's wall clock, so that a message does not appear to be stored before it was sent.
+    The store read its clock at an unknown moment of the round trip, so a range of offsets is possible. The offset that is
+    nearest to this machine's wall clock is chosen. A message then does not appear to be stored before it was sent.
     """
     asked_us = boot_us()
     reading = ClockReading(*await store.request(MessageType.CLOCK))

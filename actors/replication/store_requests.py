@@ -1,14 +1,15 @@
 """Sends a writer's requests to stores and to the register, and copies frames between stores.
 
-It executes the effects of ``protocol.replication.partition_writer`` that expect a response, for one attempt to own the
-partition. Rules:
+It serves one attempt to own the partition, and executes those effects of ``protocol.replication.partition_writer`` that expect
+a response. Rules:
 
-1. Each request produces one event, unless its store is lost, in which case the writer gets `StoreLostEvent` instead.
+1. Each request produces one event. If the request's store is lost, that event is `StoreLostEvent`.
 2. Register requests are retried until they get a response. A timeout never counts as a rejection.
-3. A store reports its missing frames one at a time, newest first, by index and CRC (`LACKS`). Each is fetched from any store
-   that has it and sent (`FILL`) with its immediate predecessors, at no more than `copy_bytes_per_s`.
-4. While new frames are being committed, backfill pauses for as long as its last step took, so it slows down under load but
-   never stops. It does not pause while no replica has the whole log, because reads are blocked until one does.
+3. A store reports its missing frames one at a time, newest first, by index and CRC (`LACKS`). The writer fetches each missing
+   frame from any store that has it, and sends it on together with the frames just before it (`FILL`). Copying is limited to
+   `copy_bytes_per_s`.
+4. While new frames are being committed, backfill pauses after each step for as long as that step took. It therefore slows down
+   under load, but never stops. If no replica has the whole log, reads are blocked, so backfill does not pause.
 """
 
 from __future__ import annotations
@@ -61,7 +62,8 @@ Answer = TypeVar("Answer")
 
 COPY_REST_S_MAX = 0.1
 SMALL_FRAMES_FACTOR = 4
-"""A batch of small frames has up to this many times `fill_frames_max` frames. Each batch costs two round trips and a sync."""
+"""When frames are small, the backfill batch size `fill_frames_max` is multiplied by this factor. Larger batches are faster,
+because each batch costs two round trips and a sync."""
 
 
 class WriterIdentity(NamedTuple):
@@ -240,7 +242,7 @@ class StoreRequests:
         return log is not None and log.committed > committed_before and bool(log.whole)
 
     def _with_predecessors(self, frame: bytes, fetched: dict[tuple[int, int], bytes]) -> list[bytes]:
-        """Return `frame` and as many fetched predecessors as fit in one write, since each write costs the store a sync."""
+        """Return `frame` and the fetched frames just before it, up to the size of one write. This saves the store syncs."""
         frames, room = [frame], self._limits.frame_bytes_target - len(frame)
         while True:
             header = header_of(frames[-1], len(frames[-1]))

@@ -4,13 +4,13 @@ It connects its components: ``protocol.sequencing.sequencer`` assigns seqs, ``re
 ``reads`` serves read requests, ``readers`` serves subscriptions, and ``protocol.delivery.feeds`` serves handler workers.
 ``call_results`` and ``read_only_calls`` serve the callers of durable actors, and ``followers`` serves pattern readers. Rules:
 
-1. If no frame is in flight, records are sent in a frame immediately. Otherwise they accumulate until the next commit or until
-   they fill a frame. Frame size therefore adapts to the load without a timer.
+1. If no frame is in flight, new records are sent in a frame immediately. While a frame is in flight, new records accumulate
+   until the next commit, or until they fill a frame. Frame size therefore adapts to the load without a timer.
 2. Clients submit only after `OPEN`. `WAITING` reports why the partition is not open, and whether it still serves reads.
-3. If more than `waiting_bytes_max` is queued (for a frame or for session lookups), reading from clients is paused until the
-   queue has fallen to half of that.
-4. Reads that miss the cache (``protocol.sequencing.message_cache``) go to a store, up to the last frame that this writer knows
-   to be committed.
+3. Submissions queue while they wait for a frame or for a session lookup. If the queue exceeds `waiting_bytes_max`, the actor
+   stops reading from clients until the queue has shrunk to half that limit.
+4. Reads that miss the cache (``protocol.sequencing.message_cache``) go to a store. The store reads only the frames that this
+   writer knows to be committed.
 5. The actor starts as a spare and takes one partition when ordered to (`TAKE`). If it loses the partition, its process exits.
 """
 
@@ -278,7 +278,7 @@ class SessionActor:
             self._loop.call_soon(self._cut)
 
     def _cut_soon(self) -> None:
-        """Propose a frame now if none is in flight, and otherwise at the end of this loop iteration."""
+        """Propose a frame now. If a frame is already in flight, wait until the end of this event loop iteration."""
         if self._log.is_idle:
             self._cut_now()
         else:
@@ -383,7 +383,7 @@ class SessionActor:
             case [MessageType.LISTEN, {**groups}]:
                 self._results.waiters.listen(connection, groups)
             case [MessageType.AWAIT, list(calls)]:
-                if self._open:  # Otherwise ignore the message: the client repeats it after OPEN.
+                if self._open:  # An AWAIT before OPEN is ignored, because the client repeats it after OPEN.
                     self._results.await_calls(connection, calls)
             case [MessageType.CREDIT, int(number), int(messages), int(size)] if (
                 min(messages, size) >= 0 < max(messages, size) < 1 << 32
@@ -624,7 +624,7 @@ class SessionActor:
         self._counts.waited(max(0, self._time.now_us() - runs[0][5]) / 1e6, messages)
 
     async def _recall(self, retry: Retry) -> None:
-        """Fetch from a store the records that a client has sent again, and pass the stored originals to the sequencer."""
+        """Fetch the originals of a client's retry from a store, and pass them to the sequencer."""
         self._counts.retries += len(retry.bodies)
         asker = retry.source.asker if isinstance(retry.source, PendingWrite) else retry.source
         assert isinstance(asker, Connection)

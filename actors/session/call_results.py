@@ -1,7 +1,8 @@
 """Sends the results of calls to their callers, as ``protocol.delivery.result_waiters`` directs.
 
-A result is in its actor's newest commit, or else in the *archive*, the actor's results session. A worker archives a commit's
-results before it writes a commit without them. A lookup therefore reads the commit first and the archive second.
+A result is either in its actor's newest commit or in the *archive*, a reserved session with the actor's older results. A worker
+copies results to the archive before it writes a commit that omits them. A lookup reads the commit first and the archive second,
+so it cannot miss a result that is being moved.
 """
 
 from __future__ import annotations
@@ -33,11 +34,14 @@ from trilogue.actors.session.reads import Reads
 
 LOOKUPS_AT_ONCE_MAX: Final = 32
 RETURNED_BYTES_MAX: Final = 1 << 20
-"""The target size of a RETURNED message. A message that exceeds it by one outcome still fits in a wire frame."""
+"""The target size of a RETURNED message. A message may exceed this size by one result, and still fits in a wire frame."""
 
 
 class CallResults:
-    """Serves LISTEN and AWAIT for one partition. It must be given all committed runs, and all acks for listeners."""
+    """Serves LISTEN and AWAIT for one partition.
+
+    It must be given all committed runs, and every ack for a connection that has sent LISTEN.
+    """
 
     def __init__(
         self,
@@ -51,7 +55,7 @@ class CallResults:
         self._partitions, self._reads, self._page, self._owns = partitions, reads, page, owns
 
     def acked(self, connection: Connection, acks: Sequence[Sequence[Any]]) -> None:
-        """Register a connection that has sent LISTEN as waiting for the results of the calls that these acks confirm."""
+        """Register the connection as a waiter for the results of the acked calls. The connection must have sent LISTEN."""
         if (rights := connection.rights) is not None:
             may_read = rights.may("read")
             acks = [ack for ack in acks if may_read(ack[0])]
@@ -119,7 +123,7 @@ class CallResults:
             self.waiters.found(lookup, seqs)  # The client repeats its request.
 
     def _answer_absent(self, lookup: ResultLookup, head: int) -> None:
-        """Report that the calls after `head` do not exist. This must precede the ack of a new call with such a seq."""
+        """Report that the calls after seq `head` do not exist. This must be sent before a new call with such a seq is acked."""
         absent = [seq for seq in lookup.seqs if seq > head]
         self.waiters.found(lookup, absent)
         _send(lookup.source, [(lookup.session, seq, None) for seq in absent])
@@ -146,7 +150,10 @@ class CallResults:
         return 0, {}
 
     async def _archived(self, archive: str, seq: int) -> Results:
-        """Return the first archive entry whose results reach `seq`. Try the newest entry first, as most lookups need it."""
+        """Return the first archive entry with a result at `seq` or later.
+
+        The newest entry is tried first, because most lookups need it.
+        """
         low, high = 1, await self._head(archive)
         found: Results = {}
         at = high

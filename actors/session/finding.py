@@ -1,9 +1,9 @@
-"""Serves LIST and SEEK, by asking a store about the frames that are committed when the request arrives. Rules:
+"""Serves LIST and SEEK from a store. The response covers the frames that are committed when the request arrives. Rules:
 
-1. A restricted token's listing is filtered by the store with that token's patterns, whatever the request says.
-2. A store may end its scan at a name that the client must not see. That name stays here, and the client gets a random *ticket*
-   that stands for it. A ticket works once. If it is unknown, for example after a takeover, the scan resumes after the client's
-   last session, which costs time and changes no result.
+1. For a restricted token, the store lists only the sessions that the token may read, whatever the request says.
+2. A store may end its scan at a name that the client must not see. The SessionActor keeps that name, and gives the client a
+   random *ticket* with which to resume the scan. A ticket works once. If a ticket is unknown, for example after a takeover, the
+   scan resumes after the last session that the client received. This is slower, but gives the same result.
 3. If a scan ends with a ticket, its duration is charged to the principal's rate limit.
 """
 

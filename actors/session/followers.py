@@ -1,9 +1,10 @@
 """Serves FOLLOW: long polls for the new messages of all sessions that match a pattern, from the partition's feed. Rules:
 
-1. A request carries the reader's position, so nothing is queued per reader. A reader behind the feed reads from a store.
+1. A request carries the reader's position, so nothing is queued per reader. If the feed no longer reaches back to that
+   position, the reader reads from a store.
 2. A request waits until a commit has a matching message. Meanwhile, its position advances past other commits.
-3. The feed's messages are served only while this writer holds the cache lease (rule 5 of ``message_cache``), or right after the
-   stores have confirmed that no newer writer can have removed them.
+3. A newer writer may have removed messages that are still in this writer's feed. The feed is therefore served only while this
+   writer holds the cache lease (rule 5 of ``message_cache``), or right after the stores have confirmed its epoch.
 4. A restricted token gets only the sessions that it may read, and is charged for the time that its pages take to build.
 """
 
@@ -26,7 +27,7 @@ from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.runtime.process import spawn
 
 SLICE_S = 0.02
-"""A page ends after it has taken this much CPU time to build, because acks wait meanwhile."""
+"""The most CPU time that is spent on building one page of messages. It is limited because acks must wait meanwhile."""
 
 
 class Followers:
@@ -78,7 +79,7 @@ class Followers:
             del self._requests[asker]
 
     async def _check(self, query: PageQuery) -> None:
-        """Refuse a position after the end of the log, unless a newer writer may have issued it."""
+        """Refuse a position after the end of the log. If a newer writer may have issued it, the refusal is only temporary."""
         if query.position.frame > self._log.committed:
             await self._log.confirm_epoch()
             raise InvalidRange(

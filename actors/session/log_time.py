@@ -40,7 +40,7 @@ class LogTime:
     async def begin(self, last_us: int, jumps: Times) -> int:
         """Resume from the end of the log, given the time of its last record and its recorded clock jumps.
 
-        Returns the stores' time, which the caller passes to `synchronize` as soon as clock jumps can be logged.
+        Returns the stores' time. The caller passes that time to `synchronize` as soon as clock jumps can be logged.
         """
         reading = await retry_until(math.inf, self._log.read_clocks)
         self._clock = LogClock(last_us, jumps, reading, boot_us(), self._limits)

@@ -1,11 +1,12 @@
-"""Loads the state of uncached sessions from the stores, and, after a takeover, the time of the last record. Rules:
+"""Loads the state of uncached sessions from the stores. After a takeover, it also loads the last record's time. Rules:
 
 1. Only a store with the whole log is queried (`ReplicatedLog.ask`). Its response covers all frames up to the requested one.
 2. If a store's index has frames that this writer has not committed, another writer has taken over, and this process exits.
-3. After a takeover, the query is retried until a store responds. Later, if no store responds for a second, the waiting
-   submissions get a temporary refusal, so that they do not accumulate.
-4. Sessions are queried in name order, which halves the time a store needs to find thousands among a million.
-5. Results are applied in request order, because a client resends a message if only later ones are acknowledged.
+3. The query for the last record's time is retried until a store responds. A session lookup fails if no store responds for a
+   second. Its waiting submissions then get a temporary refusal, so that they do not accumulate.
+4. Sessions are queried in name order. A store with a million sessions then finds thousands of them in half the time.
+5. Results are applied in request order, so that acks stay in order. A client would resend a message whose ack is overtaken by
+   later acks.
 6. While lookups find new sessions, the names of sessions from before the takeover are read in the background
    (``uncached_names``).
 """
@@ -60,7 +61,7 @@ class Lookups:
         return last_stored_at_us, jumps
 
     def look_up(self, order: LookupEffect, names: UncachedNames) -> None:
-        """Execute the lookup in the background, and add a page of existing session names to the filter if one is due."""
+        """Execute the lookup in the background. If a page of inherited session names is due, also load it into `names`."""
         self._last = spawn(self._look_up(order, names, self._last), "look-up of sessions")
 
     async def _read_names(self, names: UncachedNames, upto: int, start: str | None) -> None:

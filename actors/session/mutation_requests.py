@@ -71,7 +71,7 @@ class MutationRequests:
         return True
 
     async def _replace(self, connection: Connection, request: int, mutation: Mutation) -> None:
-        """Edit or erase a message, after reading it to check its sender and that it still exists."""
+        """Edit or erase a message. Read it first, to check that it still exists and who sent it."""
         outcome = MutationOutcome.UNAVAILABLE
         if (wait_s := self._lease_left_s()) > 0:
             await asyncio.sleep(wait_s)
@@ -101,7 +101,7 @@ class MutationRequests:
             self._respond(*effect)
 
     async def _refuse_batch(self, source: tuple[Connection, int], mutation: Mutation, refusal: MutationResult) -> None:
-        """Send the refusal only if this writer is current. Its successor may have stored an earlier attempt of the batch."""
+        """Send the refusal only if this is still the current writer, because a newer writer may have stored the same batch."""
         try:
             async with source[0].turn():
                 await self._log.confirm_epoch()

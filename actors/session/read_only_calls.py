@@ -1,8 +1,9 @@
 """Relays calls of read-only methods to the worker that owns the partition. Nothing is written to the log. Rules:
 
-1. After a call arrives, the stores confirm that this SessionActor is still the writer, and the number of the actor's newest
-   commit is read. The worker uses that commit or a later one, so the call sees every call that had returned before it began.
-2. Calls that arrive during a confirmation share the next one.
+1. After a call arrives, the stores confirm that this SessionActor is still the writer. The SessionActor then reads the number
+   of the durable actor's newest commit. The worker uses that commit or a later one. A read-only call therefore sees the effects
+   of all calls that had returned before it began.
+2. Calls that arrive during such a confirmation wait, and share the next confirmation.
 3. If the worker is lost or gives up the partition, its calls are refused temporarily, and their clients retry.
 """
 
@@ -34,7 +35,10 @@ class _Query(NamedTuple):
 
 
 class ReadOnlyCalls:
-    """Serves QUERY and ANSWER for one partition. `worker_of` returns the connection of the group's worker that owns it."""
+    """Serves QUERY and ANSWER for one partition.
+
+    `worker_of` takes a group, and returns the connection to that group's worker for this partition.
+    """
 
     def __init__(
         self,

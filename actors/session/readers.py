@@ -3,9 +3,10 @@
 1. A page read is retried while no store responds and a subscription still needs the page. After the read, the session's last
    readable seq is loaded again, so that no run committed in the meantime is missed.
 2. The response to SUBSCRIBE is sent before the first delivery.
-3. Runs for many readers are serialized once.
-4. While a socket's send buffer is full, its subscriptions get no live deliveries. They catch up by pages once it drains.
-5. A client that is too old for headers gets the runs without them. The credit that they cost is refunded.
+3. Runs that go to many readers are serialized only once.
+4. While a socket's send buffer is full, its subscriptions get no live deliveries. Once the buffer drains, they catch up by
+   reading pages.
+5. A client that is too old for headers gets the runs without them. The credit that was charged for the headers is refunded.
 """
 
 from __future__ import annotations

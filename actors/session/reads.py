@@ -4,12 +4,13 @@ The sequencer supplies each session's last readable seq (`HeadsRequestedEvent`).
 
 1. Only committed messages are returned, either immediately from the cache (``protocol.sequencing.message_cache``) or from a
    store. A bulk reader queries the stores directly (`HOLDERS`), so that it does not delay the writer.
-2. A subscription starts right after its response, in the loop iteration in which its sessions' last seqs become known, so no
-   run is missed. It accepts credit as soon as it is requested, because a client may send credit before the response arrives.
-3. At most `loads_at_once_max` requests wait for uncached sessions at once, each for at most `subscribe_sessions_max` sessions.
-   Further requests queue behind them, unless their sessions are in memory.
-4. If a page's first message was trimmed, the response gives the session's first available seq. NEWEST returns the messages that
-   remain. A trim gets its response once it is committed.
+2. SUBSCRIBE is answered as soon as the last seqs of its sessions are known. The subscription starts in the same event loop
+   iteration, so it misses no run. It accepts credit even before it starts, because a client may send credit before the response
+   arrives.
+3. At most `loads_at_once_max` requests wait for uncached sessions at once. Each waits for at most `subscribe_sessions_max`
+   sessions. Further requests queue behind them, unless their sessions are in memory.
+4. If a page's first message was trimmed, the response gives the session's first available seq. NEWEST instead returns the
+   messages that remain. A trim gets its response once it is committed.
 """
 
 from __future__ import annotations
@@ -112,8 +113,10 @@ class Reads:
         self._readers.forget(connection, number)
 
     async def load(self, sessions: list[str], then: Callable[[list[int]], T]) -> T:
-        """Call `then` with each session's last readable seq, in the loop iteration in which the seqs become known, and return
-        its result. Raises `Unavailable` if no store responds."""
+        """Call `then` with each session's last readable seq, and return its result. Raises `Unavailable` if no store responds.
+
+        `then` runs in the event loop iteration in which the seqs become known.
+        """
         self._counts.lookups += len(sessions)
         if self._hot_heads(sessions) is not None:
             return await self._load(sessions, then)
@@ -191,7 +194,7 @@ class Reads:
         if not 0 < before <= head + 1:
             raise InvalidRange(f"before={before}: session {session!r} has {head} messages, so 1 to {head + 1}")
         await self._note(TrimRecord(TRIM, session, before, self._now_us()))
-        if session.startswith(RESERVED):  # Workers trim their commits all the time, and do not need a store's exact answer.
+        if session.startswith(RESERVED):  # Skip the store query: workers trim very often, and need no exact first seq.
             return before
         page = await self._page(session, 0, 1, 1) if head else []
         return page if isinstance(page, int) else 1

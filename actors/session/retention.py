@@ -1,14 +1,18 @@
-"""Deletes messages according to the `--keep` rules, or `--keep-for` and `--keep-bytes` where no rule matches. Rules:
+"""Deletes old messages as the `--keep` rules direct. Where no rule matches, `--keep-for` and `--keep-bytes` apply.
 
-1. The writer queries a store for the last frame outside the limits and logs it as a low watermark (`Expiry`). Like a manual
-   trim, the watermark takes effect when committed and never decreases. Stores reclaim the space later (``store.compactor``).
+Rules:
+
+1. The writer asks a store for the newest frame that is beyond the retention limits. It logs that frame's index as a low
+   watermark (`Expiry`). Like a manual trim, the watermark takes effect when committed and never decreases. Stores reclaim the
+   space later (``store.compactor``).
 2. Age is measured in log time (``protocol.timing.log_clock``), so a wrong clock cannot expire a recent message.
 3. Internal sessions keep their live data, and the results of calls are kept for `key_honoured_ms` at least (`expiry_rules`).
 4. A store of an earlier release reads only `LowWatermark`, which applies to every session. While such a store is in use, a
-   `LowWatermark` is logged only if there are no rules and no internal sessions. Otherwise retention waits for the upgrade, and
-   reports it.
-5. One record holds the watermarks of all rules. It is logged only if a watermark has passed a frame with messages, so an idle
-   partition stops logging. Watermarks that were found under a policy that has since changed are discarded.
+   `LowWatermark` is logged only if there are no `--keep` rules and no internal sessions. If either exists, retention pauses,
+   and reports which stores must be upgraded.
+5. One record holds the watermarks of all rules. It is logged only if a watermark has advanced past a frame with messages, so an
+   idle partition stops logging. If the retention settings change while the watermarks are being computed, those watermarks are
+   discarded.
 """
 
 from __future__ import annotations
@@ -42,8 +46,9 @@ OTHERS: Final = "*"
 def expiry_rules(upto: int, results_upto: int, own: Sequence[ExpiryRule] = ()) -> tuple[ExpiryRule, ...]:
     """Return the rules that remove ordinary messages up to frame `upto`, and results up to frame `results_upto`.
 
-    The newest commit or checkpoint supersedes all earlier ones. The other internal sessions are trimmed by their writers. The
-    user's `own` rules come after those for internal sessions, so that even a user's `*` does not match an internal session.
+    A session of commits or checkpoints keeps its newest message, which supersedes all earlier ones. The other internal sessions
+    never expire, because the processes that write them also trim them. The user's `own` rules come after those for internal
+    sessions, so that even a user's `*` does not match an internal session.
     """
     return (
         ExpiryRule(f"{COMMITS}*", upto, kept=1),
@@ -105,7 +110,7 @@ class Retention:
             self.floor = max(self.floor, min(0 if one.kept else one.upto for one in (*own, rules[-1])))
 
     async def _watermarks(self, policy: RetentionPolicy) -> tuple[list[ExpiryRule], tuple[ExpiryRule, ...]]:
-        """Return the current watermarks of the user's rules, and all rules of the next record."""
+        """Return the user's rules with their current watermarks, and the full list of rules for the next `Expiry` record."""
         committed, own = self._log.committed, list[ExpiryRule]()
         for rule in policy.rules:
             own.append(ExpiryRule(rule.pattern, 0, rule.last))
@@ -127,7 +132,10 @@ class Retention:
         return self._time.ago(policy.keep_s * 1_000_000) if policy.keep_s else 0, policy.keep_bytes or KEEP_ALL_BYTES
 
     async def _enforce_for_all_sessions(self, policy: RetentionPolicy, too_old: list[str]) -> None:
-        """Log a `LowWatermark` if that is safe (rule 4). Internal sessions created after the check lie above the watermark."""
+        """Log a `LowWatermark` if that is safe (rule 4).
+
+        An internal session that is created meanwhile loses nothing, because its frames lie above the watermark.
+        """
         committed = self._log.committed
         if policy.rules or await self._has_internal_sessions(committed):
             if too_old != self.waits_for:
@@ -140,7 +148,10 @@ class Retention:
             self.floor = upto
 
     async def _last_expired(self, upto: int, limits: tuple[int, int], rules: Sequence[ExpiryRule] = ()) -> int:
-        """Return the watermark for the last of `rules`, or for a FLOOR if there are none. `limits` is (before_us, bytes)."""
+        """Ask a store for the watermark of the last rule in `rules`. Without rules, the watermark applies to all sessions.
+
+        `limits` is (the time in µs before which messages expire, the number of bytes to keep).
+        """
         shape = [[(one.pattern, one.kept) for one in rules]] if rules else []
         found: int = await self._log.ask(MessageType.OLD, self._log.partition, upto, *limits, *shape)
         return found

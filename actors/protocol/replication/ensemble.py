@@ -2,12 +2,14 @@
 
 The set of replicas is the *ensemble*; ``log_writer`` carries out changes to it. Rules:
 
-1. A spare store replaces a replica that is lost, full or persistently slow. A replica that has not connected yet is awaited.
-2. A writer that cannot reach two of three replicas (or a majority of more) is probably isolated itself, and changes nothing.
-   Replicas that can never return, because another store has taken their name, are not counted.
+1. A spare store replaces a replica that is lost, full or persistently slow. The writer waits for a replica that has not
+   connected yet.
+2. If most replicas (and at least two) are unreachable, the writer is probably isolated itself, so it changes nothing. A replica
+   whose name another store has taken can never return, so it does not count as unreachable.
 3. Without a spare store, the partition waits. If `min_copies` is below `copies`, it continues with fewer replicas until a spare
    store is available.
-4. A new `Range` starts at the first frame not known to be committed. If the last range starts there or later, it is replaced.
+4. A new `Range` starts at the first frame not known to be committed. If the last range starts at that frame or later, the new
+   range replaces it.
 5. Two ranges are merged when every replica of the newer range holds the log from the older range's first frame onward.
 6. A draining store is replaced by any spare store, and never becomes a replica.
 7. Replicas are on different machines if possible, so a spare store on a machine without a replica is preferred. Once such a
@@ -51,7 +53,10 @@ class EnsembleChange:
 
 
 class SlowReplicaDetector:
-    """Detects stores that are too slow to be replicas. The slow status expires, because otherwise spares would run out."""
+    """Detects stores that are too slow to be replicas.
+
+    A store counts as slow only for a limited time. If the mark were permanent, the partition would run out of spare stores.
+    """
 
     def __init__(self, patience_ms: int, forgiven_after_ms: int, silent: Iterable[tuple[str, int]]) -> None:
         self.slow: dict[str, int] = {}  # {store key: time in ms at which it was marked slow}
@@ -94,8 +99,9 @@ def choose_replicas(
 
     `up` maps keys to connected stores. `failed` lists stores that are lost, full or damaged. A `slow` replica is replaced only
     by a store that is not slow, and a slow store is chosen only as a last resort. `machines` maps stores to machines, where
-    known. `settled` stores have been connected long enough to receive a copy merely to spread copies across machines. Replicas
-    that have all lost their data can still be chosen, because the writer itself holds what they had confirmed.
+    known. `settled` lists the stores that have been connected for a while. A move that merely spreads the copies across
+    machines requires such a store. Even if all replicas have lost their data, their stores can be chosen again, because the
+    writer still holds the frames that they had confirmed.
     """
     if sum(member.key not in up and not is_replaced(member, up) for member in members) > unreachable_replicas_max(len(members)):
         return None
@@ -122,7 +128,7 @@ def choose_replicas(
     if any(member.key not in up for member in wanted):
         return None
 
-    silent = {machines.get(key, key) for key in out if key in slow}  # These machines may have lost power.
+    silent = {machines.get(key, key) for key in out if key in slow}  # A slow store's machine may have lost power.
 
     def rank(spare: Replica) -> tuple[bool, bool, int, bool, int]:
         machine = machines.get(spare.key, spare.key)
@@ -140,8 +146,10 @@ def choose_replicas(
 
 
 def _colocated_replica(members: Sequence[Replica], machines: Mapping[str, str], free: Set[str]) -> set[str]:
-    """Return the key of a replica that shares a machine with another replica, provided that one of the machines in `free` has
-    no replica yet."""
+    """Return the key of one replica that shares its machine with another replica.
+
+    The result is empty if every machine in `free` already has a replica.
+    """
     at = {member.key: machines.get(member.key, member.key) for member in members}
     count = Counter(at.values())
     return set([key for key in at if count[at[key]] > 1][-1:]) if free - count.keys() else set()
@@ -152,7 +160,7 @@ def _preference(options: ReplicationOptions, member: Replica) -> int:
 
 
 def is_replaced(member: Replica, up: Mapping[str, Replica]) -> bool:
-    """Return whether another store or incarnation now has this replica's name, in which case the replica never returns."""
+    """Return whether another store or incarnation has taken this replica's name. Such a replica never comes back."""
     return any(other.name == member.name and key != member.key for key, other in up.items())
 
 
@@ -170,7 +178,7 @@ def merged(ranges: tuple[Range, ...]) -> tuple[Range, ...]:
 
 
 def unreachable_replicas_max(members: int) -> int:
-    """Return how many replicas may be unreachable at once. With more, the writer assumes that it is isolated (rule 2)."""
+    """Return how many replicas may be unreachable before the writer assumes that it is isolated itself (rule 2)."""
     return max(1, members // 2)
 
 

@@ -6,14 +6,17 @@ Pure. A `LogWriter` lives for one epoch and starts where ``takeover`` ends. Stor
    compare-and-set of the partition record is in flight, both the old and the new replicas must confirm (BookKeeper #1591).
 2. A frame's bytes never change and a frame is never withdrawn: a replica that reconnects is sent the same frame again.
 3. At most `frames_in_flight_max` frames are uncommitted.
-4. A store becomes a replica in steps (``ensemble`` chooses the store). It joins and receives every new frame. Once it holds all
-   frames that an earlier epoch may have committed (`open_at`), commits wait for it too. Once it holds all committed frames, a
-   compare-and-set declares the new ensemble. The store thus has every frame since its join, so a takeover can rely on it alone.
+4. A store becomes a replica in steps (``ensemble`` chooses the store). First, the store joins and receives every new frame.
+   When it holds all frames that an earlier epoch may have committed (`open_at`), commits start to wait for it too. When it
+   holds all committed frames, a compare-and-set records the new ensemble. The new replica therefore has every frame since its
+   join, and a takeover can rely on that replica alone.
 5. A writer that learns of a newer writer stops and never resumes (one process, one epoch).
-6. Inherited frames are committed only together with a first, empty frame of this epoch (`open_at`), and nothing new is accepted
-   until then. The highest (epoch, index) therefore shows what was committed, even if all stores lost data. Otherwise a frame
-   that an older frame had superseded could reappear (`tests/model`).
-7. When the log is idle, one empty frame notifies the stores of the last commit (`committed_upto`), so that they can serve it.
+6. A writer that inherits uncommitted frames appends an empty frame of its own epoch (`open_at`), and commits them all together.
+   It accepts nothing new until then. The frame with the highest (epoch, index) therefore shows what was committed, even if all
+   stores have lost data. Without this rule, a superseded frame could reappear if its replacement has an older epoch
+   (`tests/model`).
+7. When the log is idle, one empty frame notifies the stores of the last commit (`committed_upto`), so that they can serve the
+   committed frames.
 
 The per-frame steps `propose` and `stored` are separate methods with plain arguments and results. Going through the events and
 effects of `handle` would cost 6.6 µs per frame instead of 3.0.
@@ -85,9 +88,11 @@ class LogWriter:
         limits: Limits,
         silent: Iterable[tuple[str, int]] = (),
     ) -> None:
-        """Start from the partition `record`, which is in the register at `version` and names this writer. `tail` holds the
-        uncommitted frames after the frame `committed`, whose CRC is `committed_crc`. `silent` lists (key, since when in ms) for
-        connected replicas that did not respond to the takeover."""
+        """Start from the partition record `record`, which names this writer and has `version` in the register.
+
+        `committed` and `committed_crc` are the index and CRC of the last committed frame, and `tail` holds the frames after it.
+        `silent` lists the connected replicas that did not respond to the takeover, as (key, start of the silence in ms).
+        """
         self.epoch = record.epoch
         self.record = record
         self.version = version
@@ -100,7 +105,8 @@ class LogWriter:
         self._log_id, self._partition, self._limits, self._options = log_id, partition, limits, options
         self._last_crc = tail[-1].crc if tail else committed_crc
         self._committed_crc = committed_crc
-        self._announced_upto = UNKNOWN  # the last `committed_upto` sent; UNKNOWN ensures that each epoch sends a frame
+        # The last commit that was announced to the stores. It starts as UNKNOWN, so that each epoch sends at least one frame.
+        self._announced_upto = UNKNOWN
         self._frames: deque[Frame] = deque(tail)
         self._votes = {member.key: UNKNOWN for member in self.members}  # {store that commits wait for: last confirmed frame}
         self._joining: dict[str, int] = {}  # {joined store that commits do not wait for yet: its last confirmed frame}
@@ -116,7 +122,7 @@ class LogWriter:
         self._pace = SlowReplicaDetector(limits.member_lag_ms, limits.member_grace_ms, silent)
         self._met: set[str] = set()  # stores that have accepted this writer's fence or JOIN, or have disconnected
         self._now_ms = 0
-        self._progress: tuple[int, int] = (committed, 0)  # (last committed frame, time in ms when the wait for the next began)
+        self._progress: tuple[int, int] = (committed, 0)  # (last committed frame, ms when the wait for the next commit began)
         if tail:
             self.has_room = True
             self.propose(pack_records([]), 0)
@@ -144,7 +150,7 @@ class LogWriter:
 
     @property
     def confirmers(self) -> list[str]:
-        """The keys of the stores that a commit waits for. A newer writer must fence one of them before it commits."""
+        """The keys of the stores that a commit waits for. A newer writer cannot commit without fencing one of them."""
         return [*self._votes]
 
     @property
@@ -281,13 +287,14 @@ class LogWriter:
         if self.last_index != self.committed or self.committed == self._announced_upto:
             return []
         effect = SendFrames(self.connected, [self.propose(pack_records([]), 0)])
-        self._announced_upto = self.last_index  # The empty frame's own commit need not be announced by another frame.
+        # Count the empty frame as announced, or an idle log would send empty frames forever.
+        self._announced_upto = self.last_index
         return [effect]
 
     # ------------------------------------------------------------------ store connections
 
     def note_lost(self, stores: Iterable[str]) -> None:
-        """Record that these stores were connected and then lost, so they get no grace period for starting up."""
+        """Record that these stores have disconnected. They do not get the grace period of a store that is still starting."""
         self._met.update(stores)
 
     def _on_up(self, member: Replica, machine: str) -> list[Effect]:
@@ -329,7 +336,7 @@ class LogWriter:
         return [*self._send_from(store, match), *self._commit_if_all(), *self._consider()]
 
     def _matching(self, match: int, held: dict[int, int]) -> int:
-        """Return the last frame that a store has in common with this log, given that both agree up to frame `match`."""
+        """Return the last frame that a store has in common with this log. They are known to agree up to frame `match`."""
         for frame in self._frames:
             if frame.frame_index > match:
                 if held.get(frame.frame_index) != frame.crc:
@@ -408,7 +415,7 @@ class LogWriter:
                 if self.last_index - change.first >= self._limits.join_frames_max:
                     self._drop_change()  # The store cannot keep up. Waiting would mean buffering too many frames for it.
                 return []
-            for key in change.fresh:  # From now on, commits wait for the new stores. Otherwise they would never catch up.
+            for key in change.fresh:  # From now on, commits wait for the new stores, so that those stores can catch up.
                 votes[key] = joining.pop(key)
         if any(votes[key] < self.committed for key in change.fresh):
             return []

@@ -1,11 +1,12 @@
-"""The life cycle of one partition writer, from the order to take the partition until the writer stops.
+"""The life cycle of one partition writer, from the `TAKE` request until the writer stops.
 
-A `PartitionWriter` is a single attempt with two stages. It first takes the partition over (`Takeover`) or creates it
-(`PartitionCreation`), and then writes the log (`LogWriter`). After `WriterStoppedEffect` it does nothing. A partition without a
-record in the register is new, and is created as follows:
+A `PartitionWriter` is one attempt to own a partition, and has two stages. It first takes the partition over (`Takeover`) or
+creates it (`PartitionCreation`), and then writes the log (`LogWriter`). After `WriterStoppedEffect` it does nothing. A
+partition without a record in the register is new, and is created as follows:
 
-1. The writer queries the partition's initial stores for what they have seen of it, and waits for all responses.
-2. If any store has frames, a record existed: another writer was faster, or the register lost the record. The attempt fails.
+1. The writer asks each of the partition's initial stores for its highest epoch and last frame, and waits for all responses.
+2. If any store has frames, the attempt fails. Either another writer has just created the partition, or the register has lost
+   the record.
 3. The writer creates the record with an epoch above any that the stores have seen. This fails if another writer was faster.
 """
 

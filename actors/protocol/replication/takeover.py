@@ -2,17 +2,20 @@
 
 The *tail* is the frames at the end of the log that may or may not be committed. Rules:
 
-1. Each attempt has a new writer UUID and an epoch above any that the record and the stores have seen. It is never resumed.
-2. It proceeds only if no reachable store has had a recent heartbeat from the current writer, so a spare never replaces a live
-   writer. Each store reports the writer's timeout, which exceeds `writer_silent_ms` if heartbeats were late
-   (``failure_detector``). It waits equally long for an unresponsive store, because a machine that loses power closes no
-   connections. If that store is on the writer's machine, the wait is counted from the writer's last heartbeat.
-3. It first writes its epoch to the register by compare-and-set, and then fences the replicas of the last range.
-4. It takes the tail of the *certain* replica whose last frame has the highest (epoch, index); one certain response suffices. A
-   replica is certain if it responds with the incarnation in the record; one that has since raised its incarnation may have lost
-   data. Uncertain responses are used only if all replicas have responded and none is certain. The replicas then first backfill
-   each other's frames after the last committed frame. The tail is chosen only once per epoch.
-5. It then becomes an ordinary writer: the tail is its uncommitted frames, which it sends to all replicas unchanged.
+1. Each attempt to take over has a new writer UUID. Its epoch is above any epoch in the partition record or on the stores. A
+   failed attempt is never resumed.
+2. The new writer proceeds only if no reachable store has had a recent heartbeat from the current writer. A spare therefore
+   never replaces a live writer. Each store reports the timeout after which a heartbeat is no longer recent. That timeout
+   exceeds `writer_silent_ms` if earlier heartbeats were late (``failure_detector``). A connected store may never respond,
+   because a machine that loses power closes no connections. The new writer waits `writer_silent_ms` for such a store. If that
+   store is on the current writer's machine, the wait is counted from that writer's last heartbeat.
+3. The new writer first writes its epoch to the register by compare-and-set, and then fences the replicas of the last range.
+4. A replica is *certain* if it responds with the incarnation that the record names. A replica with a higher incarnation may
+   have lost data. The new writer adopts the tail of the certain replica whose last frame has the highest (epoch, index). One
+   certain response is enough. Uncertain responses are used only if all replicas have responded and none is certain. In that
+   case, each replica first gets the uncommitted frames that it lacks from the others. The tail is chosen only once per epoch.
+5. The takeover then ends. The new writer treats the tail as its own uncommitted frames, and sends them to all replicas
+   unchanged.
 6. If the compare-and-set fails or a store refuses the fence, the attempt fails.
 """
 
@@ -51,8 +54,11 @@ class RecordReadEvent(NamedTuple):
 
 
 class HeartbeatReportEvent(NamedTuple):
-    """A store reports that it last received a heartbeat from the writer of `epoch` `silent_ms` ago. `silent_ms` is -1 if the
-    writer is disconnected. `patience_ms` is that writer's heartbeat timeout."""
+    """A store's report about the heartbeats of the writer of `epoch`.
+
+    `silent_ms` is the time since the last heartbeat, or -1 if the writer is disconnected. `patience_ms` is the timeout for that
+    writer's heartbeats.
+    """
 
     store: str
     epoch: int
@@ -68,7 +74,7 @@ class FenceRefusedEvent(NamedTuple):
 
 
 class FramesFetchedEvent(NamedTuple):
-    """The frames requested by `Fetch`, or a prefix of them. The list is empty if they cannot be read."""
+    """The frames requested by `Fetch`, or only the first few. The list is empty if they cannot be read."""
 
     frames: list[bytes]
 
@@ -84,7 +90,7 @@ class QueryHeartbeatEffect(NamedTuple):
 
 
 class Fetch(NamedTuple):
-    """Read frames `first` … `last` from the store, or as long a prefix as fits in one response."""
+    """Read frames `first` … `last` from the store. If they do not fit in one response, only the first few are returned."""
 
     store: str
     first: int
@@ -92,7 +98,7 @@ class Fetch(NamedTuple):
 
 
 class TookOverEffect(NamedTuple):
-    """The takeover is complete and `log` is now the writer. The caller must pass it the stores' fence responses, `answers`."""
+    """The takeover is complete and `log` is now the writer. The caller must pass the fence responses in `answers` to `log`."""
 
     log: LogWriter
     answers: dict[str, FenceResponse]
@@ -308,7 +314,7 @@ class Takeover:
     # ------------------------------------------------------------------ choosing the tail, once
 
     def _decide_if_enough(self) -> list[Effect]:
-        """Decide whose last frames to adopt, once all reachable replicas have responded or `fence_wait_ms` has passed."""
+        """Choose the store whose tail is adopted, once all reachable replicas have responded or `fence_wait_ms` has passed."""
         if self._phase is not _TakeoverPhase.FENCE or not self._answers:
             return []
         keys = {member.key for member in self._members}
@@ -339,7 +345,8 @@ class Takeover:
 
     def _decide(self, sure: dict[str, FenceResponse]) -> list[Effect]:
         self._committed = max(self._last.first - 1, *(answer.committed_upto for answer in sure.values()))
-        # If no store could supply a missing frame, it was incompletely written everywhere, so the log ends before it.
+        # Ignore stores with a gap after the last committed frame. No store could fill that gap, so the missing frame was never
+        # completely written, and the log ends before it.
         reaching = {store: answer for store, answer in sure.items() if answer.base <= self._committed + 1} or sure
         self._source = max(reaching, key=lambda store: _end_of(sure[store]))
         best = sure[self._source]

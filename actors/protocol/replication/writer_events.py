@@ -74,7 +74,7 @@ class JoinedEvent(NamedTuple):
 
 
 class RecordWriteResultEvent(NamedTuple):
-    """The result of writing the partition record. An empty `text` means success with `version`; otherwise it is the error."""
+    """The result of writing the partition record. On success, `version` is its new version. On failure, `text` is the error."""
 
     version: int
     text: str = ""
@@ -93,8 +93,10 @@ class IdleEvent(NamedTuple):
 
 
 class WriterTickEvent(NamedTuple):
-    """A timer event, sent every `tick_ms`. While the log is idle, it is sent every `writer_rest_ping_ms` and before any other
-    event. `now_ms` is the time since this process started connecting to its stores."""
+    """A timer event, sent every `tick_ms`. `now_ms` is the time since this process started connecting to its stores.
+
+    While the log is idle, a tick is sent only every `writer_rest_ping_ms`, and just before each other event.
+    """
 
     now_ms: int
 
@@ -134,7 +136,10 @@ class SendJoinEffect(NamedTuple):
 
 
 class WriteRecordEffect(NamedTuple):
-    """Write `record` to the register if the stored version is `version`. `RecordWriteResultEvent` follows, with no timeout."""
+    """Write `record` to the register if the stored version is `version`.
+
+    The response is `RecordWriteResultEvent`. The write never times out.
+    """
 
     version: int
     record: PartitionRecord
@@ -176,7 +181,7 @@ Effect = (
 
 
 class Frame(NamedTuple):
-    """A frame that the writer keeps because it may still have to send it."""
+    """A frame that is kept in memory, because the writer may still have to send it."""
 
     frame_index: int
     crc: int

@@ -4,8 +4,8 @@ The sequencer treats them like any other runs: each number is stored once, perma
 one is refused. Rules:
 
 1. Each WRITE is a separate `Source`, so the responses to two callers on one connection are never mixed up.
-2. A WRITE has at most one run per sender and session, and gets its response when all its messages have an outcome.
-3. A run counts as refused if any of its messages is refused, and as a duplicate if any was stored before.
+2. A WRITE has at most one run per sender and session, and is answered when all its messages have an outcome.
+3. A run counts as refused if any of its messages is refused, and as a duplicate if any of its messages was stored before.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ SHARED_ID: Final = "0" * OUTBOX_ID_HEX_DIGITS
 
 class Written(NamedTuple):
     """The outcome of a run in a conditional write. If `code` is 0, the run is stored and `number` is its first seq. For
-    OUT_OF_ORDER, `number` is the expected n. A `duplicate` is not compared with its original if that was trimmed."""
+    OUT_OF_ORDER, `number` is the expected n. If the original of a `duplicate` was trimmed, their bodies were not compared."""
 
     code: int
     number: int

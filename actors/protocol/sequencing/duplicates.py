@@ -1,8 +1,8 @@
 """Responds to retries by comparing them with the log's records for the same numbers (G5). Rules:
 
-1. A retry with the same body is acked with the original's seq. An abandoned number is acked with seq 0 regardless of the body,
-   and an alias with the seq that it refers to, marked `REPEATED_KEY`. If the original was trimmed, there is no body to compare,
-   and the retry is acked with the original's seq.
+1. A retry with the same body is acked with the original's seq. If the number was abandoned, the retry is acked with seq 0,
+   whatever its body. If the original repeated an idempotency key, the ack has the seq of the key's first message, and is marked
+   `REPEATED_KEY`. If the original was trimmed, there is no body to compare, and the retry is acked with the original's seq.
 2. A message with a different body is refused permanently. The other messages of its run are not affected.
 3. If no store could be read, the retry is refused temporarily.
 """

@@ -4,13 +4,14 @@ Pure. A session's *tail* is a contiguous suffix of its committed messages. Rules
 
 1. A session gets a tail when it is read (`admit`). The tail starts empty and collects later commits (`extend`). The page that a
    store returns for that read is prepended (`fill`).
-2. Committing an edit, a trim or a deletion drops the session's tail, and committing a low watermark drops all tails. A page
-   requested for a dropped tail is ignored, because the store may have read it before the change.
-3. A tail keeps about as many messages as its largest read has requested, within `session_bytes_max`.
-4. Above `bytes_max` or `sessions_max`, the least recently read tail is evicted.
+2. Committing an edit, a trim or a deletion drops the session's tail, and committing a low watermark drops all tails. If a tail
+   is dropped while a store reads its page, that page is not cached, because it may predate the change.
+3. A tail keeps roughly enough messages for the session's largest read so far, but at most `session_bytes_max` bytes.
+4. If the cache exceeds `bytes_max` or `sessions_max`, the least recently read tail is evicted.
 5. A replaced writer does not see its successor's trims and edits, so it could serve removed messages. A lease prevents this.
-   Each commit allows reads from the cache for `LEASE_US`, counted from when its last run was numbered. A replaced writer cannot
-   commit, so its lease expires. A new writer waits `LEASE_WAIT_S` before it accepts a trim, an edit or a deletion.
+   Each commit allows reads from the cache for `LEASE_US`, counted from the time at which the commit's last run got its seqs. A
+   replaced writer cannot commit, so its lease expires. A new writer waits `LEASE_WAIT_S` before it accepts a trim, an edit or a
+   deletion.
 """
 
 from __future__ import annotations
@@ -89,9 +90,9 @@ class Tails:
         return now_us - self._confirmed_us <= LEASE_US
 
     def read(self, session: str, after: int | None, limit: int, size_bytes: int, now_us: int) -> Hit | None:
-        """Return up to `limit` messages after seq `after` (the newest if `after` is None), or None if the first is not cached.
+        """Return up to `limit` messages after seq `after` (the newest if `after` is None), or None on a cache miss.
 
-        Like a page from a store, the result ends with the run that reaches `size_bytes`.
+        As in a page from a store, runs are added only until their total size reaches `size_bytes`.
         """
         tail = self._tails.get(session)
         if tail is None or now_us - self._confirmed_us > LEASE_US:
@@ -99,7 +100,7 @@ class Tails:
         bounds = tail.bounds
         head = bounds[-1]
         if after is None:
-            if tail.depth < limit <= TAIL_MESSAGES_MAX:  # Cache more from now on: the session may grow to the reader's limit.
+            if tail.depth < limit <= TAIL_MESSAGES_MAX:  # From now on, keep enough messages for a read with this limit.
                 tail.depth = limit
             after = head - limit if head > limit else 0
         if after < bounds[0]:

@@ -3,13 +3,15 @@
 Gateways forward requests as mutations, which keeps them stateless. Rules, in the order in which they are applied:
 
 1. A session *exists* if it has been created or received messages since its last deletion. Each deletion starts a new *life*. A
-   producer has separate numbers in each life, so its mutation names the life that it refers to.
-2. A number is epoch · 2³² + count + 1, where the epoch is the producer's, not the writer's. A sender may jump to the first
-   number of a later epoch; earlier epochs become *stale*.
-3. Any other number up to the sender's last is a duplicate, regardless of the session's current state.
+   producer has separate numbers in each life, so each of its mutations names a life.
+2. A mutation's number is epoch · 2³² + count + 1. The epoch is chosen by the producer, and is unrelated to the writer's epoch.
+   The count is the number of earlier mutations in that epoch. A sender may jump to the first number of a later epoch; earlier
+   epochs become *stale*.
+3. In the sender's current epoch, any number up to its last number is a duplicate, regardless of the session's current state.
 4. A mutation with a content type needs an existing session with that type or no type. A closed session accepts no new body.
 5. A number that would leave a gap is refused, and so is a mutation whose `if_head` is not the session's last seq.
-6. A refused mutation consumes no number. An applied one consumes a number even without a message, so it is applied once (G5).
+6. A refused mutation consumes no number. An applied mutation consumes its number even if it appends no message, so it is
+   applied only once (G5).
 7. A mutation's records share one frame. The response, even a refusal, waits until all the session's records are committed
    (G1, G8).
 8. An APPEND with a `batch` is logged as one ordinary run, which is never split across frames (G19). The batch starts an epoch,
@@ -34,9 +36,9 @@ ANY: Final = -1
 EPOCH_MAX: Final = 2**31 - 2
 BATCH_MESSAGES_MAX: Final = 1_000
 BATCH_MESSAGE_BYTES: Final = 16
-"""What each message adds to the size of a batch, besides its body and headers: an upper bound for its timestamp and lengths."""
+"""The overhead that is counted for each message of a batch. It is an upper bound for the timestamp and the length fields."""
 BATCHES_SINCE: Final = 7
-"""The first wire version whose SessionActors accept batches. Stores and readers of every version can read them."""
+"""The first wire version whose SessionActors accept batches. Stores and readers of every version can read batches."""
 
 
 class Mutation(NamedTuple):
@@ -88,7 +90,7 @@ class Mutation(NamedTuple):
 
     @property
     def erases_anything(self) -> bool:
-        """True if the mutation can also erase a trimmed message, which may still be on disk and in exports."""
+        """True if the mutation may erase even a trimmed message. Such a message can still be on disk and in exports."""
         return self.of_anyone and self.body is None
 
 
@@ -108,19 +110,23 @@ class MutationOutcome(IntEnum):
     OVERTAKEN = 10  # `if_head` is not the session's last seq.
     NOT_OWN = 11  # The message to replace belongs to another sender.
     UNAVAILABLE = 12
-    TOO_LARGE = 13  # Temporary: the writer or one of its stores is older than wire version 6.
+    TOO_LARGE = 13  # The body is too large until the writer and all its stores have wire version 6 or later.
     TOO_OLD = 14  # A store cannot read headers.
 
 
 class MutationResult(NamedTuple):
-    """The response to a mutation, with the session's resulting state. `seq` is its first message, or 0 if it has none."""
+    """The response to a mutation, with the session's resulting state.
+
+    `seq` is the seq of the first message that the mutation appended, or 0 if it appended none.
+    """
 
     outcome: int
     seq: int = 0
     head: int = 0
     last_n: int = 0
     properties: Properties = Properties()
-    stored_on: Sequence[int] = ()  # The writer's epoch, copies and machines. This item is sent only in response to a batch.
+    # (writer's epoch, number of copies, number of machines), for a batch's ack. Responses to other mutations omit this field.
+    stored_on: Sequence[int] = ()
 
     @property
     def exists(self) -> bool:
@@ -139,7 +145,7 @@ def split_number(n: int) -> tuple[int, int]:
 
 
 def producer_of_key(key: str) -> str:
-    """Return the producer whose only mutation is the batch with this idempotency key. This mapping must never change."""
+    """Return the producer name under which the batch with this idempotency key is sent. This mapping must never change."""
     return f"\N{KEY} {key}"  # The prefix is outside Latin-1, so no Producer-Id header can name such a producer.
 
 
@@ -253,9 +259,9 @@ def types_match(one: str, other: str) -> bool:
 
 
 def resolve_duplicate(mutation: Mutation, duplicate: MutationResult, originals: Sequence[Numbered]) -> MutationResult:
-    """Return the response to a duplicate by comparing it with the records of its numbers. A removed body counts as equal.
+    """Compare a duplicate mutation with its logged records, and return the response. A removed body matches any body.
 
-    If the send time matches too, this is a retry of the same request whose response was lost, so the outcome is DONE.
+    If the send time matches too, the caller has lost the response and is retrying the same request. The outcome is then DONE.
     """
     bodies, other = mutation.bodies, duplicate._replace(outcome=MutationOutcome.OTHER_BODY)
     runs = [one for one in originals if isinstance(one, Run | TrimmedRun)]

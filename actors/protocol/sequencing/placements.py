@@ -1,12 +1,13 @@
 """Placements (`Placement`): messages of several senders that an import appends to a session at given seqs. Pure.
 
-Each placement has a *marker*: a sender id that is derived from the session's input up to the placement's last message. The log
-keeps senders' numbers permanently, so a marker proves that this input was imported, even after its messages were trimmed.
-Rules, in the order in which they are applied:
+Each placement has a *marker*: a sender id that is derived from the import's input for the session, up to the placement's last
+message. The log keeps senders' numbers permanently, so a logged marker proves that this input was imported. The proof remains
+after the messages are trimmed. Rules, in the order in which they are applied:
 
-1. If the session has the marker, the outcome is DONE and nothing is logged. Otherwise a placement without messages, a *probe*,
-   gets MISSING.
-2. A placement is refused if the session is closed, or does not end at the seq `after`. No message ever gets another seq.
+1. If the session has the marker, the outcome is DONE and nothing is logged. A placement without messages is a *probe*: it gets
+   MISSING if the session lacks the marker.
+2. A placement is refused if the session is closed, or does not end at the seq `after`. A message is stored only at the seq that
+   the placement gives it.
 3. The first placement of a session may start at any seq. One record accounts for all lower seqs, which count as trimmed.
 4. Each message gets its sender's next number. A message without a body is logged as erased.
 5. All records share one frame, and the response waits until that frame is committed, as for a mutation.
@@ -89,7 +90,8 @@ def placement_of(item: Any, limits: Limits) -> Placement:
         check_packed(packed)
     try:
         check_writable(session)
-        # The marker must have the mutation prefix, so that no submitted run is compared with all the seqs that it skipped.
+        # The marker must have the prefix of a mutation's sender id, because retries under such ids are refused. A retry under
+        # the marker's id would have to be compared with all the seqs that the import skipped.
         if any(has_epochs(check_sender_id(sender_id)) != (sender_id == marker) for sender_id in placement.sender_ids):
             raise ProtocolError("a placement has an invalid outbox id")
     except UsageError as error:

@@ -58,7 +58,7 @@ def too_large(
 
 
 def headers_refused(session: str, sender_id: str, n: int, code: Code) -> RunRefusal:
-    """Refuse a message with headers: permanently if a store is too old, and temporarily if that is not known yet."""
+    """Refuse a message with headers: permanently if a store is too old, or temporarily while a store is missing."""
     text = HEADERS_NEED_UPGRADE if code.final else "the partition waits for a store: the request will be retried"
     return RunRefusal(session, sender_id, n, 1, code, text, n)
 
@@ -70,7 +70,7 @@ def unavailable(session: str, sender_id: str, n: int, count: int) -> RunRefusal:
 
 
 def gap_or_closed_refusal(session: str, sender_id: str, n: int, count: int, expected: int) -> RunRefusal:
-    """Refuse a run because it would leave a gap. If its number is the expected one, the reason is a closed session instead."""
+    """Refuse a run: as out of order if `n` is not the expected number, and otherwise because its session is closed."""
     if n != expected:
         return RunRefusal(
             session, sender_id, n, count, Code.OUT_OF_ORDER, f"number {n} came where {expected} is next", expected

@@ -4,12 +4,12 @@ Pure. It tracks each session's last seq and each sender's last number, `last_n`;
 in memory. Rules, in the order in which they are applied:
 
 0. If a session or sender is neither in memory nor known to be new, its state is requested from a store (`LookupEffect`). The
-   submission and all later ones for that session wait for the result. If no store responds, they are refused temporarily, with
-   nothing numbered.
-1. A run that starts at or below `last_n` is a retry; this check precedes all refusals. Once everything numbered before the
-   retry is committed, it is compared with the stored messages: the same body gets the original's seq, and a different body
-   `CONFLICTING_RETRY`. The part of the run above `last_n` is new. If the same source resubmits a run before it is committed,
-   one ack covers both and no store is queried.
+   submission and all later ones for that session wait for the result. If no store responds, they are refused temporarily and
+   get no seqs.
+1. A run that starts at or below `last_n` is a retry; this check precedes all refusals. The retry waits until all earlier
+   records are committed, and is then compared with the stored messages. A message with the same body gets the original's seq. A
+   message with a different body is refused with `CONFLICTING_RETRY`. The part of the run above `last_n` is new. If a source
+   resubmits its own uncommitted run, one ack covers both submissions and no store is queried.
 2. For a sender that is new to the session, the names and the session's partition are checked first. A run that starts above
    `last_n + 1` is refused with the expected number, and nothing of it is stored.
 3. A run that starts at `last_n + 1` is checked against the limits *before* it gets the session's next seqs.
@@ -19,9 +19,11 @@ in memory. Rules, in the order in which they are applied:
 5. An ack is sent when the frame that contains the run is committed, never earlier (G1).
 6. Readers see a session up to its last committed seq (G7).
 7. Trims, low watermarks and clock jumps are records without a sender number. `RecordCommittedEffect` reports their commit.
-8. A closed session accepts no new runs. Mutations are decided by ``mutations`` and imports by ``placements``, after rule 0.
+8. A closed session accepts no new runs. Mutations and imports also follow rule 0, and are then decided by ``mutations`` and
+   ``placements``.
 9. A commit updates the cache of recent messages (``message_cache``) before any of its effects is returned.
-10. A new message with headers is refused unless every store can read them. Retries and keys compare only bodies (``headers``).
+10. A new message with headers is refused unless every store can read them. Headers are ignored when a retry or a repeated key
+    is compared with its original (``headers``).
 
 `submit` and `committed` run for every frame, so they take plain arguments. Going through the events of `handle` would cost 4.4
 µs for a single message instead of 2.7.
@@ -105,9 +107,9 @@ _new = tuple.__new__
 class Sequencer:
     """Sequences all sessions of one partition. Numbered records are queued here until `cut_frame` takes them.
 
-    `committed`, `last_stored_at_us` and `jumps` are the last frame, last record time and clock jumps of earlier writers. Every
-    `now_us` is log time. While `has_old_stores()` is true, the small body limit applies. `headers_refusal()` returns why
-    headers cannot be logged now, or `Code.OK`.
+    `committed`, `last_stored_at_us` and `jumps` describe the inherited log: its last frame, the time of its last record, and
+    its clock jumps. Every `now_us` is log time. While `has_old_stores()` is true, bodies are limited to `SMALL_BODY_BYTES_MAX`.
+    `headers_refusal()` returns `Code.OK`, or the reason why headers cannot be logged now.
     """
 
     def __init__(
@@ -351,7 +353,7 @@ class Sequencer:
         return self._log_decision(state, records, size, MutationDecidedEffect(source, mutation, answer))
 
     def place(self, source: Source, placement: Placement, now_us: int) -> list[Effect]:
-        """Apply or refuse a validated placement. The response has the form of the response to a read-only mutation."""
+        """Apply or refuse a validated placement. The response is a `MutationDecidedEffect` with a LOOK mutation."""
         states, session, size = self._states, placement.session, placement.size_bytes
         state = states.find(session)
         unknown = [one for one in placement.sender_ids if state is None or not (state.whole or one in state.last_n)]
@@ -376,7 +378,7 @@ class Sequencer:
     def _log_decision(
         self, state: SessionState, records: list[tuple[Any, ...]], size_bytes: int, response: MutationDecidedEffect
     ) -> list[Effect]:
-        """Queue the records for one frame. Return the response now, or when all records of the session are committed."""
+        """Queue the records for one frame. Return the response, or defer it until the session's records are committed."""
         if records:
             self._waiting += records
             self._waiting_from += [_MUTATION] * len(records)
@@ -434,7 +436,8 @@ class Sequencer:
     ) -> SessionState | None:
         """Handle a run or abandoned number whose session, sender or keys are not cached or are being looked up.
 
-        If the sender is known to be new, return the session's state. Otherwise refuse invalid names, or queue the item.
+        If the sender is known to be new, return the session's state. If the item's names are invalid, refuse it. If its state
+        is still unknown, queue it for a lookup.
         """
         session, sender_id = item[0], item[1]
         if (refusal := invalid_names_refusal(session, sender_id, item[2], count, self.owns, self._partitions)) is not None:
@@ -577,12 +580,11 @@ class Sequencer:
                     if source is _MUTATION:
                         continue
                 elif source is _MUTATION:
-                    # Every edit and deletion has a REVISED record in its frame. GONE lists the seqs that an import skips.
+                    # These records make the session's cached messages stale. REVISED accompanies every edit and deletion, and
+                    # GONE means that an import has skipped seqs.
                     if record[0] in (REVISED, GONE):
                         self._tails.drop(record[1])
                         effects.append(RevisionChangedEffect(record[1]))
-                    elif record[0] == GONE:  # An import has skipped the session's first seqs.
-                        self._tails.drop(record[1])
                     continue
                 elif record[0] == KEYED:
                     run = run_of((RUN, *record[1:8], *record[9:]))
@@ -646,7 +648,7 @@ class Sequencer:
 
     def _retry(self, retry: Retry) -> list[Effect]:
         """Resolve the retry once everything numbered so far is committed. Identical retries share one response."""
-        if has_epochs(retry.sender_id):  # A mutation sender's numbers can have gaps, so the log may lack this n.
+        if has_epochs(retry.sender_id):  # This id belongs to mutations, whose numbers have gaps, so the log may lack this n.
             text = "this outbox id is reserved for gateways: use a random one"
             refusal = RunRefusal(retry.session, retry.sender_id, retry.first_n, len(retry.bodies), Code.INVALID_SENDER, text, 0)
             return [RefusedEffect(retry.source, [refusal])]

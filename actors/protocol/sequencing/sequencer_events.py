@@ -56,7 +56,8 @@ class HeadsRequestedEvent(NamedTuple):
 
 class StoredSessionState(NamedTuple):
     """A session's state as reported by a store: its last seq and its senders' last numbers. `whole` is true if `last_n` covers
-    all senders, not only the requested ones. `keys` and `keys_whole` are the equivalents for idempotency keys."""
+    all senders, not only the requested ones. Likewise, `keys_whole` is true if `keys` covers all of the session's idempotency
+    keys."""
 
     last_seq: int
     last_n: dict[str, int]
@@ -75,8 +76,8 @@ class SessionStateQuery(NamedTuple):
 
 
 class LookupResultEvent(NamedTuple):
-    """A store's results for a `LookupEffect`, one per session. They may cover only its leading queries. `told` is None if no
-    store responded."""
+    """A store's results for a `LookupEffect`, one per session. They may cover only the first few queries of the lookup. `told`
+    is None if no store responded."""
 
     asked: list[SessionStateQuery]
     told: list[StoredSessionState] | None
@@ -113,7 +114,7 @@ class RefusedEffect(NamedTuple):
 
 
 class RecallEffect(NamedTuple):
-    """Read the log records that have a retry's numbers. The response is `RecalledEvent`. All earlier numbers are committed."""
+    """Read the original records of a retry from the log, where they are already committed. The response is `RecalledEvent`."""
 
     retry: Retry
 

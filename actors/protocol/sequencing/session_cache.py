@@ -2,14 +2,16 @@
 
 A session is *hot* while its state is cached, and *cold* otherwise. Rules:
 
-1. An uncached session or sender may still exist, so a store must confirm that it is new. There are two exceptions: a session
-   that the filter excludes (``uncached_names``), and a sender that is missing from a `whole` state, which has all senders.
-2. A state is evicted only when all its records are committed and nothing waits for it, least recently used first. If a session
-   has too many senders, the oldest are evicted and the state is no longer whole.
-3. To serve a lookup, a store must have the log up to `covers_upto`, which covers all evicted sessions and senders.
-4. Submissions for a session that is being looked up wait behind the earlier ones.
-5. If the session is cached, only the results for missing senders and keys are used, because the cached state is newer.
-6. The same rules apply to idempotency keys, with `keys_whole`. Evicting an expired key has no further effect.
+1. An uncached session or sender may still exist, so a store must confirm that it is new. There are two exceptions. A session is
+   new if the Bloom filter excludes it (``uncached_names``). A sender is new if it is missing from a `whole` state, which is a
+   state that lists all of the session's senders.
+2. The least recently used state is evicted first. A state stays while it has uncommitted records or a request waits for it. If
+   a session has too many senders, the oldest are evicted and the state is no longer whole.
+3. To serve a lookup, a store must have the log up to frame `covers_upto`. No evicted session or sender has a later record.
+4. While a session is being looked up, its submissions wait in order.
+5. A cached state is newer than a lookup's result. For a cached session, the result supplies only the missing senders and keys.
+6. Idempotency keys follow the same rules as senders, with `keys_whole` in place of `whole`. Evicting an expired key changes
+   neither `keys_whole` nor `covers_upto`.
 7. At most `states_names_max` names are being looked up at any time. Later names wait and are requested together.
 """
 
@@ -36,7 +38,8 @@ from trilogue.actors.protocol.sequencing.uncached_names import UncachedNames
 PINNED_AT_ONCE = 64
 """An eviction pass stops after it has met this many session states that cannot be evicted."""
 HOT_PER_NEW_SESSION = 1_024
-"""``uncached_names`` gets a page each time that lookups have found `sessions_hot_max` / HOT_PER_NEW_SESSION new sessions."""
+"""Sets how fast existing session names are loaded into the Bloom filter (``uncached_names``). One page of names is read each
+time lookups have found `sessions_hot_max` / HOT_PER_NEW_SESSION new sessions."""
 
 
 class SessionState:
@@ -52,7 +55,7 @@ class SessionState:
         self.keys: dict[str, KnownKey] | None = None  # allocated on first use, because most sessions have no keys
         self.keys_whole = keys_whole
         self.last_record = 0  # the position of the session's newest record, counting all records that this process has logged
-        self.held = 0  # the number of requests that prevent eviction of this state while they wait for other sessions
+        self.held = 0  # how many requests keep this state cached while they wait for their other sessions
 
 
 class InMemory(NamedTuple):
@@ -109,7 +112,7 @@ class SessionStates:
     # ------------------------------------------------------------------ looking up cold sessions
 
     def find(self, session: str) -> SessionState | None:
-        """Return the session's state if it is cached, or if the session is known to be new and the cache has room for it."""
+        """Return the session's cached state, or None. A session that is known to be new is added if the cache has room."""
         state = self.hot.get(session)
         if state is None and self.uncached.excludes(session) and session not in self.awaited and not self.too_many:
             state = self.hot[session] = SessionState(0, {}, True, True)
@@ -131,7 +134,7 @@ class SessionStates:
         self.parked_bytes += size_bytes
 
     def want(self, waiter: Any, sessions: list[str]) -> list[HeadsLoadedEffect]:
-        """Request each session's last readable seq for `waiter`. If any is uncached, `loaded` returns the result later."""
+        """Request each session's last readable seq for `waiter`. If a session is uncached, `loaded` returns the seqs later."""
         missing = [session for session in dict.fromkeys(sessions) if self.find(session) is None]
         one = _Waiter(waiter, sessions)
         if not missing:
@@ -300,7 +303,10 @@ class SessionStates:
             self.crowded.add(session)
 
     def drop_senders(self, busy: set[tuple[str, str]], committed_upto: int) -> None:
-        """For each session with too many cached senders, evict the oldest half. Keep `busy` senders (uncommitted records)."""
+        """For each session with too many cached senders, evict the oldest half.
+
+        The senders in `busy` stay, because they have uncommitted records.
+        """
         most = self._limits.session_senders_hot_max
         for session in sorted(self.crowded):
             state = self.hot.get(session)
@@ -351,5 +357,5 @@ class SessionStates:
             self.uncached.add((session,))
             self._senders -= len(state.last_n)
             self._keys -= len(state.keys or ())
-            if state.last_record:  # Otherwise the state has not changed since it was loaded from a store.
+            if state.last_record:  # The state has changed since it was loaded from a store.
                 self.covers_upto = committed_upto

@@ -4,8 +4,8 @@ Pure. Rules:
 
 1. The filter gets the name of every session that is evicted from the cache, and of every session from before the takeover (the
    *inherited* names).
-2. The inherited names are read from a store a page at a time, one page for every few lookups that found a new session. So a
-   takeover does not wait for them, and reading them costs about as much as those lookups.
+2. The inherited names are read from a store in pages. One page is read each time a few lookups have found new sessions. A
+   takeover therefore does not wait for the names, and reading them costs about as much as those lookups.
 3. Until the last page has arrived, the filter excludes nothing.
 4. The filter has a fixed size. Beyond a few million names, its false positives grow, so more new sessions need a lookup.
 
@@ -24,7 +24,10 @@ FILTER_WORDS: Final = 1 << 18
 
 
 class UncachedNames:
-    """The filter of one writer. A page is due after every `new_per_page` new sessions that needed a lookup."""
+    """One writer's Bloom filter of session names.
+
+    It asks for the next page of inherited names each time lookups have found `new_per_page` new sessions (rule 2).
+    """
 
     def __init__(self, new_per_page: int) -> None:
         self._new_per_page, self._new = new_per_page, 0
@@ -49,7 +52,10 @@ class UncachedNames:
             self._words[at % FILTER_WORDS] |= bits
 
     def page_due(self, new_sessions: int) -> str | None:
-        """Count new sessions that a lookup has found. If a page must be read now, return the name at which it starts."""
+        """Count new sessions that a lookup has found.
+
+        If a page of inherited names must be read now, return the name at which that page starts.
+        """
         self._new += new_sessions
         if self._next_start is None or self._is_reading or self._new < self._new_per_page:
             return None
@@ -57,7 +63,7 @@ class UncachedNames:
         return self._next_start
 
     def page_read(self, sessions: Iterable[str], next_start: str | None) -> None:
-        """Add a page of inherited names. If the read has failed, pass no names and the same start."""
+        """Add a page of inherited names. If the read has failed, pass no names, and that page's own start as `next_start`."""
         self.add(sessions)
         self._next_start, self._is_reading = next_start, False
 

@@ -4,21 +4,23 @@ The running store and the journal scan share this code, so a replay reproduces t
 
 1. The *chain* is frames `base` … `last_index`, each carrying its predecessor's CRC; `base_prev` is the CRC of the frame before
    the base. Below the base is a *hole*: a frame that was damaged or has not been copied here yet. Below the hole are *older*
-   frames. They are ignored until the chain reaches them, because the missing frames may have replaced some.
-2. A frame is accepted if it carries its predecessor's CRC, either at `last_index + 1` or at an index within the chain. In the
-   latter case it *supersedes* that frame and all later ones. It never supersedes a frame that is known to be committed, was
-   written under the current fence, or has the same epoch. Its epoch may be *older* than the superseded frame's: a takeover
-   needs only one response from an undamaged store, so a newer frame that reached fewer stores may lose.
+   frames. The older frames are ignored until the chain reaches them, because a missing frame may have superseded some of them.
+2. A frame is accepted if it carries its predecessor's CRC, and its index is `last_index + 1` or lies within the chain. Within
+   the chain, the new frame *supersedes* the stored frame at its index and all later frames. A stored frame is never superseded
+   if it is known to be committed, was written under the current fence, or has the new frame's epoch. The new frame may have an
+   *older* epoch than the stored frame. This happens because a takeover needs only one undamaged store to respond, and that
+   store may lack the newer frame.
 3. `committed_upto` is the highest value that any frame of the chain has carried. Truncation does not lower it.
 4. Each fence is higher than the previous one, or identical to it. A higher fence restarts join numbers at 1.
-5. A join names a new base; each join number is applied once per fence. If the chain contains that position, nothing is
-   truncated. Otherwise only frames below the new base are kept, and only those covered by the record or `committed_upto`.
-6. A hole is backfilled from above. The missing frame is identified by its index and CRC (`lacks`), so any peer may send it.
-   Older frames become part of the chain as soon as they connect to its base (`absorb`).
+5. A join names a new base; each join number is applied once per fence. If the chain already contains that base, nothing is
+   truncated. If it does not, the store drops all frames from the new base on. Below the base, it keeps only the frames up to
+   `committed_upto`, and those that the partition record lists for it.
+6. A hole is backfilled newest frame first. The missing frame is identified by its index and CRC (`lacks`), so any peer may send
+   it. Older frames become part of the chain as soon as they connect to its base (`absorb`).
 7. A corrupted frame of the chain (`bad`) keeps its position, and is backfilled like a missing frame.
-8. After damage (`doubt`), the store is uncertain of what it held until the next JOIN. The joining writer knows the new
-   incarnation, and sends everything that a replica needs before the record names it. Whether a response comes from a *replica*
-   is therefore decided by the identity in the record, never by `certain` alone.
+8. After damage (`doubt`), the store is uncertain of which frames it held. The next JOIN makes it `certain` again, under its new
+   incarnation. The writer then sends it every frame that a replica needs, and only afterwards names it in the partition record.
+   `certain` alone therefore never shows that a store is a *replica*: its identity must also be in the record.
 """
 
 from __future__ import annotations
@@ -383,15 +385,17 @@ class PartitionState:
         return None
 
     def wants(self, header: Header) -> bool:
-        """Return whether this is the missing frame just before the chain, or an intact copy of a corrupted frame."""
+        """Return whether the store needs this frame: it directly precedes the chain, or it replaces a corrupted frame."""
         index = header.index
         if index == self.base - 1:
             return header.header_crc == self.chain.prev_crc
         return index in self.bad and header.header_crc == self.crc_at(index)
 
     def fill(self, header: Header) -> bool:
-        """Accept a backfilled frame: one below the chain, which replaces any frame at its index, or a fresh copy of a stored
-        frame. For any other frame, change nothing and return False."""
+        """Accept a backfilled frame, and return True. If the frame is not acceptable, change nothing and return False.
+
+        A fresh copy of a stored frame is acceptable. So is a frame below the chain, which replaces any frame at its index.
+        """
         index = header.index
         if self.crc_at(index) != header.header_crc:
             if not 1 <= index < self.base or header.committed_upto >= index:

@@ -2,13 +2,14 @@
 
 ``partition_state`` has the rules for a single partition's frames. Rules:
 
-1. A store obeys only the writer that it is fenced to. It accepts a fence with a higher epoch, or the same (epoch, writer)
-   again. A join is also a fence. Within a fence, each join number is applied once, and a lower number is refused.
+1. A store obeys only the writer that it is fenced to. It accepts a fence with a higher epoch, or a repetition of its current
+   fence. A join is also a fence. Within a fence, each join number is applied once, and a lower number is refused.
 2. If a writer resends a frame that the store already has, the store confirms it.
-3. All earlier journal writes must be on disk before a confirmation, or a response to FENCE, JOIN or FILL (`after_sync`).
+3. A store confirms frames, and responds to FENCE, JOIN or FILL, only when all earlier journal writes are on disk
+   (`after_sync`).
 4. A frame's `committed_upto` applies only to the chain that ends in that frame.
-5. A store that has lost data is uncertain of what it held until the next JOIN. "Uncertain" does not mean "does not have"
-   (BookKeeper BP-46, #2908; ``partition_state``, rule 8).
+5. A store that has lost data is uncertain of what it held until the next JOIN. If an uncertain store lacks a frame, that does
+   not prove that it never had the frame (BookKeeper BP-46, #2908; ``partition_state``, rule 8).
 """
 
 from __future__ import annotations
@@ -91,8 +92,8 @@ class WriteFence(NamedTuple):
 
 
 class WriteJoin(NamedTuple):
-    """Append a record of a JOIN request to the journal. Below `first`, only the frames in `kept` remain, or all frames if
-    `kept` is None. The store's contiguous log then starts at frame `base`."""
+    """Append a record of a JOIN request to the journal. Of the frames below `first`, only those in `kept` remain. If `kept` is
+    None, no frame is removed. The store's contiguous log then starts at frame `base`."""
 
     partition: int
     fence: Fence
@@ -114,7 +115,7 @@ class WriteFill(NamedTuple):
 
 
 class RespondEffect(NamedTuple):
-    """Send `message` to `source`: immediately or, with `after_sync`, once all earlier writes are on disk."""
+    """Send `message` to `source`. With `after_sync`, first wait until all earlier writes are on disk."""
 
     source: Any
     message: list[Any]
@@ -221,7 +222,7 @@ class StoreState:
         state.obey(fence)
         asked = event.number, event.first, event.prev_crc, event.intervals
         kept = state.join(*asked)
-        if kept is None:  # Write down where the log ends, because recovery needs that even if earlier records are corrupted.
+        if kept is None:  # Record where the log ends, so that recovery can find the end even if earlier records are corrupted.
             asked = event.number, state.last_index + 1, state.last_crc, [(1, state.last_index)]
         write = WriteJoin(event.partition, fence, *asked, kept, state.base)
         return [write, self._answer(event, list(state.answer()))]

@@ -3,8 +3,8 @@ messages as a Ray dataset. An `App` runs handlers on messages, with a durable st
 
 These names are imported on first use, so importing the package does not load Ray and the command line starts quickly.
 
-Ray pickles classes and functions by module and name, also between versions during a rolling upgrade. `CROSSES_RAY` in
-tests/unit/cluster/test_ray_pickles.py lists them: they must never be moved or renamed.
+Ray pickles classes and functions by module and name, and a rolling upgrade passes these pickles between versions. `CROSSES_RAY`
+in tests/unit/cluster/test_ray_pickles.py lists these classes and functions. Never move or rename them.
 """
 
 from importlib import import_module

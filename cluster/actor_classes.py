@@ -1,8 +1,11 @@
-"""The classes that Ray runs as actors, and the address book that it passes to them. They wrap trilogue's own classes.
+"""The classes that Ray runs as actors, and the address book that it passes to them.
+
+Each Ray class wraps one of trilogue's own actor classes.
 
 Ray exports a class by name and keeps its constructor arguments for restarts. An actor therefore runs the code installed on its
-node, which may be one version older or newer than its creator's. The names and arguments of these classes and methods must not
-change (see ``trilogue.cluster``). Add new settings as fields of the dataclass arguments (``config.by_name``).
+node. That code may be one version older or newer than the code that created the actor. So the names and arguments of these
+classes and methods must not change (see ``trilogue.cluster``). Add new settings as fields of the dataclass arguments
+(``config.by_name``).
 
 Every actor process imports this module at each start, so each class imports its implementation lazily.
 """
@@ -62,7 +65,7 @@ class _Remote:
         return await self._actor.ready()
 
     async def place(self) -> Place:
-        """Wait until the actor is `ready`, then return the location of its process."""
+        """Wait until the actor is listening, then return the location of its process."""
         address = await self._actor.ready()
         try:
             logs = os.path.dirname(os.readlink("/proc/self/fd/2"))
@@ -82,7 +85,10 @@ def _start_logs_and_metrics(remote: _Remote, data: str, system: str, name: str) 
 
 
 async def _export(system: str, status: Callable[[], Awaitable[dict[str, Any]]], poll_ms: int = 0) -> None:
-    """Export metrics to Ray periodically. Calls of `status` are at least `poll_ms` apart. Errors are only logged."""
+    """Export metrics to Ray periodically.
+
+    `status` is called at most once every `poll_ms`. Errors are logged, not raised.
+    """
     export, clock = RayExport(), asyncio.get_running_loop().time
     latest, polled_s = dict[str, Any](), -math.inf
     while True:
@@ -148,7 +154,8 @@ class Worker:
         from trilogue.client import Client
         from trilogue.client.handlers.worker import WorkerThread
 
-        os.environ["TRILOGUE_NAME"] = name_of_system(namespace)  # Clients that handlers open use this name too.
+        # If a handler opens its own client, that client finds the system by this name too.
+        os.environ["TRILOGUE_NAME"] = name_of_system(namespace)
         for name in ("TRILOGUE_ADDRESS", "TRILOGUE_TOKEN_FILE", "TRILOGUE_TLS_DIR"):
             os.environ.pop(name, None)
         settle_process()
@@ -208,8 +215,8 @@ class Gateway:
 
 
 class RayAddressBook:
-    """Resolves actor names through Ray. Picklable. It caches handles, which stay valid when an actor restarts. An address may
-    be stale, so the actor that responds there must prove with the token that it belongs to this system."""
+    """Resolves actor names through Ray, and can be pickled. It caches handles, which stay valid when an actor restarts. An
+    address may be stale. So the actor at that address must use the token to prove that it belongs to this system."""
 
     def __init__(self, namespace: str) -> None:
         self._namespace = namespace
@@ -254,7 +261,7 @@ def _listen_here(listen: str) -> str:
 
 
 def _host_here(host: str) -> str:
-    """Return the host to listen on. A wildcard is replaced by the address at which other machines reach this machine."""
+    """Return the host to listen on. A wildcard host is replaced by this machine's address on the network."""
     if host not in ANY_HOST:
         return host
     own = this_host()

@@ -41,7 +41,8 @@ class App:
 
     Args:
         name: The group's name. Several groups may handle the same sessions, each with its own states.
-        begin: "first" handles all existing messages, "now" only later ones. Applies only at the group's first start.
+        begin: "first" handles all existing messages, "now" only later ones. This choice applies only at the group's first
+            start.
     """
 
     def __init__(self, name: str, *, begin: Literal["first", "now"] = "first") -> None:
@@ -73,12 +74,13 @@ class App:
 
         Args:
             cls: The class.
-            name: The class's name in sessions and routes, by default its own. Set it to keep the states after a rename.
+            name: The name used in sessions and routes, by default the name of the Python class. If you rename the class, pass
+                the old name here to keep the states.
             retry: The policy that applies when a one-way or scheduled call raises.
             concurrency: The limit on concurrent calls of the class's async methods, across all its actors and all workers.
-                Other calls wait; the wait does not count towards a `RetryPolicy`'s `timeout_s`. The limit can be exceeded by
-                work that is no longer counted: the running calls of a worker that is paused, blocked or cut off from partition
-                0 for 3 s, and work that outlives its call, such as a step's thread after a timeout.
+                Other calls wait; the wait does not count towards a `RetryPolicy`'s `timeout_s`. The limit can be exceeded in
+                two cases. If a worker is paused, blocked or cut off from partition 0 for 3 s, its running calls are no longer
+                counted. Work that outlives its call is not counted either, such as a step's thread after a timeout.
         """
 
         def add(cls: type[A]) -> type[A]:
@@ -114,11 +116,11 @@ class App:
             running.wait()
 
     def start(self, workers: int = 0, **ray_options: Any) -> Workers:
-        """Start the workers and return once they are running. They locate the system in the same way as a `Client`.
+        """Start the workers and return once they are running. They locate the system as a `Client` does.
 
-        Ray workers outlive this program, and Ray restarts them. They replace the group's previous actors one by one, so calling
-        `start` again deploys new code or changes the number of workers. A new worker thread stops any thread of this program
-        that runs different code for the same group, for example after a notebook cell is rerun.
+        Ray workers outlive this program, and Ray restarts them. They replace the group's previous Ray workers one by one, so
+        calling `start` again deploys new code or changes the number of workers. A new worker thread stops this program's other
+        threads of the same group if their code differs. That happens, for example, when you rerun a notebook cell.
 
         Args:
             workers: The number of Ray actors, or 0 to run one thread in this program.
@@ -159,9 +161,9 @@ class App:
     def ids(self, client: Client | SyncClient, of: type | str) -> Any:
         """Return the sorted ids of a class's actors, or the sessions of a handler's pattern. With a `Client`, await it.
 
-        Only those that have a committed state are listed, so forgotten ones are not. The result is not a snapshot: an actor
-        that is created or forgotten during the call may be missing. Raises `UsageError` if the app has no such handler, and
-        `Forbidden` if the token is restricted.
+        An actor or session is listed only if it has a committed state. A forgotten one has no state. The result is not a
+        snapshot: an actor that is created or forgotten during the call may be missing. Raises `UsageError` if the app has no
+        such handler, and `Forbidden` if the token is restricted.
         """
         return _call_with(client, partial(listing.ids, selection=listing.select(self.group, of)))
 
@@ -172,10 +174,11 @@ class App:
     def table(self, client: SyncClient, of: type | str) -> pyarrow.Table: ...
 
     def table(self, client: Client | SyncClient, of: type | str) -> Any:
-        """Return the states of everything that `ids` lists as an Arrow table, in that order. With a `Client`, await it.
+        """Return an Arrow table with one state for each item of `ids`, in the same order. With a `Client`, await it.
 
         The first column is `id` for actors and `session` otherwise, followed by one column for each field. Each row is a
-        committed state, but the rows are read one after another. Raises `UsageError` if a value does not fit its column.
+        committed state. The table is not a snapshot, because the rows are read one after another. Raises `UsageError` if a
+        value does not fit its column.
         """
         from trilogue.client.handlers.management import state_tables  # Imported lazily, because Arrow is slow to load.
 
@@ -203,9 +206,10 @@ class App:
     def rebuild(self, client: Client | SyncClient, of: type | str) -> Any:
         """Replace states by replaying their stored messages through this program's code. With a `Client`, await it.
 
-        Nothing is sent and no step runs. Pending timers, results and send numbers are kept, and workers may keep running. A
-        session that cannot be replayed faithfully keeps its state, and is named in the report's `refused` with the reason.
-        After `Unavailable`, some states may be rebuilt; the call is safe to repeat. Other errors are as for `ids`.
+        Nothing is sent and no step runs. Pending timers, results and send numbers are kept, and workers may keep running. If a
+        session cannot be replayed faithfully, it keeps its state, and the report's `refused` gives the reason. If the call
+        raises `Unavailable`, some states may already be rebuilt, and it is safe to repeat. The call also raises the same errors
+        as `ids`.
 
         Args:
             client: An open client with an unrestricted token.
@@ -237,7 +241,10 @@ class Workers:
         self._running = running
 
     def stop(self) -> None:
-        """Stop the workers and wait for them. Running handlers get 10 s to commit; no other worker repeats them meanwhile."""
+        """Stop the workers and wait for them.
+
+        Running handlers get 10 s to commit. During that time, no other worker runs their events again.
+        """
         for one in self._running:
             one.stop()
         self.wait()

@@ -57,7 +57,10 @@ MEMORY_DEFAULT: Final = 1 << 20
 
 
 class Places(NamedTuple):
-    """The last known machine of each store and port of each actor. May be stale: a store runs wherever its directory is."""
+    """The last known machine of each store and port of each actor.
+
+    A store's entry may be stale, because the store runs wherever its directory is.
+    """
 
     hosts: dict[str, str]
     ports: dict[str, int]
@@ -72,14 +75,15 @@ class ClusterRecord(NamedTuple):
     """A system's settings and the locations of its stores: DATA/cluster.json. Each machine with stores has a copy.
 
     The identity and the partition count are fixed when the data is created, and the number of stores only grows. Before the
-    first start `places` is None, and `stores` and `first_stores` may be 0, because they may depend on the number of Ray nodes.
+    first start, `places` is None. `stores` and `first_stores` may still be 0 then, because their defaults depend on the number
+    of Ray nodes.
 
     Attributes:
         first_stores: The number of stores at the first start. The partitions begin on those stores.
         keep_s, keep_bytes: The retention limits, or 0 to keep everything.
         keep_rules: The retention rules, which override those limits. See `fields_of` for their stored form.
         urls: The stores' URLs (``settings``), without passwords.
-        changes: Incremented by every change and every start. The copy with the highest value wins.
+        changes: Incremented by every change and every start. If the machines' copies differ, the highest value wins.
         drained, gone: The machines that must be kept empty, and those that other machines have replaced.
         stores_asked: Whether the operator has set the number of stores.
         name: Distinguishes systems on one Ray cluster.
@@ -250,7 +254,8 @@ def fields_of(record: ClusterRecord) -> dict[str, Any]:
     """Return the record's fields for JSON and the wire. The inverse of `record_of`.
 
     If there are retention rules, `keep_s` and `keep_bytes` move into the field `keep_rules`. An earlier release preserves that
-    field without reading it, so it deletes nothing, instead of applying the limits to sessions that a rule keeps.
+    field but does not read it. That release therefore sees no limits and deletes nothing. If it saw the limits without the
+    rules, it would delete messages that a rule keeps.
     """
     fields = record._asdict()
     if rules := fields.pop("keep_rules"):
@@ -277,8 +282,12 @@ def data_home() -> Path:
 
 @dataclass(frozen=True, slots=True)
 class RayRun:
-    """The Ray cluster that a system runs on. `session_id` is its POSIX session id if `up` started it, and otherwise 0. If
-    `launch` started it, it exits with the process `pids[PROGRAM]`. The ids are valid only until a reboot (see `boot_mark`)."""
+    """The Ray cluster that a system runs on.
+
+    If `up` started the cluster, `session_id` is the cluster's POSIX session id. In all other cases it is 0. If `launch` started
+    the cluster, the cluster exits when the process `pids[PROGRAM]` does. Session and process ids are valid only until a reboot
+    (see `boot_mark`).
+    """
 
     address: str
     temp_dir: str = ""
@@ -312,7 +321,10 @@ class RunFile:
 
     @property
     def facts(self) -> dict[str, Any]:
-        """The fields of `trilogue status` that say where the system runs. A Supervisor adds whether Ray's head responds."""
+        """The fields of `trilogue status` that say where the system runs.
+
+        A Supervisor adds a field that says whether Ray's head responds.
+        """
         ray = {"address": self.ray.address, "temp_dir": self.ray.temp_dir, "answers": None}
         return {"data": self.data, "started_by": self.started_by, "ray": ray, "logs": self.logs}
 
@@ -345,8 +357,11 @@ def writable_user_run_file() -> Path | None:
 
 
 def find_run_file(data: Path | None) -> RunFile | None:
-    """Read the run file in `data`, or the user's own run file if `data` is None. Return None if the file is missing, or if it
-    is the user's own file and is unreadable. Raises the same errors as `read_run_file`."""
+    """Read the run file in `data`, or the user's own run file if `data` is None.
+
+    Return None if the file is missing. The user's own run file also counts as missing if it is unreadable. Raises the same
+    errors as `read_run_file`.
+    """
     if data is not None:
         return read_run_file(data_run_file(absolute_data_path(data)))
     path = user_run_file()

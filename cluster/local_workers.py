@@ -41,12 +41,13 @@ def _forget(thread: WorkerThread) -> None:
 def _same_code(first: Sequence[Handler], second: Sequence[Handler]) -> bool:
     try:
         return [*map(_identity, first)] == [*map(_identity, second)]
-    except (ValueError, TypeError, RuntimeError):  # A closure variable is unset, or its `==` has no truth value (an array).
+    # A closure variable is unset, or comparing it gives no boolean, as with an array.
+    except (ValueError, TypeError, RuntimeError):
         return False
 
 
 def _identity(handler: Handler) -> tuple[Any, ...]:
-    """Return a key that is equal for handlers made by the same factory from equal arguments."""
+    """Return a key for comparing handlers. Two handlers have equal keys if the same factory made them from equal arguments."""
     function: Any = handler.function
     if not hasattr(function, "__code__") or hasattr(function, "__self__"):
         return handler

@@ -83,7 +83,8 @@ def locate(address: str | None, data: Path | None) -> LocatedSystem:
     if named is not None:
         addresses = split_addresses(named, source)
         run = _run_file_with(addresses, data)
-        others = run.addresses if run is not None else []  # The actor at the given address may be down.
+        # Also try the run file's addresses, because the actor at the given address may be down.
+        others = run.addresses if run is not None else []
         return _with_credentials(list(dict.fromkeys([*addresses, *others])), run)
     run = find_run_file(data) or (find_run_file(data_home()) if data is None else None)
     if run is None:
@@ -104,8 +105,11 @@ def _with_credentials(addresses: list[str], run: RunFile | None) -> LocatedSyste
 
 
 async def data_unless_running(address: str | None, data: Path | None) -> Path | None:
-    """Return None if the system responds, and otherwise its data directory, for commands that also work offline. Raises
-    `NotAuthorized`, or `Unavailable` if the system was given by address and does not respond."""
+    """Return the system's data directory if the system is down, or None if it responds.
+
+    Commands that also work offline use this. Raises `NotAuthorized`, or `Unavailable` if the system was given by address and
+    does not respond.
+    """
     try:
         await check_system_responds(locate(address, data))
     except Unavailable:
@@ -125,7 +129,10 @@ def _run_file_with(addresses: list[str], data: Path | None) -> RunFile | None:
 
 
 async def run_file_behind(system: LocatedSystem) -> RunFile | None:
-    """Return the system's run file, even if only an address is known, or None if its data is not on this machine."""
+    """Return the system's run file, even if only an address is known.
+
+    Return None if the system's data is not on this machine.
+    """
     if system.run is not None:
         return system.run
     where = await ask(await first_responding_address(system.addresses, system.trust), system.trust, MessageType.WHERE)
@@ -237,7 +244,7 @@ def _ignore(*_: Any) -> None:
 
 
 def wait_for(check: Callable[[], Found], timeout_ms: int) -> Found:
-    """Poll `check` until it returns a true value or the timeout expires, and return its last result. Blocks the thread."""
+    """Poll `check` until it returns a true value or the timeout expires, and return the last result. Blocks the thread."""
     deadline = time.monotonic() + timeout_ms / 1000
     while not (found := check()) and time.monotonic() < deadline:
         time.sleep(DEFAULT_LIMITS.wait_look_ms / 1000)

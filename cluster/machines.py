@@ -1,6 +1,6 @@
 """Reads and writes the data directory on each machine of a Ray cluster, through a short Ray task per machine.
 
-1. A store runs where its directory is. A store found on two machines is refused: its disk was copied or is shared.
+1. A store runs where its directory is. Finding one store on two machines is an error: its disk was copied or is shared.
 2. Each machine with stores also has a copy of the ClusterRecord, the token and the run file. Commands therefore work on any of
    these machines, and losing one machine loses none of these files.
 3. A machine that does not respond is treated as down.
@@ -88,7 +88,8 @@ def draining_machines(nodes: Iterable[RayNode]) -> frozenset[str]:
     """Return the machines among `nodes` that Ray is draining, for its autoscaler or for an operator. Blocks."""
     import ray
 
-    query: Any = ray._private.state.state.get_draining_nodes  # No public API; Ray Serve and Ray Train use this too.
+    # Ray has no public API for this. Ray Serve and Ray Train use the same private call.
+    query: Any = ray._private.state.state.get_draining_nodes
     draining = query()
     return frozenset(node.host for node in nodes if node.node_id in draining)
 
@@ -151,7 +152,7 @@ def adopt(data: Path, nodes: Sequence[RayNode]) -> None:
     for other, system in known.items():
         if system.record.cluster != newest.record.cluster:
             raise SettingsDiffer(
-                f"{data} on {other} holds another system than on {host}: name another directory with --data, or move one away"
+                f"{data} on {other} and on {host} hold different systems: name another directory with --data, or move one away"
             )
     own = system_in(str(data))
     if own is None or own.rank < newest.rank:
@@ -176,7 +177,7 @@ def keep(data: str, system: System) -> None:
 
 
 def renew(data: str, system: System) -> None:
-    """Write the record and token to this machine's data directory if it holds the same system with an older token."""
+    """Write the record and token to this machine's data directory, but only to replace an older token of the same system."""
     own = read_record(Path(data))
     if own is not None and own.cluster == system.record.cluster and own.token_changes < system.record.token_changes:
         keep(data, system)

@@ -1,6 +1,7 @@
 """Enables Ray's token authentication, and verifies that it is active.
 
-`RAY_AUTH_MODE` alone is no proof: Ray reads it only on import, ignores it before 2.52, and its default varies by version.
+`RAY_AUTH_MODE` does not prove that authentication is on. Ray reads the variable only on import, and ignores it before version
+2.52. The default mode also varies by version.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """Collect the status of a running system: the object that `trilogue status --json` prints. Its keys are stable.
 
-An actor that does not respond is listed as missing. `may_lose` says how many more stores can be lost: `acks` before acks stop,
-and `register` before the metadata quorum stops. `at_once` counts simultaneous losses. `in_turn` counts successive losses, where
-each lost store is replaced, also as a voter, before the next is lost. None means already stopped, or unknown. Rules:
+An actor that does not respond is listed as missing. `may_lose` says how many more stores can be lost. Its key `acks` counts the
+losses that acks survive, and `register` counts the losses that the metadata quorum survives. Each has two numbers. `at_once`
+counts simultaneous losses. `in_turn` counts successive losses: each lost store is replaced, as a replica and as a voter, before
+the next one is lost. None means that acks or the quorum have already stopped, or that the number is unknown. Rules:
 
 1. A partition needs the metadata quorum to replace a store. A writer that is missing two stores at once replaces neither. So if
    two stores are lost simultaneously, one of them must return.
@@ -49,7 +50,8 @@ async def gather(system: LocatedSystem) -> dict[str, Any]:
         responding = {address: response for address, response in responses.items() if is_response(response)}
         found = [address for address in newest(routes)["addresses"] if address not in responses] if routes else []
         if responding and not found and all(one["role"] == "store" for one in responding.values()):
-            found = [*responding]  # Query the stores again: after a restart they soon learn the other addresses.
+            # Only stores have responded. Query them again, because a restarted store soon learns the other actors' addresses.
+            found = [*responding]
             await asyncio.sleep(DEFAULT_LIMITS.supervisor_look_ms / 1000)
         if not found:
             break
@@ -60,7 +62,10 @@ async def gather(system: LocatedSystem) -> dict[str, Any]:
 
 
 def _with_scrubber_counts(actor: dict[str, Any]) -> dict[str, Any]:
-    """Copy a store's counts of damaged and backfilled frames to `scrubber`, where scripts for the first release read them."""
+    """Copy a store's counts of damaged and backfilled frames to the key `scrubber`.
+
+    Scripts that were written for the first release read the counts there.
+    """
     if not actor.get("scrubber"):
         return actor
     bad = [{"partition": partition, "frame": index, "problem": "it cannot be read"} for partition, index in actor["frames_bad"]]
@@ -105,10 +110,13 @@ def healthy(status: dict[str, Any]) -> bool:
 def is_change_complete(
     status: dict[str, Any], new_stores: Collection[str], copies: int = 0, spares: Sequence[int] = (0, 0)
 ) -> bool:
-    """Return true if a change is complete: the new stores are open, and every partition is open with `copies` replicas (any
-    number if 0). Old stores may be missing, since that may be the reason for the change.
+    """Return true if a change of the settings is complete.
 
-    `spares` is the number of spare SessionActors before and after. The added ones must respond, and the removed ones must not.
+    The new stores must be open, and every partition must be open with `copies` replicas. If `copies` is 0, any number of
+    replicas is enough. Old stores may be missing, because their loss may be the reason for the change.
+
+    `spares` holds the numbers of spare SessionActors before and after the change. Added SessionActors must respond, and removed
+    ones must not.
     """
     before, after = ({*map(session_name, range(len(status["partitions"]) + count))} for count in spares)
     if any((name in status["actors"]) != (name in after) for name in before ^ after):
@@ -172,8 +180,8 @@ def _partition(
     """Build a partition's status from its writer's status (`one`) and the Supervisor's view (`view`). If the writer did not
     respond, its epoch and address come from the routing table `route`.
 
-    In the result, `stores` are the current replicas, and `spares` the stores that could replace a replica now. All messages in
-    frames up to `floor` were deleted. The log's timestamps are `clock_ahead_s` seconds ahead of the stores' clocks.
+    In the result, `stores` are the current replicas, and `spares` are the stores that could replace a replica now. All messages
+    in frames up to `floor` were deleted. The log's timestamps are `clock_ahead_s` seconds ahead of the stores' clocks.
     """
     about = {key: view.get(key) if view is not None else None for key in ("since", "failovers")}
     if one is None:
@@ -193,7 +201,7 @@ def _partition(
 
 def _store(one: dict[str, Any]) -> dict[str, Any]:
     journal, index, partitions = (one.get(key) or {} for key in ("journal", "index", "partitions"))
-    # Compute how much of the committed log is indexed. That is below 100 % during an index rebuild or under load.
+    # Compute how much of the committed log is indexed. The index lags behind during a rebuild or under load.
     whole = {number: about["committed_upto"] for number, about in partitions.items() if about["base"] == 1}
     indexed = sum(min(upto, index.get("indexed_upto", {}).get(number, 0)) for number, upto in whole.items())
     return {
@@ -229,7 +237,8 @@ def _protection(stores: dict[str, dict[str, Any]], partitions: Sequence[dict[str
 def register_of(stores: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
     """Summarize the metadata quorum from the responding stores: the newest voter set, and which of its voters can vote.
 
-    `may_lose` is how many voters can be lost at once. It is negative without a majority, and None before the first voter set.
+    `may_lose` is how many voters can be lost at once. It is negative if there is no majority, and None if no voter set exists
+    yet.
     """
     states = {name: one["register"] for name, one in stores.items() if isinstance(one.get("register"), dict)}
     number = max((int(one["charter"]) for one in states.values()), default=0)

@@ -1,8 +1,8 @@
 """Terminal support for all commands: output streams, signal handling, and command lines for the user to paste.
 
-1. A command does not fail because a stream is closed, cannot encode a character, or has lost its reader.
-2. Only the first signal counts, because `timeout` sends two and people press Ctrl-C twice. A second signal does not interrupt
-   cleanup. If cleanup hangs, a signal that arrives after `second_signal_ms` exits the process at once.
+1. A command keeps working if an output stream is closed, cannot encode a character, or has lost its reader.
+2. Only the first signal counts, because the `timeout` program sends two signals, and people press Ctrl-C twice. A second signal
+   does not interrupt cleanup. If cleanup hangs, a signal that arrives after `second_signal_ms` exits the process at once.
 
 This module imports little, so that `trilogue send` starts quickly.
 """
@@ -108,8 +108,10 @@ class Interrupted(Exception):
 
 
 class _Stop:
-    """The time when the first stop signal arrived. That signal calls `cancel` if set, and otherwise raises
-    `KeyboardInterrupt`."""
+    """The time when the first stop signal arrived.
+
+    If `cancel` is set, that signal calls it. If not, the signal raises `KeyboardInterrupt`.
+    """
 
     first_s: float | None = None
     cancel: Callable[[], object] | None = None

@@ -38,7 +38,7 @@ class CommandLineCall(NamedTuple):
 
 
 async def call(system: LocatedSystem, wanted: CommandLineCall, timeout_s: float) -> dict[str, Any]:
-    """Make a call. The report has the call's `result` or `error`, or its `seq` if the call is stored but has not returned.
+    """Make a call, and report its `result` or `error`. If the call is stored but has not returned, report its `seq`.
 
     Raises `UsageError` if nothing was stored, and `CallTimeout` if it is unknown whether the call is stored.
     """
@@ -103,7 +103,7 @@ async def _calling(system: LocatedSystem) -> AsyncIterator[Client]:
     try:
         yield client
     finally:
-        with contextlib.suppress(Unsent):  # The call's error already reports the unsent message.
+        with contextlib.suppress(Unsent):  # If a message is unsent, the call has already reported that.
             await client.close()
 
 

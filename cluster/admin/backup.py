@@ -2,10 +2,10 @@
 
 The backup is a data directory with one store. Rules:
 
-1. It has every frame of a partition that was committed when the copying of that partition began. Each frame is checked, and
-   must follow the previous frame in the CRC chain.
-2. It has its own metadata quorum, whose voter set supersedes the original's (see `protocol.register.voter_set`). So it never
-   waits for the original system's stores, and ignores their votes.
+1. For each partition, the backup has every frame that was committed before the copy of that partition began. Each frame is
+   checked, and must follow the previous frame in the CRC chain.
+2. The backup has its own metadata quorum, whose voter set supersedes the original one (see `protocol.register.voter_set`). So a
+   restored system never waits for the original system's stores, and ignores their votes.
 3. Each partition's replicas are the backup's store and a placeholder. Nothing is acked until a real store replaces the
    placeholder.
 4. `cluster.json` is written last. A directory without that file is an interrupted backup.
@@ -115,7 +115,7 @@ async def _create_register(directory: Path, record: ClusterRecord, status: dict[
         vacant = Replica(VACANT_STORE, VACANT + uuid.uuid4().hex, 0)
         replicas = (replica, vacant) if record.min_copies > 1 else (replica,)
         for partition in range(record.partitions):
-            # The backup's epoch must exceed the epoch of any writer that started while the backup was being written.
+            # New writers may have started during the backup. The backup's epoch must exceed their epochs too.
             epoch = int(status["partitions"][partition]["epoch"]) + EPOCH_STEP
             written = encode_record(PartitionRecord(epoch, f"backup {name}", "", (Range(1, replicas),)))
             await _vote(acceptor, voter_set, record_key(partition), written)

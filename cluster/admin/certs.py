@@ -4,7 +4,8 @@
     DIR/system/         for `trilogue up --tls`, on each machine
     DIR/clients/NAME/   for a client of a system that is started with --mutual
 
-A renewal reuses the certificate's key, so only one file changes, and no process can read a mismatched pair.
+A renewal reuses the key, so only the certificate file changes. No process can therefore read a certificate and a key that do
+not match.
 """
 
 from __future__ import annotations
@@ -82,7 +83,8 @@ def _name(text: str) -> x509.Name:
 
 def _draft(subject: x509.Name, key: Key, issuer: x509.Name, signer: Key, days: int) -> x509.CertificateBuilder:
     now, signs = datetime.now(UTC), key is signer
-    begin, end = now - timedelta(days=1), now + timedelta(days=days)  # Backdated, since other clocks may be behind.
+    # Backdate the certificate, because other machines' clocks may be behind.
+    begin, end = now - timedelta(days=1), now + timedelta(days=days)
     usage = x509.KeyUsage(
         digital_signature=True, key_cert_sign=signs, crl_sign=signs, content_commitment=False, key_encipherment=False,
         data_encipherment=False, key_agreement=False, encipher_only=False, decipher_only=False,

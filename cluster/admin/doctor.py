@@ -1,6 +1,6 @@
 """`trilogue doctor`: find conditions that will cause problems, and advise how to fix them.
 
-For a running system, each store reports on its machine and disk. Otherwise only this machine is checked.
+For a running system, each store reports on its machine and disk. If no system is running, only this machine is checked.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ async def examine_system(system: LocatedSystem) -> list[Finding]:
     findings = [Finding("system", "", text, "see `trilogue status` and `trilogue logs`") for text in problems]
     findings += [] if problems else [Finding("system", "", "every partition takes messages, and has all its copies")]
     machines: dict[str, Any] = {}
-    for store in status["stores"]:  # One at a time, because stores may share a disk.
+    for store in status["stores"]:  # Check the stores one at a time, because they may share a disk.
         try:
             async with connection_to(store["address"], system.trust) as connection:
                 before_us, (clock_us, *_), after_us = wall_us(), await connection.request(MessageType.CLOCK), wall_us()
@@ -131,7 +131,7 @@ def of_machines(machines: Mapping[str, Mapping[str, Any]]) -> Iterator[Finding]:
     versions = defaultdict[str, list[str]](list)
     for where, facts in machines.items():
         versions[", ".join(f"{name} {number}" for name, number in facts["versions"].items())].append(where)
-        advice = f"each connection needs one: `ulimit -n {OPEN_FILES_MIN}` before Ray starts, or LimitNOFILE= for systemd"
+        advice = f"each connection uses a file: `ulimit -n {OPEN_FILES_MIN}` before Ray starts, or LimitNOFILE= for systemd"
         most = facts["open_files_max"]
         yield Finding("open files", where, f"{most:,} at most", advice * (0 <= most < OPEN_FILES_MIN))
         if "ray_memory_monitor" in facts:

@@ -15,7 +15,8 @@ from trilogue.cluster.config.settings import LOOPBACK, split_listen
 from trilogue.cluster.files import GATEWAYS, RunFile, read_record
 from trilogue.cluster.locate import wait_for
 
-if TYPE_CHECKING:  # The gateway needs the `http` extra, so at run time it is imported only after checking for the extra.
+# The gateway's module needs the `http` extra. At run time it is imported only after a check that the extra is installed.
+if TYPE_CHECKING:
     from trilogue.cluster.gateway.standalone import GatewayOptions
 
 
@@ -59,7 +60,10 @@ def parse_up_http_options(
 
 
 def replace_gateway_actor(run: RunFile, options: GatewayOptions | None) -> str:
-    """Replace this machine's gateway and return the new URL. If `options` is None, only stop it. Raises `LaunchError`."""
+    """Replace this machine's gateway and return the new URL.
+
+    If `options` is None, only stop the old gateway. Raises `LaunchError`.
+    """
     from trilogue.cluster.on_ray.head import head_environment, join
 
     if "ray" not in sys.modules or not sys.modules["ray"].is_initialized():  # `join` must run before anything else imports Ray.

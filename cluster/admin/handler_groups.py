@@ -89,7 +89,7 @@ async def remove(system: LocatedSystem, group: str) -> int:
 
 
 async def rebuild(system: LocatedSystem, group: Group, targets: Sequence[str]) -> RebuildReport:
-    """Rebuild the states of these actor classes, patterns and sessions, each given by name."""
+    """Rebuild the states of `targets`. Each target is the name of an actor class, a handler's pattern, or a session."""
     classes = {one.pattern.removesuffix("/*"): one.pattern for one in group.handlers if listing.id_prefix_of(one)}
     selections = [listing.select(group, classes.get(target, target)) for target in dict.fromkeys(targets)]
     async with client_of(system) as client:

@@ -1,6 +1,6 @@
 """The logic of the commands that list sessions, and that send, print and delete a session's messages.
 
-A timeout error states that the message may have been stored, why there was no ack, and what to do.
+A timeout error warns that the message may have been stored. It also explains why there was no ack, and what to do.
 """
 
 from __future__ import annotations
@@ -159,9 +159,13 @@ async def tail(
     follow: bool,
     since: Since | None = None,
 ) -> None:
-    """Pass up to `limit` messages to `on_page`, starting after seq `after` and at time `since`. By default, pass the newest.
+    """Pass up to `limit` messages to `on_page`.
 
-    With `follow`, wait for new messages too. If some of the newest were trimmed, `on_trimmed` gets the first remaining seq.
+    Skip the messages up to seq `after`, and those stored before the time `since`. If neither is given, pass the newest
+    messages.
+
+    With `follow`, wait for new messages too. If some of the newest messages were trimmed, call `on_trimmed` with the first
+    remaining seq.
     """
     check_session(session)
     if after is None and since is not None:
@@ -193,7 +197,7 @@ async def tail(
 
 
 async def is_pattern(system: LocatedSystem, text: str) -> bool:
-    """Return whether `text` has wildcards and is not the name of a session that has ever had a message."""
+    """Return whether `text` is a pattern: it has wildcards, and no session with that exact name has ever had a message."""
     if glob.escape(text) == text or text.startswith(HIDDEN):
         return False
     async with client_of(system) as client:
@@ -204,18 +208,27 @@ async def is_pattern(system: LocatedSystem, text: str) -> bool:
 
 
 class PatternTail:
-    """Calls `on_message` with each matching message and the cursor after it (None for the initial list of newest messages)."""
+    """Calls `on_message` with each matching message and the cursor after it.
+
+    The cursor is None while the newest messages are listed at the start.
+    """
 
     def __init__(self, on_message: Callable[[Message, str | None], None], on_trimmed: Callable[[HistoryTrimmed], None]) -> None:
         self._on_message, self._on_trimmed = on_message, on_trimmed
-        self.cursor = ""  # The position after the messages delivered so far. Empty until it is known.
+        self.cursor = ""  # The position after the messages delivered so far, or an empty string while that position is unknown.
 
     async def run(
         self, system: LocatedSystem, pattern: str, cursor: str | None, limit: int | None, *, follow: bool, since: Since | None
     ) -> None:
-        """Read up to `limit` messages, starting after `cursor` and at time `since`. By default, read the newest."""
+        """Read up to `limit` messages.
+
+        Skip the messages up to `cursor`, and those stored before the time `since`. If neither is given, read the newest
+        messages.
+        """
         patterns = check_patterns(pattern)
-        if "[" in pattern:  # Also match the literal name: the pattern does not, and such a session may be created later.
+        # A pattern with "[" does not match its own text. Add that text as a literal name, because a session with that name may
+        # be created later.
+        if "[" in pattern:
             patterns += check_patterns(glob.escape(pattern))
         since_us, is_age = (0, False) if since is None else check_since(since)
         since_us = time.time_ns() // 1000 - since_us if is_age else since_us
@@ -278,7 +291,7 @@ async def forget(system: LocatedSystem, session: str) -> int:
 
 
 def default_sender(system: LocatedSystem) -> str:
-    """Return the sender name of a command: the token's name, or else the user's."""
+    """Return the sender name that a command uses: the name in the token if it has one, or else the user's name."""
     if system.trust.rights is not None:
         return system.trust.rights.name
     try:

@@ -18,7 +18,7 @@ from trilogue.cluster.terminal import Progress
 
 
 def machines_of(status: dict[str, Any]) -> list[dict[str, Any]]:
-    """List what each machine hosts, from the system's status. `copies` is the number of partitions with a replica on it."""
+    """List what each machine hosts, from the system's status. `copies` counts the partitions with a replica on the machine."""
     actors, supervisor = status["actors"], leading(status["actors"])
     at = {name: machine_of(one["address"]) for name, one in actors.items()}
     needed = defaultdict[int, set[str]](set)
@@ -27,7 +27,7 @@ def machines_of(status: dict[str, Any]) -> list[dict[str, Any]]:
             needed[one["partition"]] |= {name for _, stores in one["ranges"] for name in stores}
     assigned, drained = supervisor.get("machines", {}), supervisor.get("drained", [])
     found = []
-    # List the machines that have or are assigned an actor, and the drained machines, which may have none.
+    # List every machine that runs an actor, is assigned an actor, or is drained.
     for machine in sorted({*at.values(), *assigned.values(), *supervisor.get("record", {}).get("drained", [])}):
         here = sorted(name for name, host in at.items() if host == machine)
         missing = [name for name, host in assigned.items() if host == machine and name not in at]
@@ -49,7 +49,10 @@ def machines_of(status: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 async def request_supervisor(system: LocatedSystem, message_type: MessageType, *items: Any) -> Any:
-    """Send a request to the leading Supervisor, retrying if it exits or moves. Raises `Unavailable` on failure or refusal."""
+    """Send a request to the leading Supervisor, and retry if that Supervisor exits or moves.
+
+    Raises `Unavailable` if the request fails or is refused.
+    """
     system.trust.need_all_rights("change the system")
     wait_ms = 2 * DEFAULT_LIMITS.machine_answer_ms  # The Supervisor persists the change on every machine.
 
@@ -70,7 +73,9 @@ async def request_supervisor(system: LocatedSystem, message_type: MessageType, *
 async def drain_machine(
     system: LocatedSystem, machine: str, *, undo: bool, timeout_s: float, progress: Progress
 ) -> dict[str, Any]:
-    """Drain the machine and wait until it is empty; with `undo`, return it to service. Return its entry in `machines_of`.
+    """Drain the machine and wait until it is empty. With `undo`, put it back into service instead.
+
+    Return the machine's entry in `machines_of`.
 
     Raises `Unavailable` if the drain is refused or times out. After a timeout the drain continues.
     """

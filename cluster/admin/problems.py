@@ -41,7 +41,7 @@ def problems_in_words(found: dict[str, Any]) -> list[str]:
 
 
 def retention_in_words(actors: Mapping[str, Mapping[str, Any]]) -> str:
-    """Return advice if retention waits for actors of an earlier release, and an empty string otherwise."""
+    """Return advice if retention is paused until some actors are upgraded, and an empty string otherwise."""
     old = {name for one in actors.values() for name in one.get("retention_waits_for", ())}
     at_risk = "states and read positions"
     if any(one.get("keep_rules") or "keep_rules" in one.get("record", ()) for one in actors.values()):

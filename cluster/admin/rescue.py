@@ -5,12 +5,13 @@ one resumes (`rescue_plan`), create the new quorum, and write the partition reco
 
 1. While a majority of the voter set responds, there is nothing to rescue, and nothing is changed.
 2. Only the operator can know that stores are permanently lost, and must name them. Nothing is changed if any other store does
-   not respond, or if a named store still has its data.
+   not respond, or if a store named as lost still has its data.
 3. Before anything is changed, the operator is shown what may be lost. Data is discarded only with `--accept-loss`.
-4. Every surviving store is first fenced in every partition, far above every known epoch, so that no earlier writer can get
-   another ack. Only then is each partition's recovery planned.
-5. The new voter set supersedes all earlier ones: a store that knows it never votes in an earlier set again. A partition opens
-   when its record is written. If the rescue is interrupted before that, running the rescue again completes it.
+4. First, every surviving store is fenced in every partition, with an epoch far above all known epochs. No earlier writer can
+   get an ack after that. Only then is each partition's recovery planned.
+5. The new voter set supersedes all earlier ones. Once a store knows the new set, it never votes in an earlier set again. A
+   partition opens when its record is written. If a rescue is interrupted before it has written the records, a second run
+   completes the work.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ from trilogue.cluster.status import gather, leading
 from trilogue.cluster.terminal import Progress
 
 EPOCH_STEP: Final = 1 << 20
-"""A rescue adds this to the highest known epoch when it fences, so as to exceed any epoch that only the lost stores knew."""
+"""A rescue fences with the highest known epoch plus this margin, because the lost stores may have known higher epochs."""
 VERSION_STEP: Final = 1 << 40
 FENCE_ATTEMPTS: Final = 5
 VOTER_SETS_BACK: Final = 64
@@ -123,7 +124,10 @@ def describe_possible_loss(facts: RescueFacts) -> str:
 
 
 def _layout(status: dict[str, Any]) -> Layout:
-    """Get the `Layout` from the Supervisor. Raises `Unavailable` if the Supervisor is out of date and might omit a store."""
+    """Get the `Layout` from the Supervisor.
+
+    Raises `Unavailable` if the Supervisor's settings are out of date, because they might omit a store.
+    """
     supervisor = leading(status["actors"])
     if not supervisor.get("is_current"):
         raise Unavailable("only a Supervisor knows which stores there are, and no up-to-date one responds: try again shortly")
@@ -177,7 +181,8 @@ class Rescue:
         votes = [name for name in voter_set.acceptors if self._has_vote(voter_set, name)]
         enough = len(votes) >= voter_set.majority
         if enough and is_first(voter_set.number) and voter_set.number > 1 and not await self._is_complete():
-            return True  # The new voter set may contain the name of a lost store, because a replacement keeps the name.
+            # Skip the check below: a replacement keeps the lost store's name, so that name may be among the new voters.
+            return True
         for name in self._lost:
             if name in votes:
                 raise Unavailable(f"{name} responds and its state is intact: it is not lost; nothing was changed")
@@ -196,7 +201,7 @@ class Rescue:
         return True
 
     async def _check_survivors(self, voter_set: VoterSet) -> None:
-        """Raise `Unavailable` unless every surviving store responds and, if it is a voter, has kept its identity."""
+        """Raise `Unavailable` if a surviving store does not respond, or if a surviving voter's identity has changed."""
         for name in self._survivors:
             connection = self._connections.get(name)
             if connection is None:
@@ -214,7 +219,7 @@ class Rescue:
             raise Unavailable("no store has survived: there is no data to recover")
 
     async def _old_records(self, voter_set: VoterSet) -> dict[int, PartitionRecord]:
-        """Return the newest partition records that the surviving stores accepted. Lost stores may have had newer ones."""
+        """Return the newest partition records that the surviving stores accepted. Lost stores may have had newer records."""
         found: dict[int, PartitionRecord] = {}
         first = max(1, voter_set.number // ERA * ERA, voter_set.number - VOTER_SETS_BACK)
         for number in range(voter_set.number, first - 1, -1):
@@ -224,7 +229,10 @@ class Rescue:
         return found
 
     async def _accepted(self, number: int, key: str) -> bytes:
-        """Return the value of `key` with the highest Paxos ballot among the surviving voters, or b"" if they accepted none."""
+        """Return the value of `key` with the highest Paxos ballot among the surviving voters.
+
+        Return b"" if no voter has accepted a value.
+        """
         best = NO_BALLOT, b""
         for name in self._survivors:
             try:

@@ -1,15 +1,17 @@
 """Plan how one partition resumes after a rescue, from the logs of the surviving stores. No I/O.
 
-The metadata quorum is not consulted, because it may be stale without its majority. Every surviving store was fenced above every
-epoch before it reported its log, so no writer can get another ack. A `Range` is a span of frames with its replicas. Rules:
+The plan does not use the metadata quorum, because the remaining minority of voters may have stale records. Each surviving store
+was fenced with a new, highest epoch before it reported its log, so no writer can get another ack. A `Range` is a span of frames
+with its replicas. Rules:
 
-1. A message was acked only when *all* its replicas had it. So if every replica set was larger than the number of lost stores,
-   a surviving store has every acked message. A store that cut off the damaged end of its log counts as lost.
-2. The partition resumes from one store, the source. Among the stores that have the highest frame known to be committed, the
-   source is the store whose last frame has the highest (epoch, index).
-3. A frame after the committed ones is in doubt if the source lacks it but another store has it: it may have been acked.
-4. Frames before the source's first frame come from stores whose CRC chain leads to that frame. Frames that no such store has
-   are lost: their `Range` lists only a vacancy (a placeholder replica).
+1. A message was acked only when *all* its replicas had it. So if each message had more replicas than there are lost stores,
+   each acked message is on a surviving store. A store that cut off the damaged end of its log counts as lost.
+2. The partition resumes from one store, the source. The candidates are the stores that have the last frame known to be
+   committed. The candidate whose log ends with the highest (epoch, index) becomes the source.
+3. Another store may have a frame that the source lacks, beyond the last frame known to be committed. Such a frame is in doubt,
+   because it may have been acked.
+4. The source's log may not start at frame 1. The earlier frames then come from stores whose CRC chain leads to the source's
+   first frame. If no such store has them, they are lost: their `Range` lists only a vacancy (a placeholder replica).
 5. If the last `Range` has fewer than `min_copies` stores, it also lists a vacancy: nothing is acked until a store fills it.
 """
 
@@ -26,8 +28,11 @@ VACANT: Final = "nobody-"
 
 
 class SurvivingLog(NamedTuple):
-    """What one fenced store has of the partition's log. `base_prev` is the `prev_crc` of its first frame. `links` has the CRC,
-    by index, of each frame in this store that directly precedes another store's first frame."""
+    """What one fenced store has of the partition's log.
+
+    `base_prev` is the `prev_crc` of the store's first frame. `links` maps frame indexes to their CRCs in this store. It covers
+    each frame that directly precedes another store's first frame.
+    """
 
     member: Replica
     answer: FenceResponse
@@ -42,7 +47,10 @@ class SurvivingLog(NamedTuple):
 
     @property
     def committed(self) -> int:
-        """The index of the last frame that the store knows is committed. All frames before its first one are committed."""
+        """The index of the last frame that the store knows is committed.
+
+        All frames before the store's first frame count as committed.
+        """
         return max(self.answer.committed_upto, self.answer.base - 1)
 
     @property
@@ -52,7 +60,7 @@ class SurvivingLog(NamedTuple):
 
 
 class Recovery(NamedTuple):
-    """The plan for one partition: resume with `ranges`, from the log of the store `source`, up to frame `last`.
+    """The plan for one partition: keep the log of the store `source` up to frame `last`, with the replicas in `ranges`.
 
     `holes` are the intervals of lost frames. `doubts` describe frames that may have been acked but are discarded. `conflict` is
     not empty if the stores disagree about a committed frame; there is no plan then.
@@ -105,7 +113,7 @@ def _same_end(one: SurvivingLog, other: SurvivingLog) -> bool:
 
 
 def _doubt(best: SurvivingLog, other: SurvivingLog, committed: int) -> str:
-    """Describe the frames that `other` has, `best` lacks, and that may have been acked. Return "" if there are none."""
+    """Describe the frames in doubt (rule 3), which `other` has and `best` lacks. Return "" if there are none."""
     kept = best.crcs
     differing = [index for index, crc in other.crcs.items() if index > committed and kept.get(index) != crc]
     if not differing:
@@ -121,7 +129,8 @@ def _ranges(
     """Return which stores hold which frames, from frame 1 onward, and the intervals of lost frames (rule 4)."""
     first = max(log.answer.base for log in members)
     ranges = [Range(first, tuple(log.member for log in members))]
-    # Work backward from frame `first`. At each step, take the earliest-starting store whose CRC chain leads to that frame.
+    # Work backward from frame `first`. At each step, find the stores whose CRC chain leads to that frame, and take the one
+    # whose log starts earliest.
     at = next((log for log in members if log.answer.base == first), best)
     while first > 1:
         before = [log for log in logs if log.answer.base < first and log.links.get(first - 1) == at.base_prev]

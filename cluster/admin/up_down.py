@@ -1,7 +1,7 @@
 """`trilogue up` and `trilogue down`: start and stop a system that outlives the command.
 
-On a running system, `up` changes only the settings that are passed. The leftover processes of a dead system are stopped before
-a new one starts on its data. Data is never removed, and only processes that `up` started are stopped.
+On a running system, `up` changes only the settings that are passed. If a dead system has left processes behind, `up` stops them
+before it starts a new system on the same data. Data is never removed, and only processes that `up` started are stopped.
 """
 
 from __future__ import annotations
@@ -102,7 +102,10 @@ def up(settings: Settings, ray_address: str | None, timeout_s: float, progress: 
 
 
 def _has_other_head(run_file: RunFile, ray_address: str | None) -> bool:
-    """Return true if the Ray head has moved to `ray_address`. If the head persists to Redis, it restarts the system itself."""
+    """Return true if the Ray head has moved to `ray_address`.
+
+    If Ray keeps its state in Redis, the new head restarts the system by itself.
+    """
     if ray_address in (None, run_file.ray.address) or run_file.ray.temp_dir:
         return False
     try:
@@ -113,7 +116,7 @@ def _has_other_head(run_file: RunFile, ray_address: str | None) -> bool:
 
 
 def _join(settings: Settings, ray_address: str | None, progress: Progress) -> RunFile | None:
-    """Join the Ray cluster at `ray_address`. If a system already runs there on this data, return its run file, else None."""
+    """Join the Ray cluster at `ray_address`. Return the run file if this data's system already runs there, else None."""
     if ray_address is None:
         return None
     progress(f"joining Ray at {ray_address}")
@@ -172,7 +175,7 @@ def _start(settings: Settings, ray_address: str | None, timeout_s: float, progre
     check_free(settings)
 
     def on_ray_started(ray_run: RayRun) -> None:
-        # If another system is running, commands without --data keep using that system until the new one is up.
+        # If another system is running, it stays the default for commands until the new system is up.
         note_start(settings, ray_run, "up", None if overshadowed else users)
 
     try:
@@ -208,7 +211,7 @@ def check_same(settings: Settings, run_file: RunFile, ray_address: str | None) -
     record = read_record(settings.data)
     if record is not None:
         address = next(iter(run_file.addresses), "")
-        if record.places is not None:  # Use the recorded port, because the actor that listens on it may be down.
+        if record.places is not None:  # Take the first store's port from the record, because that store may be down.
             address = f"{address.rpartition(':')[0]}:{record.places.ports.get(store_name(1), 0)}"
         check_running(settings, record, address, stop_first)
 

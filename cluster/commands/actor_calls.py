@@ -105,7 +105,10 @@ def classes(
 
 
 def _end_call(report: dict[str, Any], json: bool, fetched_with: tuple[object, ...] | None) -> None:
-    """Print a call's report. `fetched_with` holds the arguments, except the seq, for a suggested `trilogue result`."""
+    """Print a call's report.
+
+    The output may suggest a `trilogue result` command. `fetched_with` holds that command's arguments, except the seq.
+    """
     is_ok = not report.keys() & {"error", "timeout"}
     if json or "result" in report:
         end_with(report, json, json_text(report.get("result"), indent=1), is_ok)

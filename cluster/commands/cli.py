@@ -1,8 +1,8 @@
 """The command line: `trilogue` and `python -m trilogue.cluster`.
 
 This module collects the commands and maps their errors to exit codes: 0 success, 1 failure or failed check, 2 usage error, 130
-interrupted. Each command imports its own slow modules, such as Ray and Arrow. Commands with subcommands (`handlers`, `tokens`,
-`bench`, and those of other packages) are loaded from the entry points `trilogue.commands`.
+interrupted. Each command imports its own slow modules, such as Ray and Arrow. Commands with subcommands are loaded from the
+entry points `trilogue.commands`. These are `handlers`, `tokens`, `bench`, and any that other packages add.
 """
 
 from __future__ import annotations
@@ -127,7 +127,8 @@ def _print_usage_error(error: Exception) -> int:
     """Print a usage error from Typer or Click, and return its exit code. Any other exception is a bug, and is re-raised."""
     message: Callable[[], str] | None = getattr(error, "format_message", None)
     if message is None:
-        sys.excepthook = sys.__excepthook__  # Ray's hook contacts the head node first, and prints nothing if it is down.
+        # Ray's exception hook contacts the head node first, and prints nothing if that node is down.
+        sys.excepthook = sys.__excepthook__
         raise error
     if type(error).__name__ == "NoArgsIsHelpError":
         print(message())

@@ -18,7 +18,7 @@ from trilogue.cluster.config.quantities import SECONDS, parse_duration, parse_si
 
 
 def named_path(text: str) -> Path:
-    """Parse a file or directory option. An empty value is refused, because it would mean the working directory."""
+    """Parse a file or directory option. An empty value is refused, because it would select the working directory."""
     if not text:
         raise typer.BadParameter("the path is empty: name a file or a directory")
     return Path(text)
@@ -62,7 +62,7 @@ def seconds_option(help: str, *names: str, least: float = 0, most: float = math.
 
 
 def time_option(help: str) -> Any:
-    """Return an option whose value is an age, or a point in time. Without a time zone, it is local time."""
+    """Return an option whose value is an age, or a point in time. A time without a time zone is local time."""
 
     def convert(text: str) -> datetime | timedelta:
         try:

@@ -24,7 +24,10 @@ PROBLEMS_SHOWN: Final = 20
 
 
 def end_with(report: dict[str, Any], json: bool, show: str | Callable[[dict[str, Any]], None], ok: bool = True) -> NoReturn:
-    """Print the report as JSON if `json`; otherwise print `show`, or call it with the report. Exit with 0 if `ok`, else 1."""
+    """Print the report, then exit with 0 if `ok` is true, and with 1 if not.
+
+    With `json`, print the report as JSON. Without it, `show` is either the text to print or a function to call with the report.
+    """
     try:
         if json:
             typer.echo(json_text(report, indent=1))

@@ -122,7 +122,10 @@ def _graph(values: Sequence[float], width: int, style: str) -> Text:
 
 
 async def watch(system: LocatedSystem, seconds: int | None) -> None:
-    """Show a live view until Ctrl-C. With `seconds`, or without a terminal, poll for a fixed time and print only the result."""
+    """Show a live view until Ctrl-C.
+
+    If `seconds` is given or there is no terminal, poll for a fixed time and print only the result.
+    """
     poller, console, clock = StatusPoller(system), OutputConsole(), asyncio.get_running_loop().time
     status = await poller.status()
     screen = Top(poller.name, status, clock())

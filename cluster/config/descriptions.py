@@ -11,7 +11,7 @@ from trilogue.cluster.config.settings import LOOPBACK
 
 
 def protection(hosts: Mapping[str, str], copies: int, servers: Mapping[str, str] = MappingProxyType({})) -> str:
-    """Describe in one line which failures the data survives. `servers` maps Redis stores to their URLs."""
+    """Describe in one line which failures the data survives. `servers` maps each Redis store to its server's URL."""
     addresses = {name: parse_redis_url(url) for name, url in servers.items()}
     # A Redis server on loopback runs on the same machine as its store.
     data_hosts = {**hosts, **{name: server.host for name, server in addresses.items() if server.host not in LOOPBACK}}

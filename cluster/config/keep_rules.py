@@ -2,7 +2,8 @@
 
 1. WHAT is a duration, `forever`, `last:N`, or a duration and `last:N` joined by `+`.
 2. A rule that can never apply is refused, because its author expects it to protect or delete something.
-3. The rules are always replaced as a whole. Omitting a `forever` rule is refused if its sessions would then lose messages.
+3. The rules are always replaced as a whole. New rules may not omit an existing `forever` rule if its sessions would then lose
+   messages.
 """
 
 from __future__ import annotations

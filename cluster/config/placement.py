@@ -15,8 +15,11 @@ from trilogue.cluster.files import STANDBY, SUPERVISOR, ClusterRecord, store_nam
 
 
 class RayNode(NamedTuple):
-    """A live Ray node. `host` is its machine's address, which the nodes of a simulated cluster share. `has` holds its labels
-    (KEY=VALUE) and resource names. `cpus` is the CPU count that it declares to Ray."""
+    """A live Ray node.
+
+    `host` is the address of the node's machine. In a simulated cluster, several nodes share that address. `has` holds the
+    node's labels (KEY=VALUE) and resource names. `cpus` is the CPU count that the node declares to Ray.
+    """
 
     node_id: str
     host: str
@@ -32,8 +35,8 @@ def fitting(record: ClusterRecord, nodes: Iterable[RayNode]) -> list[RayNode]:
 def plan(record: ClusterRecord, nodes: Sequence[RayNode], here: RayNode, found: Mapping[str, str]) -> dict[str, str]:
     """Return {store: machine}. A store in `found` stays on the machine where its directory was found.
 
-    A new store goes to the machine with the fewest stores, preferring `here`. A store whose directory was not found keeps its
-    machine, which is either down or has lost the directory.
+    A new store goes to the machine with the fewest stores, preferring `here`. If an existing store's directory was not found,
+    its machine is down or has lost the directory. The store stays assigned to that machine.
     """
     names = store_names(record)
     before = record.places.hosts if record.places is not None else {}
@@ -52,7 +55,10 @@ def plan(record: ClusterRecord, nodes: Sequence[RayNode], here: RayNode, found: 
 
 
 def check_on(record: ClusterRecord, hosts: Mapping[str, str], nodes: Sequence[RayNode]) -> None:
-    """Raise `InvalidSettings` if too few stores are on nodes that match `record.on`. Stores on down machines count too."""
+    """Raise `InvalidSettings` if too few stores are on nodes that match `record.on`.
+
+    Stores on machines that are down count as matching.
+    """
     what, fit = " and ".join(record.on), {node.host for node in fitting(record, nodes)}
     if record.on and not fit:
         advice = "start Ray on some with --labels or --resources, or take all nodes with `--on any`"
@@ -69,8 +75,10 @@ def check_on(record: ClusterRecord, hosts: Mapping[str, str], nodes: Sequence[Ra
 def lacking(
     record: ClusterRecord, actors: Mapping[str | None, int], nodes: Iterable[RayNode], free: Mapping[str, Mapping[str, float]]
 ) -> str:
-    """Describe in one line a node that cannot reserve enough resources for its actors, or return "" if all nodes can. `actors`
-    maps each node id to the number of actors planned there, and `free` maps it to its unreserved resources."""
+    """Return a one-line description of a node that lacks resources for its actors, or "" if there is no such node.
+
+    `actors` is the number of planned actors by node id. `free` holds the unreserved resources by node id.
+    """
     for node in nodes:
         count, has = actors.get(node.node_id, 0), free.get(node.node_id, {})
         cpus, memory = has.get("CPU", 0), int(has.get("memory", 0))
@@ -84,8 +92,11 @@ def lacking(
 
 
 def own_directory(record: ClusterRecord, store: str, data: Path) -> str:
-    """Return the store's local directory: the path in its URL, or a subdirectory of `data`. A Redis store also has a local
-    directory, for its lock and for `witness.json`, which records what the server has acknowledged."""
+    """Return the store's local directory: the path in its URL, or a subdirectory of `data`.
+
+    A Redis store also has a local directory, for its lock and for `witness.json`. That file records what the server has
+    acknowledged.
+    """
     url = record.url_of(store)
     return url.removeprefix(FILE) if url.startswith(FILE) else str(data / store)
 
@@ -99,17 +110,22 @@ def node_of(store: str, hosts: Mapping[str, str], nodes: Iterable[RayNode]) -> s
 
 
 def spread_over(number: int, nodes: Iterable[RayNode], others: Sequence[str] = ()) -> str | None:
-    """Return the id of the node for SessionActor `number`, or None if there are no nodes. `others` lists the machines of the
-    other SessionActors. The machine with the fewest is chosen, and ties go round-robin. Ray's SPREAD strategy is not used,
-    because it would put actors that reserve no CPU on the same node."""
+    """Return the id of the node for SessionActor `number`, or None if there are no nodes.
+
+    `others` lists the machines of the other SessionActors. The machine with the fewest SessionActors is chosen, and ties are
+    broken round-robin. Ray's SPREAD strategy is not used, because it would put actors that reserve no CPU on the same node.
+    """
     order = sorted(nodes)
     rotated = order[number % len(order) :] + order[: number % len(order)] if order else []
     return min(rotated, key=lambda node: others.count(node.host)).node_id if rotated else None
 
 
 def session_actor_to_rebalance(at: Mapping[str, str], machines: Collection[str], spares: Collection[str]) -> list[str]:
-    """Pick at most one SessionActor to move, preferably a spare, from a machine that runs at least two more SessionActors than
-    another machine. `at` maps actors to machines. Nothing moves unless a spare exists to take over the partition."""
+    """Pick at most one SessionActor to move off a crowded machine, preferably a spare.
+
+    A machine is crowded if it runs at least two more SessionActors than some other machine. `at` maps actors to machines.
+    Nothing moves unless a spare exists to take over the partition.
+    """
     count = Counter(at.values())
     if not spares or not count.keys() <= {*machines}:
         return []
@@ -119,8 +135,11 @@ def session_actor_to_rebalance(at: Mapping[str, str], machines: Collection[str],
 
 
 def misplaced_supervisor(at: Mapping[str, str], homes: Collection[str], drained: Collection[str]) -> list[str]:
-    """Pick at most one Supervisor to move, because its machine is drained or also runs the other Supervisor. Both Supervisors
-    compute the same result, so they never stop each other."""
+    """Pick at most one Supervisor to move.
+
+    A Supervisor must move if its machine is drained, or if it shares a machine with the other Supervisor. Both Supervisors pick
+    the same one, so they never stop each other.
+    """
     is_together = at[STANDBY] == at[SUPERVISOR] and any(home not in (at[STANDBY], *drained) for home in homes)
     if at[STANDBY] in drained or is_together:
         return [STANDBY]
@@ -128,7 +147,10 @@ def misplaced_supervisor(at: Mapping[str, str], homes: Collection[str], drained:
 
 
 def first_node_outside(taken: Collection[str], nodes: Sequence[RayNode]) -> str | None:
-    """Return the id of the first node whose machine is not in `taken`, else of the first node. None if `nodes` is empty."""
+    """Return the id of the first node whose machine is not in `taken`.
+
+    If all machines are taken, return the first node's id. Return None if `nodes` is empty.
+    """
     return next((node.node_id for node in (*(one for one in nodes if one.host not in taken), *nodes)), None)
 
 

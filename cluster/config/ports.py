@@ -12,7 +12,7 @@ from trilogue.actors.protocol.errors import LaunchError
 from trilogue.cluster.config.settings import ANY_HOST, LOOPBACK, split_listen
 
 PORTS: Final = range(20_000, 32_000)
-"""The port range for actors: above Ray's worker ports, and below the ephemeral ports that outgoing connections may occupy."""
+"""The port range for actors. It lies above Ray's worker ports, and below the ephemeral ports of outgoing connections."""
 PORT_TRIES: Final = 200
 
 
@@ -83,7 +83,7 @@ def outward_address() -> str:
     """Return this machine's address on its network, or loopback if it has none. Sends no packet."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         try:
-            # This address is reserved for documentation. A UDP connect only looks up the route.
+            # Connecting a UDP socket only looks up the route. The target is an address that is reserved for documentation.
             probe.connect(("192.0.2.1", 9))
             return str(probe.getsockname()[0])
         except OSError:

@@ -1,4 +1,4 @@
-"""Parses durations, times and sizes as people type them, and formats them so that they can be typed again.
+"""Parses durations, times and sizes as people type them, and formats them in the same notation.
 
 Retention deletes messages permanently. So an ambiguous value (`6M`, `1,5h`, `3 months`) is refused with an explanation, and a
 small number without a unit gets a `UnitWarning`.
@@ -22,7 +22,7 @@ FOREVER, ALL = "forever", "all"
 KEEP_S_MAX: Final = 36_500 * 86_400
 KEEP_BYTES_MAX: Final = 1 << 60
 TEXT_CHARACTERS_MAX: Final = 80
-# Below these values, a number without a unit was probably meant in a larger unit.
+# If a number has no unit and is below these values, the user probably meant a larger unit.
 PLAUSIBLE_KEEP_S_MIN: Final = 3_600
 PLAUSIBLE_CAPACITY_BYTES_MIN: Final = 1_000_000
 PLAUSIBLE_SIZE_BYTES_MIN: Final = 1_000

@@ -1,12 +1,13 @@
 """Validates the user's settings and applies them to the ClusterRecord.
 
 Five numbers are easily confused. `copies`: how many stores hold each message. `stores`: the total number of stores; those
-beyond `copies` are spares. `min_copies`: the fewest copies with which a partition continues while stores are missing and no
-spare is left. `spare_sessions`: idle SessionActors that wait to take over. `partitions`: each is served by one SessionActor.
+beyond `copies` are spares. `min_copies`: the fewest copies that a partition needs to continue. It matters when stores are
+missing and no spare is left. `spare_sessions`: idle SessionActors that wait to take over. `partitions`: each is served by one
+SessionActor.
 
 1. The partition count of existing data never changes. Stores can be added, but never removed or moved.
-2. Changed settings are returned, not written. The system may still be running with the old ones, so ``startup`` writes them
-   only after checking that it can start.
+2. Changed settings are returned, not written. The system may still be running with the old settings. So ``startup`` first
+   checks that a start is possible, and only then writes the new settings.
 3. An error names the option, and explains in one line what to pass.
 """
 
@@ -53,7 +54,7 @@ COPIES_DEFAULT: Final = 3
 SPARE_STORES: Final = 1
 SPARE_SESSIONS_DEFAULT: Final = 1
 LEAST_COPIES: Final = 2
-"""The lowest allowed `min_copies`, because one disk is not durable enough. Data created with a single copy is exempt."""
+"""The lowest allowed `min_copies`: one disk is not durable enough. Data created with a single copy is exempt."""
 BOUNDS: Final = {
     "partitions": (1, PARTITIONS_MAX),
     "copies": (1, COPIES_MAX),
@@ -202,8 +203,10 @@ def _is_ipv6(text: str) -> bool:
 
 
 def open_data(settings: Settings, nodes: int | None = None) -> tuple[ClusterRecord, str]:
-    """Return the ClusterRecord in `settings.data` with the settings applied, and the system's token. Both are created for a new
-    directory. `nodes` is the number of Ray nodes, or None if not yet known. It determines the store count for new data.
+    """Return the ClusterRecord in `settings.data` with the settings applied, and the system's token.
+
+    For a new directory, the record and the token are created. `nodes` is the number of Ray nodes, or None if not yet known.
+    That number determines the store count for new data.
 
     Raises `DirectoryUnusable`, `NewerFormat`, `InvalidSettings`, or `SettingsDiffer` if an immutable setting differs.
     """
@@ -216,7 +219,7 @@ def open_data(settings: Settings, nodes: int | None = None) -> tuple[ClusterReco
 
 
 def system_name(settings: Settings) -> str:
-    """Return the system's name from the settings, else from the data, else from TRILOGUE_NAME. It is usually empty."""
+    """Return the system's name, which is usually empty. Look in the settings, then in the data, then in TRILOGUE_NAME."""
     if settings.name is not None:
         return settings.name
     record = read_record(settings.data)
@@ -293,7 +296,7 @@ def _apply(settings: Settings, record: ClusterRecord, nodes: int) -> ClusterReco
     may_change = {name: getattr(settings, name) for name in {*CHANGEABLE_AT_RESTART, *CHANGEABLE} - {"stores"}}
     changed: dict[str, Any] = {"min_copies": min(record.min_copies, copies)}
     changed |= {name: value for name, value in may_change.items() if value is not None}
-    # Default to enough spare SessionActors for all partitions of a lost node, even if another node was lost just before.
+    # By default, the spare SessionActors can take over all partitions of a lost node, even just after another node was lost.
     if record.places is None and nodes > 1:
         changed.setdefault("spare_sessions", min(math.ceil(record.partitions / max(1, nodes - 2)), BOUNDS["spare_sessions"][1]))
     if settings.stores is not None:
@@ -325,9 +328,9 @@ def changed(record: ClusterRecord, requested: Mapping[Any, Any]) -> ClusterRecor
 def partitions_for(machines: int, cores: int) -> int:
     """Return the default partition count for new data on a cluster with `machines` machines and `cores` cores in total.
 
-    The count never changes, so each machine gets two partitions, which lets the cluster double in size. A SessionActor uses at
-    most one core, so more partitions than cores gain nothing. The count is capped, because more partitions mean smaller batches
-    and more memory.
+    Each machine gets two partitions. The count can never change, so this leaves room for the cluster to double in size. A
+    SessionActor uses at most one core, so there is no gain in having more partitions than cores. The count is capped, because
+    more partitions mean smaller batches and more memory.
     """
     return max(PARTITIONS_DEFAULT, min(PARTITIONS_PER_MACHINE * machines, cores, DEFAULT_PARTITIONS_MAX))
 
@@ -404,7 +407,7 @@ def _check_address(settings: Settings, address: str, stop_advice: str) -> None:
     at, _, current_port = address.rpartition(":")
     is_same_host = at.strip("[]") == host or (host in ANY_HOST and at.strip("[]") not in LOOPBACK)
     if not is_same_host or (port and current_port != str(port)):
-        raise SettingsDiffer(f"the system runs already and listens at {address}, not at {settings.listen}: {stop_advice}")
+        raise SettingsDiffer(f"the system is already running at {address}, not at {settings.listen}: {stop_advice}")
 
 
 # ---------------------------------------------------------------------- store URLs

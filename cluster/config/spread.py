@@ -1,7 +1,7 @@
 """The deprecated `spread` setting: `launch(spread=)` and `trilogue up --spread/--no-spread`.
 
-Copies go to separate machines by default. So `spread=True` only makes startup fail if Ray has fewer nodes than copies.
-`spread=False` keeps all stores on one machine. Neither value moves stores that are already on several machines.
+Copies go to separate machines by default. So `spread=True` has just one effect: startup fails if there are fewer Ray nodes than
+copies. `spread=False` keeps all stores on one machine. Neither value moves stores that are already on several machines.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ def apply_spread(record: ClusterRecord, spread: bool | None, nodes: int) -> Clus
                 "add nodes, or leave out --spread"
             )
         return record
-    # `placement.plan` will replace this host with the machine that has the stores' directories, or with this machine if none
-    # has them. `stores_asked` keeps the Supervisor from adding stores on other machines.
+    # `placement.plan` will replace this host with the machine that has the stores' directories. If no machine has them, it uses
+    # this machine. `stores_asked` keeps the Supervisor from adding stores on other machines.
     host = next(iter(places.hosts.values()), _THIS_MACHINE)
     return record._replace(places=Places(dict.fromkeys(store_names(record), host), places.ports), stores_asked=True)

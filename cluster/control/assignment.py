@@ -3,21 +3,23 @@
 `Assignment` takes the latest reports of the SessionActors and stores, and returns takeover orders. A wrong order is harmless,
 because the stores refuse the writer. Rules:
 
-1. No order is issued until every SessionActor and store has responded, or until `supervisor_grace_ms` after the first response.
-   A new Supervisor thus learns the current owners first, without waiting long for missing actors.
+1. Orders start once every SessionActor and store has responded, or at the latest `supervisor_grace_ms` after the first
+   response. A new Supervisor thus learns the current owners first, without waiting long for missing actors.
 2. A partition's owner is the SessionActor that claims it in the highest known epoch. An actor that claims a lower epoch has
    been replaced, and exits on its own.
-3. A disconnected owner is replaced at once, an unresponsive one after `supervisor_silent_ms`. An owner whose recent responses
-   were late gets more time, and pauses of the Supervisor itself do not count (``protocol.timing.failure_detector``).
-4. A partition has at most one order at a time, given to a spare: an actor with no partition and no other order. The order ends
-   when the spare owns the partition, refuses, disconnects, becomes unresponsive, gives up, or does not own the partition within
-   `supervisor_take_ms`. After a failure another spare is ordered.
-5. Spares are preferred in this order: those that have not failed to take this partition; the one with the partition's number
-   (session-3 for partition 3); those whose number matches no partition. A spare that failed is not ordered again for
-   `supervisor_again_ms`.
+3. A disconnected owner is replaced at once. An unresponsive owner is replaced after `supervisor_silent_ms`, or later if its
+   recent responses were slow. Time during which the Supervisor itself was paused does not count
+   (``protocol.timing.failure_detector``).
+4. A partition has at most one order at a time, given to a spare: an actor with no partition and no other order. The order
+   succeeds when the spare owns the partition. It fails if the spare refuses, disconnects, becomes unresponsive, gives up, or
+   takes longer than `supervisor_take_ms`. Another spare then gets the order.
+5. Spares that have not yet failed to take this partition are preferred. Among them, the first choice is the spare with the
+   partition's number (session-3 for partition 3). Next come the spares whose number matches no partition. After a failure, a
+   spare does not get the order again for `supervisor_again_ms`.
 6. An order carries the partition's highest known epoch, and the spare replaces the writer of that epoch.
-7. A SessionActor that must leave its machine gets no orders. It is stopped at once if it owns no partition. Owners are stopped
-   one at a time, and only while every partition is served and a spare exists.
+7. A SessionActor that must leave its machine gets no orders. It is stopped at once if it owns no partition. If several such
+   actors own partitions, they are stopped one at a time. An owner is stopped only while every partition is served and a spare
+   exists.
 """
 
 from __future__ import annotations
@@ -97,7 +99,7 @@ class OrderTakeoverEffect(NamedTuple):
 
 
 class StopActorEffect(NamedTuple):
-    """Stop this SessionActor. If it is still desired, the Supervisor recreates it on another machine."""
+    """Stop this SessionActor. If the system still needs it, the Supervisor recreates it on another machine."""
 
     name: str
 
@@ -223,7 +225,7 @@ class Assignment:
             actor = self._actors[partition.ordered]
             return actor.state if actor.partition != NO_PARTITION else f"waiting: {actor.name} is taking it over"
         if not self._may_order():
-            return "waiting: the Supervisor has just started, and learns who serves what"
+            return "waiting: the Supervisor has just started, and is finding the partitions' owners"
         if not any(map(self._is_spare, self._actors.values())):
             return "waiting: no spare SessionActor is there (Ray restarts a killed one within a few seconds)"
         return f"waiting: {partition.problem or 'it is given to a spare SessionActor at once'}"
@@ -305,7 +307,7 @@ class Assignment:
     # ------------------------------------------------------------------ decisions
 
     def _find_owners(self) -> None:
-        """Set each partition's owner to the connected, responsive actor that claims it in its highest epoch."""
+        """Update each partition's owner: the connected, responsive actor that claims the partition's highest known epoch."""
         claims: dict[int, str] = {}
         for name, actor in self._actors.items():
             number = actor.partition

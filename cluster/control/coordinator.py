@@ -3,8 +3,8 @@
 1. When the connection to a SessionActor is lost, a spare is ordered to take over in the same event loop iteration. This is
    safe, because the spare first checks whether the stores still hear from the old writer.
 2. An order that gets no response counts as refused.
-3. A SessionActor is told to delete nothing if it cannot read the retention rules, or while the settings may be outdated. It
-   could otherwise delete messages that a rule keeps.
+3. A SessionActor is told to delete nothing if its release does not understand retention rules, or while the Supervisor's
+   settings may be outdated. Without this rule, it might delete messages that a rule keeps.
 """
 
 import asyncio
@@ -90,8 +90,8 @@ class Coordinator:
     async def poll_session_actor(self, name: str, connection: Connection) -> None:
         while not connection.closed:
             with contextlib.suppress(Unavailable, Refused):
-                # Use no short timeout, because even a late response proves liveness. Ignore a response if the connection has
-                # closed since.
+                # Do not use a short timeout, because even a late response proves that the actor is alive. Ignore a response if
+                # the connection has closed in the meantime.
                 match await connection.request(MessageType.PING):
                     case ["session", str(), int(partition), int(epoch), str(state)] if not connection.closed:
                         self.handle(assignment.ActorReportedEvent(name, partition, epoch, state, self._state.now_ms()))
@@ -108,7 +108,7 @@ class Coordinator:
                 await self._query_store(name, connection)
 
     async def _query_store(self, name: str, connection: Connection) -> bool:
-        """Send all actors' addresses to a store, and fetch its epoch for each partition. Return whether it responded."""
+        """Send a store all actors' addresses, and fetch its epoch for each partition. Return whether the store responded."""
         state = self._state
         try:
             response = await connection.request(
@@ -121,7 +121,10 @@ class Coordinator:
         return True
 
     async def needed_stores(self) -> set[str] | None:
-        """Return the stores that vote or hold part of a log. Return None if a partition is not open: it may need any store."""
+        """Return the stores that vote or hold part of a log.
+
+        Return None if a partition is not open, because that partition may need any store.
+        """
         needed = {*self.register.voter_set.acceptors}
         for number, partition in enumerate(self.assignment.serving()):
             if (owner := self._state.connection_to(partition.owner)) is None:

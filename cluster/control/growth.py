@@ -2,12 +2,12 @@
 
 `Growth` is pure: it takes the live machines and returns the ClusterRecord with the new stores. Rules:
 
-1. A machine that has been up for `machine_joined_ms` gets as many stores as it would get in a new system. This stops once
-   `copies + 1` machines have stores, because any one of them can then be lost. Further machines get stores only when an
-   operator requests more (`--stores`).
+1. A machine that has been up for `machine_joined_ms` gets as many stores as it would get in a new system. Stores are no longer
+   added once `copies + 1` machines have some, because the system can then lose any one machine. Further machines get stores
+   only when an operator requests more (`--stores`).
 2. A machine is *gone* once it has been down for `machine_gone_ms`, or as soon as a new machine has joined in its place. Other
    machines then get replacement stores. The old stores stay in the record, but are not reported as missing. If the machine
-   returns, they become spares, and messages that only they hold are readable again.
+   returns, its stores become spares. Messages that are only on those stores can then be read again.
 3. If an operator has set the number of stores, no stores are added and no machine is declared gone.
 """
 

@@ -1,6 +1,6 @@
 """Decides which Supervisor leads. If the stores are on several machines, two Supervisors run on different machines. Both watch
-every actor. The primary Supervisor leads once it has connected to every actor; until then the previous leader continues. It is
-harmless if both lead for a while."""
+every actor. The primary Supervisor takes the lead once it has connected to every actor. Until then, the previous leader
+continues. It is harmless if both lead for a while."""
 
 import asyncio
 import contextlib
@@ -21,7 +21,8 @@ class Leadership:
     def __init__(self, state: SupervisorState) -> None:
         self._state, self._limits = state, state.limits
         self._has_reached_all = self.is_shutting_down = False
-        # When the other Supervisor last reported that it leads. The initial value is in the future, to give it a grace period.
+        # When the other Supervisor last reported that it leads. The initial value is in the future, so that the other
+        # Supervisor gets a grace period.
         self.other_led_s = state.clock() + state.limits.supervisor_grace_ms / 1000 if state.others else -math.inf
 
     @property
@@ -36,7 +37,7 @@ class Leadership:
             self._has_reached_all = all(map(state.connection_to, state.watched.keys() - state.retired_stores))
 
     async def poll_other(self, other: Connection) -> None:
-        """Poll whether the other Supervisor leads. If its ClusterRecord is older than ours, send it ours."""
+        """Poll whether the other Supervisor leads. If it has an older ClusterRecord, send it this Supervisor's record."""
         while not other.closed:
             with contextlib.suppress(Unavailable, Refused):
                 match await other.request(MessageType.PING, timeout_ms=self._limits.supervisor_silent_ms):

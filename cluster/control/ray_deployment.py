@@ -72,15 +72,16 @@ class RayDeployment:
         record, (store, session, supervisor) = self._desired.record, self._classes
         options: dict[str, Any] = {"name": name, "namespace": record.namespace}
         if name in (SUPERVISOR, STANDBY):
-            # Soft affinity lets Ray restart a Supervisor on any node, since no other Supervisor may exist to recreate it.
+            # There may be no other Supervisor to recreate this one. So use soft affinity, which lets Ray restart it on any
+            # node.
             return create_actor(supervisor, (self._desired, self._here, name), node, soft=True, **options)
-        # Hard affinity, because Ray may ignore a soft one and put several actors on one node. When the node is lost, Ray
+        # Use hard affinity, because Ray may ignore soft affinity and put several actors on one node. When the node is lost, Ray
         # reports the actor as dead, and the Supervisor recreates it on a live node.
         cls, arguments = (store, [self._store(name)]) if name in self._hosts else (session, (self._session(name), self._book))
         return create_actor(cls, arguments, node, num_cpus=record.cpus, memory=record.memory, **options)
 
     def lacking(self) -> str:
-        """Describe in one line a node that cannot reserve enough resources for its actors, or return "" if all nodes can."""
+        """Return a one-line description of a node that lacks resources for its actors, or "" if there is no such node."""
         record, nodes = self._desired.record, living_nodes()
         actors = Counter(self._node_for(name, nodes) for name in (*store_names(record), *session_names(record)))
         return placement.lacking(record, actors, nodes, machines.free_resources())
@@ -114,7 +115,10 @@ class RayDeployment:
         return record._replace(places=Places(hosts, places.ports))
 
     def change(self, record: ClusterRecord, token: str = "") -> Desired:
-        """Assign machines and ports to new stores, write the record and `token` to all machines with stores, then adopt it."""
+        """Write the record and `token` to all machines with stores, then adopt the record.
+
+        New stores are first assigned their machines and ports.
+        """
         nodes = living_nodes()
         here = next((node for node in nodes if node.node_id == self._here), nodes[0])
         requested = record.places.hosts if record.places is not None else {}
@@ -136,7 +140,8 @@ class RayDeployment:
     def newest(self) -> Desired:
         """Adopt the newest record found on the machines, with its tokens, and update machines that have older tokens."""
         nodes = living_nodes()
-        homes = [node for node in nodes if node.host in self._hosts.values()] or nodes  # All the original machines may be gone.
+        # If none of the stores' known machines is alive, ask all nodes.
+        homes = [node for node in nodes if node.host in self._hosts.values()] or nodes
         own, results = self._desired.record, on_each(homes, machines.system_in, self._desired.data).values()
         known = [system for system in results if system is not None and system.record.cluster == own.cluster]
         newest = max(known, key=lambda system: system.rank, default=None)
@@ -173,7 +178,8 @@ class RayDeployment:
             results = machines.stores_on(self._desired.record, data, [node for node in nodes if node.host in joined])
             self._found |= {store: host for host, stores in results.items() for store in stores}
             self._searched |= results.keys()  # Machines that did not respond are queried again.
-        # Ray takes a minute to notice a lost machine. Until then its stores are not moved, even if they are found elsewhere.
+        # Ray takes a minute to notice a lost machine. Until then, that machine's stores stay assigned to it, even if their
+        # directories are found elsewhere.
         self._hosts |= {store: host for store, host in self._found.items() if host in live and self._hosts[store] not in live}
         self._searched &= live
 

@@ -5,7 +5,7 @@
 2. The token file changes together with the record. Tokens travel only through Ray. A machine that was down gets the new tokens
    as soon as one of its actors is seen again.
 3. An actor is stopped only to evacuate a machine, to rebalance, or to scale down. SessionActors are stopped one at a time. A
-   store is stopped once neither a partition nor the voter set needs it; until then, it is recreated if it is lost.
+   store is stopped only when no partition needs it and it is no longer a voter. Until then, a lost store process is recreated.
 """
 
 import asyncio
@@ -49,7 +49,8 @@ class Reconfigurer:
                 coordinator.publish()
             await asyncio.sleep(aligned_delay_s(state.limits.machines_look_ms / 1000))
             if self._leadership.leads and state.is_current.is_set():
-                if state.desired.host not in LOOPBACK:  # Stores on other machines could not reach actors on loopback.
+                # A system on loopback cannot use other machines: stores there could not reach its actors.
+                if state.desired.host not in LOOPBACK:
                     await self._check_machines()
                 if (state.leaving_stores, state.retired_stores) != (coordinator.leaving_stores, coordinator.retired_stores):
                     coordinator.publish()
@@ -146,8 +147,11 @@ class Reconfigurer:
         return sorted(running - needed) if needed is not None else []
 
     def _crowded_session_actor(self) -> list[str]:
-        """Return the next SessionActor to move to a machine that has returned or joined. Without such moves, the actors would
-        pile up on one machine, and too few would survive its loss. Nothing moves while an actor is missing."""
+        """Return the next SessionActor to move to a machine that has returned or joined.
+
+        Without such moves, the SessionActors would pile up on one machine. Too few would be left if that machine were lost.
+        Nothing moves while an actor is missing.
+        """
         state, assignment = self._state, self._coordinator.assignment
         homes = {name: host for name, host in state.desired.places.hosts.items() if host in self._usable}
         is_served = all(partition.state == "open" for partition in assignment.serving())
@@ -156,8 +160,10 @@ class Reconfigurer:
         return session_actor_to_rebalance(state.machines_of(state.sessions), {*homes.values()}, assignment.spares())
 
     def _misplaced_supervisor(self) -> list[str]:
-        """Return the Supervisor to move to another machine, if any. This Supervisor moves only after the drained machines'
-        SessionActors and stores have left."""
+        """Return the Supervisor to move to another machine, if any.
+
+        This Supervisor itself moves only after all SessionActors and stores have left the drained machines.
+        """
         state = self._state
         if state.other_supervisor is None:
             return []

@@ -1,20 +1,20 @@
 """Maintains the voter set (`VoterSet`) of the register (the metadata quorum), replacing stores that are lost.
 
 `VoterSetWatch` is pure and makes the decisions. `RegisterKeeper` polls the stores over the Supervisor's connections and changes
-the voter set. A mistake is harmless: a needless change leaves the register intact, and an unfinished change is completed by the
-next writer that needs the register, or by the next Supervisor.
+the voter set. A wrong decision is harmless, because a needless change leaves the register intact. An unfinished change is
+completed by the next writer that needs the register, or by the next Supervisor.
 
-1. A voter that responds with a different acceptor id has lost its state, and the voter set is changed at once to list it with
-   the new id. A voter that is unresponsive for `register_gone_ms` is replaced by the first other store that responds. A store
-   that merely restarts is back long before that.
+1. A voter that responds with a different acceptor id has lost its state. The voter set is changed at once to list that voter
+   with its new id. A voter that is unresponsive for `register_gone_ms` is replaced by the first other store that responds. A
+   store that merely restarts is back long before that.
 2. The voter set never shrinks: a lost voter stays until a store can replace it. A set of one or two voters grows to three as
    soon as enough stores exist.
 3. The voter set changes only while a majority of the voters responds. Without a majority, `trilogue rescue` is needed.
 4. After each change, all keys are copied to the new voters. From then on, losing the previous voters is harmless.
 5. A store with an outdated voter set is sent the newest one, so that it does not vote under the old one.
 6. A store that is being evacuated is replaced, and never chosen as a replacement.
-7. Voters are on different machines if possible. A store on a machine without a voter is preferred, and once it has been up for
-   `register_gone_ms`, it replaces one of two voters that share a machine.
+7. Voters are on different machines if possible. So a new voter is preferably a store on a machine that has no voter yet. If two
+   voters share a machine, such a store replaces one of them after it has been up for `register_gone_ms`.
 """
 
 from __future__ import annotations
@@ -73,8 +73,11 @@ class VoterSetWatch:
     def update(
         self, voter_set: VoterSet, acceptors: Mapping[str, str], now_ms: int, machines: Mapping[str, str] = MappingProxyType({})
     ) -> tuple[str, ...] | None:
-        """Return the new voters, or None if no change is needed. `acceptors` maps each store that just responded to its
-        acceptor id, and `machines` maps stores to their machines where known."""
+        """Return the new voters, or None if no change is needed.
+
+        `acceptors` holds the acceptor id of each store that has just responded. `machines` holds each store's machine, if it is
+        known.
+        """
         self._awake.pass_to(now_ms)
         self._responded_ms |= dict.fromkeys(acceptors, self._awake.ms)
         self._up_since_ms = {name: self._up_since_ms.get(name, self._awake.ms) for name in acceptors}

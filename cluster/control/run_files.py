@@ -22,8 +22,11 @@ class RunFileUpdater:
         self.facts: dict[str, Any] | None = None
 
     async def poll_facts(self) -> None:
-        """Periodically read the run file and check that Ray's head node responds, so that commands on other machines can show
-        both. Ray kills all actors a minute after the head node is lost."""
+        """Periodically read the run file, and check that Ray's head node responds.
+
+        Commands on other machines can then show the system's location and the state of the head node. Ray kills all actors a
+        minute after the head node is lost.
+        """
         while True:
             with contextlib.suppress(TrilogueError):
                 run = await asyncio.to_thread(find_run_file, Path(self._state.desired.data))
@@ -40,8 +43,10 @@ class RunFileUpdater:
         return False
 
     def record(self, name: str, address: str, pid: Any) -> None:
-        """Write an actor's new address and process id to the run files. A run file that lists no actors is skipped, because the
-        system is still starting, and startup will fill it in."""
+        """Write an actor's new address and process id to the run files.
+
+        A run file that lists no actors is skipped. Its system is still starting, and the startup code will fill in the actors.
+        """
         if not isinstance(pid, int):
             return
         self._addresses[name], self.processes[name], desired = address, pid, self._state.desired

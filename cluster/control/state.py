@@ -13,7 +13,10 @@ from trilogue.cluster.files import ClusterRecord, Desired, session_names, store_
 
 
 class Deployment(Protocol):
-    """The Ray operations that the Supervisor needs, as documented in `RayDeployment`. All but `adopt` and `moved` may block."""
+    """The Ray operations that the Supervisor needs, as documented in `RayDeployment`.
+
+    Every method except `adopt` and `moved` may block.
+    """
 
     def create(self, name: str, others: Sequence[str], *, is_needed: bool) -> Any: ...
     def end(self, name: str) -> None: ...
@@ -98,8 +101,11 @@ class SupervisorState:
 
     @property
     def leaving_stores(self) -> frozenset[str]:
-        """The stores on drained machines that should be replaced now. They are replaced only after all SessionActors have left
-        those machines, because until then a takeover may need the up-to-date index of such a store."""
+        """The stores on drained machines that should be replaced now.
+
+        The set is empty until all SessionActors have left those machines. Their moves cause takeovers, and a takeover may need
+        the up-to-date index of such a store.
+        """
         return frozenset() if self.drained_sessions else self.drained_stores
 
     @property

@@ -1,7 +1,7 @@
 """The Supervisor: creates missing actors, and assigns each partition to a live SessionActor.
 
-No message depends on the Supervisor, so it can be killed at any time. No response from an actor, however malformed, crashes it.
-This module connects the parts in this package, and has the methods that are called through Ray.
+No message depends on the Supervisor, so it can be killed at any time. A malformed response from an actor never crashes the
+Supervisor. This module connects the parts in this package, and has the methods that are called through Ray.
 """
 
 import asyncio
@@ -83,7 +83,7 @@ class Supervisor:
         self._leadership.check_connections()
         led, leads = coordinator.assignment.leads, self._leadership.leads
         coordinator.assignment.leads = coordinator.register.leads = leads
-        if leads and not led:  # Discard the stale observations from this Supervisor's last time as leader.
+        if leads and not led:  # Discard what this Supervisor observed when it last led, because that is stale.
             logger.info("leads")
             state.tokens_may_be_stale |= state.trust.tokens() != Trust(state.desired.token).tokens()
             coordinator.all_open_s, self._reconfigurer.growth = state.clock(), Growth(state.limits)

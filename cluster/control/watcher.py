@@ -31,7 +31,7 @@ class ActorWatcher:
     on_supervisor_lost: Callable[[], None]
 
     def watch(self, name: str) -> None:
-        """Stay connected to the actor for as long as it is desired, and create it whenever it cannot be found."""
+        """Stay connected to the actor for as long as it should be running. Create it whenever it cannot be found."""
         spawn(self._watch(name, self.state.watched.setdefault(name, WatchedActor())), f"watch of {name}")
 
     async def _watch(self, name: str, actor: WatchedActor) -> None:

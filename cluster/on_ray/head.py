@@ -1,4 +1,4 @@
-"""Starts, joins and stops Ray. `up` starts its own head, `launch` starts a private Ray, and both can join a running one.
+"""Starts, joins and stops Ray. `up` starts its own head, `launch` starts a private Ray, and both can join a running Ray.
 
 1. Ray's address is always explicit. A Ray that trilogue did not start is never stopped, and `ray stop` is never called.
 2. A Ray started by trilogue listens only on loopback, requires a token, sends no usage statistics, and has its own TEMP_DIR.
@@ -47,27 +47,30 @@ OBJECT_STORE_BYTES: Final = 78_643_200  # Ray's minimum; messages never pass thr
 TEMP_DIR_BYTES_MAX: Final = 43
 """Ray's longest socket path, TEMP_DIR/session_2026-12-17_18-41-19_123456_1234567/sockets/plasma_store, must fit 107 bytes."""
 
-# This shell waits for a line on stdin before it runs the command, so that the run file can be written first. It exits if its
-# parent dies before sending the line.
+# This shell script waits for a line on stdin before it runs the command, so that the run file can be written first. The script
+# exits if its parent dies before sending the line.
 WAIT_THEN_EXEC: Final = ("/bin/sh", "-c", 'read -r _ && exec "$@" </dev/null', "sh")
 
 QUIET: Final = {"RAY_USAGE_STATS_ENABLED": "0", "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0"}
 OWN_RAY_ENVIRONMENT: Final = {
     **QUIET,
     # This switch tells Ray that the machine cannot form clusters (the default on macOS). Only then does Ray bind to
-    # loopback. Otherwise all its ports are open to the network, protected only by the token.
+    # loopback. Without the switch, all of Ray's ports are open to the network, protected only by the token.
     "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",
-    # Ray runs its workers at niceness 15. Any busy program would starve them, and each message waits for three stores.
+    # By default Ray runs its workers at niceness 15, so any busy program would starve the actors. One starved store is enough
+    # to delay a message, because each message waits for three stores.
     "RAY_worker_niceness": "0",
     # When any program exhausts the machine's memory, Ray's memory monitor kills Ray's workers, however small. Ray also makes
-    # them the OOM killer's first victims. With both disabled, the kernel kills the process that uses the most memory.
+    # them the OOM killer's first victims. With both of these disabled, the kernel kills the process that uses the most
+    # memory.
     "RAY_memory_monitor_refresh_ms": "0",
     "RAY_worker_oom_score_adjustment": "0",
 }
 DRIVER_OPTIONS: Final[dict[str, Any]] = {"namespace": RAY_NAMESPACE, "log_to_driver": False, "logging_level": logging.ERROR}
 AUTO: Final = "auto"
 NOT_FOR_RAY: Final = ("RAY_ADDRESS", "PYTHONOPTIMIZE")
-"""Environment variables that the Ray we start must not inherit: they would select another Ray cluster or disable assertions."""
+"""Our own Ray must not inherit these environment variables, because they would select another Ray cluster or disable
+assertions."""
 
 # ---------------------------------------------------------------------- starting
 
@@ -96,8 +99,11 @@ def environment_of(values: dict[str, str]) -> Iterator[None]:
 
 @contextlib.contextmanager
 def keep_sigterm_handler() -> Iterator[None]:
-    """Restore the SIGTERM handler after the block, because `ray.init` installs one that exits at once with a stack trace (Ray
-    2.61). If the program had no handler of its own, Ray's handler stays, and raises `SystemExit`."""
+    """Restore the program's SIGTERM handler after the block.
+
+    `ray.init` installs a handler that exits at once with a stack trace (Ray 2.61). If the program had no handler of its own,
+    Ray's handler stays, and raises `SystemExit`.
+    """
     before = signal.getsignal(signal.SIGTERM)
     try:
         yield
@@ -108,7 +114,7 @@ def keep_sigterm_handler() -> Iterator[None]:
 
 
 def ensure_ray_token(data: Path) -> Path:
-    """Return the path of our head's token file, creating it if needed. It lives in `data`, so ~/.ray is untouched."""
+    """Return the path of our head's token file, and create the file if needed. It is in `data`, so ~/.ray is untouched."""
     path = data / "ray_token"
     if not path.exists():
         write_whole(path, secrets.token_hex(32).encode(), mode=0o600)
@@ -141,7 +147,7 @@ def start_head(
 ) -> RayRun:
     """Start a Ray head that outlives this process. Raises `LaunchError` with Ray's last line of output on failure.
 
-    `on_created` is called before the head runs and must persist the `RayRun`, so that the head can be found if this process is
+    `on_created` is called before the head runs. It must persist the `RayRun`, so that the head can be found if this process is
     killed. `meanwhile` is called while the head starts.
     """
     check_ray_version()
@@ -176,7 +182,8 @@ def start_head(
         temp_dir.mkdir(mode=0o700)
         deadline = time.monotonic() + timeout_s
         assert process.stdin is not None
-        with contextlib.suppress(BrokenPipeError), process.stdin:  # If the process has exited, its exit code shows it.
+        # A broken pipe means that the process has exited. Its exit code is checked below.
+        with contextlib.suppress(BrokenPipeError), process.stdin:
             process.stdin.write(b"start\n")
         meanwhile(ray_run)
         if process.wait(max(0.0, deadline - time.monotonic())) != 0:
@@ -225,7 +232,7 @@ def start_private() -> RayRun:
 
 
 def _has_place_for_token() -> bool:
-    """Return whether Ray can find an existing token, or create one in its default location."""
+    """Return whether Ray will have a token: either one exists, or Ray can create one in its default location."""
     if os.environ.get("RAY_AUTH_TOKEN_PATH"):
         return True
     home = Path(os.environ.get("HOME") or "nowhere")
@@ -280,8 +287,10 @@ def check_reachable(address: str) -> None:
 
 
 def check_ray_accepts_token(address: str) -> None:
-    """Raise `LaunchError` quickly if the Ray at `address` requires a token that this process lacks. A subprocess tries to
-    connect and is killed at the first refusal, because Ray would retry for 20 seconds."""
+    """Raise `LaunchError` quickly if the Ray at `address` requires a token that this process lacks.
+
+    Ray would retry a refused connection for 20 seconds. So a subprocess tries to connect, and is killed at the first refusal.
+    """
     program = "import sys, ray; ray.init(address=sys.argv[1], log_to_driver=False); print('WELCOME', flush=True)"
     process = subprocess.Popen(
         [sys.executable, "-c", program, address],
@@ -327,7 +336,10 @@ def end_head(ray_run: RayRun, data: Path) -> int:
 
 
 def keep_logs(temp_dir: str, data: Path) -> None:
-    """Move Ray's latest logs to DATA/logs/ray and remove `temp_dir`. Acts only on a directory named like trilogue's own."""
+    """Move Ray's latest logs to DATA/logs/ray and remove `temp_dir`.
+
+    Do nothing unless `temp_dir` is named like the temporary directories that trilogue creates.
+    """
     directory = Path(temp_dir)
     if not temp_dir or not directory.name.startswith("trilogue-") or not directory.is_dir():
         return
@@ -369,8 +381,8 @@ def _signal_and_wait(processes: list[psutil.Process], how: str, wait_ms: int) ->
 def members(ray_run: RayRun) -> list[psutil.Process]:
     """Return the live processes of this head. This also works while the POSIX session leader (`ray start`) is still running.
 
-    After all of them have exited, the kernel may reuse the POSIX session id. If the leader's command line lacks our temporary
-    directory, the id now belongs to another program, and the result is empty.
+    After all processes of the head have exited, the kernel may reuse the POSIX session id. If the leader's command line lacks
+    our temporary directory, the id now belongs to another program, and the result is empty.
     """
     leader = ray_run.session_id
     if leader <= 1 or ray_run.boot != boot_mark() or (alive(leader) and not _mentions(leader, ray_run.temp_dir)):

@@ -81,7 +81,8 @@ class Cluster:
     def shutdown(self) -> None:
         """Stop the system's actors, and Ray if `launch` started it. The data is kept.
 
-        Does nothing when called again, or in a forked child process, because the system belongs to the parent.
+        A second call does nothing. A call in a forked child process also does nothing, because the system belongs to the
+        parent.
         """
         if self._ended or self._pid != ownership.pid:
             return
@@ -135,27 +136,28 @@ def launch(
 ) -> Cluster:
     """Start a system on Ray and wait until every partition accepts messages.
 
-    Uses the Ray that this process is connected to. Otherwise it joins the Ray at `ray_address`, or starts a private Ray that
-    stops with the system. If the same system already runs on that Ray, it is returned unchanged.
+    If this process is connected to a Ray cluster, the system runs there. If not, `launch` joins the Ray at `ray_address`, or
+    starts a private Ray that stops with the system. If the same system is already running on that Ray, `launch` returns the
+    system unchanged.
 
     Existing data keeps its own partitions and copies. Retention and TLS settings persist across launches that omit them. By
-    default all messages are kept. With both retention limits, a message is deleted as soon as either applies, and reading a
-    deleted message raises `HistoryTrimmed`.
+    default all messages are kept. If both `keep_for` and `keep_bytes` are set, a message is deleted as soon as either limit
+    applies. Reading a deleted message raises `HistoryTrimmed`.
 
     Args:
         partitions: The number of partitions for new data. Default: 4, or on a cluster two per machine, up to 64.
         copies: The number of copies of each message, for new data. Default: 3.
         stores: The total number of stores, which any later launch may raise. Default: `copies + 1`, or on a cluster enough
-            per node to survive the loss of any node. Alternatively one URL per store (`file://DIR`, `redis://HOST:PORT/DB`,
-            `rediss://…`), as for `trilogue up --store`. Redis credentials come from `TRILOGUE_REDIS_USERNAME`, and
-            `TRILOGUE_REDIS_PASSWORD` or `TRILOGUE_REDIS_PASSWORD_FILE`.
+            per node to survive the loss of any node. Instead of a number, you can pass one URL per store (`file://DIR`,
+            `redis://HOST:PORT/DB`, `rediss://…`), as for `trilogue up --store`. Redis credentials come from
+            `TRILOGUE_REDIS_USERNAME`, and `TRILOGUE_REDIS_PASSWORD` or `TRILOGUE_REDIS_PASSWORD_FILE`.
         spare_sessions: The number of idle SessionActors that wait to take over a partition. Default: 1.
-        min_copies: The fewest copies with which a partition continues while stores are missing and no spare store is left.
-            Below that, the partition waits. Default: `copies`.
+        min_copies: The fewest copies that a partition needs to continue when stores are missing and no spare store is left.
+            With fewer copies, the partition waits. Default: `copies`.
         keep_for: Delete messages older than this: a `timedelta`, seconds, or a string such as "30d", "12h", "90m" or "45s".
             "forever" removes the limit.
-        keep_bytes: Delete a partition's oldest messages above this size: bytes, or a string such as "50GiB" or "500MB".
-            "all" removes the limit.
+        keep_bytes: Delete a partition's oldest messages when the partition exceeds this size: bytes, or a string such as
+            "50GiB" or "500MB". "all" removes the limit.
         data: The data directory on each machine. Default: `$XDG_DATA_HOME/trilogue`.
         listen: The "HOST:PORT" where the actors listen, on consecutive ports from PORT (0 picks free ports). Default:
             loopback, or each machine's own address on a cluster.
@@ -163,8 +165,8 @@ def launch(
         spread: Deprecated. True refuses to start on fewer Ray nodes than copies; False keeps the stores on one machine.
         allow_tmpfs: Accept a data directory on a file system in memory, where a reboot loses all messages.
         name: A name that lets several systems share one Ray. Other programs select the system with `TRILOGUE_NAME`.
-        on: Use only Ray nodes with this label ("KEY=VALUE") or resource ("NAME"), or with all of several. "any" removes
-            the restriction.
+        on: Use only Ray nodes with this label ("KEY=VALUE") or resource ("NAME"). If you pass several, a node must have all of
+            them. "any" removes the restriction.
         cpus: The CPUs that Ray reserves for each store and SessionActor. Default: 0.
         memory: The memory that Ray reserves for each store and SessionActor, in bytes or as a string. Default: 1 MiB.
         tls: A directory of certificates on each machine (see `trilogue certs`), or "off".
@@ -234,14 +236,20 @@ def _start(settings: Settings, timeout_s: float, *, owns_ray: bool) -> Cluster:
 
 
 def find_running(settings: Settings, *, data_is_given: bool) -> Cluster | None:
-    """Return the system that runs on this process's Ray, or None. Raises `SettingsDiffer` if its data or settings differ from
-    `settings`, because a program must not reconfigure a system that others may be using."""
+    """Return the system that runs on this process's Ray, or None.
+
+    Raises `SettingsDiffer` if that system has another data directory or other settings. A program must not reconfigure a system
+    that others may be using.
+    """
     import ray
 
     namespace = namespace_of(system_name(settings))
 
     def query_supervisors() -> list[Any]:
-        """Return the results of a Supervisor's `desired` and `where`; [None] if none exists; or [] if none responds yet."""
+        """Call a Supervisor's `desired` and `where`, and return the results.
+
+        Return [None] if no Supervisor exists, and [] if no Supervisor responds yet.
+        """
         actors = []
         for name in SUPERVISORS:
             with contextlib.suppress(ValueError):
@@ -279,7 +287,10 @@ def find_running(settings: Settings, *, data_is_given: bool) -> Cluster | None:
 
 
 def join_system(known: LocatedSystem | None) -> None:
-    """Join the Ray cluster of `known` (default: the last `up`), unless already connected. Raises `LaunchError`."""
+    """Join the Ray cluster of the system `known`, unless this process is already connected to Ray.
+
+    The default is the system of the last `up`. Raises `LaunchError`.
+    """
     if _is_connected():
         return
     known = known or locate(None, None)
@@ -307,7 +318,7 @@ def _run_file_of(desired: Desired) -> RunFile | None:
 
 
 def _is_connected() -> bool:
-    """Return whether this process is connected to Ray, without importing it. Raises `LaunchError` in a forked child."""
+    """Return whether this process is connected to Ray, without importing Ray. Raises `LaunchError` in a forked child."""
     if ownership.ray_is_inherited:
         raise LaunchError(
             "this process was forked from one that uses Ray, which does not work after a fork: call launch() in the parent, "

@@ -26,7 +26,7 @@ from trilogue.cluster.terminal import shell_command_line
 
 PROGRESS_INTERVAL_S: Final = 2.0
 MACHINE_TIMEOUT_MS: Final = 7 * 24 * 3600 * 1000
-"""The timeout for migrating one machine. It is long because large data takes long. Ray reports a lost machine much sooner."""
+"""The timeout for migrating one machine. It is long enough for large stores. Ray reports a lost machine much sooner."""
 
 
 def migrate_data(data: Path) -> bool:

@@ -1,6 +1,8 @@
-"""Starts a Ray node without the processes that trilogue's own Ray never uses. As a program, this module acts as `ray`.
+"""Starts a Ray node without the processes that trilogue's own Ray never uses.
 
-Each omitted process would import Ray again, and startup would wait for the API server. They are:
+When run as a program, this module acts as the `ray` command.
+
+Each omitted process would import Ray again, and startup would wait for the API server. The omitted processes are:
 
 - The API server. Without a dashboard it only reports usage statistics, which are off.
 - The autoscaler's monitor. Our Ray has one node.
@@ -8,8 +10,8 @@ Each omitted process would import Ray again, and startup would wait for the API 
 - The Ray Client server, which would also occupy port 10001.
 
 The node's two agents stay: metrics and runtime environments need them. Ray has no switch for the API server or the Ray Client
-server, and `ray.init` has none for the monitors, so the methods that start them are replaced. If a Ray version renames one of
-these methods, it starts that process again and still works.
+server, and `ray.init` has no switch for the monitors. So this module replaces the Ray methods that start these processes. If a
+Ray version renames one of the methods, that process is no longer omitted, but Ray still works.
 """
 
 from __future__ import annotations

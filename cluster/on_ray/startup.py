@@ -2,8 +2,8 @@
 
 1. The settings, the data directory, the addresses and the Redis servers are checked before any actor is created.
 2. A system is alive if one of its actors responds. Restarting actors and exiting processes get a grace period.
-3. A failed start stops the actors that it created, unless `up` started them and `trilogue rescue` needs them running. Only
-   processes that were started for the system are stopped, and data is never removed.
+3. A failed start stops the actors that it created. There is one exception: `up` leaves them running if `trilogue rescue` needs
+   them. Only processes that were started for the system are stopped, and data is never removed.
 """
 
 from __future__ import annotations
@@ -81,7 +81,8 @@ def find_alive(data: Path, progress: Progress = lambda _: None) -> RunFile | Non
     if (record := files.read_record(data)) is not None and record.unmigrated:
         from trilogue.cluster.on_ray.migration import check_stopped
 
-        check_stopped(record, data)  # A system of an earlier release does not respond to this release, so it would look dead.
+        # Check this first: a running system of an earlier release would look dead, because it does not respond to this release.
+        check_stopped(record, data)
     is_alive = _recovers_on_own_head(known, progress) if known.ray.session_id else _is_alive_on_other_ray(known, progress)
     if is_alive:
         return files.find_run_file(data) or known
@@ -91,8 +92,10 @@ def find_alive(data: Path, progress: Progress = lambda _: None) -> RunFile | Non
 
 
 def _recovers_on_own_head(known: RunFile, progress: Progress) -> bool:
-    """Return whether a system responds within `come_back_ms`, for a system on a Ray head that `up` started. A run file without
-    actors means that `up` was killed during startup."""
+    """Return whether the system responds within `come_back_ms`. The system is on a Ray head that `up` started.
+
+    A run file without actors means that `up` was killed during startup.
+    """
 
     def poll() -> str:
         if not known.actors or not _head_is_alive(known.ray):
@@ -107,8 +110,10 @@ def _recovers_on_own_head(known: RunFile, progress: Progress) -> bool:
 
 
 def _is_alive_on_other_ray(known: RunFile, progress: Progress) -> bool:
-    """Return whether a system responds and will keep running, for a system on a Ray cluster that `up` did not start. If
-    `launch` started that cluster and its program was killed, the cluster exits soon, so wait for the system to stop."""
+    """Return whether the system responds and will keep running. The system is on a Ray cluster that `up` did not start.
+
+    A cluster that `launch` started exits soon after the launching program is killed. In that case, wait for the system to stop.
+    """
     program = known.ray.pids.get(files.PROGRAM, 0)
     is_dying = program > 0 and known.ray.boot == boot_mark() and not alive(program)
 
@@ -131,7 +136,7 @@ def is_responding(known: RunFile) -> bool:
     try:
         return bool(run(first_responding_address(known.addresses, LocatedSystem.of(known).trust)))
     except TrilogueError as error:
-        # An expired certificate must not make a live system look dead, because it would then be cleaned up.
+        # An expired certificate must not make a live system look dead, because that system would then be cleaned up.
         return bool(known.tls) and isinstance(error, NotAuthorized) and known.tls in str(error)
 
 
@@ -184,8 +189,10 @@ def check_free(settings: Settings) -> None:
 
 
 def _check_servers(settings: Settings, record: ClusterRecord) -> None:
-    """Raise `ServerUnusable` if a new store's Redis server does not respond or is not configured for durability. A store that
-    already has data is not checked: the system starts without that store, which waits for its server."""
+    """Raise `ServerUnusable` if a new store's Redis server does not respond or is not configured for durability.
+
+    A store that already has data is not checked. If its server is unusable, the store waits, and the system starts without it.
+    """
     places, new = record.places, dict[str, str]()
     for name, server in ((name, record.server_of(name)) for name in store_names(record)):
         here = places is None or places.machines == 1
@@ -235,9 +242,9 @@ def start_system(
 ) -> tuple[Desired, RunFile]:
     """Create all actors on the connected Ray, and wait until all partitions are open.
 
-    Raises `SettingsDiffer` if another system was started on this Ray concurrently (that system keeps running), the `DataError`
-    of a store that cannot serve, or `LaunchError` if startup exceeds `timeout_s`. On failure the actors are stopped, except on
-    a head started by `up`: there `up` stops the whole Ray and then removes the run files.
+    Raises `SettingsDiffer` if another system was started on this Ray concurrently. That system keeps running. If a store cannot
+    serve, its `DataError` is raised. Raises `LaunchError` if startup exceeds `timeout_s`. After a failure, this function stops
+    the actors, unless `up` started the head. In that case `up` itself stops the whole Ray, and then removes the run files.
     """
     import ray
 
@@ -254,10 +261,11 @@ def start_system(
         stores, sessions = len(store_names(desired.record)), len(files.session_names(desired.record))
         progress(f"creating {counted(stores, 'store')} and {counted(sessions, 'SessionActor')}")
         deployment = deployment_of(desired, here)
-        wait_for(lambda: not deployment.lacking(), DEFAULT_LIMITS.ray_restart_ms)  # Another system may have only just stopped.
+        # Wait for free resources: a system that has just stopped may still hold them.
+        wait_for(lambda: not deployment.lacking(), DEFAULT_LIMITS.ray_restart_ms)
         if lacks := deployment.lacking():
             raise LaunchError(lacks)
-        # Create the Supervisor first: `down` finds the system through it, and it knows the names of all other actors.
+        # Create the Supervisor first, because `down` uses it to find the system and the names of all other actors.
         supervisor = deployment.create(SUPERVISOR)
         names = files.actor_names(desired.record)
         handles = {name: supervisor if name == SUPERVISOR else deployment.create(name) for name in names}
@@ -271,7 +279,8 @@ def start_system(
             processes={name: place.pid for name, place in places.items()},
         )
         running: Desired = ray.get(supervisor.desired.remote())
-        if running.data != desired.data:  # Concurrent starts use the same actor names.
+        # Concurrent starts use the same actor names, so this Supervisor may belong to another start.
+        if running.data != desired.data:
             raise SettingsDiffer(f"another process has just started the system of {running.data} on this Ray: use another Ray")
         on_servers = {name: handles[name] for name in store_names(desired.record) if desired.record.server_of(name)}
         _wait_for_partitions(desired, supervisor, deadline, progress, _report_unopened(on_servers))
@@ -343,8 +352,10 @@ def _wait_for_places(handles: dict[str, Any], deadline: float, progress: Progres
 
 
 def _report_unopened(stores: dict[str, Any]) -> list[str]:
-    """Print and return one line, with the remedy, for each store that is waiting for its Redis server. Startup continues: a
-    spare may replace the store, and the store opens as soon as its server is fixed."""
+    """For each store that is waiting for its Redis server, print a line with the remedy. Return these lines.
+
+    Startup continues: a spare may replace the store, and the store opens as soon as its server is fixed.
+    """
     lines = []
     for name, handle in stores.items():
         if handle is not None and (found := call_actor(handle, "status")) and found[0]["journal"] is None:
@@ -354,8 +365,10 @@ def _report_unopened(stores: dict[str, Any]) -> list[str]:
 
 
 def _wait_for_partitions(desired: Desired, supervisor: Any, deadline: float, progress: Progress, unopened: list[str]) -> None:
-    """Wait until every partition accepts messages. On timeout, raise a `LaunchError` with the state of one waiting partition
-    and the first line of `unopened`."""
+    """Wait until every partition accepts messages.
+
+    On timeout, raise a `LaunchError`. Its text has the state of one waiting partition, and the first line of `unopened`.
+    """
     waiting = {0: "the Supervisor does not respond; see the logs"}
 
     def poll() -> bool:
@@ -402,7 +415,7 @@ def call_actor(actor: Any, *methods: str) -> list[Any] | None:
 
 
 def end_workers(known: RunFile) -> None:
-    """Stop all handler workers, letting them finish their pending commits first. This is best effort."""
+    """Try to stop all handler workers, letting them finish their pending commits first."""
     with contextlib.suppress(TrilogueError):
         run(stop_workers(LocatedSystem.of(known)))
 
@@ -426,7 +439,7 @@ def end_actors(desired: Desired) -> None:
             actors[name] = ray.get_actor(name, namespace=desired.record.namespace)
     for name in {SUPERVISOR, STANDBY} & actors.keys():
         with contextlib.suppress(ray.exceptions.RayError):
-            call_actor(actors[name], "rest")  # Otherwise the Supervisor would recreate the killed actors.
+            call_actor(actors[name], "rest")  # Stop supervision first, or the Supervisor would recreate the killed actors.
     for actor in actors.values():
         with contextlib.suppress(ray.exceptions.RayError):
             ray.kill(actor, no_restart=True)

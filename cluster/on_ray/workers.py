@@ -2,8 +2,8 @@
 
 1. An actor is named `worker/GROUP/SLOT/ID`, in the system's namespace. There is no coordinator: Ray restarts a failed worker,
    and meanwhile the SessionActors give its partitions to the worker in the next slot.
-2. Old actors are replaced one by one. The new actor starts first, so code that cannot start replaces nothing. If it needs a
-   resource that is fully in use, such as a GPU, the old actor stops first.
+2. Old actors are replaced one by one. The new actor starts first, so the old actor keeps running if the new code cannot start.
+   But if the new actor needs a resource that is fully in use, such as a GPU, the old actor stops first.
 3. An actor that does not stop when requested is killed.
 """
 
@@ -37,7 +37,8 @@ PREFIX: Final = "worker/"
 WORKER_OPTIONS: Final = ACTOR_OPTIONS | {"get_if_exists": False, "scheduling_strategy": "SPREAD"}  # Defaults for `ray_options`.
 FIXED_OPTIONS: Final = {"name", "namespace", "max_concurrency", "max_task_retries", "get_if_exists"}
 
-# A dataclass defined in `__main__` is pickled by value. `MISSING` must be pickled by name: a copy would count as a default.
+# A dataclass defined in `__main__` is pickled by value, including the `MISSING` marker of each field without a default. A copy
+# of that marker would count as a default value, so pickle the marker by name.
 copyreg.pickle(type(dataclasses.MISSING), lambda _: (pkgutil.resolve_name, ("dataclasses:MISSING",)))
 
 
@@ -118,7 +119,7 @@ def start_actors(group: Group, count: int, options: dict[str, Any]) -> list[Work
 
 
 def actors_of(namespace: str, group: str = "") -> list[WorkerActor]:
-    """Return a group's workers ordered by index or, without `group`, all workers and gateways."""
+    """Return the workers of `group`, ordered by index. If no group is given, return all workers and gateways."""
     listed: Any = ray.util.list_named_actors(all_namespaces=True)
     prefix, found = f"{PREFIX}{group}/" if group else (PREFIX, GATEWAYS), []
     names = [one["name"] for one in listed if one["namespace"] == namespace and one["name"].startswith(prefix)]

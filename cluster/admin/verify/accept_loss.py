@@ -1,8 +1,10 @@
-"""`trilogue verify --repair --accept-loss`: replace frames that no store has, and that no index describes, with placeholders.
+"""`trilogue verify --repair --accept-loss`: replace lost frames with placeholders.
 
-A running system waits for such a frame, because it cannot know which seqs and sender numbers the frame used. This module infers
-them from the gaps in the later frames, which are kept. A session whose last messages were lost shows no gap and reuses their
-seqs: that is the loss that the operator accepts.
+This applies to frames that no store has and no index describes.
+
+A running system waits for such a frame, because it cannot know which seqs and sender numbers the frame used. This module keeps
+the later frames, and infers those numbers from the gaps in them. If a session's last messages were lost, there is no gap, so
+their seqs are used again. That is the loss that the operator accepts.
 """
 
 from __future__ import annotations
@@ -26,7 +28,9 @@ UNKNOWN_SENDER: Final = "lost/" + "0" * 32
 
 
 def replace_lost_frames(data: Path, record: ClusterRecord) -> None:
-    """Append each placeholder to one file-backed store; the others are backfilled at startup. The system must be stopped.
+    """Append each placeholder to one file-backed store. The system must be stopped.
+
+    The other stores get the placeholders by backfill at startup.
 
     A frame whose header is lost on all stores is left as it is. Raises `DataError` if a store cannot be read.
     """
@@ -68,7 +72,10 @@ def _placeholders(partition: int, stores: list[ScannedStore]) -> list[bytes]:
 
 
 def _missing_records(frames: Iterable[bytes | None]) -> dict[int, list[list[Any]]]:
-    """Map the index of each lost frame (None in `frames`) to placeholder records, which fill the gaps seen in later frames."""
+    """Return placeholder records for each lost frame, by frame index.
+
+    A lost frame is None in `frames`. The records fill the gaps in the numbering of the later frames.
+    """
     missing: dict[int, list[list[Any]]] = {}
     gaps, latest = _Gaps(), list[list[Any]]()
     for index, frame in enumerate(frames, 1):

@@ -2,12 +2,13 @@
 
 Every message of every file in the manifest is compared with the stores, column by column.
 
-1. Anything that would mislead a reader of the export is a problem: a missing, damaged or unlisted file; rows that differ, are
-   missing or are duplicated; and messages that the stores lack although they were not trimmed.
-2. Messages trimmed after the export or during the comparison are not a problem: on a difference, the stores' bounds are fetched
-   again. Newer messages, and those skipped by `--after`, are only counted in the notes.
-3. Column names and types are checked before the values. Equivalent encodings by other software (plain instead of dictionary
-   strings, large strings) are accepted. A damaged file is reported, and never aborts the comparison.
+1. Anything that would mislead a reader of the export is a problem. A file may be missing, damaged or absent from the manifest.
+   Rows may be wrong, missing or duplicated. An exported message may be absent from the stores although it was never trimmed.
+2. Messages trimmed after the export or during the comparison are not a problem. To recognize them, each session's range of
+   stored seqs is fetched again after a difference is found. Messages that are newer than the export, or were skipped by
+   `--after`, are only counted in the notes.
+3. Column names and types are checked before the values. Other software may use equivalent encodings, such as plain or large
+   strings for dictionary strings. These are accepted. A damaged file is reported, and never aborts the comparison.
 4. Memory holds one page from the stores, a few row groups, and the seq ranges of one partition.
 """
 
@@ -134,7 +135,7 @@ class _Comparison:
             self.findings.notes.append(f"{text}; no later export into this place adds them")
 
     def _covered(self, ours: Coverage, partition: int, others: Iterator[Coverage]) -> Coverage | None:
-        """Report a duplicated message of the session `ours`, if any. Return the next session's `Coverage` from `others`."""
+        """Report a message that is in several files, if the session in `ours` has one. Return the next item of `others`."""
         if ours.twice:
             text = f"session {ours.session!r}: seq {ours.twice} is in more than one file"
             self.findings.add("twice", f"partition {partition}", text)
@@ -183,7 +184,10 @@ class _Comparison:
     async def _rows(
         self, file: DataFile, ranges: pa.Table, batches: Iterator[pa.RecordBatch], bounds: dict[str, Bounds], stored: Parts
     ) -> None:
-        """Compare a file's rows with the stores. On a difference, fetch `bounds` again, in case a concurrent trim caused it."""
+        """Compare a file's rows with the stores.
+
+        If they differ, fetch `bounds` again, because a concurrent trim may have caused the difference.
+        """
         ours = SCHEMA.empty_table()
         while True:
             batch = await asyncio.to_thread(next, batches, None)
@@ -222,7 +226,7 @@ class _Comparison:
             yield pa.Table.from_batches([columns.batch(columns.cut())])
 
     async def _bounds(self, stores: PartitionStores, file: DataFile, ranges: pa.Table) -> dict[str, Bounds]:
-        """Return `Bounds` by session, for those sessions in the file whose exported messages are no longer all stored."""
+        """Return `Bounds` by session. Include a session of the file only if the stores lack some of its exported messages."""
         bounds: dict[str, Bounds] = {}
         listed = self._tables.sessions(stores, above=file.first_session[:-1], reserved=True)
         present = await anext(listed, None)
@@ -237,7 +241,7 @@ class _Comparison:
 
 
 async def _extended(ours: pa.Table, stored: Parts, bounds: dict[str, Bounds], count: int) -> pa.Table:
-    """Extend `ours` with the stores' next rows until it has at least `count` rows or none are left."""
+    """Append the stores' next rows to `ours`. Stop when `ours` has at least `count` rows, or when the stores have no more."""
     while ours.num_rows < count and (more := await anext(stored, None)) is not None:
         ours = pa.concat_tables([ours, _within(more, bounds)])
     return ours

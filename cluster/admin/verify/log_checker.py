@@ -1,20 +1,21 @@
 """Check one partition's frames on all of its stores against the guarantees: the pure part of `trilogue verify`.
 
-`verify` reads the frames and passes them in store by store, in index order. The checks for each frame:
+`verify` reads the frames and passes them to the checker, in index order for each store. The checks for each frame:
 
-1. Its CRCs are valid, it belongs to this log and partition, its index follows the previous frame's, and its `prev_crc` is the
+1. The frame's CRCs are valid, and it belongs to this log and partition. It has the next index, and its `prev_crc` is the
    previous frame's CRC.
 2. Its epoch is not lower than the previous frame's, and its `committed_upto` is below its own index.
 3. All stores have the same frame at the same index.
-4. Its records can be decoded. A session's seqs are 1, 2, 3 …, and so are each sender's numbers in it, including skips, so each
-   `(sender_id, n)` occurs once. Each session is in the partition that its name maps to.
-5. For trimmed messages a store may keep only the numbers (`TrimmedRun`), which are checked too. A trim record must cover them.
-   That record may come after the checked frames, because a running system can trim during the check.
+4. The frame's records can be decoded. A session's seqs are 1, 2, 3 and so on. Each sender's numbers in a session are also 1, 2,
+   3 …, counting skipped numbers. So each `(sender_id, n)` occurs once. Each session is in the partition that its name maps to.
+5. For trimmed messages a store may keep only the numbers (`TrimmedRun`), which are checked too. A trim record must cover those
+   messages. That record may come after the checked frames, because a running system can trim during the check.
 6. Within its lifetime, an idempotency key belongs to one message of its session. An alias (a deduplicated send) refers to such
    a message and has the same body.
 7. A session's revisions are 1, 2, 3 …, and no message follows its close. Mutation numbers may jump to a later epoch.
 
-Memory use: all sessions and senders, the unexpired keys, and the CRCs of frames that only some stores have delivered so far.
+The checker keeps all sessions, senders and unexpired keys in memory. It also keeps each frame's CRC until all stores have
+delivered that frame.
 """
 
 from __future__ import annotations
@@ -336,7 +337,7 @@ class TrimChecker:
         self._later.pop(record.session, None)
 
     def later_run(self, index: int, record: Run | TrimmedRun) -> None:
-        """Record a run if its session has an earlier deleted run. Checking a `last:N` retention rule needs these runs."""
+        """Record a run if its session has an earlier deleted run. These runs are needed to check a `last:N` retention rule."""
         if (session := record.session) in self._gone:
             count = len(record.bodies) if isinstance(record, Run) else record.messages
             self._later[session] = self._later.get(session, (index,))[0], record.first_seq + count - 1
@@ -346,7 +347,7 @@ class TrimChecker:
         return session in self._gone and seq <= self._gone[session][2]
 
     def uncovered(self) -> list[tuple[str, str, int]]:
-        """Return (session, location, last seq) for each session whose last deleted run no trim covers."""
+        """Return (session, location, last seq) for each session whose last deleted run is not covered by a trim."""
         return [
             (session, where, last_seq)
             for session, (where, index, last_seq) in self._gone.items()

@@ -1,9 +1,9 @@
 """The deprecated `trilogue verify --repair`, which returns when the stores are intact again.
 
-A running system backfills damaged stores from their peers. So a stopped system is started on a private Ray cluster, verified
-until the backfill is complete, and stopped again. Starting it discards frames that no store has, which requires
-`--accept-loss`. If the stores' indexes do not describe such a frame, `accept_loss` replaces it, and the system is started
-again.
+A running system backfills damaged stores from their peers. So the repair starts the stopped system on a private Ray cluster,
+verifies it until the backfill is complete, and stops it again. If some frames are on no store, the start discards them, so it
+requires `--accept-loss`. If no store's index describes such a frame, the module `accept_loss` writes a placeholder for it, and
+the system is started again.
 """
 
 from __future__ import annotations
@@ -30,7 +30,8 @@ from trilogue.cluster.terminal import Bars, run, shell_command_line
 
 START_TIMEOUT_S: Final = 180
 LOSSY_START_TIMEOUT_S: Final = 30
-"""After frames were lost, the first startup may never finish. It times out after this long plus the time to read the stores."""
+"""After frames were lost, the first startup may never finish. Its timeout is this many seconds, plus the time needed to read
+the stores."""
 STALL_TIMEOUT_S: Final = 60
 """The repair stops when no store has received a frame for this many seconds."""
 VERIFY_INTERVAL_S: Final = 1.0
@@ -97,7 +98,7 @@ def _refusal(data: Path, report: dict[str, Any], *, accept_loss: bool, was_migra
 
 
 def _keep_copies(data: Path, store: str, files: list[str]) -> Path:
-    """Copy a store's damaged files into a new directory, because the store may truncate or compact them at startup."""
+    """Copy a store's damaged files into a new directory, because the store may truncate or compact the originals at startup."""
     kept = Path(tempfile.mkdtemp(prefix=f"damaged-{store}-", dir=data))
     for file in filter(Path.is_file, map(Path, files)):
         shutil.copy2(file, kept)

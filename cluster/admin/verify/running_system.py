@@ -1,8 +1,8 @@
 """`trilogue verify` for a running system: read every frame of every store over the network, and pass it to `log_checker`.
 
-A store that does not respond is reported as a problem. Only frames that all stores have are compared, so a system under load
-can be verified; later frames are scanned only for trims. A store that is still being backfilled is read from its first frame,
-with a note in the report. At most one page per store is held in memory.
+A store that does not respond is reported as a problem. The comparison ends at the last frame that all stores have, so a system
+under load can be verified. Later frames are scanned only for trims. If a store is still being backfilled, reading starts at the
+first frame that it has, and the report notes this. At most one page per store is held in memory.
 """
 
 from __future__ import annotations
@@ -75,7 +75,10 @@ async def verify(system: LocatedSystem, bars: Bars) -> dict[str, Any]:
 async def _read_partition(
     checker: PartitionChecker, firsts: dict[str, int], connections: dict[str, Connection], committed: int, bars: Bars
 ) -> None:
-    """Read the partition from all its stores, up to the last frame they all have. Each must reach frame `committed`."""
+    """Read the partition from all its stores, up to the last frame they all have.
+
+    Each store's log must reach frame `committed`.
+    """
     partition, findings = checker.partition, checker.findings
     copies = [
         StoreCopy(store, connections[store], first, (await connections[store].request(MessageType.INSPECT, partition))[1])
@@ -125,7 +128,7 @@ async def _scan_for_trims(checker: PartitionChecker, copy: StoreCopy, end: int) 
 
 
 async def _read_page(checker: PartitionChecker, copy: StoreCopy, end: int) -> None:
-    """Read one page from a store. If the page has a damaged frame, read frames singly so that the others are still checked."""
+    """Read one page from a store. If the page has a damaged frame, read its frames one by one to check the intact ones."""
     first = checker.next_index(copy.store)
     if first > end:
         return
@@ -141,7 +144,7 @@ async def _read_page(checker: PartitionChecker, copy: StoreCopy, end: int) -> No
 
 
 async def _read_frames(copy: StoreCopy, partition: int, first: int, last: int) -> list[bytes] | Refused:
-    """Return a page of frames from index `first` on, or the store's refusal if one of them is damaged."""
+    """Return a page of frames from index `first` on. If one of the frames is damaged, return the store's refusal instead."""
     try:
         return list(await copy.connection.request(MessageType.FRAMES, partition, first, last))
     except Refused as refusal:

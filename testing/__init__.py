@@ -1,6 +1,6 @@
 """Test handlers and actors in one process, with a virtual clock and injected crashes. See docs/testing.md.
 
-These names are imported on first use, because pytest loads this package for its plugin in every run.
+Pytest loads this package in every run, because it has a plugin. So the public names are imported only on first use.
 """
 
 from importlib import import_module

@@ -1,4 +1,4 @@
-"""Records the points at which a worker can crash, and decides where it does."""
+"""Records the points at which a worker can crash, and decides at which of them it crashes."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class Crashed(BaseException):
 
 @dataclass
 class Order:
-    """A request to crash at the `nth` point from now that matches. `session` and `name` are shell-style patterns."""
+    """A request to crash at the `nth` matching point, counted from now. `session` and `name` are shell-style patterns."""
 
     at: Moment
     session: str
@@ -70,7 +70,7 @@ class CrashPlan:
         self.crashes: list[CrashPoint] = []
         self.is_exploring = False  # If true, each message gets its own commit, so that all runs of a test pass the same points.
         self.target: CrashPoint | None = None
-        self.passed: list[CrashPoint] = []  # Only recorded while exploring.
+        self.passed: list[CrashPoint] = []  # The points are recorded only if `is_exploring` is true.
         self._counts: Counter[tuple[str, ...]] = Counter()
 
     def crashes_at(self, at: Moment, app: str, session: str, name: str) -> bool:

@@ -19,7 +19,8 @@ def at_every_crash_point(test: Test) -> Test:
     """Decorate a plain or async test that takes a `TestSystem`, so that it also runs once for each possible crash.
 
     The first run has no crash, and records the points that the workers pass. Each further run gets a new system, whose worker
-    crashes at one of them. The test's other arguments are the same in all runs. A failure has a note that names the point.
+    crashes at one of them. The test's other arguments are the same in all runs. If a run fails, its exception gets a note that
+    names the crash point.
     """
 
     @functools.wraps(test)
@@ -50,7 +51,7 @@ class _Exploration:
         if len(systems) != 1:
             raise UsageError("@at_every_crash_point needs a test with one TestSystem argument, such as trilogue_system")
         self._first = systems.pop()
-        self._apps = [*self._first._apps.values()]  # A fixture may have started these.
+        self._apps = [*self._first._apps.values()]  # A fixture may already have started these apps.
 
     def points(self) -> Iterator[CrashPoint | None]:
         """Yield None for the first run, and then each crash point that the first run passed."""

@@ -28,7 +28,7 @@ LOG_ID: Final = 7
 
 class _MemoryJournal(Journal):
     def summarise(self, segment: int) -> Iterator[None]:
-        """Write no summary: it would be a file, and this journal is never opened again."""
+        """Write no summary of the journal. A summary needs a file, and this journal is never opened again."""
         return iter(())
 
 
@@ -83,7 +83,10 @@ class InProcessActors:
 
 
 class MemoryBackend:
-    """`InProcessActors` in their own thread, on the clock `now_us`. `failed` gets the reason if an actor has to exit."""
+    """Runs `InProcessActors` in their own thread, on the clock `now_us`.
+
+    If an actor must exit, `failed` is called with the reason.
+    """
 
     def __init__(self, partitions: int, now_us: Callable[[], int], failed: Callable[[str], object]) -> None:
         def end(reason: str) -> NoReturn:

@@ -17,7 +17,7 @@ from trilogue.actors.net.connection import Connection
 
 T = TypeVar("T")
 END_S: Final = 2.0
-"""How long closing waits for code that ignores its cancellation, or blocks its loop."""
+"""How long closing a loop waits for code that ignores its cancellation or blocks the loop."""
 TIMERS_UNPRUNED_MAX: Final = 1_024
 _HANDLER_MODULES: Final = "trilogue.client.handlers.steps.", "trilogue.client.handlers.classes.runner"
 
@@ -67,13 +67,13 @@ class LoopThread:
         prepare()
         with contextlib.closing(self.loop):
             while not self._is_over:
-                # A task that raises one of these also passes it to its waiter, so keep the loop running.
+                # If a task raises one of these, its waiter gets the exception too. So keep the loop running.
                 with contextlib.suppress(SystemExit, KeyboardInterrupt):
                     self.loop.run_forever()
 
 
 class ActorLoop(asyncio.SelectorEventLoop):
-    """A loop that runs executor jobs inline instead of in threads. With in-memory storage, none of them blocks."""
+    """A loop that runs executor jobs inline instead of in threads. With in-memory storage, no such job blocks."""
 
     def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
         future: asyncio.Future[T] = self.create_future()
@@ -115,12 +115,15 @@ class _HandlerTimer(NamedTuple):
 
 
 class WorkerLoop(asyncio.SelectorEventLoop):
-    """A loop that can end handlers' sleeps early, in order with their timeouts. The worker's own timers are unaffected."""
+    """A loop that can end handlers' sleeps early.
+
+    The handlers' sleeps and timeouts still fire in the order of their due times. The worker's own timers are unaffected.
+    """
 
     def __init__(self) -> None:
         self._idle_selector = _Selector()
         super().__init__(self._idle_selector)
-        self.jobs = 0  # Number of jobs that handlers are waiting for and that the selector cannot see.
+        self.jobs = 0  # The number of jobs that handlers wait for. The selector cannot see these jobs.
         self._wake_up_files = set(self._idle_selector.get_map())
         self._connections: WeakSet[asyncio.BaseTransport] = WeakSet()  # The TCP connections to a real system.
         self._timers: dict[object, _HandlerTimer] = {}
@@ -133,7 +136,10 @@ class WorkerLoop(asyncio.SelectorEventLoop):
         await waiter
 
     def skip_sleep(self) -> bool:
-        """If a handler sleeps and no thread or socket is in use, fire the handlers' next timer now. Return whether it did."""
+        """Fire the handlers' next timer now, if a handler sleeps and no thread or socket is in use.
+
+        Return whether a timer fired.
+        """
         self._prune()
         if self.jobs or not any(timer.is_sleep for timer in self._timers.values()) or self._has_foreign_files():
             return False
@@ -188,7 +194,8 @@ class WorkerLoop(asyncio.SelectorEventLoop):
 
 
 def _belongs_to_handler(module: str, callback: Callable[..., object]) -> bool:
-    """Whether a timer that `module` sets is a handler's own, a step's, or the timeout of an attempt."""
+    """Whether a timer that `module` sets belongs to a handler, to a step, or to the timeout of an attempt."""
     if module.startswith(_HANDLER_MODULES) or getattr(callback, "__name__", "") == "_time_out":
         return True
-    return module == __name__ or not module.startswith("trilogue.")  # A bare sleep task has this module as its caller.
+    # If a task runs `asyncio.sleep` directly, this module appears as the caller.
+    return module == __name__ or not module.startswith("trilogue.")

@@ -125,7 +125,10 @@ class MemoryMedium:
             raise JournalBroken(f"another process has taken {self.name}")
 
     def reason_to_end(self, full: bool) -> str:
-        """Return a reason to restart if ownership was lost or a full disk has space again, otherwise ""."""
+        """Return a reason to restart, or "" if there is none.
+
+        A restart is needed if ownership was lost, or if a full disk has space again.
+        """
         if self._disk.owner != self._owner:
             return f"another process has taken {self.name}"
         has_room = self._disk.bytes_free is None or self._disk.bytes_free >= 2 * self.segment_bytes

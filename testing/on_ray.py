@@ -17,7 +17,7 @@ START_S = 180
 
 
 class RayBackend:
-    """A new, empty system. It runs on this process's Ray, or on a private Ray that later tests reuse."""
+    """A new, empty system. It runs on the Ray cluster that this process uses, or on a private one that later tests reuse."""
 
     def __init__(self, partitions: int) -> None:
         if not ray.is_initialized():

@@ -1,4 +1,4 @@
-"""The pytest plugin. Pytest loads it in every run, so it imports the rest of trilogue only when a test uses its fixture."""
+"""The pytest plugin. Pytest loads it in every run, so the rest of trilogue is imported only when a test uses the fixture."""
 
 from __future__ import annotations
 

@@ -37,7 +37,7 @@ MICROSECOND: Final = timedelta(microseconds=1)
 SENDER: Final = "test"
 PARTITIONS_MAX: Final = 16
 BLOCKED_S: Final = 1.0
-"""After waiting this long, a call checks that the workers' loop responds."""
+"""After a `TestSystem` method has waited this long, it checks that the workers' loop still responds."""
 LAST_SETTLE_S: Final = 1.0
 
 
@@ -50,7 +50,7 @@ class TestSystem:
     Args:
         *apps: The apps to `start`.
         real: Start a real system on Ray, with its data in a temporary directory. The workers still run in this process, on the
-            virtual clock. The stores keep the real time, so `advance` expires no idempotency key there.
+            virtual clock. The stores keep the real time, so `advance` does not make idempotency keys expire.
         partitions: The number of partitions, at most 16.
         timeout_s: How long, in real time, the handlers may take to settle at each stop of the clock. None means no limit.
     """
@@ -96,7 +96,10 @@ class TestSystem:
     # ------------------------------------------------------------------ apps and clients
 
     def start(self, *apps: App) -> None:
-        """Start a worker for each app, in place of any for an app with the same name. Return once they are running."""
+        """Start a worker for each app, and return once all are running.
+
+        A running worker of an app with the same name is replaced.
+        """
         for app in apps:
             if not _checked(app).group.handlers:
                 raise UsageError(f"{app.group.name} has no handler: add one with @app.actor or @app.on")
@@ -148,10 +151,13 @@ class TestSystem:
         return EPOCH + self._clock.us * MICROSECOND
 
     def settle(self) -> None:
-        """Wait until all stored messages, due timers and the messages that they cause are handled. The clock does not move.
+        """Wait until all stored messages and due timers are handled, including the messages that they cause.
+
+        The clock does not move.
 
         Raises:
-            HandlerFailed: A session is parked or waits for a retry, unless `allow_failures` was called; or a worker has failed.
+            HandlerFailed: A worker has failed, or a session is parked or waits for a retry. After `allow_failures`, only a
+                failed worker raises this.
             NotSettled: Handlers are still working after `timeout_s`.
         """
         __tracebackhide__ = True
@@ -160,10 +166,10 @@ class TestSystem:
     def advance(
         self, seconds: float = 0, *, minutes: float = 0, hours: float = 0, days: float = 0, to: datetime | None = None
     ) -> None:
-        """Move the clock forward by a duration, or `to` a time with a time zone, and `settle`.
+        """Move the clock forward, and `settle`. Pass either a duration, or a time with a time zone as `to`.
 
-        Timers, schedules and retries fire in order, each at its own time, including those that are due exactly at the end.
-        Raises the errors of `settle`, except for a failed event whose retry succeeds before the end.
+        Timers, schedules and retries fire in order, each at its own time. Those that are due exactly at the end fire too.
+        Raises the errors of `settle`. A failed event raises nothing if its retry succeeds before the end.
         """
         __tracebackhide__ = True
         step = self._step(seconds, minutes, hours, days, to)
@@ -208,7 +214,7 @@ class TestSystem:
     # ------------------------------------------------------------------ failures and crashes
 
     def allow_failures(self) -> None:
-        """Let sessions be parked or wait for a retry, without `HandlerFailed` from `settle`, `advance` and `close`."""
+        """Keep `settle`, `advance` and `close` from raising `HandlerFailed` when a session is parked or waits for a retry."""
         self._allows_failures = True
 
     @property
@@ -220,11 +226,11 @@ class TestSystem:
         """Crash a worker once, when it next reaches a point. Without `at`, crash all workers now. New workers take over.
 
         Args:
-            at: "before_commit", "after_commit", "before_step", "after_step", "before_send" or "after_send". After a step, its
-                work is done but its result is not stored.
+            at: "before_commit", "after_commit", "before_step", "after_step", "before_send" or "after_send". At "after_step",
+                the step's work is done, but its result is not yet stored.
             session: A shell-style pattern for the session that is being handled.
             name: A shell-style pattern for the step's name, or for the session to which a send goes.
-            nth: Crash at this matching point, counted from now.
+            nth: Crash at the nth matching point, counted from now.
         """
         if at is not None:
             self._wait(self._order(Order(at, session, name, nth)))
@@ -256,8 +262,8 @@ class TestSystem:
     def close(self) -> None:
         """Stop the system and discard its data. Idempotent.
 
-        Unless a call has raised already, this first gives the handlers a second to settle. It raises `HandlerFailed` as
-        `settle` does, and `AssertionError` if a requested crash has not happened.
+        First, the handlers get one second to settle. This raises `HandlerFailed` as `settle` does, and `AssertionError` if a
+        requested crash has not happened. These checks are skipped if a method of this system has already raised.
         """
         try:
             if not self._is_closed and not self._has_raised:

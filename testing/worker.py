@@ -44,7 +44,8 @@ class Observations:
     alarms_us: list[int] = field(default_factory=list)  # A heap of the times at which timers and retries may be due.
     spans: set[int] = field(default_factory=set)  # The ten-minute intervals that have an alarm.
     parked: dict[tuple[str, str], Parked] = field(default_factory=dict)  # By app and session.
-    virtual_us: dict[int, int] | None = None  # Maps a real system's timestamps to virtual ones. None in memory.
+    # Maps a real system's timestamps to virtual ones. It is None for an in-memory system.
+    virtual_us: dict[int, int] | None = None
     effects: int = 0
     progress: asyncio.Event = field(default_factory=asyncio.Event)
 
@@ -53,7 +54,7 @@ class ProbedWorker(HandlerWorker):
     """A worker whose `run` raises `Crashed` at an injected crash."""
 
     def __init__(self, group: Group, client: Client, seen: Observations) -> None:
-        # Each successor has the same name, so it recognizes at once that a claim's worker is dead.
+        # All workers have the same name. So after a crash, the new worker sees at once that a claim's worker is dead.
         super().__init__(group, client, WorkerSlot(group.name, "test", 0, 1))
         self.seen = seen
         self.partitions: list[ProbedPartition] = []
@@ -89,14 +90,17 @@ class ProbedPartition(_PartitionWorker):
 
     @property
     def waits_for_handlers(self) -> bool:
-        """Whether all remaining work that the dispatcher knows of waits for running handlers."""
+        """Whether the dispatcher's remaining work is only waiting for running handlers."""
         dispatcher = self._dispatcher
         if self._has_ended or self._is_scheduled or not dispatcher.has_seen(0) or dispatcher.due_us <= self.now_us():
             return False
         return not any(cell.awaited for cell in dispatcher.busy.values())
 
     async def has_seen_log(self) -> bool:
-        """Return whether the dispatcher has seen every committed message. The feed omits frames that have no work for it."""
+        """Return whether the dispatcher has seen every committed message.
+
+        The feed omits frames that have no work for the group.
+        """
         try:
             upto = await self._access.committed()
             while (above := max(self._checked, self._dispatcher.feed_after or 0)) < upto:
@@ -133,7 +137,8 @@ class ProbedPartition(_PartitionWorker):
         seen = self._seen
         seen.effects += 1
         if isinstance(effect, LoadAlarmsEffect):
-            # Skip the intervals without alarms, or each day that the clock advances would cost 144 lookups.
+            # Skip the intervals without alarms. Loading all of them would cost 144 lookups for each day that the clock
+            # advances.
             span = min((span for span in seen.spans if effect.first <= span <= effect.last), default=None)
             self._tasks.spawn(self._load_alarms(effect, span), "trilogue-answer")
             return
@@ -149,7 +154,10 @@ class ProbedPartition(_PartitionWorker):
         super()._do(effect)
 
     def _on_virtual_clock(self, run: PendingRun) -> PendingRun:
-        """On a real system, set the run's timestamp to the virtual time of its first handling: schedules count from it."""
+        """On a real system, replace the run's timestamp with the virtual time at which the run was first handled.
+
+        Schedules count from this timestamp.
+        """
         if (times := self._seen.virtual_us) is None:
             return run
         return run._replace(stored_at_us=times.setdefault(run.stored_at_us, self.now_us()))
@@ -175,7 +183,9 @@ class ProbedPartition(_PartitionWorker):
 
     async def _load(self, loads: list[Any]) -> int:
         count = await super()._load(loads)
-        for load in loads:  # The commit may come from an operator, or from a worker that crashed before the response.
+        # A loaded commit may be new to us: an operator may have written it, or a worker that crashed before it got the
+        # response.
+        for load in loads:
             if load.cell.commit is not None:
                 self._note(load.cell, load.cell.commit)
         return count

@@ -1,9 +1,9 @@
 """The workers of a test system, and the virtual clock that drives their timers. All methods run in the workers' loop.
 
-1. The clock is frozen. `advance` moves it from one alarm to the next, and settles at each.
+1. The clock is frozen. `advance` moves it from one alarm to the next, and lets the workers settle at each alarm.
 2. The workers have *settled* when no session is busy, and every dispatcher has seen all committed messages.
-3. While they are settling, a handler's sleep ends as soon as nothing else can happen. It takes no time on the clock.
-4. A retry waits no longer than in production: once its delay has passed in real time, the clock advances to its due time.
+3. While they are settling, a handler's sleep ends as soon as nothing else can happen. The sleep takes no virtual time.
+4. A retry waits no longer than in production. Once its delay has passed in real time, the clock jumps to the retry's due time.
 """
 
 from __future__ import annotations
@@ -31,7 +31,10 @@ from trilogue.testing.worker import Observations, ProbedPartition, ProbedWorker
 logger = logging.getLogger(__name__)
 
 LIMITS: Final = replace(DEFAULT_LIMITS, call_tries_max=1, checkpoint_ms=7 * 86_400_000)
-"""Each failed attempt is committed, so that all retries follow the clock. Checkpoints are rare, which makes stops cheaper."""
+"""Each failed attempt is committed, so that all retries follow the virtual clock.
+
+Checkpoints are rare, so that each stop of the clock is cheap.
+"""
 POLL_S: Final = 0.002
 QUIET_POLL_S: Final = 0.05
 SESSIONS_DESCRIBED_MAX: Final = 10
@@ -63,7 +66,7 @@ class Workers:
     # ------------------------------------------------------------------ starting and stopping
 
     async def start(self, group: Group) -> None:
-        """Start the group's worker in place of any with the same name, and wait until it is ready."""
+        """Start the group's worker, and wait until it is ready. A running worker of a group with the same name is replaced."""
         await self.stop(group.name)
         ready = self._loop.create_future()
         task = self._running[group.name] = self._tasks.spawn(self._keep_running(group, ready), f"the worker of {group.name}")
@@ -110,7 +113,10 @@ class Workers:
     # ------------------------------------------------------------------ time
 
     async def advance(self, by_us: int, to_us: int = 0, timeout_s: float | None = None) -> None:
-        """Settle, and move the clock by `by_us`, or to `to_us` if that is later (rule 1). `timeout_s` applies to each step."""
+        """Settle, and move the clock by `by_us`, or to `to_us` if that is later (rule 1).
+
+        `timeout_s` applies separately to each stop of the clock.
+        """
         alarms, clock = self.seen.alarms_us, self._clock
         async with self._moving:
             end_us = max(clock.us + by_us, to_us)
@@ -130,7 +136,7 @@ class Workers:
 
     def _retry(self, due_us: int) -> None:
         async def catch_up() -> None:
-            with contextlib.suppress(NotSettled, HandlerFailed):  # The test's own next wait reports these.
+            with contextlib.suppress(NotSettled, HandlerFailed):  # The test's next wait reports these errors.
                 await self.advance(0, due_us)
 
         if due_us > self._clock.us and any(one.retry_us == due_us for one in self.seen.parked.values()):
@@ -160,7 +166,7 @@ class Workers:
             elif self._all(lambda one: one.waits_for_handlers):
                 if self._loop.skip_sleep():
                     continue
-                poll_s = POLL_S  # A handler reports no progress when it begins to sleep.
+                poll_s = POLL_S  # Poll more often, because a handler does not signal progress when it begins to sleep.
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(poll_s):
                     await seen.progress.wait()

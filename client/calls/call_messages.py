@@ -1,8 +1,8 @@
 """The stored form of a call: the body of an ordinary message in the actor's session, `CLASS/ID`.
 
-A body is the msgpack array ``[kind, method, {parameter: value}, is_json, detail]``. A value is the bytes of the value codec, or
-JSON text if `is_json` is true, in which case the result is JSON too. Later versions may append items. `detail` depends on
-the kind:
+A body is the msgpack array ``[kind, method, {parameter: value}, is_json, detail]``. Each value is encoded with the value codec.
+If `is_json` is true, the values and the result are JSON text instead. Later versions may append items to the array. `detail`
+depends on the kind:
 
     CALL        None. The outcome is stored as a result
     SEND        None, or [reply_to, on_error], each None or a `ReplyTarget`
@@ -36,7 +36,10 @@ _new = tuple.__new__
 
 
 class ReplyTarget(NamedTuple):
-    """The method that receives a one-way call's result or error. `parameter` names its parameter, or is "" if it has none."""
+    """The method that receives a one-way call's result or error.
+
+    `parameter` is the name of the parameter that gets the value, or "" if the method has no parameter.
+    """
 
     session: str
     method: str

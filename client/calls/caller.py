@@ -1,8 +1,8 @@
 """Stores calls to durable actors through the outbox, and waits for their outcomes. Rules:
 
 1. A call is an ordinary message, so the outbox makes it count exactly once.
-2. Each connection declares the called classes (LISTEN) before it submits a call. The SessionActor then sends each result
-   without a further request.
+2. Before the client submits a call on a connection, it declares there which actor classes it calls (LISTEN). The SessionActor
+   then sends each result without a further request.
 3. On a new connection, and every `REMIND_S`, the client sends the list of acked calls that it still waits for (AWAIT).
 4. A timeout or a cancellation only ends the wait. The call is still stored and run.
 """
@@ -43,7 +43,7 @@ _CALLS_SINCE: Final = SINCE[MessageType.QUERY]
 
 
 class _Wait:
-    """One caller that waits for a call's outcome, or only for its ack. To the outbox, it is the `Waiter` of the message."""
+    """One caller that waits for a call's outcome, or only for the call's ack. The outbox uses it as the message's `Waiter`."""
 
     __slots__ = ("_caller", "began_s", "future", "group", "queue", "round", "seq", "session", "timeout_s", "wants_outcome")
 
@@ -73,8 +73,8 @@ class _Wait:
 class Caller:
     """The calls of one open client. Bodies are encoded calls (``call_messages``), and a timeout of None means no limit.
 
-    Each method raises `CallTimeout`, `Forbidden`, and `Unavailable` if the partition's machine has an older release. With
-    `method`, a repeated call is recognized without a worker (``repeats``).
+    Each method can raise `CallTimeout` and `Forbidden`. It raises `Unavailable` if the partition's machine has an older
+    release. If the `method` argument is given, a repeated call is recognized without asking a worker (``repeats``).
     """
 
     def __init__(self, links: Links, outbox: Outbox, sender: str | None) -> None:
@@ -83,7 +83,7 @@ class Caller:
         self._groups: dict[str, str] = {}  # {actor class: group}, as declared to the SessionActors.
         self._waits: set[_Wait] = set()
         self._expected: dict[tuple[str, int], list[_Wait]] = {}  # The acked calls, by (session, seq).
-        self._outdated: set[PartitionLink] = set()  # Links whose SessionActor was too old for calls when it opened.
+        self._outdated: set[PartitionLink] = set()  # Links that were opened to a SessionActor that is too old for calls.
         self._timer = Timer(self._sweep)
         self._sweep_at_s, self._reminded_s = math.inf, 0.0
 
@@ -114,7 +114,7 @@ class Caller:
         return ack
 
     async def outcome(self, group: str, session: str, seq: int, timeout_s: float | None) -> bytes:
-        """Return the outcome of the call that is stored as message `seq`, when it has one. Also raises `NoResult`."""
+        """Wait for the outcome of the call that is stored as message `seq`, and return it. Also raises `NoResult`."""
         self._check_readable(session)
         link = self._links.link(partition_of(session, await self._links.partitions()))
         self._links.notify(self)
@@ -148,7 +148,7 @@ class Caller:
             raise CallTimeout(f"a read-only call to {session!r} took over {timeout_s:g} s ({problem}): {ADVICE}") from None
 
     def expect(self, wait: _Wait, seq: int) -> None:
-        """Note the seq of the call whose outcome `wait` needs."""
+        """Register `wait` for the outcome of the call with this seq."""
         wait.seq = seq
         self._expected.setdefault((wait.session, seq), []).append(wait)
 
@@ -159,7 +159,7 @@ class Caller:
                 wait.set_exception(self._timeout(wait))
 
     def close(self) -> None:
-        """Fail the waits for acked calls. The outbox fails the others."""
+        """Fail the waits for acked calls. The outbox fails the waits for calls that are not yet acked."""
         self._timer.stop()
         for wait in self._waits:
             if wait.seq and not wait.done():

@@ -36,16 +36,22 @@ class MethodInterface:
         self.signature = inspect.Signature(parameters)
         self.required = [one.name for one in parameters if one.default is _Kind.empty]
         self._positional = [one.name for one in parameters if one.kind is _Kind.POSITIONAL_OR_KEYWORD]
-        # A call with this many positional arguments needs no further check against the signature.
+        # If a call's number of positional arguments is in this range, it needs no further check against the signature.
         self._complete = range(len(self.required), len(self._positional) + 1) if {*self.required} <= {*self._positional} else ()
 
     def __getstate__(self) -> dict[str, Any]:
-        """Resolve the hints first: pickling a function by value drops the global names that appear only in its hints."""
+        """Resolve the type hints before pickling.
+
+        A function that is pickled by value loses the global names that appear only in its hints.
+        """
         return {**{name: value for name, value in vars(self).items() if name not in _CODECS}, "hints": self.hints}
 
     @cached_property
     def hints(self) -> dict[str, Any]:
-        """The type hints of the parameters and of "return". They are resolved on first use, so they may name later classes."""
+        """The type hints of the parameters and of "return".
+
+        They are resolved on first use, so they may name classes that are defined later.
+        """
         function = inspect.unwrap(self.function)
         written = {
             name: hint for name, hint in function.__annotations__.items() if name in (*self.signature.parameters, "return")
@@ -105,7 +111,10 @@ class MethodInterface:
         return decoded
 
     def has_equal_arguments(self, first: CallMessage, second: CallMessage) -> bool:
-        """Return whether two calls pass equal values to this method, whatever their encodings. Defaults count as passed."""
+        """Return whether two calls pass equal values to this method, whatever their encodings.
+
+        An omitted argument counts as its default value.
+        """
         defaults = {name: one.default for name, one in self.signature.parameters.items()}
         try:
             ours, theirs = (defaults | self.decode(call.arguments, call.is_json) for call in (first, second))
@@ -119,7 +128,10 @@ class MethodInterface:
         return JSON + self.result.dump_json(self.result.load(packed)) if is_json else VALUE + packed
 
     def reply_of(self, value: Any) -> bytes:
-        """Encode a return value for a `reply_to` method. Its hint is unknown here, so include types. Raises `UsageError`."""
+        """Encode a return value for a `reply_to` method. Raises `UsageError`.
+
+        The receiving method's type hint is unknown here, so the types are stored with the value.
+        """
         return self._untyped.dump(self.result.load(self.result.dump(value)))
 
     def value_of(self, outcome: bytes) -> Any:
@@ -131,7 +143,7 @@ class MethodInterface:
         return self.result.load_json(outcome[1:].decode())
 
     def _typed(self, key: str, name: str) -> TypedValue:
-        from trilogue.client.values.typed_value import TypedValue  # It needs pydantic, which is slow to import.
+        from trilogue.client.values.typed_value import TypedValue  # This module imports pydantic, which is slow to load.
 
         hint = self.hints.get(key, Any)
         if key != "return" and self.signature.parameters[key].default is None and hint is not Any:
@@ -146,7 +158,7 @@ class ActorInterface:
         self.cls, self.name, self.group, self.methods = cls, name, group, methods
 
     def method(self, wanted: object) -> MethodInterface:
-        """Return the method with this name, or the one that is this function. Raises `UsageError` if there is none."""
+        """Look up a method by its name or by its function. Raises `UsageError` if there is no such method."""
         name = wanted if isinstance(wanted, str) else getattr(wanted, "__name__", "")
         found = self.methods.get(name)
         if found is None or not (isinstance(wanted, str) or self._defines(name, getattr(wanted, "__func__", wanted))):

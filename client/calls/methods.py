@@ -1,4 +1,4 @@
-"""The methods of an actor reference, for `Client` and `SyncClient`: the ways to call one, and the handle of a started call."""
+"""The methods of an actor reference, for `Client` and `SyncClient`. Also defines the handle of a started call."""
 
 from __future__ import annotations
 
@@ -46,7 +46,8 @@ class ActorMethod(Generic[P, R]):
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
         """Call the method, and return its result once that is committed. A read-only method stores nothing.
 
-        Raises `CallFailed` if the method raised, `CallTimeout` if the call may still run, and the errors of `Client.send`.
+        Raises `CallFailed` if the method raised. Raises `CallTimeout` if the wait timed out; the call may then still run. Also
+        raises the errors of `Client.send`.
         """
         return self._call(self._body(CALL, args, kwargs))
 
@@ -54,8 +55,8 @@ class ActorMethod(Generic[P, R]):
         """Return this method with other options: ``await account.deposit.options(key="payment-7")(amount)``.
 
         Args:
-            key: An idempotency key. For 24 hours, a repeated call to this actor with this key, from any process, gets the
-                original's result and does not run. If its method or arguments differ, it raises `ConflictingKey`.
+            key: An idempotency key. If any process calls this actor with the same key within 24 hours, that call does not run,
+                and gets the first call's result. It raises `ConflictingKey` if its method or arguments differ.
             timeout_s: How long to wait, or None for no limit. The default is 60 s.
         """
         changed = copy.copy(self)
@@ -72,16 +73,16 @@ class ActorMethod(Generic[P, R]):
         return self._start(self._body(CALL, args, kwargs))
 
     async def result(self, seq: int) -> R:
-        """Wait for the result of the call with this seq, which any process may have made. It is kept for at least 24 hours.
+        """Wait for the result of the call with this seq, even if another process made the call.
 
-        Raises `CallFailed`, `CallTimeout`, or `NoResult`.
+        A result is kept for at least 24 hours. Raises `CallFailed`, `CallTimeout`, or `NoResult`.
         """
         outcome = await self._caller().outcome(self._group, self._session, check_count("seq", seq, 1, SEQ_MAX), self._timeout_s)
         value: R = self._method.value_of(outcome)
         return value
 
     def send(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, Ack]:
-        """Store a one-way call, which has no result. If it raises, the retry policy of the method or its class applies."""
+        """Store a one-way call, which has no result. If the method raises, its retry policy or its class's policy applies."""
         return self._store(self._body(SEND, args, kwargs))
 
     def schedule(
@@ -99,17 +100,21 @@ class ActorMethod(Generic[P, R]):
         Args:
             after: Call once after this delay, in seconds or as a `timedelta`.
             at: Call once at this time, which needs a time zone.
-            every: Call at this interval. `after` or `at` may set the first time. After an outage, missed times yield one call.
+            every: Call at this interval. `after` or `at` may set the first time. If several due times pass during an outage,
+                the method is called once for all of them.
             cron: Call at the times of this cron expression, such as "0 9 * * MON-FRI".
             timezone: The IANA time zone of `cron`.
-            name: Replaces the method's schedule of the same name. A method has one unnamed schedule that repeats, and any
-                number of unnamed ones that do not.
+            name: The schedule's name. The new schedule replaces this method's schedule of the same name. Without a name, a
+                method can have only one repeating schedule, but any number of one-time schedules.
         """
         schedule = new_schedule(after, at, every, cron, timezone, name)
         return lambda *args, **kwargs: self._store(self._body(SCHEDULE, args, kwargs, schedule))
 
     def unschedule(self, name: str | None = None) -> Coroutine[Any, Any, Ack]:
-        """Cancel this method's schedule of that name, or by default all its schedules. A call that is already due may run."""
+        """Cancel this method's schedule of that name, or by default all its schedules.
+
+        A call that is already due may still run.
+        """
         name = None if name is None else check_schedule_name(name)
         return self._store(pack_call(UNSCHEDULE, self._method.name, {}, False, name))
 
@@ -145,7 +150,7 @@ class CallHandle(Generic[R]):
         """The seq of the call's message in the actor's session."""
 
     async def result(self, timeout_s: float | None = _UNCHANGED) -> R:
-        """Wait for the result, like `ActorMethod.result`. By default, the timeout is that of the call."""
+        """Wait for the result, like `ActorMethod.result`. By default, the timeout with which the call was started applies."""
         return await self._method.options(timeout_s=timeout_s).result(self.seq)
 
     def __repr__(self) -> str:

@@ -53,12 +53,13 @@ class OneWayMethod(Generic[P]):
     def options(self, *, reply_to: Callable[..., Any] | None = None, on_error: Callable[..., Any] | None = None) -> Self:
         """Return this method with receivers for its outcome: ``payment.charge.options(reply_to=self.paid)(amount)``.
 
-        Each receiver is a method of the calling actor, or a method of `ctx.actor(…)`. It gets exactly one one-way call.
+        Each receiver is a method of the calling actor, or a method of `ctx.actor(…)`. It receives the outcome exactly once, as
+        a one-way call.
 
         Args:
             reply_to: Receives the return value as its first argument, if it takes one.
-            on_error: Receives the text "Type: message" if the call raises. The call then fails like an awaited one: at once,
-                unless its method declares a retry policy.
+            on_error: Receives the text "Type: message" if the call raises. With `on_error`, a failed call is retried only if
+                its method declares a retry policy, just like an awaited call.
         """
         changed = copy.copy(self)
         before = self._replies or (None, None)
@@ -75,8 +76,10 @@ class OneWayMethod(Generic[P]):
         timezone: str = "UTC",
         name: str | None = None,
     ) -> Callable[P, None]:
-        """Return a function that schedules the call, like `ActorMethod.schedule`. An actor's own schedules change
-        atomically."""
+        """Return a function that schedules the call, like `ActorMethod.schedule`.
+
+        If an actor schedules a call to itself, the schedule is committed atomically with the current event.
+        """
         if self._replies is not None:
             raise UsageError("a scheduled call cannot have reply_to or on_error: schedule a method that makes the call")
         schedule = new_schedule(after, at, every, cron, timezone, name)

@@ -30,8 +30,10 @@ _NEVER_INHERITED: Final = (StopIteration, StopAsyncIteration, BaseExceptionGroup
 
 
 class Failure(NamedTuple):
-    """An exception that ended a call. `classes` names its class and the base classes, and `attributes` is its encoded
-    `vars`."""
+    """An exception that ended a call.
+
+    `classes` names the exception's class and its base classes. `attributes` holds the exception's encoded `vars`.
+    """
 
     type_name: str
     message: str
@@ -69,7 +71,10 @@ def failure_in(outcome: bytes) -> Failure | None:
 
 
 def error_of_failure(failure: Failure) -> CallFailed:
-    """Build the caller's `CallFailed`. It also inherits from the original exception's class, or its nearest loaded base."""
+    """Build the `CallFailed` that the caller gets.
+
+    It also inherits from the original exception's class. If that class is not loaded, its nearest loaded base class is used.
+    """
     error: CallFailed = CallFailed(failure.message)
     for name in failure.classes:
         with contextlib.suppress(BadValue, TypeError):  # The class is not loaded, or cannot be subclassed.
@@ -90,8 +95,10 @@ def error_of_failure(failure: Failure) -> CallFailed:
 
 @lru_cache(maxsize=1_024)
 def _combined(original: Any) -> type[CallFailed]:
-    """Return a subclass of both classes. The original's constructor and `__str__` are bypassed, since they may need any
-    data."""
+    """Return a subclass of both `CallFailed` and `original`.
+
+    It bypasses the constructor and `__str__` of `original`, because they may need data that is not available.
+    """
     members = {
         "__module__": original.__module__,
         "__str__": lambda self: self._failure.message,
@@ -103,6 +110,6 @@ def _combined(original: Any) -> type[CallFailed]:
 
 @lru_cache(maxsize=1)
 def _any_codec() -> Any:
-    from trilogue.client.values.codec import ValueCodec  # It needs pydantic, which is slow to import.
+    from trilogue.client.values.codec import ValueCodec  # This module imports pydantic, which is slow to load.
 
     return ValueCodec(Any, "error")

@@ -1,11 +1,11 @@
 """Recognizes a repeated call whose bytes differ from the original's, such as a call from Python that is repeated as JSON.
 
-A SessionActor compares the bodies under an idempotency key only by their digests. After it has refused a call:
+A SessionActor compares bodies with the same idempotency key only by their digests. If it refuses a call because they differ:
 
 1. The caller reads the original call, and compares the decoded arguments. A JSON caller lacks the type hints, so it asks the
    actor's worker. Two JSON calls are not compared again, because their encoding is canonical.
-2. If the arguments are equal, the caller sends the original's body under the key. The SessionActor alone decides whether that
-   is a duplicate, so the call counts once even if a failover has changed the message that was read.
+2. If the arguments are equal, the caller sends the original's body under the key. Only the SessionActor decides whether this
+   message is a duplicate. So the call counts once, even if a failover has changed the original after the caller read it.
 """
 
 from __future__ import annotations

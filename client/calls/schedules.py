@@ -54,7 +54,8 @@ class Schedule(NamedTuple):
         from cronsim import CronSim
 
         for time in CronSim(self.cron, (_EPOCH + now_us * _MICROSECOND).astimezone(_zone(self.timezone))):
-            if (time_us := (time - _EPOCH) // _MICROSECOND) > now_us:  # When DST ends, a past time may come first.
+            # When daylight saving time ends, cronsim may first yield a time in the past.
+            if (time_us := (time - _EPOCH) // _MICROSECOND) > now_us:
                 return time_us
         return None
 
@@ -86,7 +87,10 @@ def new_schedule(
 
 
 def schedule_of(detail: Any) -> Schedule:
-    """Decode a stored schedule, which any writer of the session may have made. Raises `UsageError` if it is invalid."""
+    """Decode a stored schedule.
+
+    Raises `UsageError` if it is invalid, since anyone who may write to the session can store one.
+    """
     if type(detail) is not list or [*map(type, detail[:6])] != _TYPES:
         raise UsageError("the schedule has an unknown shape")
     schedule = Schedule(*detail[:6])

@@ -34,7 +34,10 @@ async def retry_forever(once: Callable[[], Awaitable[T]]) -> T:
 
 
 class OpenClient(Protocol):
-    """The parts of a `Client` that this module uses. It cannot import that class, because `Client.forget` is built on it."""
+    """The parts of a `Client` that this module uses.
+
+    Importing `Client` would be circular, because `Client.forget` uses this module.
+    """
 
     _writes: Writes
 
@@ -92,7 +95,10 @@ class PartitionAccess:
         return runs
 
     async def alarms(self, names: GroupSessionNames, first: int, last: int) -> tuple[int, list[Run]]:
-        """Return (interval, timer wake-ups) for the first non-empty ten-minute interval in `first`..`last`, or (`last`, [])."""
+        """Find the first ten-minute interval in `first`..`last` that has timer wake-ups, and return (interval, wake-ups).
+
+        Return (`last`, []) if all these intervals are empty.
+        """
         heads = await self.heads(map(names.alarms, range(first, last + 1)))
         for span, (session, head) in enumerate(heads.items(), first):
             if head:
@@ -139,13 +145,13 @@ class PartitionAccess:
         await self.note(names.alarms(AT_ONCE), pack((AT_ONCE, session)))
 
     async def groups(self) -> dict[str, bool]:
-        """Return {group: False if it was removed} for every group that was ever created in this partition."""
+        """Return {group: whether it still exists} for every group that was ever created in this partition."""
         sessions = [one.session async for one in self.named(CHECKPOINTS)]
         found = zip(sessions, await self.newest(sessions), strict=True)
         return {session.removeprefix(CHECKPOINTS).rpartition("~")[0]: body != REMOVED for session, (_, body) in found}
 
     async def named(self, prefix: str, *, reserved: bool = True) -> AsyncGenerator[SessionBounds, None]:
-        """Yield the sessions whose names are `prefix` plus a suffix. Include `$trilogue/` sessions only with `reserved`."""
+        """Yield the sessions whose names extend `prefix`. `$trilogue/` sessions are included only if `reserved` is true."""
         async with aclosing(self._bulk.sessions(self._bulk.stores_of(self._partition), prefix, reserved=reserved)) as sessions:
             async for bounds in sessions:
                 if not bounds.session.startswith(prefix):

@@ -1,13 +1,14 @@
 """The handler API (`Event`, `Context`), and the code that runs a handler and builds its result for the ``dispatcher``.
 
-A *call* runs a handler on one timer, or on the pending messages in order. All its I/O goes through its `Host`. Rules:
+A *call* runs a handler on one timer, or on the pending messages in order. It does all I/O through its `Host`. Rules:
 
-1. The state is serialized and deserialized after each event. So a handler sees the same state whether or not a crash happened
-   between two events, and a state that cannot be stored fails the event that produced it.
-2. Of a failed event, only the steps are committed. The events before it are committed in full.
-3. A step's result is stored before the handler sees it, in one commit with all earlier events' results.
-4. The first step claims the session. No step begins if another worker has continued the session, since it may have the result.
-5. A call takes no further message after `call_ms`, after a step, or when its commit is half full.
+1. The state is serialized and deserialized after each event. So a crash between two events does not change what the handler
+   sees. If a state cannot be stored, the event that produced it fails.
+2. If an event fails, only its steps are committed. The events before it are committed in full.
+3. A step's result is stored before the handler sees it, in the same commit as the results of all earlier events.
+4. The first step claims the session. No step begins if another worker has continued the session, because that worker may
+   already have the step's result.
+5. A call takes no further message once it has run for `call_ms`, has run a step, or has half filled its commit.
 """
 
 from __future__ import annotations
@@ -45,7 +46,8 @@ logger = logging.getLogger(__name__)
 A = TypeVar("A")
 
 SEND_OVERHEAD_BYTES: Final = 32
-BODIES_CHECKED_MAX: Final = 16  # With more messages, starting a task is cheaper than checking whether one is needed.
+# With more messages than this, starting a task is cheaper than checking whether any of them needs a task.
+BODIES_CHECKED_MAX: Final = 16
 LATER_S_MAX: Final = 100 * 365 * 86_400
 _WRAPPERS: Final = (f"{__package__}.classes.", "trilogue.client.spans")  # The modules between a call and its handler.
 _new = tuple.__new__
@@ -68,7 +70,10 @@ class Event(NamedTuple):
 
     @property
     def headers(self) -> dict[str, str]:
-        """The message's headers as a new dict, empty for a timer. This is a property, so it does not lengthen the tuple."""
+        """The message's headers as a new dict, which is empty for a timer.
+
+        This is a property, so it adds no field to the tuple.
+        """
         return {}
 
 
@@ -106,14 +111,16 @@ class Handler(NamedTuple):
     runner: MethodRunner | None = None
 
     def __reduce__(self) -> tuple[type[Handler], tuple[object, ...]]:
-        """Omit fields that have their defaults, so that an older worker that lacks those fields can unpickle the handler."""
+        """Omit fields that have their default values. An older worker that lacks those fields can then unpickle the handler."""
         return Handler, self[:] if self.runner else self[:4] if self.retry == DEFAULT_RETRY else self[:5]
 
 
 class Group:
     """Handlers that share their workers. With `begins_now`, messages stored before the group first starts are skipped."""
 
-    warnings: tuple[str, ...] = ()  # Warnings about patterns. A class default, because older pickled groups lack it.
+    # Warnings about patterns. The default is set on the class, because groups that an older release pickled lack this
+    # attribute.
+    warnings: tuple[str, ...] = ()
 
     def __init__(self, name: str, *, begins_now: bool = False) -> None:
         self.name, self.begins_now = check_group(name), begins_now
@@ -140,7 +147,10 @@ class Group:
         self.handlers = [*by_pattern.values()]
 
     def prepare(self) -> None:
-        """Build the codecs of the actors' methods, so that no call waits for that. Raises `UsageError` for an invalid hint."""
+        """Build the codecs of the actors' methods now, so that no call is delayed.
+
+        Raises `UsageError` for an invalid type hint.
+        """
         for handler in self.handlers:
             if handler.runner is not None:
                 handler.runner.prepare()
@@ -216,7 +226,10 @@ class Host(Protocol):
 
 
 class Context:
-    """The handler API. `state`, sends and timers commit atomically if the handler returns, and are discarded otherwise."""
+    """The handler API.
+
+    If the handler returns, `state`, sends and timers commit atomically. If it raises, they are discarded.
+    """
 
     __slots__ = ("_call", "state")
 
@@ -231,13 +244,15 @@ class Context:
 
     @property
     def id(self) -> str:
-        """The id of the durable actor. In a plain handler, the session."""
+        """The id of the durable actor. In a plain handler, this is the session's name."""
         return self.session if self._own_actor() is None else self.session.partition("/")[2]
 
     @property
     def sender(self) -> str:
-        """The sender of the event: a client's name, a gateway's user, or "@GROUP/SESSION" for a handler, an actor or a
-        timer."""
+        """The sender of the event: a client's name or a gateway's user.
+
+        If the event comes from a handler, an actor or a timer, the sender is "@GROUP/SESSION".
+        """
         return self._call.event.sender
 
     @property
@@ -254,9 +269,10 @@ class Context:
         return any(sender_of(run.sender_id) != cell.sender for run in later)
 
     def send(self, session: str, body: bytes, *, headers: Headers | None = None) -> None:
-        """Send a message as "@GROUP/SESSION" when this event commits. It is stored exactly once, in call order per session.
+        """Send a message as "@GROUP/SESSION" when this event commits. It is stored exactly once.
 
-        `headers` is as in `Client.post`. The event's own headers are not passed on.
+        Messages to the same session are stored in the order of the `send` calls. `headers` works as in `Client.post`. The
+        event's own headers are not passed on.
         """
         self._check_committable("send")
         call, content = self._call, as_bytes(body) if headers is None else with_headers(body, headers)
@@ -266,13 +282,13 @@ class Context:
             span.end()
         call.sends.append((session, content))
         call.sends_bytes += len(session.encode()) + len(content) + SEND_OVERHEAD_BYTES
-        if type(content) is HeadedBody:  # The commit names the target again, next to the headers.
+        if type(content) is HeadedBody:  # The commit stores the target's name a second time, with the headers.
             call.sends_bytes += len(session.encode()) + SEND_OVERHEAD_BYTES
 
     def actor(self, cls: type[A], id: str) -> OneWayRef[A]:
         """Return a reference for one-way calls to a durable actor: ``ctx.actor(Account, "bob").deposit(amount)``.
 
-        Like `send`, each call is stored exactly once after this event commits, in call order per actor.
+        As with `send`, each call is stored exactly once after this event commits. Calls to the same actor keep their order.
         """
         self._check_committable("actor")
         return OneWayRef(self, cls, id)
@@ -302,9 +318,9 @@ class Context:
     def once(self, name: str, work: Callable[..., Any], /, *arguments: Any, **options: Any) -> Awaitable[Any]:
         """Run a durable step: ``await ctx.once("charge", pay, ctx.key)`` stores the result of ``pay(ctx.key)`` and returns it.
 
-        The work runs at least once, and never again after its result is stored: later attempts at this event get the stored
-        result for this name. If the work raises, no result is stored. A plain function runs in a thread. docs/state.md lists
-        the supported result types. This resembles Restate's `ctx.run`, without a replay of earlier events.
+        The work runs at least once. After its result is stored, it never runs again. Later attempts at this event get the
+        stored result for this name. If the work raises, no result is stored. A plain function runs in a thread. docs/state.md
+        lists the supported result types. This resembles Restate's `ctx.run`, but earlier events are not replayed.
         """
         self._check_async("once")
         return self._call.step_log().run(_check_name("step", name), work, arguments, options)
@@ -351,7 +367,7 @@ def _check_name(what: str, name: object) -> str:
 
 
 class HandlerCall:
-    """One call of a handler. `cursor` is the last handled seq. `sends` and `timers` include those of the current event."""
+    """One call of a handler. `cursor` is the last handled seq. `sends` and `timers` include the current event's changes."""
 
     __slots__ = (
         "_claimed_at", "_done_sends", "_done_state", "_done_timers", "_effect", "_log", "_steps", "cell", "cursor", "event",
@@ -450,7 +466,10 @@ class HandlerCall:
             self.is_over = True
 
     def step_log(self) -> StepLog:
-        """Return the current event's `StepLog`. A call has only one, because it ends after an event that has a step."""
+        """Return the current event's `StepLog`.
+
+        A call needs only one log, because the call ends after any event that has a step.
+        """
         if self._log is None:
             self._log = StepLog(self, self.event, self._steps)
         return self._log
@@ -482,7 +501,10 @@ class HandlerCall:
         self.check_current(event)
 
     def check_current(self, event: Event) -> None:
-        """Raise `Superseded` unless `event` is current, so that a leftover task cannot record steps for another event."""
+        """Raise `Superseded` unless `event` is the current event.
+
+        This keeps a leftover task from recording steps for another event.
+        """
         if self.is_over or event is not self.event:
             raise Superseded
 
@@ -521,7 +543,7 @@ class HandlerCall:
 
 
 def may_wait(effect: CallHandlerEffect) -> bool:
-    """Return whether this call of an async handler can suspend. An actor's call cannot if it runs only plain methods."""
+    """Return whether this call of an async handler can suspend. An actor's call that runs only plain methods cannot suspend."""
     if (runner := effect.cell.handler.runner) is None:
         return True
     if effect.timer:

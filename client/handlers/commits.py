@@ -1,7 +1,7 @@
 """The records that a handler group stores in the log. All are ordinary messages in internal sessions:
 
     $trilogue/commits/GROUP/SESSION~K    the session's commits; the newest one holds its complete state
-    $trilogue/results/GROUP/SESSION~K    {seq: outcome}: the results of an actor's calls that its newest commit no longer has
+    $trilogue/results/GROUP/SESSION~K    {seq: outcome}: an actor's older results, which are no longer in its newest commit
     $trilogue/checkpoints/GROUP~K        where the partition's next worker resumes
     $trilogue/alarms/GROUP/SPAN~K        [due_us, session]: check this session at that time. One session per ten minutes
     $trilogue/parked/GROUP~K             sessions that were parked, for `trilogue handlers status`
@@ -11,8 +11,8 @@
 K is the lowest number that puts the internal session in the same partition as the sessions that it describes. Retention removes
 superseded commits and checkpoints. The other sessions are trimmed by the code that writes them (``actors.session.retention``).
 
-All workers write commits and checkpoints under one sender id, `WRITER`. A worker that has read number k writes k + 1, so only
-one of them succeeds. Later versions may append fields to these records.
+All workers write commits and checkpoints under one sender id, `WRITER`. A worker that has read number k writes k + 1. If
+several workers do so, only one succeeds. Later versions may append fields to these records.
 """
 
 from __future__ import annotations
@@ -64,8 +64,8 @@ def unpack(body: bytes) -> Any:
 class Parked(NamedTuple):
     """The reason why a session is waiting, either for a retry at `retry_us` or for an operator.
 
-    The `skip` command skips the messages up to `seq`, the timer named `timer`, and the sends in `refused`. An older worker that
-    does not know `retry_us` leaves the session parked.
+    The `skip` command skips the messages up to `seq`, the timer named `timer`, and the sends in `refused`. An older worker
+    ignores `retry_us`, and leaves the session parked.
     """
 
     reason: str
@@ -79,12 +79,12 @@ class Parked(NamedTuple):
 
 
 class Claim(NamedTuple):
-    """A record in a commit that one worker is running the session's handler, so that other workers wait."""
+    """A mark in a commit that says which worker is running the session's handler. Other workers then wait."""
 
     worker: str  # The name under which the worker polls the partition.
     token: bytes  # Distinguishes workers that have the same name.
     since_us: int  # When the handler call began.
-    deaths: int  # How many workers have died holding this session's claim since the session last made progress.
+    deaths: int  # How many workers have died while they held a claim on this session. Progress of the session resets the count.
     is_seized: bool = False  # True if this claim replaced an expired claim.
 
 
@@ -103,11 +103,12 @@ class HandlerCommit(NamedTuple):
     parked: Parked | None = None
     claim: Claim | None = None
     results: Results = {}  # noqa: RUF012  # The outcomes of an actor's latest awaited calls.
-    # (identity, n, is_due) of the last message to the results session. With `is_due`, this commit sends `results` as message n.
+    # (identity, n, is_due) of the last message to the results session. If `is_due` is true, this commit sends `results` there
+    # as message n.
     archive: Sequence[Any] = ()
     trail: Sequence[Any] | None = None  # A `Trail`, or None if there is no state or an earlier release wrote the state.
-    # [target, identity, first_n, [packed headers …]] for each run in `sends` or `parked.refused` that has headers. They are not
-    # a part of `Send`, so that a worker of an earlier release can still deliver the bodies.
+    # [target, identity, first_n, [packed headers …]] for each run in `sends` or `parked.refused` that has headers. The headers
+    # are kept outside `Send`, so that a worker of an earlier release can still deliver the bodies.
     headers: Sequence[Sequence[Any]] = ()
 
     @property
@@ -118,7 +119,8 @@ class HandlerCommit(NamedTuple):
     def sending(self, sends: Iterable[tuple[str, Content]], number: int, targets_max: int) -> HandlerCommit:
         """Return a copy of this commit with `sends` as its outgoing messages. The copy will be stored as commit `number`.
 
-        With more than `targets_max` target sessions, `next_n` is cleared, and later sends start at 1 under a new sender id.
+        `next_n` has an entry for each target session. To keep commits small, it is cleared when it exceeds `targets_max`
+        entries. Later sends are then numbered from 1 again, so they use a new sender id.
         """
         bodies: dict[str, list[Any]] = {}
         has_headers = False
@@ -132,7 +134,7 @@ class HandlerCommit(NamedTuple):
         return commit._with_separate_headers() if has_headers or self.headers else commit
 
     def _with_separate_headers(self) -> HandlerCommit:
-        """Move the headers of the new `sends` to the `headers` field, and keep that field's entries for refused sends."""
+        """Move the headers of the new `sends` to the `headers` field. Existing entries are kept only for refused sends."""
         refused = [[*send[:3]] for send in self.parked.refused] if self.parked is not None else []
         runs = [(send[:3], *split(send[3])) for send in self.sends]
         kept = [one for one in self.headers if [*one[:3]] in refused]
@@ -145,7 +147,10 @@ class HandlerCommit(NamedTuple):
         return [joined(bodies, headers.get((target, identity, first_n), ())) for target, identity, first_n, bodies in sends]
 
     def with_results(self, last: HandlerCommit, results: Results, number: int) -> HandlerCommit:
-        """Return a copy, to be stored as commit `number`, with the new `results` plus the unarchived results of `last`."""
+        """Return a copy of this commit that holds the new `results` and the unarchived results of `last`.
+
+        The copy will be stored as commit `number`.
+        """
         identity, n, is_archived = last.archive or (number, 0, False)
         if not is_archived:
             results = {**last.results, **results}
@@ -196,10 +201,13 @@ _NESTED: Final[list[tuple[int, Any]]] = [
 
 
 class Checkpoint(NamedTuple):
-    """A group's progress in a partition. All messages up to `frame` in sessions that match `patterns` are handled, and all
-    timer wake-ups before the ten-minute interval `span` have fired.
+    """A group's progress in a partition.
 
-    The sessions in `busy` may have unfinished work. Each maps to the seq before the first message that the worker saw in it.
+    In the sessions that match `patterns`, all messages up to `frame` are handled. All timer wake-ups before the ten-minute
+    interval `span` have fired.
+
+    The exceptions are the sessions in `busy`, which may have unfinished work. `busy` maps each of them to the seq just before
+    the first message that the worker saw there.
     """
 
     frame: int
@@ -210,7 +218,10 @@ class Checkpoint(NamedTuple):
 
 
 def checkpoint_of(body: bytes | None, now_us: int) -> Checkpoint:
-    """Deserialize a checkpoint, or start at frame 0 if an earlier release's retention deleted it with the handled messages."""
+    """Deserialize a checkpoint. If the body is missing, return a checkpoint at frame 0.
+
+    An earlier release's retention may have deleted the checkpoint together with the handled messages.
+    """
     if not body:
         return Checkpoint(0, now_us // SPAN_US, {}, (), 0)
     return Checkpoint._make(unpack(body)[: len(Checkpoint._fields)])

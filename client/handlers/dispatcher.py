@@ -1,46 +1,53 @@
 """The state machine of a worker for one group and partition: decides which handlers to call and what to write.
 
 Pure: events are method calls, and outputs accumulate in `effects`. Several dispatchers may believe that they own the partition,
-and any may stop at any point. Work is then duplicated, but takes effect once. Rules:
+and each of them may stop at any point. Work is then duplicated, but takes effect once. Rules:
 
 *Sessions*
 1. A call takes effect when its result is stored as commit k + 1, where k is the commit that it started from.
-2. After any response other than "newly stored", the cached commit is dropped and the newest commit is loaded. This includes
-   "duplicate", which the system reports for any body if number k + 1 was trimmed.
+2. If writing a commit gets any response other than "newly stored", the cached commit is dropped and the newest is loaded. Even
+   "duplicate" is no proof of success: if commit k + 1 was trimmed, the system reports it for any body.
 3. A commit's sends are written once the commit is stored. The next commit is written once the sends are stored. A worker that
    loads a commit repeats its sends under the recorded numbers.
-4. The next message is the one after the cursor. The *feed* of new runs may repeat or skip some; gaps are read from a store.
-5. An event that has steps runs before all others. A due timer runs after the messages that were stored before its due time.
-6. A failed event is retried according to its handler's policy. The first short delays are kept in memory; later ones are
-   committed with an alarm. After the last attempt, one commit skips the event and dead-letters it or answers its caller. If
-   neither is possible, the session is parked. A session is also parked if its next message was trimmed.
+4. The next message is the one after the cursor. The *feed* of new runs may repeat or skip messages. Skipped messages are read
+   from a store.
+5. An unfinished event that has stored steps runs first. A due timer runs after the messages that were stored before its due
+   time.
+6. A failed event is retried according to its handler's policy. The first few short delays are kept only in memory. Later delays
+   are committed with an alarm. After the last attempt, one commit skips the event, and also sends a dead letter or answers the
+   caller. If there is no dead-letter session and no caller, the session is parked instead. A session is also parked if its next
+   message was trimmed.
 7. A session without a commit starts at its first untrimmed message, or at the first message after the group's starting frame.
-   If its very first message is in a frame that no other worker has seen, it has no commit, so none is loaded.
+   If no other worker has seen the frame with the session's message 1, no commit can exist, so loading is skipped.
 8. Only commits below the newest one are trimmed. They are trimmed from time to time, and at once when a handler clears its
-   `dict` state. A commit keeps its predecessor's results, unless one of the predecessor's sends has archived them.
+   `dict` state. A commit keeps its predecessor's results, unless the predecessor has archived them.
 
 *Timers* are stored in the commit. An *alarm*, or wake-up, makes the partition's worker check the session at a given time.
 
 9. A commit with timers sends an alarm for the earliest timer, unless an alarm is already set for that time or earlier.
 10. When an alarm fires, the commit is reloaded. If timers remain, the session sets a new alarm before it becomes idle.
-11. Alarms arrive through the feed. They are grouped in ten-minute *spans*; a later span is read when it begins.
+11. Alarms arrive through the feed. They are grouped in ten-minute *spans*. The alarms of a future span are read when that span
+    begins.
 
 *Checkpoints*
-12. A checkpoint lists all busy sessions. A worker that resumes from it treats them as if their alarms had fired.
+12. A checkpoint lists all busy sessions. A worker that resumes from it acts as if an alarm had fired for each of them.
 13. Checkpoints are numbered like commits. After a conflict the dispatcher resumes from the newest checkpoint.
-14. A span's alarms are trimmed once a checkpoint has passed them, including those that arrive after the span has ended.
+14. A span's alarms are trimmed once a checkpoint has passed them. This includes alarms that arrive after their span has ended.
 15. If the group has a new pattern, the log is scanned again from the group's starting frame.
-16. While more sessions are busy than a checkpoint can list, no checkpoint is written and no alarm fires. The feed is consumed
-    until the checkpoint is overdue, because a larger backlog needs fewer commits per message.
+16. While more sessions are busy than a checkpoint can list, no checkpoint is written and no alarm fires. The dispatcher still
+    consumes the feed, because a larger backlog needs fewer commits per message. It pauses the feed once the checkpoint is
+    overdue.
 
 *Claims* prevent duplicate work, and find events that kill workers. No guarantee of rules 1 to 16 depends on them.
 
 17. Every commit that a call makes while it is still running has a claim. The call's last commit has none.
-18. A session with another worker's claim waits until the commit changes, that worker is dead, or `feed_silent_ms` have passed.
-    A worker that has lost the partition therefore renews the claims of its running calls.
-19. A claim left by a dead worker counts as a death. The messages that its call may have received are then handled one per call,
-    and each call claims the session first. After `DEATHS_MAX` deaths without progress the event has failed permanently.
-20. While the worker `is_careful`, every call claims its session before it runs.
+18. If another worker has claimed a session, the session waits. The wait ends when the commit changes, when that worker is dead,
+    or after `feed_silent_ms`. To prevent this timeout, a worker that has lost the partition renews the claims of its running
+    calls.
+19. A claim left by a dead worker counts as a death. Any message that the dead worker's call may have received is then handled
+    in a call of its own, which claims the session first. After `DEATHS_MAX` deaths without progress the event has failed
+    permanently.
+20. While `is_careful` is set, every call claims its session before it runs.
 21. A call is cancelled when its commit is outdated. An operator's alarm makes the dispatcher check for a newer commit.
 """
 
@@ -106,15 +113,21 @@ CLEARED: Final = pack({})
 CLAIMED_MESSAGES_MAX: Final = 256  # Maximum messages for a call that claims its session before it runs.
 CLAIM_POLL_MS: Final = 100
 MEMORY_DELAY_S_MAX: Final = 3  # A longer retry delay is committed instead of kept in memory.
-ECHOES_MAX: Final = 100  # Warn after this many consecutive commits in which a handler only handles events that it caused.
+# Warn after this many consecutive commits in which a handler handles only events that it caused itself.
+ECHOES_MAX: Final = 100
 DUE_AT_ONCE_US: Final = 50_000
-SUPERSEDED_BYTES_MAX: Final = 512 * 1024  # Trim old commits at about this total size, even below `commits_kept_max`.
+# Trim old commits when their total size is about this large, even if there are fewer than `commits_kept_max`.
+SUPERSEDED_BYTES_MAX: Final = 512 * 1024
 _NO_COMMIT: Final = HandlerCommit(0)
 _new = tuple.__new__  # Twice as fast as a `NamedTuple`'s constructor, but it needs all fields.
 
 
 class Dispatcher:
-    """Schedules handlers. Set `now_us` before each input, then execute `effects`. Call `tick` after them, and at `due_us`."""
+    """Schedules handlers.
+
+    Set `now_us` before each input, and execute `effects` after it. Call `tick` after the effects, and also at the time
+    `due_us`.
+    """
 
     def __init__(
         self,
@@ -140,11 +153,13 @@ class Dispatcher:
         self._unseen_after = NEVER  # No worker has seen the frames after this one (rule 7).
         self._begin = self._checkpoints = self._checkpoint_us = 0
         self._has_changed = False  # True if there was progress since the last checkpoint.
-        self._checkpointing: Effect | None = None  # The checkpoint load or write in flight; other responses are stale.
+        # The checkpoint load or write that is in flight. Responses to any other are ignored.
+        self._checkpointing: Effect | None = None
         # timer wake-ups
         self._alarms: list[tuple[int, str]] = []  # A heap of (due_us, session).
         self._span, self._span_name, self._span_head = 0, "", 0
-        self._loading: LoadAlarmsEffect | None = None  # The in-flight load of wake-ups; other responses are stale.
+        # The load of wake-ups that is in flight. Responses to any other are ignored.
+        self._loading: LoadAlarmsEffect | None = None
         self._passed: list[TrimSessionEffect] = []
 
     # ------------------------------------------------------------------ the partition
@@ -158,7 +173,10 @@ class Dispatcher:
             self._drop_checkpoint()
 
     def owns_since(self, frame: int) -> None:
-        """Declare that handlers may run, and that `frame` was the last one when this worker gained the partition (rule 7)."""
+        """Declare that handlers may run.
+
+        `frame` is the partition's last frame at the time when this worker gained it (rule 7).
+        """
         self._unseen_after = max(frame, self._frame or 0)
 
     @property
@@ -175,7 +193,10 @@ class Dispatcher:
         return cell.commit.state if cell is not None and cell.commit is not None and cell.number >= number else None
 
     def has_seen(self, frame: int) -> bool:
-        """Return whether every session that has a due timer wake-up, or messages up to `frame`, has been marked busy."""
+        """Return whether all sessions with work have been marked busy.
+
+        Work means a due timer wake-up, or a message in the frames up to `frame`.
+        """
         return self._frame is not None and self._frame >= frame and self._loading is None
 
     @property
@@ -184,7 +205,10 @@ class Dispatcher:
         return self._frame is not None and len(self.busy) <= self._limits.checkpoint_sessions_max
 
     def consume_feed(self, above: int, upto: int, runs: Iterable[Sequence[Any]], *, are_old: bool = False) -> None:
-        """Process the message runs of frames `above` + 1 to `upto`. With `are_old`, ignore the bodies, which may be trimmed."""
+        """Process the message runs of frames `above` + 1 to `upto`.
+
+        If `are_old` is true, the bodies are ignored, because the messages may have been trimmed.
+        """
         if above != self._frame:
             return
         self._frame = upto
@@ -303,7 +327,8 @@ class Dispatcher:
             self._passed = [*others, TrimSessionEffect(run[1], run[4] + len(run[7]))]
 
     def _fire_alarm(self, due_us: int, session: str, begins_after: int | None = None) -> None:
-        if due_us == AT_ONCE and session in self.busy:  # Without a delay, an operator's commit would always lose the race.
+        # Delay the session. If the worker kept committing, an operator's commit would always lose the race.
+        if due_us == AT_ONCE and session in self.busy:
             self.busy[session].delay_ms = self._limits.operator_ms
             self.busy[session].must_check = True
         cell = self.busy.get(session) or self._wake(session)
@@ -337,14 +362,14 @@ class Dispatcher:
                 self._idle_bytes -= self._idle.popitem(last=False)[1].commit_bytes
 
     def _keep(self, cell: HandledSession, run: Sequence[Any]) -> None:
-        """Buffer the message run if it directly follows the buffered runs, unless the session has used up its memory share."""
+        """Buffer the message run if it directly follows the buffered runs and the session's share of memory is not used up."""
         waiting, bodies = cell.waiting, run[7]
         if waiting:
             follows = run[4] == waiting[-1].first_seq + len(waiting[-1].bodies)
             if not follows or cell.waiting_bytes * len(self.busy) > self._limits.busy_bytes_max:
                 return
         size = RUN_OVERHEAD_BYTES + MESSAGE_OVERHEAD_BYTES * len(bodies) + sum(map(len, bodies))
-        # A replaced body may come from another sender, so the message does not count as sent by a handler.
+        # Someone other than the original sender may have replaced the body. So the message does not count as sent by a handler.
         sender_id = run[2] if run[0] != REPLACED else sender_id_of(sender_of(run[2]), SHARED_ID)
         headers = headers_of(run) if len(run) > 8 else ()
         if headers:
@@ -425,7 +450,11 @@ class Dispatcher:
         return True
 
     def loaded(self, cell: HandledSession, number: int, body: bytes | None, head: int) -> None:
-        """Handle a loaded commit. `body` is None if the commit is absent or trimmed; `head` is 0 unless it was requested."""
+        """Handle a loaded commit.
+
+        `body` is None if the commit is absent or trimmed. `head` is the session's last seq, or 0 if the load did not request
+        it.
+        """
         before = cell.commit
         cell.number, cell.commit_bytes, cell.is_new = number, len(body or b""), body is None
         if body is not None:
@@ -442,7 +471,8 @@ class Dispatcher:
             cell.commit, cell.head = HandlerCommit(0), 0
         else:
             cell.commit, cell.head = HandlerCommit(cell.begins_after if self._begin else 0), max(cell.head, head)
-            if number:  # The commit was trimmed, perhaps with the handled messages, so read from a store, not the buffer.
+            # The commit was trimmed. The buffered messages may have been trimmed too, so read them again from a store.
+            if number:
                 cell.waiting, cell.waiting_bytes = [], 0
         if before is None or before.cursor != cell.commit.cursor:
             cell.tries = 0
@@ -474,7 +504,10 @@ class Dispatcher:
     # ------------------------------------------------------------------ claims
 
     def still_running(self, cell: HandledSession) -> None:
-        """Call this regularly during a handler call, to check its commit and renew its claim while no alarms fire (rule 16)."""
+        """Call this regularly during a handler call.
+
+        While no alarms fire (rule 16), this triggers the check of the call's commit and the renewal of its claim.
+        """
         if cell.is_called and not self._has_room:
             cell.must_check, cell.must_renew = True, not self.is_owner
             self._advance(cell)
@@ -497,7 +530,10 @@ class Dispatcher:
         self._responded(cell)
 
     def _watch_call(self, cell: HandledSession) -> None:
-        """For a running call with no result to commit: cancel it, check its commit, or renew its claim (rules 18 and 21)."""
+        """Cancel a running call, check its commit or renew its claim, as needed (rules 18 and 21).
+
+        The call has no result that waits to be committed.
+        """
         commit = cell.commit
         if commit is None or commit.needs_operator:
             self.effects.append(CancelCallEffect(cell))
@@ -514,7 +550,8 @@ class Dispatcher:
         """Decide how a call claims its session, and limit its messages (rules 19 and 20)."""
         cell, cursor, deaths = effect.cell, effect.commit.cursor, _deaths(effect.cell, effect.commit)
         claim = effect.commit.claim
-        # The claiming worker may only be slow. Seize a claim only once, or two slow workers could preempt each other forever.
+        # The claiming worker may only be slow. A seized claim is never seized again, or two slow workers could preempt each
+        # other forever.
         if claim is not None and cell.expired_claim == cell.number and (claim.is_seized or not self.is_careful):
             return effect._replace(claiming=Claiming.NEVER)
         is_suspect = deaths > 0 or cursor < cell.singly_upto
@@ -587,7 +624,10 @@ class Dispatcher:
     # ------------------------------------------------------------------ commits and sends
 
     def handled(self, cell: HandledSession, result: CallResult | None) -> None:
-        """Handle a call's result: it finished, or must commit a step. `result` is None if it was cancelled or never started."""
+        """Handle the result of a call that has finished or must commit a step.
+
+        `result` is None if the call was cancelled or never started.
+        """
         require(cell.is_called, "only a handler that was called has a result")
         cell.is_called = result is not None and result.waiter is not None
         if result is not None:
@@ -684,13 +724,14 @@ class Dispatcher:
             self._await(cell, WriteRunEffect(target, sender_id, first_n, bodies, cell, send))
 
     def written(self, write: WriteRunEffect, outcome: Written | None) -> None:
-        """Handle the outcome of a write, which is None if it is unknown."""
+        """Handle the outcome of a write. `outcome` is None if it is unknown whether the write was stored."""
         cell = write.cell
         if cell is not None and write.sender_id != WRITER:
             self._sent(cell, write, outcome)
             return
         is_stored = outcome is not None and not outcome.code and not outcome.duplicate
-        is_large = (write.first_n & -write.first_n) * len(write.bodies[0]) >= SUPERSEDED_BYTES_MAX  # True once in 2**k commits.
+        # For commits of a steady size, this is true once every 2**k commits. The larger the commits, the smaller k is.
+        is_large = (write.first_n & -write.first_n) * len(write.bodies[0]) >= SUPERSEDED_BYTES_MAX
         if is_stored and (is_large or write.first_n % self._limits.commits_kept_max == 0):
             self.effects.append(TrimSessionEffect(write.session, write.first_n))
         if cell is None:
@@ -751,7 +792,10 @@ def _up_to(runs: Sequence[PendingRun], seq: int) -> list[PendingRun]:
 
 
 def _after(cell: HandledSession, cursor: int) -> list[PendingRun]:
-    """Drop the buffered message runs up to seq `cursor`. Return the rest if they start at `cursor` + 1, and otherwise []."""
+    """Drop the buffered message runs up to seq `cursor`.
+
+    Return the remaining runs, or [] if they do not continue at `cursor` + 1.
+    """
     waiting, done = cell.waiting, 0
     for run in waiting:
         if run.first_seq + len(run.bodies) > cursor + 1:

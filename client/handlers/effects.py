@@ -23,7 +23,10 @@ class PendingRun(NamedTuple):
 
 
 class CallResult(NamedTuple):
-    """What a handler call produced since its previous result. With `waiter` set, the call waits for a `ResumeCallEffect`."""
+    """What a handler call has produced since its previous result.
+
+    If `waiter` is set, the call waits for a `ResumeCallEffect`.
+    """
 
     cursor: int
     state: bytes
@@ -36,7 +39,7 @@ class CallResult(NamedTuple):
     is_claim: bool = False  # True if the call only needs to claim the session.
     attempts_max: int | None = None  # Set if this kind of failure allows fewer attempts than the retry policy.
     results: Results = {}  # noqa: RUF012  # The outcomes of an actor's awaited calls among the finished events.
-    error: BaseException | None = None  # The cause of `failure`, if a caller waits for it.
+    error: BaseException | None = None  # The exception behind `failure`. It is set only if a caller waits for the outcome.
 
 
 class FailureAnswer(NamedTuple):
@@ -70,7 +73,7 @@ class HandledSession:
         # The cached commit (message `number` of session `name`), or None if not loaded.
         self.commit: HandlerCommit | None = None
         self.is_new = False  # True if no commit is stored, and `commit` only holds the starting cursor.
-        self.is_stale = False  # True if a wake-up has fired since the commit was loaded, so it must be reloaded.
+        self.is_stale = False  # True if the commit must be reloaded, because a wake-up has fired since it was loaded.
         self.fired_us = 0  # Due time of the latest timer wake-up that has fired.
         self.begins_after: int | None = None  # The seq before the first message that this worker has seen.
         self.head = 0  # The last known seq.
@@ -84,8 +87,10 @@ class HandledSession:
         self.tries = self.delay_ms = 0
         self.called_us = self.failed_us = 0  # When the call began, and when the event first failed.
         self.must_check = self.must_renew = False  # Whether the running call's commit must be checked, or its claim renewed.
-        self.watched: tuple[int, int] | None = None  # (number of a commit claimed by another worker, time first seen)
-        self.dead_claim = self.expired_claim = -1  # Commit numbers whose claiming worker died or timed out, respectively.
+        # For another worker's claim: (the number of its commit, the time at which this worker first saw it).
+        self.watched: tuple[int, int] | None = None
+        # The number of a commit whose claiming worker has died, and of one whose claim has expired.
+        self.dead_claim = self.expired_claim = -1
         self.singly_upto = 0  # Messages up to this seq may have killed a worker, so they get one call each.
         self.echoes = 0  # Number of consecutive commits whose events were all caused by the handler itself.
 
@@ -144,7 +149,7 @@ class ResumeCallEffect(NamedTuple):
 
 
 class WriteRunEffect(NamedTuple):
-    """Write a run of messages. The response event is `written`. The `what` field is context for the dispatcher only."""
+    """Write a run of messages. The response event is `written`. Only the dispatcher uses `what`, to remember what it wrote."""
 
     session: str
     sender_id: str

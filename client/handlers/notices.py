@@ -1,6 +1,6 @@
 """Warnings about probable mistakes. A worker logs them, and publishes them with its patterns for `trilogue handlers status`.
 
-A `Notice` has all of a worker's warnings, so only its newest `Notice` is shown, and only while the worker is connected.
+Each `Notice` contains all of its worker's warnings. So the status shows only the newest `Notice` of each connected worker.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Operations on a handler group: create it, read a session's state, report its backlog, unpark a session, remove the group.
 
-No worker is needed. An operator changes a session by writing its next commit, as a worker does, and then schedules a wake-up so
-the current worker reloads it. Every operation can be repeated after a failure.
+No worker is needed. An operator changes a session by writing its next commit, as a worker does. The operator then schedules a
+wake-up, which makes the current worker reload the session. Every operation can be repeated after a failure.
 """
 
 from __future__ import annotations
@@ -42,14 +42,17 @@ from trilogue.client.reading.bulk import SeqRange
 
 Order = Literal["retry", "skip", "pause", "resume"]
 PATIENCE_US: Final = 4_000_000
-"""`App.state` keeps waiting for a failed event while the next retry is due within this time of the first failure."""
+"""If an event has failed, `App.state` keeps waiting only if the next retry is due within this time after the first failure."""
 HUNG_US: Final = 1_000_000
 """After a handler call has run this long, the `skip` command treats it as hung and may skip its event."""
 OVERDUE_US: Final = 10_000_000
 
 
 async def all_partitions(client: Client, group: str) -> list[tuple[PartitionAccess, GroupSessionNames]]:
-    """Return the access and the group's names for each partition. Raises `Forbidden` if the token is restricted."""
+    """Return a `PartitionAccess` and the group's session names for each partition.
+
+    Raises `Forbidden` for a restricted token.
+    """
     count = await partitions_of(client)
     PartitionAccess(client, 0).links.routes.trust.need_all_rights("run or manage handlers")
     return [(PartitionAccess(client, number), GroupSessionNames(check_group(group), number, count)) for number in range(count)]
@@ -185,7 +188,10 @@ async def _commit_with(client: Client, access: PartitionAccess, name: str, seq: 
 
 
 async def order(client: Client, group: str, session: str, what: Order) -> bool:
-    """Retry, skip, pause or resume a session, and return whether it changed. Raises `UsageError` if that is impossible."""
+    """Retry, skip, pause or resume a session, and return whether it changed.
+
+    Raises `UsageError` if the command cannot be applied.
+    """
     access, names = await _partition_for(client, group, session)
     name, seen = names.commits(session), list[tuple[object, ...]]()
 
@@ -243,7 +249,10 @@ def _changed(commit: HandlerCommit, what: Order, head: int) -> HandlerCommit | N
 
 
 async def status(client: Client, group: str) -> dict[str, Any]:
-    """Return the data of `trilogue handlers status --json`. If `exact` is false (large backlog), `behind` is a lower bound."""
+    """Return the data of `trilogue handlers status --json`.
+
+    With a large backlog, `exact` is false, and the counts in `behind` are lower bounds.
+    """
     partitions = await all_partitions(client, group)
     workers: dict[str, list[int]] = {}
     for number, found in enumerate(await asyncio.gather(*(workers_of(*one) for one in partitions))):
@@ -299,7 +308,10 @@ async def _behind(access: PartitionAccess, names: GroupSessionNames) -> dict[str
 
 
 async def _unfinished(access: PartitionAccess, names: GroupSessionNames) -> tuple[dict[str, int | None], bool]:
-    """Return the sessions that a new worker would check, as in `Checkpoint.busy`, and whether the list is complete."""
+    """Return the sessions that a new worker would check, and whether that list is complete.
+
+    The sessions are mapped to seqs, as in `Checkpoint.busy`.
+    """
     [(_, body)] = await access.newest([names.checkpoints])
     checkpoint, upto = checkpoint_of(body, wall_us()), await access.committed()
     found, frame = dict(checkpoint.busy), checkpoint.frame
@@ -328,7 +340,10 @@ async def _cursors(
 
 
 async def _noted(access: PartitionAccess, names: GroupSessionNames) -> dict[str, int]:
-    """Return the sessions that the group has listed as parked, each with its last entry's seq. Some may have resumed."""
+    """Return {session: the seq of its last entry} from the group's list of parked sessions.
+
+    Some of these sessions may have resumed since.
+    """
     runs = await access.whole(names.parked, (await access.heads([names.parked]))[names.parked])
     return {body.decode(): seq for run in runs for seq, body in enumerate(run.bodies, run.first_seq)}
 
@@ -340,9 +355,10 @@ async def forget_unparked(client: Client, group: str) -> None:
 
 
 async def review_parked(access: PartitionAccess, names: GroupSessionNames) -> None:
-    """Trim obsolete entries from the start of the list of parked sessions, and wake sessions whose wake-up may have been lost.
+    """Trim obsolete entries from the start of the list of parked sessions. Wake the sessions whose wake-up may have been lost.
 
-    A wake-up is lost if an operator command is interrupted before scheduling it, or an older worker consumes a retry's wake-up.
+    A wake-up is lost if an operator command is interrupted before it schedules the wake-up. The wake-up for a retry is also
+    lost if an older worker consumes it.
     """
     if not (noted := await _noted(access, names)):
         return

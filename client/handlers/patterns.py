@@ -9,7 +9,10 @@ _TOKEN = re.compile(r"\[!?+\]?+[^\]]*\]|.", re.DOTALL)
 
 
 def covers(wide: str, narrow: str) -> bool:
-    """Return whether `wide` matches every name that `narrow` matches. True is always right; False may rarely be wrong."""
+    """Return whether `wide` matches every name that `narrow` matches.
+
+    A result of True is always correct. In rare cases, the result is False although `wide` does match all those names.
+    """
     tokens = _TOKEN.findall(narrow)
     reached = {0}  # Lengths of the prefixes of `tokens` that `wide` covers so far.
     for token in _TOKEN.findall(wide):

@@ -1,7 +1,8 @@
 """Detects that workers keep dying while they handle a partition's backlog, at no cost per message.
 
-A worker that takes a partition increments a stored counter before it calls a handler, and resets it once the backlog is
-handled. If the counter was above zero, each call claims its session first (`is_careful`), so a crash identifies the session.
+When a worker takes a partition, it increments a stored counter before calling any handler. It resets the counter once the
+backlog is handled. So a worker that finds the counter above zero knows that its predecessor did not finish. Each call then
+claims its session first (`is_careful`). If the worker crashes, the claim shows which session was running.
 """
 
 from __future__ import annotations

@@ -23,8 +23,8 @@ class RetryPolicy:
     after each failure, up to `max_delay_s`. Each delay is shortened by a random fraction of at most `jitter`. An attempt of an
     async handler that takes longer than `timeout_s` is cancelled and counts as failed.
 
-    After the last attempt the session is parked. If `dead_letter` names a session, a `DeadLetter` is sent there, exactly
-    once, and the failing session continues with its next event instead of being parked.
+    After the last attempt the session is parked. But if `dead_letter` names a session, a `DeadLetter` is sent there exactly
+    once. The failing session then continues with its next event.
 
     Raises `InvalidRange` for a number out of bounds, and `InvalidSession` for a `dead_letter` that cannot name a session.
     """
@@ -71,8 +71,8 @@ DEFAULT_RETRY: Final = RetryPolicy()
 def attempts_allowed_by(error: BaseException) -> int | None:
     """Return the maximum number of attempts after this error, or None if only the retry policy limits them.
 
-    A `UsageError` is a mistake in the handler, which waiting does not fix. It still gets a few attempts, because it may come
-    from a value that differs each time, such as a model's answer.
+    A `UsageError` is a mistake in the handler, which waiting does not fix. The event still gets a few attempts, because the
+    cause may be a value that differs each time, such as a language model's answer.
     """
     if isinstance(error, TerminalError) or (isinstance(error, BaseExceptionGroup) and error.subgroup(TerminalError)):
         return 1
@@ -83,7 +83,8 @@ def attempts_allowed_by(error: BaseException) -> int | None:
 class DeadLetter:
     """An event that a handler gave up on: message `seq` of `session`, or its timer `timer` (then `seq` is 0).
 
-    `error` is the last attempt's traceback. `body` is None if it was too large for a commit; then read it from `session`.
+    `error` is the last attempt's traceback. `body` is None if the event's body was too large for a commit. In that case, read
+    the message from `session`.
     """
 
     app: str

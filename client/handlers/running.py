@@ -20,7 +20,7 @@ SWEEP_S: Final = 0.5
 """A call that runs longer than this claims its session. A worker that lost the partition renews claims at this interval."""
 SUSPECTS_AT_ONCE_MAX: Final = 32
 ISOLATION_S_MAX: Final = 30.0
-STRAY_GRACE_S: Final = 0.1  # How long a task may take to finish if its handler cancelled it without awaiting it.
+STRAY_GRACE_S: Final = 0.1  # If a handler cancels a task without awaiting it, the task gets this long to finish.
 
 spawned: ContextVar[Callable[[asyncio.Task[Any], str], None] | None] = ContextVar("spawned", default=None)
 """A callback that receives each task created in this context, and the name of the module that created it."""
@@ -49,7 +49,7 @@ class CallHost(Host, Protocol):
 class Isolation:
     """Limits the concurrency of calls that are suspected of killing workers, so that a crash is not blamed on other sessions.
 
-    After `DEATHS_MAX - 2` worker deaths, a few such calls run at a time. After `DEATHS_MAX - 1`, the call runs alone.
+    After `DEATHS_MAX - 2` worker deaths, a few such calls run at a time. After `DEATHS_MAX - 1` deaths, the call runs alone.
     """
 
     def __init__(self) -> None:
@@ -59,7 +59,10 @@ class Isolation:
 
     @contextlib.asynccontextmanager
     async def slot(self, deaths: int) -> AsyncIterator[None]:
-        """Hold a slot during the block, but for no longer than `ISOLATION_S_MAX`: a hung call must not block the others."""
+        """Hold a slot during the `async with` block.
+
+        The slot is released after `ISOLATION_S_MAX` at the latest, so that a hung call does not block other calls.
+        """
         with contextlib.ExitStack() as held:
             if deaths == DEATHS_MAX - 2:
                 await self._few.acquire()
@@ -103,7 +106,7 @@ class RunningCalls:
         self._sweep_timer = Timer(self._sweep)
 
     def start(self, effect: CallHandlerEffect, permit: contextlib.AbstractAsyncContextManager[None] | None = None) -> None:
-        """Start a call in a task. If its class has a concurrency cap, it runs inside `permit`."""
+        """Start a call in a task. If its actor class has a concurrency cap, the call holds `permit` while it runs."""
         one = self._running[effect.cell] = _Running(HandlerCall(effect, self._host))
         one.lacks_permit = permit is not None
         work = self._work(effect, one) if permit is None else self._run_permitted(effect, one, permit)
@@ -139,7 +142,10 @@ class RunningCalls:
     async def _run_permitted(
         self, effect: CallHandlerEffect, one: _Running, permit: contextlib.AbstractAsyncContextManager[None]
     ) -> None:
-        """Run the call, holding the permit until the handler ends. A waiting call has no slot, claim or timeout yet."""
+        """Run the call, and hold the permit until the handler ends.
+
+        While a call waits for its permit, it has no slot, no claim and no timeout.
+        """
         if not self._host.is_owner:
             self._finish(one, None)
             return
@@ -201,7 +207,10 @@ class RunningCalls:
             one.timeout.cancel()
 
     def _sweep(self) -> None:
-        """Claim the sessions of slow calls. Claims make other workers wait, show in the status, and let crashes be counted."""
+        """Claim the sessions of slow calls.
+
+        A claim makes other workers wait, appears in the status, and allows crashes to be counted.
+        """
         slow_s = self._loop.time() - SWEEP_S
         for cell, one in [*self._running.items()]:
             if one.began_s is not None and one.began_s <= slow_s and one.call.can_claim:
@@ -258,7 +267,7 @@ class Children:
 
 
 class TaskWatcher:
-    """An event loop's task factory that passes new tasks to `spawned`."""
+    """An event loop's task factory that passes each new task to the callback in `spawned`."""
 
     def __init__(self, factory: Any) -> None:
         self._factory = factory

@@ -1,6 +1,7 @@
 """Serializes a handler's state for commits. Stored fields that the state's classes lack are preserved.
 
-The value codec needs pydantic, so it is imported on first use: every command of the command line imports this module.
+Every `trilogue` command imports this module. The value codec needs pydantic, which is slow to load, so the codec is imported on
+first use.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """A commit's *trail*: what a rebuild must know about a state's past, besides the session's messages. Pure.
 
-Every commit copies its trail, so the trail is small and bounded. It changes only when a timer fires or an event is skipped.
+The trail is copied into every commit, so it must be small and bounded. It changes only when a timer fires or an event is
+skipped.
 """
 
 from __future__ import annotations
@@ -19,7 +20,9 @@ class Trail(NamedTuple):
     after: int
     skipped: Sequence[Sequence[int]] = ()  # The earliest ranges [first seq, last seq] that were handled without effect.
     more_skipped: int = 0  # A digest of the ranges that `skipped` has no room for, or 0 if there are none.
-    timers: Sequence[Sequence[Any]] | None = ()  # [cursor, name, due_us or 0 if skipped] in order; None if too many.
+    # [cursor, name, due_us] for each past timer, in order. `due_us` is 0 for a skipped timer. The field is None if there were
+    # too many timers.
+    timers: Sequence[Sequence[Any]] | None = ()
 
 
 def trail_of(stored: Sequence[Any]) -> Trail:
@@ -28,7 +31,7 @@ def trail_of(stored: Sequence[Any]) -> Trail:
 
 
 def with_skipped(stored: Sequence[Any] | None, first: int, last: int) -> Sequence[Any] | None:
-    """Add messages that were handled without effect. An unknown trail stays unknown."""
+    """Return the trail with messages `first` to `last` marked as handled without effect. An unknown trail stays unknown."""
     if stored is None or first > last:
         return stored
     trail = trail_of(stored)
@@ -41,7 +44,10 @@ def with_skipped(stored: Sequence[Any] | None, first: int, last: int) -> Sequenc
 
 
 def with_timer(stored: Sequence[Any] | None, cursor: int, name: str, due_us: int) -> Sequence[Any] | None:
-    """Add a timer that fired after message `cursor`, or that was skipped if `due_us` is 0."""
+    """Return the trail with a timer added that fired after message `cursor`.
+
+    A `due_us` of 0 means that the timer was skipped.
+    """
     if stored is None or (trail := trail_of(stored)).timers is None:
         return stored
     if len(trail.timers) == TIMERS_MAX:
@@ -50,5 +56,5 @@ def with_timer(stored: Sequence[Any] | None, cursor: int, name: str, due_us: int
 
 
 def digest_with(digest: int, first: int, last: int) -> int:
-    """Return the digest of a sequence of seq ranges, after appending one more. This mapping must never change."""
+    """Extend a digest of seq ranges by the range `first` to `last`. Digests are stored, so this function must never change."""
     return int.from_bytes(blake2b(f"{digest} {first} {last}".encode(), digest_size=8).digest(), "little") or 1

@@ -1,9 +1,11 @@
-"""The worker polls all partitions for new messages, and executes the ``dispatcher``'s effects for those it owns. Rules:
+"""The worker polls all partitions for new messages, and executes the ``dispatcher``'s effects for the partitions that it owns.
+Rules:
 
 1. Handlers run in the worker's event loop: plain functions inline, async functions as tasks.
 2. Reads are retried until the system responds. Reads of the same kind are batched across sessions.
-3. A stopped worker starts no call, and waits `worker_end_ms` for running calls and their commits and sends. It then abandons
-   calls that are still running. Its partitions move to other workers immediately; only the sessions that it has claimed wait.
+3. A stopping worker starts no new call. It waits up to `worker_end_ms` for running calls and their commits and sends. It then
+   abandons calls that are still running. Its partitions move to other workers immediately. Only the sessions that it has
+   claimed must wait for it.
 4. Any internal error stops the worker. The next worker resumes from the stored state.
 """
 
@@ -92,12 +94,16 @@ class HandlerWorker:
         self._error: BaseException | None = None
 
     async def run(self, on_ready: Callable[[], object] = lambda: None) -> None:
-        """Run until `stop` is called or an operator stops the group. Messages stored after the `on_ready` call are handled."""
+        """Run until `stop` is called or an operator stops the group.
+
+        Every message that is stored after `on_ready` is called will be handled.
+        """
         group = self.group
         group.prepare()
         await check_class_names(self.client, group)  # Check first, so that a refused worker creates no group.
         await begin_group(self.client, group)
-        await publish_classes(self.client, group)  # The group must exist first: only its removal frees the class names.
+        # Publish only after the group exists, because class names are freed only by removing their group.
+        await publish_classes(self.client, group)
         for warning in await retention_warnings(self.client, group):
             logger.warning("%s", warning)
         count = await partitions_of(self.client)
@@ -134,9 +140,10 @@ class HandlerWorker:
 
 
 class _Batcher(Generic[T]):
-    """Batches items for `work`, which returns how many it has processed. Items that arrive meanwhile form the next batch.
+    """Passes items to `work` in batches. `work` returns how many items it has processed.
 
-    Each batch is sorted by session, which is the fastest order for a store.
+    Items that arrive while `work` runs form the next batch. Each batch is sorted by session, which is the fastest order for a
+    store.
     """
 
     def __init__(self, tasks: Tasks, work: Callable[[list[T]], Awaitable[int]], at_once_max: int) -> None:
@@ -258,7 +265,8 @@ class _PartitionWorker:
         link, slot = self._access.links.link(self._names.partition), self._worker.slot
         if link.connection is None and (slot.place - link.partition) % slot.places and not self._dispatcher.is_owner:
             await link.readable(self._access.links.deadline())
-            await asyncio.sleep(self.limits.look_ms / 1000)  # After a failover, let the previous owner poll first.
+            # After a failover, let the worker that owned the partition poll first.
+            await asyncio.sleep(self.limits.look_ms / 1000)
         return await link.poll(self.limits.feed_wait_ms, MessageType.FEED, above, *slot, urgent=True)
 
     # ------------------------------------------------------------------ effects
@@ -360,7 +368,7 @@ class _PartitionWorker:
         return len(checks)
 
     def _is_alive(self, claim: Claim, connected: set[str]) -> bool:
-        if claim.worker == self._worker.slot.worker:  # Compare tokens, since a restarted container has the same worker name.
+        if claim.worker == self._worker.slot.worker:  # A restarted container has the same worker name, so compare the tokens.
             return claim.token in _live_tokens
         return claim.worker in connected
 
@@ -372,7 +380,10 @@ class _PartitionWorker:
         return len(found)
 
     async def _to_end_of_trim(self, read: ReadMessagesEffect) -> ReadMessagesEffect:
-        """Extend a read that found only trimmed messages, to avoid skipping millions of them one page at a time."""
+        """Extend a read that found only trimmed messages to the end of the trimmed range.
+
+        This avoids skipping millions of trimmed messages one page at a time.
+        """
         try:
             if read.upto < read.cell.head:
                 await self._access.history.page(read.cell.session, read.upto, 1)
@@ -437,7 +448,10 @@ class _PartitionWorker:
         return await result if inspect.isawaitable(result) else result
 
     async def _in_thread(self, function: Callable[[], Any]) -> Any:
-        """Run `function` in a daemon thread. With `asyncio.to_thread`, a hung step blocks exit and `StopIteration` is lost."""
+        """Run `function` in a daemon thread.
+
+        `asyncio.to_thread` is unsuitable: a hung step would keep the process from exiting, and a `StopIteration` would be lost.
+        """
         outcome: Future[tuple[Any, BaseException | None]] = Future()
         outcome.set_running_or_notify_cancel()
 
@@ -466,7 +480,10 @@ class _PartitionWorker:
 
 
 class WorkerThread:
-    """A worker with its own client and thread. The future `ready` reports its start, `ended` its exit; both report errors."""
+    """A worker with its own client and thread.
+
+    The future `ready` resolves when the worker has started, and `ended` when it has exited. Both futures also report errors.
+    """
 
     def __init__(self, group: Group, client: Client, place: int = 0, places: int = 1) -> None:
         """Start the thread, which opens `client`."""
@@ -505,7 +522,7 @@ class WorkerThread:
         try:
             with contextlib.closing(self._loop):
                 while not work.done():
-                    # These exceptions come from a handler's task and also reach the handler, so keep the loop running.
+                    # If a handler's task raises one of these, the handler gets the exception too. So keep the loop running.
                     with contextlib.suppress(SystemExit, KeyboardInterrupt):
                         self._loop.run_until_complete(work)
         except BaseException as error:

@@ -1,1 +1,1 @@
-"""Stores values of states and steps with their types. ``codec`` is the entry point, and ``value_format`` has the layout."""
+"""Stores states and step results with their types. ``codec`` is the entry point, and ``value_format`` has the layout."""

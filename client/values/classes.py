@@ -37,7 +37,10 @@ def class_named(name: str) -> type:
 
 
 def _search(module: str, qualname: str) -> type | None:
-    """Find a class that is defined in a function, was pickled by value by Ray, or is in a script that is also imported."""
+    """Find a class that its module does not expose.
+
+    The class may be defined in a function, pickled by value by Ray, or defined in a script that is also imported.
+    """
     namesakes = [cls for cls in _all_classes() if type.__getattribute__(cls, "__qualname__") == qualname]
     if exact := [cls for cls in namesakes if cls.__module__ == module]:
         return exact[0]
@@ -46,7 +49,7 @@ def _search(module: str, qualname: str) -> type | None:
 
 
 def _all_classes() -> Iterator[type]:
-    """Yield every class; among siblings, the newest comes first."""
+    """Yield every class. Among the subclasses of one class, the newest comes first."""
     seen: set[int] = set()
     stack: list[type] = [object]
     while stack:

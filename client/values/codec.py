@@ -20,8 +20,8 @@ from trilogue.client.values.value_format import BadValue, Mark, Memory, Mismatch
 class ValueCodec:
     """Serializes values of one type hint. `name` is the root of the field path in error messages.
 
-    With `msgpack_compatible`, tuples inside lists and dicts are restored as lists, and any value that msgpack supports is
-    stored so that plain msgpack can load it.
+    With `msgpack_compatible`, tuples inside lists and dicts are restored as lists. Also, if msgpack supports a value, plain
+    msgpack can then load the stored form.
     """
 
     def __init__(self, hint: Any = Any, name: str = "value", *, msgpack_compatible: bool = False) -> None:
@@ -37,7 +37,10 @@ class ValueCodec:
                 return self._dump(value, Encoder(memory, True, self._msgpack_compatible))
 
     def load(self, packed: bytes, memory: Memory | None = None) -> Any:
-        """Return the value, or raise `BadValue`. Stored fields that its classes no longer have are saved in `memory`."""
+        """Deserialize a value, or raise `BadValue`.
+
+        Stored fields that the value's classes no longer have are saved in `memory`.
+        """
         try:
             data, mark = split(packed)
         except (ValueError, TypeError, msgpack.UnpackException) as error:

@@ -1,4 +1,7 @@
-"""Rebuilds a value from its data and type annotation. The inverse of ``encoder``; it also accepts data from other code."""
+"""Rebuilds a value from its data and type annotation.
+
+This reverses ``encoder``, but also accepts data that other code wrote.
+"""
 
 from __future__ import annotations
 
@@ -208,7 +211,7 @@ class Decoder:
         return value
 
     def _fields(self, data: dict[str, Any], marks: dict[str, Mark], record: RecordSchema) -> dict[str, Any]:
-        """Decode the stored fields of the class. Pydantic converts those whose declared type has changed."""
+        """Decode the stored fields of the class. If a field's declared type has changed, pydantic converts its value."""
         fields = {}
         for name, hint in record.hints.items():
             if name in data:
@@ -237,7 +240,7 @@ class Decoder:
         return value
 
     def _deserialized(self, data: Any, marks: dict[str, Mark], record: RecordSchema) -> Any:
-        """Load data that the class's custom serializers wrote, which only the class's validators can parse."""
+        """Load data that the class's custom serializers wrote. Only the class's validators can parse such data."""
         if record.migrate is not None and type(data) is dict:
             data, marks = self._migrated(data, marks, record.migrate)
         forbids_extra = record.is_model and record.cls.model_config.get("extra") == "forbid" and type(data) is dict
@@ -283,7 +286,10 @@ class Decoder:
         return data, marks
 
     def _initialize(self, value: Any, record: RecordSchema, stored: list[str]) -> None:
-        """Run the class's initializers to compute the attributes that are not stored. Undo any change to stored fields."""
+        """Run the class's initializers to compute the attributes that are not stored.
+
+        If an initializer changes a stored field, undo that change.
+        """
         encoder = Encoder(self._memory)
         before = {name: copy.deepcopy(encoder.encode(getattr(value, name), record.hints[name])) for name in stored}
         for initialize in record.initializers:

@@ -90,7 +90,8 @@ def _is_same(one: Any, other: Any) -> bool:
 
 
 class Encoder:
-    """Encodes one value. With `is_careful`, huge integers and invalid text are handled here instead of being left to msgpack.
+    """Encodes one value. If `is_careful` is true, this class handles huge integers and invalid text itself, and does not leave
+    them to msgpack.
 
     With `tuples_as_lists`, a tuple that is nested only in lists and dicts becomes a list.
     """
@@ -219,7 +220,7 @@ class Encoder:
         return data, marks or None
 
     def _mapping(self, value: dict[Any, Any], option: Option) -> tuple[Any, Any, Any]:
-        """Encode a dict. Its type annotations are two tables indexed by position: one for the keys and one for the values."""
+        """Encode a dict. Its keys and its values each get a table of type annotations, which is indexed by position."""
         key_hint, hint, members = option.part(0), option.part(1), {} if option.parts else members_of(option.source)
         has_plain_keys = not self._is_careful and key_hint.exact.issuperset(map(type, value))
         if has_plain_keys and not members and hint.exact.issuperset(map(type, value.values())):
@@ -303,7 +304,7 @@ def _is_data(value: Any) -> bool:
 
 
 def _serialized(value: Any, hint: Hint) -> tuple[Any] | None:
-    """Return the output of the user's serializers, provided that the exact value can be restored from it."""
+    """Return the output of the user's serializers, or None if the exact value cannot be restored from that output."""
     try:
         data = hint.serialize(value)
         return (data,) if _is_same(value, hint.validate(hint.serialize(value))) else None

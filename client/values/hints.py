@@ -29,7 +29,11 @@ Variables = Mapping[Any, Any]
 
 
 class Option(NamedTuple):
-    """One class that a hint allows. `parts` are its type arguments. `is_fixed` marks a tuple with one argument per item."""
+    """One class that a hint allows.
+
+    `parts` are the class's type arguments. `is_fixed` is true for a tuple of fixed length, which has one type argument per
+    item.
+    """
 
     cls: type
     parts: tuple[Hint, ...] = ()
@@ -42,7 +46,10 @@ class Option(NamedTuple):
 
 
 class Hint:
-    """A parsed type hint. If `options` is empty, any value fits. `is_custom` marks a user-defined pydantic serializer."""
+    """A parsed type hint.
+
+    If `options` is empty, any value fits. `is_custom` is true if the hint has a user-defined pydantic serializer.
+    """
 
     def __init__(self, source: Any = Any, variables: Variables | None = None, depth: int = 0) -> None:
         self.source = source
@@ -54,7 +61,7 @@ class Hint:
         self.is_open |= not self.options
         self.by_class = {one.cls: one for one in reversed(self.options)}
         self.is_ambiguous = len(self.by_class) < len(self.options)
-        if self.is_ambiguous:  # As in list[int] | list[date], where the items need type annotations.
+        if self.is_ambiguous:  # A class occurs twice, as in list[int] | list[date]. The items then need type annotations.
             repeated = (cls for cls, count in Counter(one.cls for one in self.options).items() if count > 1)
             self.by_class |= {cls: Option(cls) for cls in repeated if cls in COLLECTIONS}
         primitives = PRIMITIVES if self.is_open else PRIMITIVES & self.by_class.keys()
@@ -62,7 +69,7 @@ class Hint:
         """Values of these types are stored as they are, without a check."""
         self.is_any = self.is_open and not self.options and bool(self.exact)
         self.implied = {data_type: self._implied(data_type) for data_type in (*PRIMITIVES, list, dict)}
-        """Maps each msgpack type to the class that it decodes to when no type annotation is stored; None if ambiguous."""
+        """For each msgpack type, the class to decode it as if no type annotation is stored. None means that it is ambiguous."""
 
     @cached_property
     def adapter(self) -> pydantic.TypeAdapter[Any]:
@@ -159,7 +166,7 @@ def _is_constraint(item: Any) -> bool:
 
 
 def _plain(value: Any) -> Any:
-    if hasattr(value, "get_secret_value"):  # pydantic would store asterisks
+    if hasattr(value, "get_secret_value"):  # pydantic would serialize a secret as asterisks.
         return value.get_secret_value()
     return [*value] if isinstance(value, set | frozenset | deque) else to_jsonable_python(value)
 

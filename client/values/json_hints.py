@@ -14,10 +14,12 @@ from trilogue.client.values.hints import annotations_of
 
 
 def json_hint(hint: Any, enclosing: tuple[type, ...] = ()) -> Any:
-    """Return the hint with replacements at any depth, except in the fields of dataclasses and models.
+    """Replace `Iterable` and `Collection` with `list`, and `typing.TypedDict` with the one from `typing_extensions`.
 
-    pydantic would validate an `Iterable` only while it is consumed, has no schema for a `Collection`, and refuses
-    `typing.TypedDict` before Python 3.12.
+    Nested hints are replaced too, except in the fields of dataclasses and models.
+
+    pydantic validates an `Iterable` only while it is consumed, and has no schema for a `Collection`. It refuses
+    `typing.TypedDict` before Python 3.12, so that type is replaced only on those versions.
     """
     origin, arguments = get_origin(hint), get_args(hint)
     if (origin or hint) in (abc.Iterable, abc.Collection):

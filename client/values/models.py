@@ -19,8 +19,11 @@ _set = object.__setattr__
 
 
 class RecordSchema:
-    """Describes a dataclass or model. `is_declared` is true if the class was reached through type hints. Only then are its code
-    and hints used, because stored data alone must not choose code to run."""
+    """Describes a dataclass or a pydantic model.
+
+    `is_declared` is true if the class was reached through type hints. The class's code and hints are used only in that case,
+    because stored data alone must not decide which code runs.
+    """
 
     def __init__(self, cls: Any, source: Any, is_declared: bool) -> None:
         self.cls, self.is_declared = cls, is_declared
@@ -38,9 +41,12 @@ class RecordSchema:
         self.has_serializers = bool(decorators and (decorators.field_serializers or decorators.model_serializers))
         self.migrate: Callable[[Any], Any] | None = getattr(cls, "__migrate__", None) if is_declared else None
         self.upgrades = [one.func for one in reversed(validators) if one.info.mode == "before" and self.is_model]
-        """The model's "before" validators, which may convert older data. They run only if the stored `stamp` differs."""
+        """The model's "before" validators, which may convert older data.
+
+        They run only if the stored stamp differs from `stamp`, which is a checksum of their code.
+        """
         self.initializers = self._initializers(validators) if is_declared else []
-        """Functions that compute the attributes that are not fields, and so are not stored."""
+        """Functions that compute the attributes that are not fields. Such attributes are not stored."""
         self.stamp = crc32(repr([_code_of(one) for one in self.upgrades]).encode())
         self.is_simple = is_declared and not (
             self.is_root or self.allows_extra or self.excluded or self.has_serializers or self.migrate
@@ -120,7 +126,10 @@ class RecordSchema:
 
 
 class _EnumValues:
-    """Metadata for a field of a model with ``use_enum_values``, which may hold an enum member's value instead of the member."""
+    """Marks a field of a model that has ``use_enum_values``.
+
+    Such a field may hold an enum member's value instead of the member.
+    """
 
     @staticmethod
     def __get_pydantic_core_schema__(source: Any, handler: Any) -> Any:

@@ -18,7 +18,10 @@ from trilogue.client.values.value_format import BadValue
 
 
 class Scalar(NamedTuple):
-    """A scalar type's codec. `dump` returns the data and extra type information, such as a time zone; `load` takes both."""
+    """A scalar type's codec.
+
+    `dump` returns the data and extra type information, such as a time zone. `load` takes these two values.
+    """
 
     dump: Callable[[Any], tuple[Any, Any]]
     load: Callable[[Any, Any], Any]
@@ -26,7 +29,10 @@ class Scalar(NamedTuple):
 
 
 def _dump_clock(value: datetime | time) -> tuple[str, Any]:
-    """Return ISO text with the UTC offset, and separately the `fold`, the time zone's key and the name of a fixed offset."""
+    """Return ISO text with the UTC offset, and the details that this text lacks.
+
+    The details are the `fold`, the time zone's key, and the name of a fixed offset.
+    """
     zone, fold, key, name = value.tzinfo, value.fold, None, None
     if zone is UTC and not fold:
         return value.isoformat(), None
@@ -34,7 +40,7 @@ def _dump_clock(value: datetime | time) -> tuple[str, Any]:
         name = zone.tzname(None)
         name = None if name == timezone(zone.utcoffset(None)).tzname(None) else name
     elif zone is not None:
-        key = zone.key if isinstance(zone, ZoneInfo) else getattr(zone, "zone", None)  # pytz calls it `zone`
+        key = zone.key if isinstance(zone, ZoneInfo) else getattr(zone, "zone", None)  # pytz calls the key `zone`.
         if key is None and zone.utcoffset(None) is None:
             raise BadValue(f"the time zone {zone!r} has no IANA name: use zoneinfo.ZoneInfo or datetime.timezone")
         if key is not None and not isinstance(zone, ZoneInfo):

@@ -1,6 +1,7 @@
 """A fast path for encoding and decoding common dataclasses and models, whose values need no stored type annotation.
 
-A `Shortcut` gives the same result as ``encoder`` or ``decoder``, or raises an exception so that the caller falls back to them.
+A `Shortcut` gives the same result as ``encoder`` or ``decoder``. If it cannot, it raises an exception, and the caller falls
+back to those modules.
 """
 
 from __future__ import annotations

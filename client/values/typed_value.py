@@ -13,7 +13,8 @@ from trilogue.client.values.hints import Hint
 from trilogue.client.values.json_hints import json_hint
 from trilogue.client.values.value_format import BadValue, Memory, pack_exact
 
-_CONTAINER_BYTES = frozenset((*range(0x80, 0xA0), 0xC1, *range(0xDC, 0xE0)))  # The first byte of a map, an array or a mark.
+# The bytes with which a map, an array or a value with a type annotation can begin.
+_CONTAINER_BYTES = frozenset((*range(0x80, 0xA0), 0xC1, *range(0xDC, 0xE0)))
 
 
 class TypedValue:

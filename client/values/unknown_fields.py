@@ -1,4 +1,7 @@
-"""Preserves unknown fields (stored, but no longer in the class) when a handler replaces an instance with a copy."""
+"""Preserves unknown fields when a handler replaces an instance with a copy.
+
+An *unknown field* is stored, but its class no longer has it.
+"""
 
 from __future__ import annotations
 
@@ -42,8 +45,8 @@ def owners_in(state: Any, memory: Memory) -> dict[Path, Any]:
 def pass_on_unknown_fields(owners: dict[Path, Any], state: Any, memory: Memory) -> None:
     """Move the unknown fields of each replaced instance to its replacement, such as the result of `dataclasses.replace`.
 
-    The replacement must have the same path and class. In a sequence, where items may shift, at least half of the fields must be
-    equal too.
+    The replacement must have the same path and class. Items of a sequence may shift, so there the two instances must also agree
+    in at least half of their fields.
     """
     current = dict(_records(state))
     present = {id(one) for one in current.values()}

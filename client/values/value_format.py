@@ -6,7 +6,8 @@ There are three layouts:
     plain       msgpack of the data; there is no mark
     shadowed    a map32 whose first key occurs twice: first with the mark, then with its value. A reader that does not
                 support marks sees only the data
-    sealed      the byte 0xc1, which msgpack never uses, then ``[data, mark]``. Such a reader fails instead of losing types
+    sealed      the byte 0xc1, which msgpack never uses, then ``[data, mark]``. A reader that does not support marks fails
+                instead of losing types
 """
 
 from __future__ import annotations
@@ -56,7 +57,10 @@ class Raw(NamedTuple):
 
 
 class Memory:
-    """State shared by the decoding and re-encoding of one value: classes by name, and stored fields that the classes lack."""
+    """State that is shared between decoding one value and encoding it again.
+
+    It holds the classes by name, and the stored fields that those classes lack.
+    """
 
     __slots__ = ("classes", "package", "sorts_sets", "unknown")
 
@@ -64,8 +68,10 @@ class Memory:
         self.sorts_sets = sorts_sets
         """Whether the items of sets are sorted, so that equal values have equal bytes in all processes."""
         self.package = package
-        """If set, the data is untrusted: it may name only classes of this top-level package, and subclasses of declared
-        ones."""
+        """If set, the data is untrusted.
+
+        It may then name only classes of this top-level package, and subclasses of the classes that type hints declare.
+        """
         self.classes: dict[str, type] = {}
         self.unknown: dict[int, tuple[Any, dict[str, Raw]]] = {}
         """Unknown fields, by the `id` of the instance that they belong to."""
@@ -77,7 +83,10 @@ def unpack_plain(packed: bytes) -> Any:
 
 
 def pack_mark(mark: Mark) -> Mark:
-    """Return the type annotation, compressed if it is large: a collection's items tend to have equal annotations."""
+    """Return the type annotation, compressed if it is large.
+
+    It compresses well, because a collection's items tend to have equal annotations.
+    """
     packed = pack_exact(mark)
     return mark if len(packed) <= _UNCOMPRESSED_MARK_BYTES_MAX else zlib.compress(packed, 1)
 
@@ -88,7 +97,10 @@ def unpack_mark(stored: Mark) -> Mark:
 
 
 def join(data: Any, mark: Mark, *, sealed: bool = False) -> bytes:
-    """Serialize data with its type annotation, if any. A non-empty dict stays readable as plain msgpack, unless `sealed`."""
+    """Serialize data with its type annotation, if any.
+
+    Unless `sealed` is true, plain msgpack can still read a non-empty dict.
+    """
     packed: bytes
     if mark is None:
         packed = pack_exact(data)

@@ -1,11 +1,12 @@
 """Checks a call's JSON arguments against the catalogue, and encodes them for its message. Pure. Rules:
 
-1. jsonschema checks the structure. Scalars with the keyword `SCALAR`, formats and patterns are checked by pydantic, so that the
-   worker accepts what is accepted here. Only validators that the user has written cannot run here.
+1. jsonschema checks the structure. pydantic checks formats, patterns, and scalars that have the keyword `SCALAR`. So the worker
+   accepts what is accepted here, except that the user's own validators run only in the worker.
 2. The encoding is canonical, so a repeated call with equal JSON has an equal body.
 3. pydantic reads a JSON number with a fraction or an exponent as a float. Where that would change a `Decimal` or an `int`, the
    number is rewritten as a string or as an integer.
-4. Each union is tried once for each value, and stops at a branch's first error. Otherwise nested unions take exponential time.
+4. A value is checked against each union only once, and each branch is abandoned at its first error. Without this, nested unions
+   would take exponential time.
 """
 
 from __future__ import annotations
@@ -35,12 +36,15 @@ _FORMATS: Final[dict[str, Any]] = {
     "ipvanyaddress": pydantic.IPvAnyAddress, "ipvanynetwork": pydantic.IPvAnyNetwork,
     "ipvanyinterface": pydantic.IPvAnyInterface, "base64": pydantic.Base64Bytes, "json-string": pydantic.Json,
 }  # fmt: skip
-"""The formats of the types that pydantic validates with Python functions, which `SCALAR` cannot describe."""
+"""The formats whose types pydantic validates with Python functions. `SCALAR` cannot describe such functions."""
 _Errors = Iterator[ValidationError]
 
 
 def encode_json(described: ClassDescription, method: str, text: str | bytes) -> dict[str, str]:
-    """Encode arguments given as a JSON object, or as empty text for none. Raises `InvalidArguments` or `NotInCatalogue`."""
+    """Encode arguments that are given as a JSON object.
+
+    Empty text means no arguments. Raises `InvalidArguments` or `NotInCatalogue`.
+    """
     described.method(method)
     values = parse(text) if text.strip() else {}
     if type(values) is not dict:
@@ -52,7 +56,8 @@ def encode_json(described: ClassDescription, method: str, text: str | bytes) -> 
 def encode_texts(described: ClassDescription, method: str, pairs: Iterable[tuple[str, str]]) -> dict[str, str]:
     """Encode (name, text) pairs from a query or a command line. Raises `InvalidArguments` or `NotInCatalogue`.
 
-    A text is read as JSON if that fits its parameter, and as a string otherwise. A string parameter gets the text unchanged.
+    Each text is read as JSON. If the result does not fit the parameter, the text is read as a string. A string parameter gets
+    the text unchanged.
     """
     texts: dict[str, str] = {}
     for name, text in pairs:
@@ -111,7 +116,10 @@ class _Check:
                 raise (error if text.lstrip().startswith(("{", "[")) else as_string) from None
 
     def resolved(self, schema: Any) -> Schema:
-        """Return the definition that a schema refers to, or else the schema. Other documents are never fetched."""
+        """Return the definition that a schema refers to, or the schema itself if it is not a reference.
+
+        Other documents are never fetched.
+        """
         while type(schema) is dict and "$ref" in schema:
             schema = self._definitions.get(schema["$ref"].removeprefix(DEFINITIONS))
         return schema if type(schema) is dict else {}
@@ -173,7 +181,10 @@ def _scalar(_: Any, rules: Schema, value: Any, __: Schema) -> _Errors:
 
 @lru_cache(SCALARS_CACHED_MAX)
 def _scalar_validator(rules: str) -> pydantic_core.SchemaValidator | None:
-    """Build pydantic's validator, or return None to leave the check to the worker, whose pydantic may be newer."""
+    """Build pydantic's validator, or return None if that fails.
+
+    The check is then left to the worker, whose pydantic may be newer.
+    """
     schema = json.loads(rules)
     if schema["type"] == "float":
         schema["allow_inf_nan"] = False  # A huge integer would become infinite.
@@ -202,7 +213,10 @@ def _format_adapter(name: str) -> pydantic.TypeAdapter[Any]:
 
 
 def _multiple(_: Any, factor: float, value: Any, schema: Schema) -> _Errors:
-    """Check integers only. jsonschema's division of floats would refuse 0.07 as a multiple of 0.01, so `SCALAR` checks them."""
+    """Check `multipleOf` for integers only. Other numbers are checked through `SCALAR`.
+
+    jsonschema divides floats, so it would refuse 0.07 as a multiple of 0.01.
+    """
     if schema.get("type") == "integer" and type(factor) is int and _is_integer(None, value) and int(value) % factor:
         yield ValidationError(f"{value} is not a multiple of {factor}")
 

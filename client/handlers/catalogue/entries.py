@@ -1,8 +1,8 @@
 """The stored form of the catalogue: the newest message of the session `$trilogue/classes`.
 
 Its body is the msgpack map ``{class name: [group, description]}``. A description is compressed JSON with the keys `doc`,
-`methods` and `definitions`. It is empty if the group's newest code lacks the class, whose name then stays reserved. Later
-versions may append items and add keys.
+`methods` and `definitions`. If the group's newest code lacks the class, the description is empty, and the class name stays
+reserved. Later versions may append items and add keys.
 """
 
 from __future__ import annotations
@@ -21,7 +21,10 @@ CATALOGUE: Final = f"{RESERVED}classes"
 DEFINITIONS: Final = "#/$defs/"
 """The prefix of a `$ref` that points into `ClassDescription.definitions`."""
 SCALAR: Final = "x-trilogue-scalar"
-"""A custom keyword that holds pydantic's own schema of a scalar, for the rules that JSON Schema cannot express."""
+"""A custom JSON Schema keyword that holds pydantic's own schema of a scalar.
+
+It covers the rules that JSON Schema cannot express.
+"""
 
 Schema = dict[str, Any]
 Entries = dict[str, list[Any]]
@@ -32,7 +35,10 @@ class NotInCatalogue(UsageError):
 
 
 class MethodDescription(NamedTuple):
-    """A public method, with the JSON Schemas of its parameters and its result. `problem` is why JSON cannot call it, or ""."""
+    """A public method, with the JSON Schemas of its parameters and its result.
+
+    `problem` explains why the method cannot be called with JSON, and is "" if it can.
+    """
 
     doc: str
     is_read_only: bool
@@ -60,7 +66,7 @@ class ClassDescription(NamedTuple):
         return found
 
     def compressed(self) -> bytes:
-        """Encode the description for its entry."""
+        """Encode the description as it is stored in the catalogue."""
         methods = {name: method._asdict() for name, method in self.methods.items()}
         return zlib.compress(json.dumps({"doc": self.doc, "methods": methods, "definitions": self.definitions}).encode())
 

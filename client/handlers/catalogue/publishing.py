@@ -1,6 +1,7 @@
 """Changes the catalogue when a worker starts, and when a group is removed. Rules:
 
-1. A class name belongs to one group until that group is removed. Two groups would both run every call in `CLASS/ID`.
+1. A class name belongs to one group until that group is removed. If two groups shared a name, both would run every call in
+   `CLASS/ID`.
 2. The worker that started last determines its group's descriptions. Nothing is written if they are unchanged.
 3. A change is a conditional write of the next message, so concurrent workers cannot lose an entry or share a name. Earlier
    messages are trimmed.
@@ -24,7 +25,7 @@ from trilogue.client.handlers.commits import pack
 logger = logging.getLogger(__name__)
 
 DESCRIPTIONS_BYTES_MAX: Final = 768 * KIB
-"""Beyond this size of the catalogue, further classes are listed without their schemas."""
+"""Once the catalogue has reached this size, further classes are listed without their schemas."""
 CATALOGUE_BYTES_MAX: Final = 960 * KIB
 _NO_ROOM: Final = f"the schemas of this system's classes exceed {DESCRIPTIONS_BYTES_MAX // KIB} KiB after compression"
 
@@ -39,7 +40,7 @@ async def publish_classes(client: Client, group: Group) -> None:
     """Reserve the names of the group's classes, and publish their descriptions. Raises `UsageError` if a name is taken."""
     described = []
     if interfaces := _interfaces(group):
-        from trilogue.client.handlers.catalogue import schemas  # It needs pydantic, which is slow to import.
+        from trilogue.client.handlers.catalogue import schemas  # This module imports pydantic, which is slow to load.
 
         described = [(one.name, schemas.describe(one), schemas.without_schemas(one, _NO_ROOM)) for one in interfaces]
 
@@ -84,6 +85,6 @@ async def _change(client: Client, changed: Callable[[Entries], Entries]) -> None
         if (entries := changed(current.entries)) == current.entries:
             return
         if await access.write_next(CATALOGUE, current.number + 1, pack(entries)):
-            with contextlib.suppress(TrilogueError):  # If the trim fails, the next change makes up for it.
+            with contextlib.suppress(TrilogueError):  # If this trim fails, the next change trims these messages too.
                 await access.history.trim(CATALOGUE, current.number + 1)
             return

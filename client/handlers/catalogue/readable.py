@@ -1,7 +1,7 @@
 """Converts stored values (``values.value_format``) to JSON without their classes.
 
 The value codec already stores decimals, dates and UUIDs as text, sets as arrays, and records as maps. Bytes become text if they
-are UTF-8, and otherwise ``{"base64": …}``. A dict whose keys JSON cannot distinguish becomes an array of pairs.
+are UTF-8, and otherwise ``{"base64": …}``. A dict becomes an array of pairs if two of its keys would be equal in JSON.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ def readable(packed: bytes) -> Any:
 
 
 def result_json(outcome: bytes) -> bytes:
-    """Return the JSON text of an outcome that is not a failure, even if the call was made from Python."""
+    """Return a successful call's outcome as JSON text, even if the call was made from Python."""
     return outcome[1:] if outcome[:1] == JSON else json.dumps(readable(outcome[1:]), separators=(",", ":")).encode()
 
 
@@ -52,7 +52,8 @@ def _readable(data: Any, mark: Mark) -> Any:
     if kind is list:
         return _items(data, marks)
     if kind is dict:
-        by_position = [None, dict(enumerate(map(marks.get, data)))] if type(marks) is dict else marks  # Key marks by position.
+        # Index the type annotations by position instead of by key.
+        by_position = [None, dict(enumerate(map(marks.get, data)))] if type(marks) is dict else marks
         return _mapping([*data], [*data.values()], by_position)
     if kind is bytes:
         try:

@@ -28,7 +28,7 @@ _Input = tuple[tuple[str, str], JsonSchemaMode, TypeAdapter[Any]]
 
 
 class _Generator(GenerateJsonSchema):
-    """Adds the keyword `SCALAR` to the schemas of arguments, constrains the keys of dicts, and allows combined flags."""
+    """Adds the keyword `SCALAR` to argument schemas, constrains the keys of dicts, and allows combined `Flag` members."""
 
     def generate_inner(self, schema: Any) -> Schema:
         generated = super().generate_inner(schema)
@@ -39,13 +39,14 @@ class _Generator(GenerateJsonSchema):
 
     def enum_schema(self, schema: Any) -> Schema:
         generated = super().enum_schema(schema)
-        if issubclass(schema["cls"], Flag):  # Its members may be combined.
+        if issubclass(schema["cls"], Flag):  # The members of a `Flag` may be combined.
             generated |= {"minimum": 0, "maximum": reduce(or_, generated.pop("enum", ()), 0)}
         return generated
 
     def dict_schema(self, schema: Any) -> Schema:
         generated = super().dict_schema(schema)
-        for pattern, values in generated.pop("patternProperties", {}).items():  # It would allow keys that do not match.
+        # `patternProperties` would also allow keys that do not match the pattern.
+        for pattern, values in generated.pop("patternProperties", {}).items():
             generated["additionalProperties"] = values
             generated["propertyNames"] = {**generated.get("propertyNames", {}), "pattern": pattern}
         keys = schema.get("keys_schema", {})
@@ -55,7 +56,7 @@ class _Generator(GenerateJsonSchema):
 
 
 def describe(interface: ActorInterface) -> ClassDescription:
-    """Describe a class. A method whose hints have no JSON Schema gets a `problem`."""
+    """Describe a class. If a method's type hints have no JSON Schema, the reason is recorded in its `problem` field."""
     inputs: list[_Input] = []
     problems: dict[str, str] = {}
     with warnings.catch_warnings(action="ignore"):  # pydantic warns about each default that it leaves out.
@@ -68,7 +69,7 @@ def describe(interface: ActorInterface) -> ClassDescription:
         schemas = {key: _plain(schema) for (key, _), schema in found.items()}
         methods = {name: _described(one, schemas, problems.get(name, "")) for name, one in interface.methods.items()}
     doc = _doc(vars(interface.cls).get("__doc__"))
-    if doc.startswith(f"{interface.cls.__name__}("):  # @dataclass has generated it from the state's fields.
+    if doc.startswith(f"{interface.cls.__name__}("):  # @dataclass has generated this docstring from the fields.
         doc = ""
     return ClassDescription(interface.name, interface.group, doc, methods, _plain(shared.get("$defs", {})))
 
@@ -80,7 +81,7 @@ def without_schemas(interface: ActorInterface, problem: str) -> ClassDescription
 
 
 def _input_of(method: MethodInterface, key: str) -> _Input:
-    """Return the generator's input for a parameter or the result. Raises `ValueError` if it has no JSON Schema."""
+    """Return the schema generator's input for a parameter or the result. Raises `ValueError` if the type has no JSON Schema."""
     mode: JsonSchemaMode = "serialization" if key == _RESULT else "validation"
     try:
         adapter = (method.result if key == _RESULT else method.values[key]).json_adapter

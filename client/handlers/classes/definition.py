@@ -26,7 +26,7 @@ _RETRY: Final = "__trilogue_retry__"
 def read_only(method: F) -> F:
     """Mark an actor's method as read-only. Its calls write nothing to the log, and see the effects of all completed calls.
 
-    They run on the newest committed state, without waiting for the actor's running call. Changing the state raises
+    The calls run on the newest committed state, without waiting for the actor's running call. Changing the state raises
     `UsageError`, and so does any use of `ctx` other than `ctx.id` and `ctx.session`.
     """
     setattr(_function(method, "@read_only"), _READ_ONLY, True)
@@ -36,7 +36,7 @@ def read_only(method: F) -> F:
 def retried(policy: RetryPolicy) -> Callable[[F], F]:
     """Give an actor's method its own retry policy, which also applies to awaited calls: ``@retried(RetryPolicy(attempts=5))``.
 
-    An awaited call gets the error of its last attempt. The actor's later calls wait meanwhile.
+    An awaited call gets the error of its last attempt. The actor's later calls wait during the retries.
     """
     if not isinstance(policy, RetryPolicy):
         raise UsageError("@retried needs a policy: write @retried(RetryPolicy(attempts=5))")
@@ -77,7 +77,7 @@ def _function(method: Any, decorator: str) -> Any:
 
 
 def _check_class(cls: Any, name: str | None, group: str) -> str:
-    """Return the class's name in sessions, or raise `UsageError`."""
+    """Return the name that the class has in session names, or raise `UsageError`."""
     if not isinstance(cls, type):
         raise UsageError(f"@app.actor applies to a class, not to {cls!r:.100}; to set its name, write @app.actor(name=…)")
     own_fields = inspect.get_annotations(cls).keys() and "__dataclass_fields__" not in vars(cls)
@@ -94,7 +94,7 @@ def _check_class(cls: Any, name: str | None, group: str) -> str:
 
 
 def _public_functions(cls: type) -> dict[str, Callable[..., Any]]:
-    """Return the class's own and inherited methods, without those of pydantic and its hooks."""
+    """Return the class's own and inherited public methods. pydantic's methods and hooks are left out."""
     members: dict[str, Any] = {}
     for base in reversed(cls.__mro__):
         if not base.__module__.startswith("pydantic."):

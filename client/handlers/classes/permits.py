@@ -1,8 +1,8 @@
 """A worker's side of the caps on concurrent calls. ``protocol.delivery.permits`` describes the table that grants the permits.
 
-1. Each call of an async method waits for its own permit, in order of arrival, and returns it to the table when it ends.
-2. A plain method needs no permit. It waits only if an earlier call of the same actor is waiting for one.
-3. A running call is never interrupted for a lost permit. The worker reports the permit as held when it reconnects.
+1. Each call of an async method waits for its own permit, in order of arrival. When the call ends, the permit is returned.
+2. A plain method needs no permit. It waits only if an earlier call of the same actor is waiting for a permit.
+3. A running call continues even if its permit is lost. After reconnecting, the worker reports that it holds the permit.
 """
 
 from __future__ import annotations
@@ -43,7 +43,10 @@ class _CappedClass:
 
 
 class Permits:
-    """One worker's permits, for all its partitions. `link` connects to the permit table, where `token` is the worker's id."""
+    """One worker's permits, for all its partitions.
+
+    `link` connects to the permit table, and `token` identifies the worker there.
+    """
 
     def __init__(
         self, group: Group, link: PartitionLink, token: bytes, limits: Limits, tasks: Tasks, warn: Callable[[str, str], None]
@@ -69,7 +72,10 @@ class Permits:
         return self._permit(capped) if capped and handler.runner and handler.runner.may_wait(body) else None
 
     def for_effect(self, effect: CallHandlerEffect) -> tuple[CallHandlerEffect, Permit | None]:
-        """Return the handler call and its permit. A call that begins with plain methods is cut after them, and gets None."""
+        """Return the handler call to run, and the permit that it needs.
+
+        If the first events call plain methods, the handler call is shortened to those events, and the permit is None.
+        """
         handler, cursor = effect.cell.handler, effect.commit.cursor
         if (runner := handler.runner) is None or runner.concurrency is None:
             return effect, None
@@ -84,7 +90,10 @@ class Permits:
         return effect._replace(runs=_up_to(effect.runs, cursor + plain)), None
 
     def declare_changes(self) -> None:
-        """Send the changed permit counts to the table. Without a connection, skip them: all counts are resent periodically."""
+        """Send the changed permit counts to the table.
+
+        Without a connection nothing is sent, because all counts are resent periodically anyway.
+        """
         changed, self._changed = self._changed, set()
         if (connection := self._link.connection) is None or not changed:
             return
@@ -136,7 +145,7 @@ class Permits:
                 connection = await link.readable(self._loop.time() + self._limits.answer_s)
                 for one in self._by_name.values():
                     self._note_change(one)
-                # Ping, because the link detects a moved partition quickly only while it waits for a response.
+                # The link detects a moved partition quickly only while it waits for a response, so send a ping.
                 await link.ask(connection, lambda _: None, MessageType.PING)
                 if not any(one.held or one.waiting for one in self._by_name.values()):
                     self._is_wanted.clear()

@@ -19,7 +19,10 @@ from trilogue.client.handlers.commits import GroupSessionNames, commit_of
 
 
 class ReadOnlyServer:
-    """Runs one partition's read-only calls. `cached_state(session, number)` returns the state of that commit or a later one."""
+    """Runs one partition's read-only calls.
+
+    `cached_state(session, number)` returns the session's state in commit `number` or a later commit, if it is in memory.
+    """
 
     def __init__(
         self,

@@ -1,11 +1,13 @@
 """The handler function of an actor class: it decodes each event as a call, runs the method, and records the outcome. Rules:
 
 1. The result of an awaited call is part of the commit that contains its effects.
-2. An awaited call that raises is not retried, unless its method has a retry policy. After its last attempt, its error is its
-   result, and the actor continues. The same holds for a one-way call with `on_error`, whose error is sent there.
-3. Any other call that raises is a failed event, under the retry policy of its method or else its class.
+2. An awaited call that raises is not retried, unless its method has a retry policy. The error of the last attempt becomes the
+   call's result, and the actor continues. A one-way call with `on_error` is treated the same way, but its error is sent to the
+   `on_error` method.
+3. Any other call that raises is a failed event. Its method's retry policy applies, or the class's if the method has none.
 4. A message that is not a call gets an error as its result, so it cannot block the actor.
-5. Only calls from handlers may name receivers for their outcome. Otherwise a token could reach sessions beyond its rights.
+5. Only calls from handlers may name receivers for their outcome. If clients could name receivers, they could write to sessions
+   for which their token has no rights.
 """
 
 from __future__ import annotations
@@ -43,9 +45,9 @@ _NO_RECEIVERS: Final = None, None
 
 
 class ActorRunner:
-    """Runs the calls of one actor class. `retry` is the class's policy, and `policies` has those of its methods.
+    """Runs the calls of one actor class. `retry` is the class's policy, and `policies` has the methods' own policies.
 
-    `concurrency` is the class's cap, which the worker applies (``permits``).
+    `concurrency` is the class's cap on concurrent calls, which the worker applies (``permits``).
     """
 
     def __init__(
@@ -55,7 +57,7 @@ class ActorRunner:
         self.async_methods = {name for name, one in interface.methods.items() if is_async_function(one.function)}
 
     def prepare(self) -> None:
-        """Resolve all type hints, so that a mistake in them stops a worker's start. Raises `UsageError`."""
+        """Resolve all type hints, so that a mistake in them keeps the worker from starting. Raises `UsageError`."""
         for method in self.interface.methods.values():
             _ = method.values, method.result
 
@@ -125,7 +127,7 @@ class ActorRunner:
             raise
 
     def schedule_own(self, context: Context, body: bytes) -> None:
-        """Apply a SCHEDULE or UNSCHEDULE message of the running actor to itself, within the current event."""
+        """Apply a SCHEDULE or UNSCHEDULE message that the running actor sends to itself. It is part of the current event."""
         running, call = context._call, unpack_call(body)
         assert call is not None
         running.timers = timers.changed_by(running.timers, call, body, running.host.now_us(), running.event.at_us)
@@ -173,7 +175,7 @@ class ActorRunner:
 
 
 class _ReadOnlyContext(Context):
-    """The `ctx` of a read-only call, which has no commit to add anything to."""
+    """The `ctx` of a read-only call. Such a call has no commit, so it cannot send messages or record steps."""
 
     __slots__ = ("_session",)
 
@@ -200,10 +202,13 @@ def _invoke(method: MethodInterface, context: Context, arguments: dict[str, Any]
 
 
 def _check_unchanged(method: MethodInterface, state: Any, committed: bytes) -> None:
-    """Raise `UsageError` if the method changed the state. Bytes may also differ because another class version wrote them."""
+    """Raise `UsageError` if the method changed the state.
+
+    Different bytes alone do not prove a change, because another version of the class may have written the committed state.
+    """
     if (packed := StateCodec(method.cls).save(state)[0]) != committed:
         first, second = (StateCodec(method.cls).load(committed) for _ in range(2))
-        is_comparable = first == second  # A default may differ each time, such as a new UUID.
+        is_comparable = first == second  # Two loads differ if a default is new each time, such as a random UUID.
         if is_comparable and first != state and StateCodec(method.cls).save(first)[0] != packed:
             raise UsageError(f"{method.label} is read-only, but has changed the state: remove @read_only")
 
@@ -233,6 +238,6 @@ def _reply(receiver: ReplyTarget, value: bytes) -> bytes:
 
 
 def _failure(error: BaseException | None, reason: str) -> Failure:
-    """Describe a failure. Without an exception, as after a worker's death, the last line of `reason` is the message."""
+    """Describe a failure. If there is no exception, as after a worker's death, the message is the last line of `reason`."""
     failure = Failure("CallFailed", reason.rpartition("\n")[2]) if error is None else describe_error(error)
     return failure._replace(traceback=reason[-TRACEBACK_CHARACTERS_MAX:])

@@ -19,7 +19,7 @@ from trilogue.client.handlers.commits import Timers
 def changed_by(timers: Timers, call: CallMessage, body: bytes, stored_at_us: int, event_us: int) -> Timers:
     """Return the timers after a SCHEDULE or UNSCHEDULE message. Raises `UsageError` if the message is invalid.
 
-    An unnamed call's timer is named after `event_us`, the time of the current event, so that a rebuild gives it the same name.
+    `event_us` is the time of the current event. An unnamed call's timer is named after it, so a rebuild gives the same name.
     """
     if call.kind == UNSCHEDULE:
         return _without(timers, call.method, None if call.detail is None else check_schedule_name(call.detail))
@@ -37,7 +37,10 @@ def changed_by(timers: Timers, call: CallMessage, body: bytes, stored_at_us: int
 
 
 def after_due(timers: Timers, name: str, call: CallMessage, body: bytes, due_us: int, now_us: int) -> Timers:
-    """Return the timers after a repeating call's timer has fired: add one for this occurrence, and one for the next time."""
+    """Return the timers after a repeating call's timer has fired.
+
+    One timer is added for this occurrence, and one for the next due time.
+    """
     timers = {**timers, f"!{name}": (due_us, _occurrence(call))}
     next_us = schedule_of(call.detail).next_us(due_us, now_us)
     return timers if next_us is None else {**timers, name: (next_us, body)}

@@ -1,12 +1,12 @@
 """Forgets a session: deletes its messages, and its commits and results in every group. No worker is needed. Rules:
 
-1. Each group's commit is first replaced by an empty, paused one, the *hold*. No commit that builds on the old state can follow
-   it, and no worker reads the session while its messages disappear.
-2. The sends of a commit are stored before the hold replaces it. They have taken effect, so they must not be lost. Results
-   that are due for archiving are stored first too, or a slow worker could archive them after they were deleted.
+1. Each group's commit is first replaced by an empty, paused one, the *hold*. After the hold, no commit can build on the old
+   state. The hold also keeps workers from reading the session while its messages are deleted.
+2. Before the hold replaces a commit, that commit's sends are stored. They are committed, so they must not be lost. Results that
+   are due for archiving are also stored first. If they were not, a slow worker could archive them after the deletion.
 3. Messages, results and commits are *deleted* (``protocol.sequencing.mutations``), which makes the stores erase their bodies.
-4. The last commit has an empty state, and the session's last deleted seq as its cursor. Commit numbers continue, so the next
-   send gets a sender id that was never used.
+4. A last commit ends the hold. Its state is empty, and its cursor is the session's last deleted seq. Commit numbers continue,
+   so the next send gets a sender id that was never used.
 5. If anything else commits between the hold and the last commit, or a new group appears, everything is repeated.
 """
 
@@ -48,7 +48,8 @@ class _Forgetting:
     async def attempt(self) -> int:
         """Run all steps, and return the last forgotten seq. Raises `Unavailable` if they must be repeated."""
         access, session = self.access, self._session
-        if not (await access.heads([session]))[session]:  # No group can have a state, but the session may have properties.
+        # Without messages, no group can have a state. The session may still have properties to delete.
+        if not (await access.heads([session]))[session]:
             await self._delete(session, if_head=0)
             return 0
         groups = await access.groups()
@@ -82,10 +83,12 @@ class _Forgetting:
         head = (await access.heads([session]))[session]
         hold = HandlerCommit(head, parked=Parked(FORGETTING, wall_us(), head, is_paused=True))
         is_stored = await access.write_next(name, number + 1, pack(hold))
-        await access.wake(names, session)  # Cancels a running call and delays the worker, which helps our next attempt.
+        # The wake-up cancels a running call and delays the worker, so that our next attempt is more likely to succeed.
+        await access.wake(names, session)
         if not is_stored:
             raise Unavailable(f"a worker of {names.group} kept changing the session concurrently")
-        await access.note(names.parked, session.encode())  # If this call is interrupted, the group's status shows the hold.
+        # List the session as parked, so that the group's status shows the hold if forgetting is interrupted.
+        await access.note(names.parked, session.encode())
         return number + 1
 
     async def _send(self, sender: str, send: Send) -> None:

@@ -1,7 +1,7 @@
 """Lists the sessions for which a handler has a state.
 
-It scans the names of the handled sessions, which the stores keep even when all messages are trimmed. It cannot scan the commit
-sessions instead, because their names contain only a digest if the handled session's name is long or unprintable.
+This module scans the names of the handled sessions. The stores keep a name even when all its messages are trimmed. Scanning the
+commit sessions would not work: in their names, a long or unprintable session name is replaced by a digest.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from trilogue.client.handlers.operating import all_partitions
 PAGE_SESSIONS_MAX: Final = 512
 PAGE_SESSIONS_FIRST: Final = 32
 PAGE_BYTES: Final = 16 << 20
-"""A page is sized to hold about this many bytes of commits, judging by the previous page."""
+"""A page of sessions should hold about this many bytes of commits. The commit size is estimated from the previous page."""
 
 
 class Selection(NamedTuple):

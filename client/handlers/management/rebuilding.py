@@ -1,11 +1,14 @@
 """Rebuilds states by replaying stored messages through the current handlers. No worker is needed. Rules:
 
-1. The commit's `Trail` determines the events: where the state began, which messages had no effect, and when timers fired.
+1. The commit's `Trail` determines which events are replayed. It records where the state began, which messages had no effect,
+   and when timers fired.
 2. A replay produces only a state. Its sends and timers are discarded. A step does not run: it can only return a result that an
    old commit still holds.
-3. Exactly the events that originally took effect must be replayed. Otherwise the session is *refused*, and keeps its state.
+3. Exactly the events that originally took effect must be replayed. If that is impossible, the session is *refused*, and keeps
+   its state.
 4. The new state is written as the next commit, with all other fields unchanged. If a worker commits first, the replay continues
-   up to that commit. It waits while a call claims the session, because a new commit would cancel the call and repeat its step.
+   up to that commit. While a call claims the session, the rebuild waits. A new commit would cancel that call, and its step
+   would run again.
 """
 
 from __future__ import annotations
@@ -49,7 +52,7 @@ class RebuildReport(NamedTuple):
 
 
 class _Refusal(BaseException):
-    """The session cannot be rebuilt. It is not an `Exception`, so that a handler does not mistake it for a failed step."""
+    """The session cannot be rebuilt. This is a `BaseException`, so that a handler does not mistake it for a failed step."""
 
 
 class _Busy(Unavailable):
@@ -132,13 +135,13 @@ class _Replay:
         self._access, self._cell = access, cell
         self._done = HandlerCommit(after)  # The cursor, state and timers so far.
         self._timers_done = self._digest = self._now_us = self._number = 0
-        self._refusal: str | None = None  # Kept here, because a handler may catch the exception.
+        self._refusal: str | None = None  # The reason is kept here, because a handler may catch `_Refusal`.
         self._needs_steps = False
         self._steps: dict[tuple[int, str, int], Mapping[str, bytes]] = {}  # By (cursor, timer, due_us).
         self._steps_upto = 0  # The last commit whose steps are in `_steps`.
 
     async def advance(self, cursor: int, trail: Trail, number: int) -> bytes:
-        """Continue up to commit `number`, which has this cursor and trail. Return the state, or raise `_Refusal`."""
+        """Replay up to commit `number`, which has this cursor and trail. Return the state, or raise `_Refusal`."""
         self._number = number
         if trail.timers is None:
             raise _Refusal(f"more than {TIMERS_MAX} of its timers have fired, and no record of them is kept")
@@ -187,7 +190,7 @@ class _Replay:
                 self._done, self._digest = self._done._replace(cursor=seq), digest_with(self._digest, seq, seq)
 
     async def _call(self, timer: str, at_us: int, run: PendingRun | None) -> str | None:
-        """Replay one event. Return None if it took effect, and otherwise the last line of its error."""
+        """Replay one event. Return None if it took effect, or the last line of its error if it failed."""
         self._now_us, self._refusal, self._needs_steps = at_us, None, False
         key = self._done.cursor, timer, at_us if timer else 0
         commit = self._done._replace(steps=self._steps.get(key, {}))
@@ -206,7 +209,10 @@ class _Replay:
         return None
 
     async def _load_steps(self) -> None:
-        """Collect the steps that the untrimmed commits hold. An event's last commit with steps has all of them."""
+        """Collect the step records from the untrimmed commits.
+
+        If several commits hold an event's steps, the last has them all.
+        """
         after = self._steps_upto
         while after < self._number and (runs := (await self._access.read([SeqRange(self._cell.name, after, self._number)]))[0]):
             after = runs[-1].first_seq + len(runs[-1].bodies) - 1

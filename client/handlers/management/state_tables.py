@@ -1,7 +1,7 @@
 """Converts the states of a handler's sessions into Arrow tables. Imported on first use, because Arrow is slow to load.
 
-The type hints of the state class determine the schema, so all batches have the same one. A value that Arrow has no type for
-becomes JSON text. A `dict` state has no hints: its keys become columns, whose types are inferred from the values.
+The type hints of the state class determine the schema, so all batches have the same schema. If Arrow has no type for a value,
+the value becomes JSON text. A `dict` state has no hints: its keys become columns, whose types are inferred from the values.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ Rows = Sequence[tuple[str, Any]]
 
 
 class Column(NamedTuple):
-    """An Arrow type, and the function that turns a value other than None into what Arrow accepts for it."""
+    """An Arrow type, and a function that converts values for that type. The function is never called with None."""
 
     type: pa.DataType
     convert: Callable[[Any], Any] = lambda value: value
@@ -128,7 +128,7 @@ class _BatchBuilder:
 
 
 def _inferred(states: list[Any]) -> dict[str, pa.Array]:
-    """Return a column for each key of these states. A state that is not a mapping has the single key "state"."""
+    """Return a column for each key of these states. A state that is not a mapping is treated as ``{"state": state}``."""
     states = [{str(key): value for key, value in one.items()} if isinstance(one, dict) else {"state": one} for one in states]
     keys = dict.fromkeys(key for state in states for key in state)
     if len(keys) > DICT_COLUMNS_MAX:
@@ -152,7 +152,7 @@ def _are_alike(items: list[Any]) -> bool:
 
 
 def _fields_of(option: Option, outer: tuple[type, ...]) -> dict[str, Column]:
-    """Return a column for each field of a dataclass or a pydantic model. `outer` has the classes that contain it."""
+    """Return a column for each field of a dataclass or a pydantic model. `outer` lists the classes in which it is nested."""
     cls: Any = option.cls
     if issubclass(cls, pydantic.BaseModel):
         hints = {name: one.annotation for name, one in cls.model_fields.items()}

@@ -1,13 +1,15 @@
 """The steps of one attempt at one event: which of them run, and what is recorded about them. Rules:
 
-1. A result is committed before the handler sees it, and the step never runs again. If the result cannot be stored, that fact is
-   committed instead, and every attempt fails.
-2. A name that has a result, or whose step is running, may be used again only for the same function with equal arguments.
-3. If the handler requests another step after a failure, the failure is committed before that step runs. Later attempts get a
-   name's committed failures in order, and then its result. A cancellation, such as a timeout, counts as a failure.
+1. A step's result is committed before the handler sees it. The step then never runs again. If the result cannot be stored, that
+   fact is committed instead, and every attempt fails.
+2. If a step has a result or is running, its name may be used again only for the same function with equal arguments.
+3. If a step fails and the handler requests another step, the failure is committed before the other step runs. When a later
+   attempt requests the failed step, it gets the committed failures in order, and then the result. A cancellation, such as a
+   timeout, counts as a failure.
 4. Once its committed failures have been replayed, a step without a result runs whenever it is requested.
 
-The records map each name to its result. The empty name holds ``[{name: type annotation}, {name: [[count, failure] …]}]``.
+The stored records map each step's name to its result. The record with the empty name holds ``[{name: type annotation}, {name:
+[[count, failure] …]}]``.
 """
 
 from __future__ import annotations
@@ -71,7 +73,10 @@ class _Use:
 
 @dataclass(eq=False)
 class _Failure:
-    """An unrecorded step failure. `record` describes the exception; for a cancelled step, it is the duration in seconds."""
+    """A step failure that is not yet recorded.
+
+    `record` describes the exception. For a cancelled step, `record` is the number of seconds for which the step ran.
+    """
 
     name: str
     inputs: list[Input]
@@ -79,7 +84,7 @@ class _Failure:
     task: asyncio.Task[Any] | None
 
     def was_seen(self) -> bool:
-        """Return False while the failure is in a task that was not awaited. Asyncio has no public API for this."""
+        """Return False if the failure has ended a task that nobody has awaited yet. Asyncio has no public API for this."""
         return self.task is None or not (self.task.done() and getattr(self.task, "_log_traceback", False))
 
 
@@ -105,7 +110,7 @@ class StepLog:
         return self._run(name, work, inputs, [] if is_repeat else seen)
 
     def finish(self) -> None:
-        """If the handler misused a step, raise that `UsageError` again, because the handler may have caught it."""
+        """If the handler misused a step, raise the resulting `UsageError` again, because the handler may have caught it."""
         if self._mistake is not None:
             raise self._mistake
 
@@ -167,7 +172,8 @@ class StepLog:
             _results().load(packed, self._memory)
             records = {**self._records, name: packed}
             data, mark = split(packed)
-            if mark is not None and _is_msgpack(result):  # Store type annotations separately, for older workers.
+            # Store the type annotations separately, so that older workers can read the result.
+            if mark is not None and _is_msgpack(result):
                 marks, failures = self._notes()
                 records |= {name: join(data, None), _NOTES: pack([{**marks, name: pack_mark(mark)}, failures])}
             self._record(records)
@@ -250,7 +256,7 @@ class StepLog:
 
 @cache
 def _results() -> ValueCodec:
-    """The codec is imported on first use because it needs pydantic, which would slow down the command line."""
+    """Return the codec of step results. It is imported on first use, because pydantic would slow down the command line."""
     from trilogue.client.values.codec import ValueCodec
 
     return ValueCodec(Any, "result", msgpack_compatible=True)

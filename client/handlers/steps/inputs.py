@@ -1,7 +1,7 @@
 """Decides whether two uses of a step's name mean the same work: the same function with equal arguments.
 
-Inputs are compared as they were when each step was requested, because a loop may rebind a captured variable or change an
-argument in place. A change that a step makes to its own inputs, such as appending to a log, does not count.
+A loop may rebind a captured variable, or change an argument in place. So the inputs are copied when a step is requested, and
+the copies are compared. A change that a step makes to its own inputs, such as appending to a log, does not count.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ def _parts(function: Any) -> Iterator[Any]:
 
 @dataclasses.dataclass(eq=False)
 class _Opaque:
-    """An object whose contents are not copied. An `==` that fails or gives no truth value counts as a difference."""
+    """An object whose contents are not copied. Two such objects count as different if `==` raises or gives no truth value."""
 
     value: Any
     by_identity: bool = False
@@ -91,7 +91,7 @@ class _Opaque:
 
 
 def _snapshot(value: Any, seen: dict[int, tuple[Any, Any]], depth: int = 0) -> Any:
-    """Return a copy of the value's present contents that supports `==`."""
+    """Return a snapshot of the value's current contents. Snapshots can be compared with `==`."""
     if type(value) in PRIMITIVES:
         return value
     if id(value) not in seen:

@@ -31,7 +31,7 @@ def parse_gateway_options(
     """Validate and return a gateway's options. `listen` is PORT or HOST:PORT. Raises `UsageError`."""
     if not all(map(find_spec, ("uvicorn", "httptools", "jwt"))):
         raise UsageError(f"the gateway needs more packages: {install_advice('http')}")
-    from trilogue.cluster.gateway.members import TokenPolicy
+    from trilogue.cluster.gateway.authentication import TokenPolicy
     from trilogue.cluster.gateway.server import check_host
     from trilogue.cluster.gateway.signing_keys import read_key
     from trilogue.cluster.gateway.standalone import GatewayOptions

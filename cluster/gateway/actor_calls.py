@@ -48,7 +48,7 @@ from trilogue.client.handlers.catalogue.readable import result_json
 from trilogue.client.handlers.commits import GroupSessionNames
 from trilogue.client.values.classes import name_of
 from trilogue.cluster.gateway import openapi
-from trilogue.cluster.gateway.members import AdmittedRequest, check_member_may
+from trilogue.cluster.gateway.authentication import AdmittedRequest, check_member_may
 from trilogue.cluster.gateway.responses import (
     JSON,
     NO_STORE,

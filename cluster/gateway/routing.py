@@ -56,9 +56,9 @@ from trilogue.client.reading.listing import list_sessions
 from trilogue.cluster.config.settings import LOOPBACK
 from trilogue.cluster.gateway import batches, finding, responses, streams
 from trilogue.cluster.gateway.actor_calls import ActorRoutes
+from trilogue.cluster.gateway.authentication import Admission, AdmittedRequest, Members, TokenPolicy, check_member_may
 from trilogue.cluster.gateway.following import PatternResponse, follow_query_of
 from trilogue.cluster.gateway.live import FollowedSession, Live, LiveReader
-from trilogue.cluster.gateway.members import Admission, AdmittedRequest, Members, TokenPolicy, check_member_may
 from trilogue.cluster.gateway.responses import (
     RETRY_SOON,
     BadRequest,

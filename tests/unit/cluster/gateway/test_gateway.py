@@ -40,7 +40,7 @@ from trilogue.client import DEFAULT_LIMITS, Limits, MessageTooLarge, SessionClos
 from trilogue.client.direct import mutation_requests as relaying
 from trilogue.cluster import locate
 from trilogue.cluster.gateway import Gateway, streams
-from trilogue.cluster.gateway.members import Members
+from trilogue.cluster.gateway.authentication import Members
 from trilogue.cluster.gateway.responses import BadRequest, Request
 
 SSE = "stream/s?offset=-1&live=sse"

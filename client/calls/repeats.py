@@ -4,8 +4,8 @@ A SessionActor compares bodies with the same idempotency key only by their diges
 
 1. The caller reads the original call, and compares the decoded arguments. A JSON caller lacks the type hints, so it asks the
    actor's worker. Two JSON calls are not compared again, because their encoding is canonical.
-2. If the arguments are equal, the caller sends the original's body under the key. Only the SessionActor decides whether this
-   message is a duplicate. So the call counts once, even if a failover has changed the original after the caller read it.
+2. If the arguments are equal, the caller sends the original's body with the same key. The SessionActor then recognizes it as a
+   duplicate. Because only the SessionActor makes that decision, the call counts once even if the caller's read was outdated.
 """
 
 from __future__ import annotations

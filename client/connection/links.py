@@ -7,7 +7,7 @@ A *link* is one partition's connection, which is reopened whenever it is lost. I
    soon as it learns of a newer writer. Another process may now listen at the old address, so the link retries that address only
    if no newer writer appears for a while. A hanging connection attempt is abandoned when the partition has moved.
 3. A quiet connection is pinged, and is closed if there is no reply. This takes at most 6 s while a response is due, and at most
-   15 s on an idle connection. The timer restarts if this process was itself stopped or busy.
+   14 s on an idle connection. The timer restarts if this process was itself stopped or busy.
 4. While a response is due and nothing arrives, the link looks up the partition's writer every 300 ms. If the partition has
    moved, the link closes the connection. While the SessionActor waits for a store, the link does a look-up with each ping.
 5. A request is retried, at a new address if needed, until its deadline. A permanent refusal is raised immediately.

@@ -96,14 +96,14 @@ class HandledSession:
 
 
 class LoadCommitEffect(NamedTuple):
-    """Read the session's newest commit, and its last seq if `with_head` is set. The response event is `loaded`."""
+    """Read the session's newest commit, and its last seq if `with_head` is set. Respond with `Dispatcher.loaded`."""
 
     cell: HandledSession
     with_head: bool
 
 
 class ReadMessagesEffect(NamedTuple):
-    """Read the messages with `after` < seq <= `upto`, or a prefix of them. The response event is `read`."""
+    """Read the messages with `after` < seq <= `upto`, or a prefix of them. Respond with `Dispatcher.read`."""
 
     cell: HandledSession
     after: int
@@ -111,7 +111,7 @@ class ReadMessagesEffect(NamedTuple):
 
 
 class CallHandlerEffect(NamedTuple):
-    """Call the handler on a timer or on these messages, starting from `commit`. The response event is `handled`."""
+    """Call the handler on a timer or on these messages, starting from `commit`. Respond with `Dispatcher.handled`."""
 
     cell: HandledSession
     commit: HandlerCommit
@@ -122,13 +122,13 @@ class CallHandlerEffect(NamedTuple):
 
 
 class CancelCallEffect(NamedTuple):
-    """Cancel the session's call, whose results can no longer be committed. The response event is `handled`."""
+    """Cancel the session's call, whose results can no longer be committed. Respond with `Dispatcher.handled`."""
 
     cell: HandledSession
 
 
 class CheckCommitEffect(NamedTuple):
-    """Get the newest commit's number, and whether the claim's worker is alive. The response event is `checked`."""
+    """Get the newest commit's number, and whether the claim's worker is alive. Respond with `Dispatcher.checked`."""
 
     cell: HandledSession
     claim: Claim | None
@@ -149,7 +149,7 @@ class ResumeCallEffect(NamedTuple):
 
 
 class WriteRunEffect(NamedTuple):
-    """Write a run of messages. The response event is `written`. Only the dispatcher uses `what`, to remember what it wrote."""
+    """Write a run of messages. Respond with `Dispatcher.written`. The dispatcher uses `what` to remember what it wrote."""
 
     session: str
     sender_id: str
@@ -161,7 +161,7 @@ class WriteRunEffect(NamedTuple):
 
 
 class DelayEffect(NamedTuple):
-    """Wait for `ms` milliseconds. The response event is `delay_ended`."""
+    """Wait for `ms` milliseconds. Respond with `Dispatcher.delay_ended`."""
 
     cell: HandledSession
     ms: int
@@ -175,13 +175,13 @@ class TrimSessionEffect(NamedTuple):
 
 
 class LoadCheckpointEffect(NamedTuple):
-    """Read the newest message of the checkpoint session. The response event is `checkpoint_loaded`."""
+    """Read the newest message of the checkpoint session. Respond with `Dispatcher.checkpoint_loaded`."""
 
     session: str
 
 
 class LoadAlarmsEffect(NamedTuple):
-    """Load the timer wake-ups of the first non-empty interval from `first` to `last`. The response event is `alarms_loaded`."""
+    """Load the alarms of the first non-empty interval from `first` to `last`. Respond with `Dispatcher.alarms_loaded`."""
 
     first: int
     last: int

@@ -69,7 +69,7 @@ class Hint:
         """Values of these types are stored as they are, without a check."""
         self.is_any = self.is_open and not self.options and bool(self.exact)
         self.implied = {data_type: self._implied(data_type) for data_type in (*PRIMITIVES, list, dict)}
-        """For each msgpack type, the class to decode it as if no type annotation is stored. None means that it is ambiguous."""
+        """Maps each msgpack type to the class of a value that has no stored annotation, or to None if several classes fit."""
 
     @cached_property
     def adapter(self) -> pydantic.TypeAdapter[Any]:

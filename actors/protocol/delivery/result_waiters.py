@@ -58,7 +58,7 @@ class ResultWaiters:
     def __init__(self, can_receive: Callable[[Any], bool]) -> None:
         self._can_receive = can_receive
         self.listeners: dict[Hashable, dict[str, str]] = {}  # {source: {actor class: group}}
-        self.actors: dict[str, _AwaitedActor] = {}  # By the name of the actor's commits session, without the suffix "~K".
+        self.actors: dict[str, _AwaitedActor] = {}  # The keys are built by `_commits_of`.
         self._counts: Counter[Hashable] = Counter()
 
     def listen(self, source: Hashable, groups: Mapping[Any, Any]) -> None:
@@ -170,4 +170,5 @@ class ResultWaiters:
 
 
 def _commits_of(group: str, session: str) -> str:
+    """Return the name of the session that holds an actor's commits, without the suffix that selects its partition."""
     return f"{COMMITS}{group}/{plain_name(session)}"

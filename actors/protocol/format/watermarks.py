@@ -51,10 +51,8 @@ class Watermarks(NamedTuple):
     def upto_of(self, shape: Sequence[Sequence[Any]]) -> int:
         """Return a rule's watermark.
 
-        `shape` identifies the rule: it lists (pattern, kept) for each preceding rule, and then for the rule itself.
-
-        The pattern alone does not identify a rule, because `kept` and the preceding rules also affect which messages it
-        removes.
+        `shape` identifies the rule. It has one pair for each preceding rule, and then one for the rule itself. A pair is a
+        pattern and the number of newest messages that are kept. All of these affect which messages the rule removes.
         """
         wanted, count = tuple(map(tuple, shape)), len(shape)
         return max(

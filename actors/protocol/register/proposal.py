@@ -156,7 +156,7 @@ class Proposal:
         self._tried = False
         self._carried: tuple[int, Value] | None = None  # (voter set number, the value inherited from the previous voter set)
         self._lookup: Proposal | None = None
-        # The number of the voter set under which the operation runs. Under earlier sets, it only marks the key as moved.
+        # The number of the voter set in which the operation takes effect. Earlier sets only record that the key has left them.
         self._goal = pinned
         self._votes: dict[str, Vote] = {}
         self._failed: set[str] = set()

@@ -185,12 +185,12 @@ def test_a_reported_last_seq_below_an_already_acked_seq_is_a_loss(run: GoodRun) 
     assert run.kinds() == set(), "the fifth message was not yet acked when the read started"
 
 
-def test_a_message_at_two_seqs_is_duplicated(run: GoodRun) -> None:
+def test_a_message_at_two_seqs_is_reported_as_a_duplicate(run: GoodRun) -> None:
     run.append_to_all(record(ALICE, 5, 7, body_of(2)))
     assert run.kinds() == {Kind.DUPLICATED}
 
 
-def test_a_seq_assigned_twice_is_duplicated(run: GoodRun) -> None:
+def test_a_seq_assigned_twice_is_reported_as_a_duplicate(run: GoodRun) -> None:
     run.enqueue(70, ALICE, at_ns=900)
     run.append_to_all(record(ALICE, 5, 6, body_of(70)))
     assert Kind.DUPLICATED in run.kinds()
@@ -599,7 +599,7 @@ def test_a_different_frame_on_a_spare_is_ignored_unless_marked_as_committed(run:
     assert run.kinds() == {Kind.STORES_DISAGREE}
 
 
-def test_a_frame_of_an_epoch_that_the_register_does_not_know_is_a_disagreement(run: GoodRun) -> None:
+def test_a_frame_is_reported_if_its_epoch_is_missing_from_the_register(run: GoodRun) -> None:
     run.declare_ranges((1, "123"))
     for store in run.stores:
         store.partitions[0].fence = 2

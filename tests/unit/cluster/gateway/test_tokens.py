@@ -61,7 +61,7 @@ def test_key_files_are_read_in_common_encodings_and_line_endings(tmp_path: Path,
         assert [name for name in ("HS256", *PRIVATE) if accepts(members, token(name))] == [algorithm]
 
 
-def test_files_without_a_usable_key_are_refused_and_never_become_a_secret(tmp_path: Path) -> None:
+def test_an_unusable_key_file_is_refused_instead_of_used_as_a_shared_secret(tmp_path: Path) -> None:
     formats = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     for content, why in (
         (PRIVATE["ES256"].private_bytes(*formats), "private key"),

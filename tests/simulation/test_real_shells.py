@@ -23,7 +23,6 @@ from soak import play_real_chunk, play_until_covered
 
 from batch_load import KINDS
 from sizes import sizes
-from virtual_time import virtual_time
 
 SEEDS, CHUNK_SEEDS = 28, 7
 HANDLERS_SEEDS = int(os.environ.get("TRILOGUE_SEEDS", "14"))
@@ -130,14 +129,23 @@ def test_acks_report_the_actual_number_of_copies_after_a_store_is_dropped(pool: 
     assert any(one.covered.get("ack: 2 copies") and one.covered.get("ack: 3 copies") for one in outcomes)
 
 
-def test_same_seed_always_gives_the_same_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Neither PYTHONHASHSEED nor earlier unit tests in the same process may change the run."""
-    with virtual_time(monkeypatch):  # As in every unit test, this replaces the modules' clocks permanently.
-        pass
-    last_lines = {b"%d" % play(8).fingerprint}
-    for hash_seed in ("1", "2"):
+AFTER_A_UNIT_TEST = f"""
+import runpy, sys, pytest
+sys.path.append({str(REPLAY.parents[1] / "support")!r})
+from trilogue.client.reading import subscriptions
+from virtual_time import virtual_time
+with pytest.MonkeyPatch.context() as monkeypatch, virtual_time(monkeypatch):
+    used = [next(subscriptions._numbers) for _ in range(200)]
+runpy.run_path({str(REPLAY)!r}, run_name="__main__")
+"""
+
+
+def test_same_seed_always_gives_the_same_run() -> None:
+    """Neither PYTHONHASHSEED nor an earlier unit test in the same process may change the run."""
+    last_lines = set()
+    for hash_seed, program in (("1", [str(REPLAY)]), ("2", ["-c", AFTER_A_UNIT_TEST])):
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
-        run = subprocess.run([sys.executable, str(REPLAY), "8", "--real"], capture_output=True, check=True, env=environment)
+        run = subprocess.run([sys.executable, *program, "8", "--real"], capture_output=True, check=True, env=environment)
         last_lines.add(run.stdout.splitlines()[-1].rpartition(b" ")[2])
     assert len(last_lines) == 1
 

@@ -28,6 +28,7 @@ from zlib import crc32
 from planting import plant
 
 from trilogue.client.outbox import sqlite_file
+from trilogue.client.reading import subscriptions
 from virtual_time import give_modules
 
 BEGIN_S = 1_000_000.0
@@ -126,6 +127,7 @@ class World:
         sys.stderr = _CapturedStderr(self)  # type: ignore[assignment]
         no_threads = SimpleNamespace(Thread=lambda **_: SimpleNamespace(start=lambda: None))
         plant([(sqlite_file, "SimpleQueue", lambda: _Jobs(self)), (sqlite_file, "threading", no_threads)])
+        plant([(subscriptions, "_numbers", itertools.count(1))])  # Higher numbers would change the sizes of wire messages.
 
 
 class _CapturedStderr:

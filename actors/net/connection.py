@@ -330,7 +330,7 @@ class Connection(asyncio.Protocol):
     def close(self, reason: str = "") -> None:
         """Close the connection and send `reason` to the peer. Messages sent earlier are still flushed."""
         if not self.closed and self._transport is not None:
-            if not self._transport.is_closing():  # uvloop silently closes the transport of a cancelled `connect`
+            if not self._transport.is_closing():
                 self.send([MessageType.GOODBYE, reason]) if reason else self._flush()
             self._transport.close()
         self._end(reason or "closed here")

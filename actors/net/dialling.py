@@ -35,21 +35,27 @@ async def _connect(
     address: str, trust: Trust, token: str, on_message: OnMessage, on_closed: OnClosed, limits: Limits
 ) -> Connection:
     host, port = split_address(address)
-    is_established = False
+    is_established, created = False, list[Connection]()
 
     def closed(connection: Connection, reason: str) -> None:
         if is_established:
             on_closed(connection, reason)
 
     def new_connection() -> Connection:
-        return Connection(trust, on_message, closed, limits, token=token)
+        created.append(Connection(trust, on_message, closed, limits, token=token))
+        return created[-1]
 
     try:
         if host == in_memory.HOST:
             connection = in_memory.connect_in_memory(new_connection, port)
         else:
             async with asyncio.timeout(limits.handshake_timeout_ms / 1000):
-                _, connection = await asyncio.get_running_loop().create_connection(new_connection, host, port)
+                try:
+                    _, connection = await asyncio.get_running_loop().create_connection(new_connection, host, port)
+                except BaseException:
+                    for one in created:  # uvloop closes the socket of a cancelled attempt, but does not notify its protocol.
+                        one.connection_lost(None)
+                    raise
     except TimeoutError:
         raise Unavailable(f"{address} does not answer: is the system up? Check with `trilogue status`") from None
     except OSError as error:

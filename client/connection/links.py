@@ -20,7 +20,7 @@ import asyncio
 import logging
 import math
 import random
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from trilogue.actors.net.connection import Connection, Refused
@@ -652,7 +652,14 @@ class Links:
         """
         deadline = deadline or self.deadline()
 
-        async def once() -> Result:
+        def once() -> Awaitable[Result]:
+            if check is None and self._end is None and (partitions := self.routes.partitions) is not None:
+                link = self._links.get(where if isinstance(where, int) else partition_of(where, partitions))
+                if link is not None and link.connection is not None and link.is_readable:  # This saves three coroutines.
+                    return link.ask(link.connection, read, message_type, *items)
+            return when_readable()
+
+        async def when_readable() -> Result:
             partitions = await self.partitions(deadline)
             link = self.link(where if isinstance(where, int) else partition_of(where, partitions))
             connection = await link.readable(deadline)

@@ -354,23 +354,26 @@ def messages_in(session: str, raw: Iterable[Any]) -> tuple[list[Message], bool]:
     """
     messages: list[Message] = []
     next_seq, dense = 0, True
-    known_id = sender = None
+    known_id = sender = ""
     for item in raw:
-        is_plain = len(item) == 8
-        kind, name, sender_id, n, seq, stored_at_us, sent_at_us, bodies = item if is_plain else item[:-1]
-        edit, size = EDITS.get(kind), len(bodies)
-        is_numbered = type(seq) is int and seq > 0 and type(n) is int
-        if edit is None or name != session or not is_numbered or not size or size != len(sent_at_us):
-            raise ValueError("a run of unknown shape, or of another session")
+        try:  # In a chat, most runs have one message and no headers, and there are few senders.
+            kind, name, sender_id, n, seq, stored_at_us, (sent_at_us,), (body,) = item
+        except ValueError:
+            kind = None
+        if kind == RUN and name == session and type(seq) is int and type(n) is int and seq > 0:
+            if sender_id != known_id:
+                known_id, sender = sender_id, sender_of(sender_id)
+            messages.append(_new(Message, (session, seq, sender, sender_id, n, body, sent_at_us, stored_at_us, "")))
+            end = seq + 1
+        else:
+            kind, name, _, n, seq, _, _, bodies = item if len(item) == 8 else item[:-1]
+            if kind not in EDITS or name != session or type(seq) is not int or type(n) is not int or seq <= 0 or not bodies:
+                raise ValueError("a run of unknown shape, or of another session")
+            messages += messages_of(item)
+            end = seq + len(bodies)
         if seq != next_seq and next_seq:
             dense = False
-        next_seq = seq + size
-        if size > 1 or not is_plain:
-            messages += messages_of(item)
-            continue
-        if sender_id != known_id or sender is None:  # In a chat, most runs have one message and there are few senders.
-            known_id, sender = sender_id, sender_of(sender_id)
-        messages.append(_new(Message, (session, seq, sender, sender_id, n, bodies[0], sent_at_us[0], stored_at_us, edit)))
+        next_seq = end
     return messages, dense
 
 

@@ -10,8 +10,7 @@ from importlib import metadata
 def install_advice(extra: str) -> str:
     """Return a command that installs the packages of this extra into the running Python.
 
-    The command names the dependencies instead of `trilogue[extra]`. trilogue is not on a package index, so a package of that
-    name may belong to someone else.
+    The command names the dependencies directly: trilogue is not on a package index, where its name may belong to someone else.
     """
     try:
         requirements = metadata.requires("trilogue") or []

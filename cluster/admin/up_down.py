@@ -104,7 +104,7 @@ def up(settings: Settings, ray_address: str | None, timeout_s: float, progress: 
 def _has_other_head(run_file: RunFile, ray_address: str | None) -> bool:
     """Return true if the Ray head has moved to `ray_address`.
 
-    If Ray keeps its state in Redis, the new head restarts the system by itself.
+    If Ray keeps its state in Redis, the new head restarts the system automatically.
     """
     if ray_address in (None, run_file.ray.address) or run_file.ray.temp_dir:
         return False

@@ -27,7 +27,7 @@ FIELDS: Final = ("session", "sender", "body", "body_base64", "headers", "seq", "
 PROBLEMS_SHOWN_MAX: Final = 5
 NOTES_MAX: Final = 50
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-# Export columns whose values the importing system assigns anew.
+# Export columns whose values the importing system assigns again.
 _DERIVED: Final = {"n", "stored_at", "stored_at_us", "partition"}
 _NUMBER: Final = re.compile(r"[0-9]{1,20}(\.[0-9]{1,9})?")
 _EPOCH_UNITS: Final = ((10**11, Decimal(10**6)), (10**14, Decimal(1000)), (10**17, Decimal(1)), (10**20, Decimal("0.001")))

@@ -48,6 +48,7 @@ class MemoryMedium:
         self.segment_bytes = segment_bytes
         self.capacity = 0
         self.next_incarnation = 0
+        self.is_remote = False
         self._disk = disk
         self._owner = 0
 

@@ -349,6 +349,11 @@ class Journal:
 
     # ------------------------------------------------------------------ monitoring
 
+    @property
+    def needs_polling(self) -> bool:
+        """Whether `reason_to_end` can return a reason now."""
+        return self.full or self._medium.is_remote
+
     def reason_to_end(self) -> str:
         """Return the reason why the process must restart and reopen the journal, or "" if none. Blocking and thread-safe."""
         return self._medium.reason_to_end(self.full)

@@ -101,6 +101,8 @@ class Medium(Source, Protocol):
     """The capacity of the last segment, in bytes."""
     next_incarnation: int
     """Normally 0. If the backend may have lost acknowledged data, an incarnation number that the store has never used."""
+    is_remote: bool
+    """True if a server holds the log. The server's data and settings can change at any time, so they must be polled."""
 
     def read_identity(self) -> bytes | None:
         """Return the identity stored by `write_identity`, or None for a new store."""

@@ -236,7 +236,7 @@ class StoreActor:
                 self._journal.close_segment(self._reader.compactor.erases_upto)
             if self._acceptor is not None and (damage := self._acceptor.damage):
                 return damage
-            if watched is not None and (reason := await asyncio.to_thread(watched.reason_to_end)):
+            if watched is not None and watched.needs_polling and (reason := await asyncio.to_thread(watched.reason_to_end)):
                 return reason
 
     def _settle(self, problem: DataError | None) -> None:

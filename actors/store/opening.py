@@ -41,6 +41,10 @@ JUMP_BITS = 40
 class Watched(Protocol):
     """An object that is polled every second to learn whether the process must exit."""
 
+    @property
+    def needs_polling(self) -> bool:
+        """Whether `reason_to_end` can return a reason now. If not, an idle store spares itself the call in a thread."""
+
     def reason_to_end(self) -> str:
         """Return why the process must exit, or "" if it need not. May block."""
 

@@ -92,7 +92,9 @@ REST_S = 3.0
 """A store flushes its indexes to disk after this long without a write."""
 LOOK_AGAIN_S = 0.1
 IDLE_POLL_S = 1.0
-"""Once a store has been idle for `REST_S`, it checks for background work at this interval."""
+"""Once a store has been idle for `REST_S`, it checks at this interval whether a write or a request has given it work."""
+IDLE_SLICE_S = 5.0
+"""Without a write or a request, an idle store wakes its reader thread at this interval, for work that is due by the clock."""
 
 
 class StoreReader:
@@ -228,9 +230,14 @@ class StoreReader:
             busy = quiet_s < QUIET_S
             done = await self.answer(partial(self.work_slice, busy=busy, rest=quiet_s >= REST_S))
             rest_s = pacing.rest_s(done, clock(), busy=busy, asked=bool(self._awaited))
-            if not done.more:
-                rest_s = LOOK_AGAIN_S if quiet_s < REST_S else aligned_delay_s(IDLE_POLL_S)
-            await asyncio.sleep(rest_s)
+            if done.more or quiet_s < REST_S:
+                await asyncio.sleep(rest_s if done.more else LOOK_AGAIN_S)
+                continue
+            until = clock() + IDLE_SLICE_S - IDLE_POLL_S / 2
+            while clock() < until:
+                await asyncio.sleep(aligned_delay_s(IDLE_POLL_S))
+                if self._journal.fdatasyncs != syncs or self._awaited:
+                    break
 
     def work_slice(self, *, busy: bool, rest: bool) -> Slice:
         """Do one slice of background work in the reader thread.

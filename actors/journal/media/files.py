@@ -49,6 +49,7 @@ class FilesMedium:
         self.segment_bytes = segment_bytes
         self.capacity = 0
         self.next_incarnation = 0  # Always 0, because `scan` detects the loss of synced data on a disk.
+        self.is_remote = False
         self._segment, self._fd, self._path = 0, -1, directory
         self._kept: dict[int, tuple[int, Path]] = {}  # segment -> (descriptor, path), in order of opening
         self._kept_lock = threading.Lock()

@@ -188,6 +188,7 @@ class RedisMedium:
         self.segment_bytes = limits.redis_segment_bytes
         self.capacity = 0
         self.next_incarnation = 0
+        self.is_remote = True
         self._address, self._timeout_ms = address, limits.redis_timeout_ms
         self._owner, self._jump = owner, jump
         self._key = store_key(cluster, name)
@@ -510,6 +511,8 @@ class UnusableStoreWatcher:
 
     The store must be reopened if its identity or owner changes; a restored backup has a different owner.
     """
+
+    needs_polling = True
 
     def __init__(
         self, address: RedisAddress, credentials: Credentials, directory: Path, cluster: str, name: str, limits: Limits

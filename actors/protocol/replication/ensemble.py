@@ -103,9 +103,12 @@ def choose_replicas(
     machines requires such a store. Even if all replicas have lost their data, their stores can be chosen again, because the
     writer still holds the frames that they had confirmed.
     """
+    inside = {member.key for member in members}
+    is_healthy = len(members) == options.copies and not (failed or slow or options.leaving)
+    if is_healthy and {machines.get(key, key) for key in settled} <= {machines.get(key, key) for key in inside}:
+        return None  # The usual case, on every tick: no replica must leave, and there is no unused machine.
     if sum(member.key not in up and not is_replaced(member, up) for member in members) > unreachable_replicas_max(len(members)):
         return None
-    inside = {member.key for member in members}
     known = {member.store for member in members}
     spares = [one for key, one in up.items() if key not in inside and key not in failed and one.name not in options.leaving]
     out = {key for key in inside if key in failed}

@@ -367,9 +367,10 @@ class LogWriter:
         """Start the next ensemble change if one is needed. Only one change runs at a time."""
         if self._change is not None or self._merge is not None:
             return []
-        failed = {member.key for member in self.members if self._is_gone(member)} | self._bad.keys()
+        members = self.members
+        failed = {member.key for member in members if self._is_gone(member)} | self._bad.keys()
         settled = [key for key, ms in self._up_since_ms.items() if self._now_ms - ms >= self._limits.spread_after_ms]
-        wanted = choose_replicas(self._options, self.members, self._up, failed, self._pace.slow, self._machines, settled)
+        wanted = choose_replicas(self._options, members, self._up, failed, self._pace.slow, self._machines, settled)
         if wanted is None:
             return self._fill_or_merge()
         fresh = frozenset(member.key for member in wanted) - self._votes.keys()

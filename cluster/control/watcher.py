@@ -1,10 +1,11 @@
 """Keeps a connection to every actor, and creates missing actors. Actors have fixed names, so none is ever created twice."""
 
 import asyncio
+import contextlib
 import logging
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from trilogue.actors.config import AddressBook
 from trilogue.actors.net.connection import Connection, Refused
@@ -21,6 +22,15 @@ from trilogue.cluster.terminal import one_line
 logger = logging.getLogger(__name__)
 
 
+@dataclass(slots=True)
+class _Search:
+    """What is known about an actor that is not connected. `address` is its most recent address, or "" if it never had one."""
+
+    address: str
+    is_unknown_to_ray: bool = False
+    has_news: asyncio.Event = field(default_factory=asyncio.Event)
+
+
 @dataclass
 class ActorWatcher:
     state: SupervisorState
@@ -35,26 +45,9 @@ class ActorWatcher:
         spawn(self._watch(name, self.state.watched.setdefault(name, WatchedActor())), f"watch of {name}")
 
     async def _watch(self, name: str, actor: WatchedActor) -> None:
-        state, limits, clock = self.state, self.state.limits, self.state.clock
-        resolved_s = created_s = -math.inf
-        while name in state.actors:
-            lost: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-            # A restarted actor usually keeps its address, and is reachable there before Ray can resolve its name.
-            resolves = not actor.address or clock() - resolved_s >= limits.supervisor_ask_ray_ms / 1000
-            try:
-                address = await self.book.address_of(name) if resolves else actor.address
-                connection = await self._connect(name, address, lost)
-            except (TrilogueError, Refused) as error:
-                actor.state, wait_ms = str(error), limits.supervisor_find_ms
-                state.tokens_may_be_stale |= isinstance(error, NotAuthorized)
-                if resolves:
-                    if clock() - created_s > limits.supervisor_create_ms / 1000:
-                        created_s = clock()
-                        await self._create(name, actor)
-                    resolved_s = clock()
-                    wait_ms = limits.supervisor_ask_ray_ms if name in state.retired_stores else limits.supervisor_look_ms
-                await asyncio.sleep(wait_ms / 1000)
-                continue
+        state = self.state
+        while (found := await self._find(name, actor)) is not None:
+            address, connection, lost = found
             actor.address = address
             self.run_files.record(name, address, connection.peer_info.get("pid"))
             actor.connection, actor.state = connection, "connected"
@@ -66,8 +59,52 @@ class ActorWatcher:
             if name in state.others:
                 self.leadership.other_led_s = -math.inf
                 self.on_supervisor_lost()
-            resolved_s = clock()
         del state.watched[name]
+
+    async def _find(self, name: str, actor: WatchedActor) -> tuple[str, Connection, asyncio.Future[str]] | None:
+        """Return the actor's address, a connection, and a future for its loss. Return None if the actor is no longer wanted.
+
+        A restarted actor usually keeps its address, and is reachable there seconds before Ray responds to a look-up. So the
+        look-ups run beside the connection attempts, and never delay them.
+        """
+        state, limits, search = self.state, self.state.limits, _Search(actor.address)
+        looking_up = spawn(self._look_up(name, actor, search), f"look-up of {name}")
+        try:
+            while name in state.actors:
+                search.has_news.clear()
+                lost: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+                try:
+                    if address := search.address:
+                        return address, await self._connect(name, address, lost), lost
+                except (TrilogueError, Refused) as error:
+                    state.tokens_may_be_stale |= isinstance(error, NotAuthorized)
+                    if not search.is_unknown_to_ray:  # Otherwise Ray's reason is the more useful one.
+                        actor.state = str(error)
+                is_unlikely = search.is_unknown_to_ray and name in state.retired_stores
+                wait_ms = limits.supervisor_ask_ray_ms if is_unlikely else limits.supervisor_find_ms
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(wait_ms / 1000):
+                        await search.has_news.wait()
+            return None
+        finally:
+            looking_up.cancel()
+
+    async def _look_up(self, name: str, actor: WatchedActor, search: _Search) -> None:
+        """Keep asking Ray for the actor's address, and create the actor if Ray does not know it."""
+        state, limits, created_s = self.state, self.state.limits, -math.inf
+        wait_ms = limits.supervisor_ask_ray_ms if search.address else 0
+        while True:
+            await asyncio.sleep(wait_ms / 1000)
+            try:
+                search.address, search.is_unknown_to_ray = await self.book.address_of(name), False
+                search.has_news.set()
+            except TrilogueError as error:
+                actor.state, search.is_unknown_to_ray = str(error), True
+                if name in state.actors and state.clock() - created_s > limits.supervisor_create_ms / 1000:
+                    created_s = state.clock()
+                    await self._create(name, actor)
+            is_patient = actor.address or name in state.retired_stores
+            wait_ms = limits.supervisor_ask_ray_ms if is_patient else limits.supervisor_look_ms
 
     async def _connect(self, name: str, address: str, lost: asyncio.Future[str]) -> Connection:
         def on_closed(_: Connection, reason: str) -> None:

@@ -232,6 +232,26 @@ def test_lost_actor_is_looked_up_again_before_it_is_recreated() -> None:
     in_world(test)
 
 
+@pytest.mark.parametrize("name", ["session-1", "store-1"])
+def test_actor_that_restarts_at_its_address_is_found_while_a_ray_lookup_is_pending(name: str) -> None:
+    async def test(world: World, supervisor: Supervisor) -> None:
+        await until(all_connected, supervisor)
+        address, is_asked = world.addresses[name], asyncio.Event()
+
+        async def never_responds(_: str) -> str:
+            is_asked.set()
+            return await asyncio.Future()
+
+        world.address_of = never_responds
+        await world.lose(name)
+        await is_asked.wait()
+        restarted = Actor(name)
+        await restarted.server.listen(address)
+        await until(lambda status: status["losses"] == {name: 1} and all_connected(status), supervisor)
+
+    in_world(test)
+
+
 def test_peer_that_responds_under_another_name_is_not_accepted_as_the_actor() -> None:
     async def test(world: World, supervisor: Supervisor) -> None:
         await until(all_connected, supervisor)

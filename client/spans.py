@@ -47,7 +47,7 @@ class Spans:
         return span, content
 
     def send_until(self, future: Any, session: str, content: Content, bytes_max: int) -> Content:
-        """Like `begin_send`, with a span that ends when the future of the message's `Ack` is done."""
+        """Start a span that ends when the message is acked or fails. Return the message with the span's headers."""
         span, content = self.begin_send("send", session, content, bytes_max)
         future.add_done_callback(partial(_end_send, span))
         return content

@@ -2,9 +2,9 @@
 
 1. Posts from one thread are enqueued in call order. When `post` returns, the message is in the client's outbox or in the queue
    that leads to the outbox. The outbox's limits apply to the sum of both.
-2. A call can be interrupted at any moment, by Ctrl-C in a notebook, a soft time limit or a signal handler that raises. So that
-   no message is lost, the client's thread buffers what it reads, and a call removes a message from that buffer only as its last
-   step. Closing also runs in the client's thread, so an interrupt cannot stop it halfway.
+2. A call can be interrupted at any moment, for example by Ctrl-C or by a signal handler that raises. An interrupt loses no
+   message: the client's thread buffers what it reads, and a call removes a message from that buffer only as its last step.
+   Closing also runs in the client's thread, so an interrupt cannot stop it halfway.
 3. A forked child lacks the client's thread and must not use the sockets, so each call checks for a fork before it takes a lock.
 """
 
@@ -137,7 +137,7 @@ class SyncClient:
                 raise ClientClosed(CLOSED)
             self._client._outbox.check_room(len(self._posts), self._queued_bytes, len(content), key_bytes)
             at = monotonic() if deadline_s is not None else 0.0
-            if not self._posts:  # Schedule `_take` first; otherwise an interrupt after the append would strand the message.
+            if not self._posts:  # Schedule before appending, so that an interrupt in between cannot leave a message unsent.
                 loop.call_soon_threadsafe(self._take)
             self._queued_bytes += len(content) + key_bytes
             self._posts.append((session, content, sender, future, key, deadline_s, at))
@@ -173,7 +173,7 @@ class SyncClient:
         headers: BatchHeaders = None,
     ) -> list[Ack]:
         """Store `bodies` under consecutive seqs, all or none, and return an `Ack` for each. See `Client.send_batch`."""
-        send = partial(self._client.send_batch, session, bodies_of(bodies))  # A generator must run in the caller's thread.
+        send = partial(self._client.send_batch, session, bodies_of(bodies))  # Consume a generator in the caller's thread.
         return self._call(lambda: send(expected_seq=expected_seq, key=key, sender=sender, headers=headers))
 
     def cancel(self, future: Future[Ack]) -> bool:
@@ -513,7 +513,7 @@ class SyncClient:
                 try:
                     queue = self._client._outbox.enqueue(session, body, sender, future, time_ns() // 1000, key)
                     if queue.flow is not None:
-                        queue.flow.pacer.is_awaited = True  # A thread may be blocked on any of these futures.
+                        queue.flow.pacer.is_awaited = True  # A thread may be waiting for the ack, so batch as for `send`.
                     if deadline_s is not None:
                         self._client._watch(queue, future, deadline_s, monotonic() - at)
                 except Exception as error:
@@ -535,7 +535,7 @@ async def with_client_async(client: SyncClient, work: Callable[[Client], Corouti
     """
     call: Future[Result] = Future()
     outcome: Future[Result] = Future()
-    outcome.set_running_or_notify_cancel()  # A running future cannot be cancelled, even if its waiter is.
+    outcome.set_running_or_notify_cancel()  # Cancelling the awaiting task then cannot cancel this future.
 
     def finish(_: object) -> None:
         client._calls.discard(call)
@@ -602,7 +602,7 @@ class _Messages(Iterator[Message]):
             if not self._client._call(self._fill):
                 raise StopIteration
         message = taken[0]
-        del taken[0]  # Not `popleft`: CPython runs signal handlers after a call, and one that raises would lose the message.
+        del taken[0]  # A signal handler can raise right after a call such as `popleft()`, which would lose the message.
         return message
 
     def close(self) -> None:
@@ -617,7 +617,7 @@ class _Messages(Iterator[Message]):
         if self._pid == ownership.pid:
             try:
                 self._client._call(close)
-            except ClientClosed:  # Closing the client has already closed the source.
+            except ClientClosed:  # Closing the client has already closed the underlying async iterator.
                 self._taken.clear()
 
     async def _fill(self) -> bool:
@@ -664,7 +664,7 @@ class SyncPatternSubscription(Iterator[Message]):
 
     @property
     def cursor(self) -> str:
-        """The text from which `follow` resumes, exactly after the last message that was returned."""
+        """The current position. Pass it to `follow` to resume right after the last returned message."""
         return self._source.cursor
 
     def __next__(self) -> Message:

@@ -55,8 +55,10 @@ class Place:
 
 
 class _Remote:
-    """Base of the classes passed to Ray. It has only the methods that are called remotely, and delegates them to the real
-    actor. Ray never sees the real class, because Ray would wrap all its methods, even for internal calls."""
+    """Base of the thin wrappers that Ray runs. A wrapper has only the remotely called methods, and delegates to the real actor.
+
+    The real class is hidden from Ray, because Ray would intercept all its methods, even in local calls.
+    """
 
     _actor: store_actor.StoreActor | session_actor.SessionActor | supervisor.Supervisor
 
@@ -154,7 +156,7 @@ class Worker:
         from trilogue.client import Client
         from trilogue.client.handlers.worker import WorkerThread
 
-        # If a handler opens its own client, that client finds the system by this name too.
+        # Make any client that a handler opens connect to the worker's own system.
         os.environ["TRILOGUE_NAME"] = name_of_system(namespace)
         for name in ("TRILOGUE_ADDRESS", "TRILOGUE_TOKEN_FILE", "TRILOGUE_TLS_DIR"):
             os.environ.pop(name, None)
@@ -215,8 +217,10 @@ class Gateway:
 
 
 class RayAddressBook:
-    """Resolves actor names through Ray, and can be pickled. It caches handles, which stay valid when an actor restarts. An
-    address may be stale. So the actor at that address must use the token to prove that it belongs to this system."""
+    """Resolves actor names to addresses through Ray. It can be pickled, and caches Ray's handles, which survive actor restarts.
+
+    An address may be stale, so the process that listens there must prove with the token that it belongs to this system.
+    """
 
     def __init__(self, namespace: str) -> None:
         self._namespace = namespace

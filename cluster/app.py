@@ -206,10 +206,10 @@ class App:
     def rebuild(self, client: Client | SyncClient, of: type | str) -> Any:
         """Replace states by replaying their stored messages through this program's code. With a `Client`, await it.
 
-        Nothing is sent and no step runs. Pending timers, results and send numbers are kept, and workers may keep running. If a
-        session cannot be replayed faithfully, it keeps its state, and the report's `refused` gives the reason. If the call
-        raises `Unavailable`, some states may already be rebuilt, and it is safe to repeat. The call also raises the same errors
-        as `ids`.
+        Nothing is sent and no step runs. Pending timers, results and the numbering of outgoing messages are kept. Workers may
+        keep running. If a session cannot be replayed exactly, it keeps its state, and `refused` in the returned report says
+        why. If the call raises `Unavailable`, some states may already be rebuilt, and the call is safe to repeat. It also
+        raises the same errors as `ids`.
 
         Args:
             client: An open client with an unrestricted token.

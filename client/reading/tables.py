@@ -1,7 +1,7 @@
 """Builds Arrow tables from the runs that ``bulk`` reads. Imported on first use, because Arrow is slow to load.
 
-numpy expands the per-run fields (session, sender, first numbers), and the per-message fields (bodies, times) are passed to
-Arrow as whole lists. No step loops over messages in Python, except over those with headers.
+A run has one session, sender, first seq and first n. numpy expands these into one value per message. Bodies and times are
+passed to Arrow as whole lists. So no Python code loops over messages, except over those with headers.
 """
 
 from __future__ import annotations
@@ -164,7 +164,7 @@ class Columns:
 
 
 def headers_column(rows: int, packed: Mapping[int, bytes] | None = None) -> pa.Array:
-    """Return the column `headers` for this many rows. `packed` has the packed headers of some rows, in ascending order."""
+    """Return a `headers` column of length `rows`. `packed` maps row numbers, in ascending order, to serialized headers."""
     ends, names, values = np.zeros(rows + 1, np.int32), list[str](), list[str]()
     for row, one in (packed or {}).items():
         headers = unpack_headers(one)

@@ -37,7 +37,7 @@ def class_named(name: str) -> type:
 
 
 def _search(module: str, qualname: str) -> type | None:
-    """Find a class that its module does not expose.
+    """Search all loaded classes for one that is not an attribute of its module.
 
     The class may be defined in a function, pickled by value by Ray, or defined in a script that is also imported.
     """

@@ -20,15 +20,18 @@ from trilogue.client.values.value_format import BadValue, Mark, Memory, Mismatch
 class ValueCodec:
     """Serializes values of one type hint. `name` is the root of the field path in error messages.
 
-    With `msgpack_compatible`, tuples inside lists and dicts are restored as lists. Also, if msgpack supports a value, plain
-    msgpack can then load the stored form.
+    With `msgpack_compatible`, any value that msgpack supports is stored in a form that plain msgpack can load. Tuples inside
+    lists and dicts are then restored as lists.
     """
 
     def __init__(self, hint: Any = Any, name: str = "value", *, msgpack_compatible: bool = False) -> None:
         self.hint, self._name, self._msgpack_compatible = Hint(hint), name, msgpack_compatible
 
     def dump(self, value: Any, memory: Memory | None = None) -> bytes:
-        """Serialize the value, or raise `BadValue`. To preserve unknown fields, pass the `memory` that `load` filled."""
+        """Serialize the value, or raise `BadValue`.
+
+        Pass the `memory` that `load` filled, to keep stored fields that the value's classes no longer have.
+        """
         memory = memory or Memory()
         try:
             return self._dump(value, Encoder(memory, False, self._msgpack_compatible))

@@ -40,7 +40,7 @@ _NO_MARK: Final = (None, None, None)
 
 
 def _is_expected(cls: type, hint: Hint, package: str) -> bool:
-    """Whether untrusted data may name this class. Building an instance can run the class's code."""
+    """Whether the decoder may instantiate `cls` from untrusted data. The risk is that this runs the class's code."""
     if cls.__module__.partition(".")[0] in (package, "__main__") or cls in SCALARS or is_numpy_scalar(cls):
         return True
     return any(
@@ -250,7 +250,7 @@ class Decoder:
         return value
 
     def _keep_unknown(self, value: Any, data: Any, marks: dict[str, Mark] | None = None) -> None:
-        """Remember the fields that pydantic ignored when it converted `data` to `value`."""
+        """Save the fields that pydantic dropped when it converted `data` to `value`, so that they can be written back."""
         if isinstance(value, list | tuple | deque) and type(data) is list:
             for one, item in zip(value, data, strict=False):
                 self._keep_unknown(one, item)

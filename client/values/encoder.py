@@ -90,8 +90,7 @@ def _is_same(one: Any, other: Any) -> bool:
 
 
 class Encoder:
-    """Encodes one value. If `is_careful` is true, this class handles huge integers and invalid text itself, and does not leave
-    them to msgpack.
+    """Encodes one value. `is_careful` selects a slower mode, which also supports huge integers and invalid Unicode text.
 
     With `tuples_as_lists`, a tuple that is nested only in lists and dicts becomes a list.
     """
@@ -136,7 +135,7 @@ class Encoder:
         return data, [tag, detail, marks]
 
     def _contents(self, value: Any, cls: type, option: Option) -> tuple[Any, Any, Any]:
-        """Return the value's data, the type-specific `detail` of its annotation, and the annotations of its items."""
+        """Return (the value's data, extra type information such as a time zone, the type annotations of its items)."""
         if cls in PRIMITIVES:
             return self._primitive(value)
         if cls is list:
@@ -220,7 +219,7 @@ class Encoder:
         return data, marks or None
 
     def _mapping(self, value: dict[Any, Any], option: Option) -> tuple[Any, Any, Any]:
-        """Encode a dict. Its keys and its values each get a table of type annotations, which is indexed by position."""
+        """Encode a dict. Type annotations go in two tables, one for keys and one for values, both indexed by item position."""
         key_hint, hint, members = option.part(0), option.part(1), {} if option.parts else members_of(option.source)
         has_plain_keys = not self._is_careful and key_hint.exact.issuperset(map(type, value))
         if has_plain_keys and not members and hint.exact.issuperset(map(type, value.values())):

@@ -69,7 +69,7 @@ class Hint:
         """Values of these types are stored as they are, without a check."""
         self.is_any = self.is_open and not self.options and bool(self.exact)
         self.implied = {data_type: self._implied(data_type) for data_type in (*PRIMITIVES, list, dict)}
-        """Maps each msgpack type to the class of a value that has no stored annotation, or to None if several classes fit."""
+        """msgpack type -> the class to decode it as when no type annotation is stored. None if several classes fit the hint."""
 
     @cached_property
     def adapter(self) -> pydantic.TypeAdapter[Any]:

@@ -21,8 +21,8 @@ _set = object.__setattr__
 class RecordSchema:
     """Describes a dataclass or a pydantic model.
 
-    `is_declared` is true if the class was reached through type hints. The class's code and hints are used only in that case,
-    because stored data alone must not decide which code runs.
+    `is_declared` is true if a type hint names the class, and false if only the stored data does. The class's own code and hints
+    are used only if it is declared, because stored data alone must not decide which code runs.
     """
 
     def __init__(self, cls: Any, source: Any, is_declared: bool) -> None:
@@ -43,7 +43,7 @@ class RecordSchema:
         self.upgrades = [one.func for one in reversed(validators) if one.info.mode == "before" and self.is_model]
         """The model's "before" validators, which may convert older data.
 
-        They run only if the stored stamp differs from `stamp`, which is a checksum of their code.
+        They run only if their code has changed since the value was stored. `stamp`, a checksum of that code, detects this.
         """
         self.initializers = self._initializers(validators) if is_declared else []
         """Functions that compute the attributes that are not fields. Such attributes are not stored."""

@@ -29,9 +29,9 @@ class Scalar(NamedTuple):
 
 
 def _dump_clock(value: datetime | time) -> tuple[str, Any]:
-    """Return ISO text with the UTC offset, and the details that this text lacks.
+    """Return the value as ISO 8601 text, and the details that this format cannot hold.
 
-    The details are the `fold`, the time zone's key, and the name of a fixed offset.
+    The details are the `fold` attribute, the time zone's IANA name, and the custom name of a fixed-offset zone.
     """
     zone, fold, key, name = value.tzinfo, value.fold, None, None
     if zone is UTC and not fold:

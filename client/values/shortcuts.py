@@ -20,7 +20,7 @@ _DEPTH_MAX: Final = 6
 
 
 class Shortcut(NamedTuple):
-    """Fast conversion functions. `dump` leaves validation to the strict msgpack packer. `load` may modify its input."""
+    """A fast encoder and decoder for one hint. `dump` relies on msgpack to reject wrong types. `load` may modify its input."""
 
     dump: Convert
     load: Convert
@@ -38,7 +38,7 @@ _NONE: Final = Shortcut(_miss, _miss)
 
 
 def shortcut_for(hint: Hint, depth: int = 0) -> Shortcut:
-    """Return the fast conversion functions for a hint. They apply to values whose type is not in `hint.exact`."""
+    """Return the fast encoder and decoder for a hint. Types in `hint.exact` need neither: they are stored as they are."""
     if hint.is_any:
         return Shortcut(_unchanged, _unchanged)
     options = [one for one in hint.options if one.cls not in PRIMITIVES]
@@ -52,7 +52,7 @@ def shortcut_for(hint: Hint, depth: int = 0) -> Shortcut:
         return _dict(option, depth)
     if is_record(cls):
         return _record(option, depth)
-    if not hint.exact <= {type(None)}:  # A scalar's data could be mistaken for another member of the union.
+    if not hint.exact <= {type(None)}:  # In a union such as `date | str`, an encoded date would look like a str.
         return _NONE
     return _scalar(cls) if cls in SCALARS else _enum(cls) if issubclass(cls, Enum) else _NONE
 

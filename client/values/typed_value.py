@@ -13,14 +13,15 @@ from trilogue.client.values.hints import Hint
 from trilogue.client.values.json_hints import json_hint
 from trilogue.client.values.value_format import BadValue, Memory, pack_exact
 
-# The bytes with which a map, an array or a value with a type annotation can begin.
+# An encoded map, array or type-annotated value starts with one of these bytes.
 _CONTAINER_BYTES = frozenset((*range(0x80, 0xA0), 0xC1, *range(0xDC, 0xE0)))
 
 
 class TypedValue:
     """The codec for one type hint. Equal values have equal bytes in every process, apart from the order of a dict's items.
 
-    All errors are `BadValue`, and mention `name`. If `package` is set, encoded values are treated as untrusted (see `Memory`).
+    All errors are `BadValue`, and mention `name`. If `package` is set, decoding treats its input as untrusted, and restricts
+    the classes that it instantiates (see `Memory.package`).
     """
 
     def __init__(self, hint: Any, name: str, package: str | None = None) -> None:
@@ -35,7 +36,7 @@ class TypedValue:
         return (self.hint if source is self.hint.source else Hint(source)).adapter
 
     def dump(self, value: Any) -> bytes:
-        """Encode a value in the value codec."""
+        """Serialize a value in the binary format of `ValueCodec`."""
         if type(value) in self._exact:
             try:
                 packed: bytes = pack_exact(value)

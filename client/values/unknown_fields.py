@@ -1,6 +1,6 @@
 """Preserves unknown fields when a handler replaces an instance with a copy.
 
-An *unknown field* is stored, but its class no longer has it.
+An *unknown field* is a field in the stored data that the class no longer defines.
 """
 
 from __future__ import annotations
@@ -45,8 +45,8 @@ def owners_in(state: Any, memory: Memory) -> dict[Path, Any]:
 def pass_on_unknown_fields(owners: dict[Path, Any], state: Any, memory: Memory) -> None:
     """Move the unknown fields of each replaced instance to its replacement, such as the result of `dataclasses.replace`.
 
-    The replacement must have the same path and class. Items of a sequence may shift, so there the two instances must also agree
-    in at least half of their fields.
+    An instance counts as the replacement if it has the same class and the same path in the state. In a sequence, items may have
+    shifted, so at least half of the old and new field values must also be equal.
     """
     current = dict(_records(state))
     present = {id(one) for one in current.values()}

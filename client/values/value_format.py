@@ -1,11 +1,11 @@
-"""The stored form of a value: plain msgpack data, plus a type annotation (`Mark`) if data and hints do not imply the type.
+"""The stored form of a value: msgpack data, plus a type annotation (a `Mark`) if the type cannot be inferred when loading.
 
 A mark is None or ``[tag, detail, {index or field: mark}]``. The tag names the type, and is None if the hint implies it.
 There are three layouts:
 
     plain       msgpack of the data; there is no mark
-    shadowed    a map32 whose first key occurs twice: first with the mark, then with its value. A reader that does not
-                support marks sees only the data
+    shadowed    a msgpack map32 whose first key occurs twice: first with the mark, then with its real value. The last value
+                wins, so a reader that does not support marks sees only the data
     sealed      the byte 0xc1, which msgpack never uses, then ``[data, mark]``. A reader that does not support marks fails
                 instead of losing types
 """
@@ -59,7 +59,7 @@ class Raw(NamedTuple):
 class Memory:
     """State that is shared between decoding one value and encoding it again.
 
-    It holds the classes by name, and the stored fields that those classes lack.
+    It caches classes by their stored names. It also keeps *unknown fields*: stored fields that a class no longer defines.
     """
 
     __slots__ = ("classes", "package", "sorts_sets", "unknown")
@@ -70,7 +70,7 @@ class Memory:
         self.package = package
         """If set, the data is untrusted.
 
-        It may then name only classes of this top-level package, and subclasses of the classes that type hints declare.
+        The decoder then instantiates only classes of this top-level package, and subclasses of the classes in type hints.
         """
         self.classes: dict[str, type] = {}
         self.unknown: dict[int, tuple[Any, dict[str, Raw]]] = {}
@@ -99,7 +99,7 @@ def unpack_mark(stored: Mark) -> Mark:
 def join(data: Any, mark: Mark, *, sealed: bool = False) -> bytes:
     """Serialize data with its type annotation, if any.
 
-    Unless `sealed` is true, plain msgpack can still read a non-empty dict.
+    With an annotation, plain msgpack can read the result only if `data` is a non-empty dict and `sealed` is false.
     """
     packed: bytes
     if mark is None:

@@ -103,7 +103,7 @@ async def _calling(system: LocatedSystem) -> AsyncIterator[Client]:
     try:
         yield client
     finally:
-        with contextlib.suppress(Unsent):  # If a message is unsent, the call has already reported that.
+        with contextlib.suppress(Unsent):  # The command has already reported any message that was not sent.
             await client.close()
 
 

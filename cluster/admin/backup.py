@@ -115,7 +115,7 @@ async def _create_register(directory: Path, record: ClusterRecord, status: dict[
         vacant = Replica(VACANT_STORE, VACANT + uuid.uuid4().hex, 0)
         replicas = (replica, vacant) if record.min_copies > 1 else (replica,)
         for partition in range(record.partitions):
-            # New writers may have started during the backup. The backup's epoch must exceed their epochs too.
+            # Add a margin, so that the epoch also exceeds those of writers that started during the backup.
             epoch = int(status["partitions"][partition]["epoch"]) + EPOCH_STEP
             written = encode_record(PartitionRecord(epoch, f"backup {name}", "", (Range(1, replicas),)))
             await _vote(acceptor, voter_set, record_key(partition), written)

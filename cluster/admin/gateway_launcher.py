@@ -66,7 +66,7 @@ def replace_gateway_actor(run: RunFile, options: GatewayOptions | None) -> str:
     """
     from trilogue.cluster.on_ray.head import head_environment, join
 
-    if "ray" not in sys.modules or not sys.modules["ray"].is_initialized():  # `join` must run before anything else imports Ray.
+    if "ray" not in sys.modules or not sys.modules["ray"].is_initialized():  # Nothing may import Ray before `join`.
         join(run.ray.address, head_environment(Path(run.ray.token_file)) if run.ray.token_file else None)
     import ray
 

@@ -50,7 +50,10 @@ async def status(system: LocatedSystem, group: str | None) -> list[dict[str, Any
 
 
 async def order(system: LocatedSystem, group: str, sessions: Sequence[str], what: operating.Order) -> dict[str, bool]:
-    """Apply the command `what` to `sessions`, or to all eligible sessions if none are given. Return {session: changed}."""
+    """Apply the command `what` to `sessions`, and return {session: whether it changed}.
+
+    If no sessions are given, "resume" applies to all paused sessions, and other commands to all sessions parked by failures.
+    """
     async with client_of(system) as client:
         await _groups(client, group)
         if not sessions:

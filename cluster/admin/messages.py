@@ -208,9 +208,9 @@ async def is_pattern(system: LocatedSystem, text: str) -> bool:
 
 
 class PatternTail:
-    """Calls `on_message` with each matching message and the cursor after it.
+    """Reads the sessions that match a pattern, and calls `on_message` with each message and the cursor after that message.
 
-    The cursor is None while the newest messages are listed at the start.
+    The cursor is None for the initial listing of the newest messages.
     """
 
     def __init__(self, on_message: Callable[[Message, str | None], None], on_trimmed: Callable[[HistoryTrimmed], None]) -> None:
@@ -226,8 +226,8 @@ class PatternTail:
         messages.
         """
         patterns = check_patterns(pattern)
-        # A pattern with "[" does not match its own text. Add that text as a literal name, because a session with that name may
-        # be created later.
+        # A session literally named "a[1]" may be created later, and the glob "a[1]" would not match it. So also match the
+        # pattern's text as a literal name.
         if "[" in pattern:
             patterns += check_patterns(glob.escape(pattern))
         since_us, is_age = (0, False) if since is None else check_since(since)

@@ -181,7 +181,7 @@ class Rescue:
         votes = [name for name in voter_set.acceptors if self._has_vote(voter_set, name)]
         enough = len(votes) >= voter_set.majority
         if enough and is_first(voter_set.number) and voter_set.number > 1 and not await self._is_complete():
-            # Skip the check below: a replacement keeps the lost store's name, so that name may be among the new voters.
+            # Do not check whether "lost" stores vote. An empty replacement has the lost store's name, and may be a new voter.
             return True
         for name in self._lost:
             if name in votes:
@@ -327,7 +327,7 @@ class Rescue:
         return dict(zip(self._survivors, responses, strict=True))
 
     async def _surviving_logs(self, partition: int, responses: dict[str, FenceResponse]) -> list[SurvivingLog]:
-        """Add to each fence response the CRCs that link one store's log to another's (`rescue_plan`, rule 4)."""
+        """Return each store's fence response, with CRCs that show if its log continues another's (`rescue_plan`, rule 4)."""
         bases = sorted({response.base for response in responses.values() if response.base > 1})
         logs = []
         for name, response in responses.items():

@@ -30,8 +30,8 @@ VACANT: Final = "nobody-"
 class SurvivingLog(NamedTuple):
     """What one fenced store has of the partition's log.
 
-    `base_prev` is the `prev_crc` of the store's first frame. `links` maps frame indexes to their CRCs in this store. It covers
-    each frame that directly precedes another store's first frame.
+    Two fields show whether one store's log continues another's. `base_prev` is the CRC of the frame before this store's first
+    frame. `links` maps frame index to CRC, for each frame in this store that directly precedes another store's first frame.
     """
 
     member: Replica

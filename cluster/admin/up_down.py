@@ -91,7 +91,7 @@ def up(settings: Settings, ray_address: str | None, timeout_s: float, progress: 
         changed = _change(settings, run_file, timeout_s, progress)
         if joins:
             run_file = _record_addresses_on_machines(run_file)
-        else:  # Fetch the addresses, because the Supervisor adds a new actor to the run file only after connecting to it.
+        else:  # Fetch the current addresses: the run file lacks a new actor until the Supervisor has connected to it.
             run_file = find_run_file(settings.data) or run_file
             record = read_record(settings.data)  # The run file may still list SessionActors that were removed.
             known = {name: at for name, at in run_file.actors.items() if record is None or name in actor_names(record)}
@@ -104,7 +104,7 @@ def up(settings: Settings, ray_address: str | None, timeout_s: float, progress: 
 def _has_other_head(run_file: RunFile, ray_address: str | None) -> bool:
     """Return true if the Ray head has moved to `ray_address`.
 
-    If Ray keeps its state in Redis, the new head restarts the system automatically.
+    After such a move, the new head restarts the system automatically, provided that Ray keeps its own state in Redis.
     """
     if ray_address in (None, run_file.ray.address) or run_file.ray.temp_dir:
         return False

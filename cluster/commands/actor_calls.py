@@ -24,7 +24,7 @@ ActorId = Annotated[str, typer.Argument(metavar="ID", help="The actor's id.")]
 Timeout = Annotated[float, seconds_option("How long to wait, such as 10 (seconds), 500ms or 2m.", least=0.001, most=86_400)]
 
 
-@app.command(help="Call a method of a durable actor, and print its result. Exit code 1: it has failed, or may still run.")
+@app.command(help="Call a method of a durable actor, and print its result. Exit code 1: the call failed, or may still run.")
 def call(
     class_name: ClassName,
     actor_id: ActorId,
@@ -55,7 +55,7 @@ def call(
     _end_call(report, json, None if one_way else (*named_by(address, data), *["--"] * actor_id.startswith("-"), *wanted[:2]))
 
 
-@app.command(help="Wait for the result of a stored call, and print it. Exit code 1: it has failed, or has no result yet.")
+@app.command(help="Wait for the result of a stored call, and print it. Exit code 1: the call failed, or has no result yet.")
 def result(
     class_name: ClassName,
     actor_id: ActorId,

@@ -127,7 +127,7 @@ def _print_usage_error(error: Exception) -> int:
     """Print a usage error from Typer or Click, and return its exit code. Any other exception is a bug, and is re-raised."""
     message: Callable[[], str] | None = getattr(error, "format_message", None)
     if message is None:
-        # Ray's exception hook contacts the head node first, and prints nothing if that node is down.
+        # Restore Python's exception hook. Ray's hook prints no traceback if Ray's head node is down.
         sys.excepthook = sys.__excepthook__
         raise error
     if type(error).__name__ == "NoArgsIsHelpError":

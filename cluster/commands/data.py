@@ -24,7 +24,7 @@ app = typer.Typer()
 @app.command(help="Export messages as Parquet files, sorted by session and seq. Later runs add only the new messages.")
 def export(
     to: Annotated[str, option("DIR_OR_URL", "Where to add the files: a directory, s3://… or gs://….", "--to")],
-    session: Annotated[list[str] | None, option("S", "Export only this session, which is not a pattern; repeatable.")] = None,
+    session: Annotated[list[str] | None, option("S", "Export only this session (an exact name); repeatable.")] = None,
     partition: Annotated[int | None, option("P", "Export only this partition.")] = None,
     everything: Annotated[bool, flag("Export everything (the default).", "--all")] = False,
     after: Annotated[int, option("SEQ", "In each session, export only the messages after this seq.")] = 0,

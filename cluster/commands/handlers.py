@@ -115,7 +115,7 @@ def stop(group: GroupName, address: Address = None, data: Data = None, json: Jso
 
 @app.command(help="Delete the states and timers of a stopped group. Messages are kept, so the group can start over.")
 def remove(group: GroupName, address: Address = None, data: Data = None, json: Json = False) -> None:
-    with reporting_interruption("deleting the states", "some are deleted: run the same command again before the group starts"):
+    with reporting_interruption("deleting the states", "some states are deleted: repeat the command before the group starts"):
         sessions = run(handler_groups.remove(locate(address, data), group))
     summary = f"{group} is removed, with the states of {counted(sessions, 'session')}"
     end_with({"group": group, "sessions": sessions}, json, summary)
@@ -138,7 +138,7 @@ def rebuild(
     system = locate(address, data)
     sys.path.insert(0, os.getcwd())
     group = handler_groups.load_group(target)
-    with reporting_interruption("rebuilding the states", "some may be rebuilt, and the command is safe to repeat"):
+    with reporting_interruption("rebuilding the states", "some states may be rebuilt, and the command is safe to repeat"):
         changed, unchanged, refused = report = run(handler_groups.rebuild(system, group, what or group.patterns))
     lines = [f"{group.name}: {counted(changed, 'state')} changed, {unchanged:,} unchanged, {len(refused):,} refused"]
     lines += [f"  {session!r}: {printable_text(reason)}" for session, reason in [*refused.items()][:PROBLEMS_SHOWN]]

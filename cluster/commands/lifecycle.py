@@ -90,7 +90,7 @@ StartTimeout = Annotated[float, seconds_option("How long to wait for the start, 
 
 Keys = Annotated[
     list[Path] | None,
-    option("FILE", "Secret, PEM or JWKS file that verifies JWTs; repeatable. Required beyond loopback.", parser=named_path),
+    option("FILE", "Secret, PEM or JWKS file that verifies JWTs; repeatable. Required for remote access.", parser=named_path),
 ]
 Origins = Annotated[list[str] | None, option("URL", "Allow web pages from this origin to use the gateway (CORS); repeatable.")]
 Audiences = Annotated[list[str] | None, option("AUD", "Accept only tokens for this audience (`aud`); repeatable.")]

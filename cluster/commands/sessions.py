@@ -39,7 +39,7 @@ app = typer.Typer()
 ExpectedSeq = Annotated[int | None, option("SEQ", "Change nothing unless this is the session's last seq.", min=0)]
 
 
-@app.command(help="Send one message and wait until all its copies are stored. Exit code 1: it may still have been stored.")
+@app.command(help="Send one message and wait until all its copies are stored. Exit code 1: the outcome may be unknown.")
 def send(
     session: Session,
     text: Annotated[str, typer.Argument(metavar="TEXT", help="The message; - reads it from standard input.")],
@@ -98,7 +98,7 @@ def send_batch(
 @app.command(help="List sessions in name order: first seq, last seq, time of the last message, name.")
 def sessions(
     pattern: Annotated[str, typer.Argument(metavar="[PATTERN]", help="A pattern such as 'chat-*', in quotes.")] = "*",
-    prefix: Annotated[str, option("TEXT", "Only names that start with TEXT, in which no character is special.")] = "",
+    prefix: Annotated[str, option("TEXT", "Only names that start with TEXT (literal, no wildcards).")] = "",
     after: Annotated[str, option("SESSION", "Start after this name.")] = "",
     limit: Annotated[int | None, option("N", "Print at most N sessions. Default: all.", min=1)] = None,
     json: Annotated[bool, flag("Print one JSON object per session.", "--json")] = False,
@@ -180,7 +180,7 @@ def _print_gap(error: HistoryTrimmed) -> None:
         print(f"trilogue: {describe_trim(session, first)}", file=sys.stderr)
 
 
-@app.command(help="Permanently delete a session's older messages; seqs are not reused. Exit code 1: it may still have run.")
+@app.command(help="Permanently delete a session's old messages; seqs are not reused. Exit code 1: the outcome may be unknown.")
 def trim(
     session: Session,
     before: Annotated[int, option("SEQ", "Delete all messages below this seq; the last seq + 1 deletes every message.")],
@@ -194,7 +194,7 @@ def trim(
     end_with(report, json, describe_trim(session, first))
 
 
-@app.command(help="Permanently erase one message, also from the disks; its seq remains. Exit code 1: it may still have run.")
+@app.command(help="Permanently erase one message from the disks; its seq remains. Exit code 1: the outcome may be unknown.")
 def erase(
     session: Session,
     seq: Annotated[int, typer.Argument(metavar="SEQ", help="The message's seq.", min=1)],
@@ -209,7 +209,7 @@ def erase(
     end_with({"session": session, "seq": seq}, json, summary)
 
 
-@app.command(help="Permanently delete a session's messages, but no handler's state. Exit code 1: it may still have run.")
+@app.command(help="Permanently delete a session's messages; handler states are kept. Exit code 1: the outcome may be unknown.")
 def delete(
     session: Session, expected_seq: ExpectedSeq = None, json: Json = False, address: Address = None, data: Data = None
 ) -> None:

@@ -80,7 +80,7 @@ def _check_pattern(pattern: str) -> None:
         raise InvalidSettings(f"--keep: a pattern has the same limits as a session's name, and {error}") from None
     if pattern.startswith(HIDDEN):
         raise InvalidSettings(f"--keep {pattern!r}: rules do not apply to the internal sessions of handlers and read positions")
-    # Such a rule would silently miss the sessions that it was meant for.
+    # Stray spaces, quotes or "=" in a pattern would make the rule silently miss the intended sessions.
     if pattern != pattern.strip() or pattern[0] in "'\"":
         raise InvalidSettings(f"--keep {pattern!r}: remove the spaces or quotes around the pattern, or match them with ?")
     if "=" in pattern:

@@ -61,7 +61,7 @@ def check_on(record: ClusterRecord, hosts: Mapping[str, str], nodes: Sequence[Ra
     """
     what, fit = " and ".join(record.on), {node.host for node in fitting(record, nodes)}
     if record.on and not fit:
-        advice = "start Ray on some with --labels or --resources, or take all nodes with `--on any`"
+        advice = "start Ray on some nodes with --labels or --resources, or use all nodes with `--on any`"
         raise InvalidSettings(f"no node has {what}: {advice}")
     leaving = {node.host for node in nodes} - fit | {*record.drained}
     left = sum(host not in leaving for host in hosts.values())
@@ -137,8 +137,8 @@ def session_actor_to_rebalance(at: Mapping[str, str], machines: Collection[str],
 def misplaced_supervisor(at: Mapping[str, str], homes: Collection[str], drained: Collection[str]) -> list[str]:
     """Pick at most one Supervisor to move.
 
-    A Supervisor must move if its machine is drained, or if it shares a machine with the other Supervisor. Both Supervisors pick
-    the same one, so they never stop each other.
+    A Supervisor must move if its machine is drained, or if it shares a machine with the other Supervisor. Both Supervisors
+    reach the same decision, so they never both get stopped.
     """
     is_together = at[STANDBY] == at[SUPERVISOR] and any(home not in (at[STANDBY], *drained) for home in homes)
     if at[STANDBY] in drained or is_together:

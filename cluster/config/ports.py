@@ -23,7 +23,7 @@ def listening(listen: str | None, machines: int) -> tuple[str, int]:
     if machines > 1 and host not in ANY_HOST:
         raise LaunchError(
             f"the stores are on {machines} machines and cannot share the address {host}: leave --listen out, or write "
-            f"{ANY_HOST[0]}:{port}: each actor then listens on its own machine's address"
+            f"{ANY_HOST[0]}:{port} so that each actor listens on its own machine's address"
         )
     return host, port
 

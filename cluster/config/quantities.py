@@ -150,8 +150,10 @@ def bytes_of(value: KeepBytes) -> int:
 def size_of(
     option: str, value: str | int, or_else: str = "", *, warn_below_bytes: int = PLAUSIBLE_SIZE_BYTES_MIN, effect: str = ""
 ) -> int:
-    """Convert a string or a whole number to bytes, rounded down. Raises `InvalidSettings`. If the value has no unit and is
-    below `warn_below_bytes`, issue a `UnitWarning` whose text includes `effect`."""
+    """Convert a string or a whole number to bytes, rounded down. Raises `InvalidSettings`.
+
+    A value without a unit that is below `warn_below_bytes` gets a `UnitWarning`. `effect` tells the user the consequence.
+    """
     size: Fraction | float = 0
     cause = ""
     if isinstance(value, str):

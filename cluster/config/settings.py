@@ -296,7 +296,7 @@ def _apply(settings: Settings, record: ClusterRecord, nodes: int) -> ClusterReco
     may_change = {name: getattr(settings, name) for name in {*CHANGEABLE_AT_RESTART, *CHANGEABLE} - {"stores"}}
     changed: dict[str, Any] = {"min_copies": min(record.min_copies, copies)}
     changed |= {name: value for name, value in may_change.items() if value is not None}
-    # By default, the spare SessionActors can take over all partitions of a lost node, even just after another node was lost.
+    # Default to enough spare SessionActors to take over all partitions of a lost node, even if another node is already down.
     if record.places is None and nodes > 1:
         changed.setdefault("spare_sessions", min(math.ceil(record.partitions / max(1, nodes - 2)), BOUNDS["spare_sessions"][1]))
     if settings.stores is not None:
@@ -328,7 +328,7 @@ def changed(record: ClusterRecord, requested: Mapping[Any, Any]) -> ClusterRecor
 def partitions_for(machines: int, cores: int) -> int:
     """Return the default partition count for new data on a cluster with `machines` machines and `cores` cores in total.
 
-    Each machine gets two partitions. The count can never change, so this leaves room for the cluster to double in size. A
+    Each machine gets two partitions, so that the cluster can double in size although the count can never change. A
     SessionActor uses at most one core, so there is no gain in having more partitions than cores. The count is capped, because
     more partitions mean smaller batches and more memory.
     """

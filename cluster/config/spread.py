@@ -31,7 +31,7 @@ def apply_spread(record: ClusterRecord, spread: bool | None, nodes: int) -> Clus
                 "add nodes, or leave out --spread"
             )
         return record
-    # `placement.plan` will replace this host with the machine that has the stores' directories. If no machine has them, it uses
-    # this machine. `stores_asked` keeps the Supervisor from adding stores on other machines.
+    # Assign all stores to one provisional host. `placement.plan` replaces it with the machine that has the stores' directories,
+    # or else with this machine. `stores_asked` keeps the Supervisor from adding stores on other machines.
     host = next(iter(places.hosts.values()), _THIS_MACHINE)
     return record._replace(places=Places(dict.fromkeys(store_names(record), host), places.ports), stores_asked=True)

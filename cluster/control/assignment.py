@@ -1,7 +1,7 @@
 """The Supervisor's pure state machine that assigns partitions to SessionActors.
 
 `Assignment` takes the latest reports of the SessionActors and stores, and returns takeover orders. A wrong order is harmless,
-because the stores refuse the writer. Rules:
+because the stores accept only one writer per partition. Rules:
 
 1. Orders start once every SessionActor and store has responded, or at the latest `supervisor_grace_ms` after the first
    response. A new Supervisor thus learns the current owners first, without waiting long for missing actors.
@@ -171,7 +171,7 @@ class Assignment:
         self._awaited = {*sessions, *stores}  # actors that have not responded yet (rule 1)
         self._leaving: frozenset[str] = frozenset()
         self._stopped_ms: dict[str, int] = {}  # leaving actor -> when it was ordered to stop
-        self.leads = True  # The standby Supervisor only observes: it orders and stops no actor.
+        self.leads = True  # False on the standby Supervisor, which neither orders takeovers nor stops actors.
         self._first_response_ms: int | None = None
         self._now_ms = now_ms
 
@@ -228,7 +228,7 @@ class Assignment:
             return "waiting: the Supervisor has just started, and is finding the partitions' owners"
         if not any(map(self._is_spare, self._actors.values())):
             return "waiting: no spare SessionActor is there (Ray restarts a killed one within a few seconds)"
-        return f"waiting: {partition.problem or 'it is given to a spare SessionActor at once'}"
+        return f"waiting: {partition.problem or 'a spare SessionActor is about to take it over'}"
 
     # ------------------------------------------------------------------ events
 

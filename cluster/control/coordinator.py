@@ -52,7 +52,7 @@ class Coordinator:
         try:
             if (connection := self._state.connection_to(name)) is None:
                 raise Unavailable("it is not connected")
-            # `Assignment` detects an unresponsive spare long before this timeout.
+            # A long timeout is fine, because `Assignment` detects an unresponsive spare much sooner.
             await connection.request(MessageType.TAKE, partition, epoch, timeout_ms=self._limits.supervisor_take_ms)
         except (Unavailable, Refused) as error:
             self.handle(assignment.TakeoverRefusedEvent(name, partition, str(error), self._state.now_ms()))

@@ -75,8 +75,8 @@ class RayDeployment:
             # There may be no other Supervisor to recreate this one. So use soft affinity, which lets Ray restart it on any
             # node.
             return create_actor(supervisor, (self._desired, self._here, name), node, soft=True, **options)
-        # Use hard affinity, because Ray may ignore soft affinity and put several actors on one node. When the node is lost, Ray
-        # reports the actor as dead, and the Supervisor recreates it on a live node.
+        # Use hard affinity, because Ray may ignore soft affinity and put several actors on one node. If the actor's node is
+        # lost, Ray reports the actor as dead, and the Supervisor recreates it on a live node.
         cls, arguments = (store, [self._store(name)]) if name in self._hosts else (session, (self._session(name), self._book))
         return create_actor(cls, arguments, node, num_cpus=record.cpus, memory=record.memory, **options)
 

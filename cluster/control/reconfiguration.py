@@ -2,10 +2,10 @@
 
 1. Each machine with stores persists every new ClusterRecord. Ray restarts a Supervisor with its original record, so the
    Supervisor fetches the newest one from the machines before creating anything.
-2. The token file changes together with the record. Tokens travel only through Ray. A machine that was down gets the new tokens
-   as soon as one of its actors is seen again.
+2. The token file changes together with the record. Tokens are sent to machines only through Ray. A machine that was down
+   gets the new tokens as soon as one of its actors is seen again.
 3. An actor is stopped only to evacuate a machine, to rebalance, or to scale down. SessionActors are stopped one at a time. A
-   store is stopped only when no partition needs it and it is no longer a voter. Until then, a lost store process is recreated.
+   store is stopped only when no partition needs it and it is no longer a voter. Until then, it is recreated if it dies.
 """
 
 import asyncio
@@ -147,7 +147,7 @@ class Reconfigurer:
         return sorted(running - needed) if needed is not None else []
 
     def _crowded_session_actor(self) -> list[str]:
-        """Return the next SessionActor to move to a machine that has returned or joined.
+        """Return the next SessionActor to move from a crowded machine to one that has restarted or newly joined.
 
         Without such moves, the SessionActors would pile up on one machine. Too few would be left if that machine were lost.
         Nothing moves while an actor is missing.

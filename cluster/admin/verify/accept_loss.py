@@ -1,6 +1,6 @@
 """`trilogue verify --repair --accept-loss`: replace lost frames with placeholders.
 
-This applies to frames that no store has and no index describes.
+This applies to a frame that no store has, and whose contents no store's index lists.
 
 A running system waits for such a frame, because it cannot know which seqs and sender numbers the frame used. This module keeps
 the later frames, and infers those numbers from the gaps in them. If a session's last messages were lost, there is no gap, so
@@ -28,7 +28,7 @@ UNKNOWN_SENDER: Final = "lost/" + "0" * 32
 
 
 def replace_lost_frames(data: Path, record: ClusterRecord) -> None:
-    """Append each placeholder to one file-backed store. The system must be stopped.
+    """Write a placeholder for each lost frame to one file-backed store. The system must be stopped.
 
     The other stores get the placeholders by backfill at startup.
 

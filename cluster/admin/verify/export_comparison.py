@@ -7,8 +7,8 @@ Every message of every file in the manifest is compared with the stores, column 
 2. Messages trimmed after the export or during the comparison are not a problem. To recognize them, each session's range of
    stored seqs is fetched again after a difference is found. Messages that are newer than the export, or were skipped by
    `--after`, are only counted in the notes.
-3. Column names and types are checked before the values. Other software may use equivalent encodings, such as plain or large
-   strings for dictionary strings. These are accepted. A damaged file is reported, and never aborts the comparison.
+3. Column names and types are checked before the values. Equivalent Arrow types are accepted, such as plain strings instead of
+   dictionary-encoded ones, because other software may write them. A damaged file is reported, and never aborts the comparison.
 4. Memory holds one page from the stores, a few row groups, and the seq ranges of one partition.
 """
 
@@ -135,7 +135,7 @@ class _Comparison:
             self.findings.notes.append(f"{text}; no later export into this place adds them")
 
     def _covered(self, ours: Coverage, partition: int, others: Iterator[Coverage]) -> Coverage | None:
-        """Report a message that is in several files, if the session in `ours` has one. Return the next item of `others`."""
+        """Finish checking one session, `ours`: report a seq that was exported twice. Return the next session from `others`."""
         if ours.twice:
             text = f"session {ours.session!r}: seq {ours.twice} is in more than one file"
             self.findings.add("twice", f"partition {partition}", text)
@@ -186,7 +186,7 @@ class _Comparison:
     ) -> None:
         """Compare a file's rows with the stores.
 
-        If they differ, fetch `bounds` again, because a concurrent trim may have caused the difference.
+        If they differ, fetch the sessions' seq ranges (`bounds`) again, because a concurrent trim may be the cause.
         """
         ours = SCHEMA.empty_table()
         while True:
@@ -226,7 +226,7 @@ class _Comparison:
             yield pa.Table.from_batches([columns.batch(columns.cut())])
 
     async def _bounds(self, stores: PartitionStores, file: DataFile, ranges: pa.Table) -> dict[str, Bounds]:
-        """Return `Bounds` by session. Include a session of the file only if the stores lack some of its exported messages."""
+        """Return {session: `Bounds`} for the sessions that have messages in the file which the stores lack."""
         bounds: dict[str, Bounds] = {}
         listed = self._tables.sessions(stores, above=file.first_session[:-1], reserved=True)
         present = await anext(listed, None)
@@ -270,7 +270,7 @@ def _with_export_schema(batch: pa.RecordBatch) -> pa.Table:
         elif column.type != field.type:
             column = column.cast(field.type)
         if pa.types.is_dictionary(field.type):
-            column.validate(full=True)  # `_within` reads these values directly.
+            column.validate(full=True)  # Detect damage here, before `_within` reads the raw values.
             column.dictionary.validate(full=True)
         columns.append(column)
     # Do not pass `SCHEMA` itself: it forbids nulls, and the file may contain some.

@@ -12,7 +12,8 @@
    messages. That record may come after the checked frames, because a running system can trim during the check.
 6. Within its lifetime, an idempotency key belongs to one message of its session. An alias (a deduplicated send) refers to such
    a message and has the same body.
-7. A session's revisions are 1, 2, 3 …, and no message follows its close. Mutation numbers may jump to a later epoch.
+7. A session's revisions are 1, 2, 3 …, and a closed session gets no more messages. Unlike a sender's numbers, mutation
+   numbers may have a gap where an HTTP producer starts a new epoch of its own.
 
 The checker keeps all sessions, senders and unexpired keys in memory. It also keeps each frame's CRC until all stores have
 delivered that frame.
@@ -232,7 +233,7 @@ class PartitionChecker:
             self.findings.add("record", where, str(error))
             return False
         if len(records) != header.count:
-            self.findings.add("record", where, f"{len(records)} records where the header counts {header.count}")
+            self.findings.add("record", where, f"it has {len(records)} records, but its header says {header.count}")
         for record, item in zip(records, items, strict=True):
             self._check_record(where, index, record)
             if isinstance(record, Run) and (keys := keys_of(item)):
@@ -240,7 +241,7 @@ class PartitionChecker:
             elif isinstance(record, TrimmedRun):
                 self._keys.take_gone(record)
             elif isinstance(record, Alias) and not self._trims.is_gone(record.session, record.seq):
-                self._keys.take_alias(where, record)  # An alias of a deleted message is not checked: its key may be gone.
+                self._keys.take_alias(where, record)  # Check only if the original message exists: else its key may be gone.
         return True
 
     def _check_record(self, where: str, index: int, record: Record) -> None:
@@ -372,7 +373,8 @@ class KeyChecker:
     def __init__(self, findings: Findings) -> None:
         self.findings, self._lifetime_us = findings, DEFAULT_LIMITS.key_honoured_ms * 1000
         self._jumps: Times = ()  # the clock jumps from the log's latest `ClockJumps` record
-        self._unsure_until_us = 0  # Before this time, an `Alias` may validly use a key that this checker has already expired.
+        # After a clock jump, a key that this checker has dropped may still be valid. Until this time, accept unknown keys.
+        self._unsure_until_us = 0
         self._seqs: dict[tuple[str, str], int] = {}  # (session, key) -> the seq of its newest message
         # (session, seq) -> (key, stored_at_us, digest), oldest first
         self._keyed: dict[tuple[str, int], tuple[str, int, bytes]] = {}

@@ -1,9 +1,9 @@
 """The deprecated `trilogue verify --repair`, which returns when the stores are intact again.
 
 A running system backfills damaged stores from their peers. So the repair starts the stopped system on a private Ray cluster,
-verifies it until the backfill is complete, and stops it again. If some frames are on no store, the start discards them, so it
-requires `--accept-loss`. If no store's index describes such a frame, the module `accept_loss` writes a placeholder for it, and
-the system is started again.
+verifies it until the backfill is complete, and stops it again. Starting the system discards any frame that no store has, so the
+repair then requires `--accept-loss`. If no store's index lists the lost frame's contents, the module `accept_loss` writes a
+placeholder for the frame, and the system is started again.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ def _refusal(data: Path, report: dict[str, Any], *, accept_loss: bool, was_migra
     record = read_record(data)
     if record is not None and record.places is not None and record.places.machines > 1:
         return "the stores are on several machines; `trilogue up --ray-address ADDRESS` backfills them over the network"
-    if not report["damaged_files"] and not was_migrated:  # A migration drops damaged records, so they appear missing.
+    if not report["damaged_files"] and not was_migrated:  # After a migration, damage shows only as missing records.
         return "no readable store is damaged"
     if not report["mendable"] and not accept_loss:
         command = shell_command_line("verify", "--data", data, "--repair", "--accept-loss")

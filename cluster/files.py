@@ -57,9 +57,9 @@ MEMORY_DEFAULT: Final = 1 << 20
 
 
 class Places(NamedTuple):
-    """The last known machine of each store and port of each actor.
+    """Where the actors last ran: `hosts` has each store's machine, and `ports` has each actor's port.
 
-    A store's entry may be stale, because the store runs wherever its directory is.
+    A store runs wherever its directory is, so its entry is stale if the directory has been moved.
     """
 
     hosts: dict[str, str]
@@ -74,7 +74,7 @@ class Places(NamedTuple):
 class ClusterRecord(NamedTuple):
     """A system's settings and the locations of its stores: DATA/cluster.json. Each machine with stores has a copy.
 
-    The identity and the partition count are fixed when the data is created, and the number of stores only grows. Before the
+    The system's id and the partition count are fixed when the data is created, and the number of stores only grows. Before the
     first start, `places` is None. `stores` and `first_stores` may still be 0 then, because their defaults depend on the number
     of Ray nodes.
 
@@ -83,14 +83,15 @@ class ClusterRecord(NamedTuple):
         keep_s, keep_bytes: The retention limits, or 0 to keep everything.
         keep_rules: The retention rules, which override those limits. See `fields_of` for their stored form.
         urls: The stores' URLs (``settings``), without passwords.
-        changes: Incremented by every change and every start. If the machines' copies differ, the highest value wins.
-        drained, gone: The machines that must be kept empty, and those that other machines have replaced.
+        changes: The record's version, raised by every change and start. If the machines' copies differ, the highest wins.
+        drained: The machines on which no store or SessionActor may run.
+        gone: The machines that other machines have replaced.
         stores_asked: Whether the operator has set the number of stores.
         name: Distinguishes systems on one Ray cluster.
         on: The labels (KEY=VALUE) and resources (NAME) that a node must have to be used.
         cpus, memory: What Ray reserves for each store and SessionActor; memory is in bytes.
         tls, mutual, token_changes: The actors' `Trust` settings, and the number of changes to the token file.
-        unmigrated: Each store's directory, until the stores of an earlier release have been migrated.
+        unmigrated: Each store's directory. It is set only while stores of an earlier release still need migration.
         later: Fields added by a later version, preserved for that version.
     """
 
@@ -344,8 +345,10 @@ def data_run_file(data: Path) -> Path:
 
 
 def writable_user_run_file() -> Path | None:
-    """Return the path of the user's own run file, or None if it cannot be written. Containers and services often have no
-    writable home directory, and commands then need `--data`."""
+    """Return the path of the run file in the user's home directory, or None if it cannot be written.
+
+    Containers and services often have no writable home directory. Commands then need `--data`.
+    """
     path = user_run_file()
     if path is None:
         return None

@@ -41,7 +41,7 @@ def _forget(thread: WorkerThread) -> None:
 def _same_code(first: Sequence[Handler], second: Sequence[Handler]) -> bool:
     try:
         return [*map(_identity, first)] == [*map(_identity, second)]
-    # A closure variable is unset, or comparing it gives no boolean, as with an array.
+    # The comparison fails if a handler's closure has an unset variable, or a value such as an array whose `==` is not a bool.
     except (ValueError, TypeError, RuntimeError):
         return False
 

@@ -4,7 +4,8 @@
 2. Each machine with stores also has a copy of the ClusterRecord, the token and the run file. Commands therefore work on any of
    these machines, and losing one machine loses none of these files.
 3. A machine that does not respond is treated as down.
-4. A task runs the code installed on its machine, so its function's name and arguments must not change (``trilogue.cluster``).
+4. The names and arguments of the task functions must not change, because another machine may have another release installed
+   (``trilogue.cluster``).
 """
 
 from __future__ import annotations

@@ -1,14 +1,17 @@
 """Collect the status of a running system: the object that `trilogue status --json` prints. Its keys are stable.
 
-An actor that does not respond is listed as missing. `may_lose` says how many more stores can be lost. Its key `acks` counts the
-losses that acks survive, and `register` counts the losses that the metadata quorum survives. Each has two numbers. `at_once`
-counts simultaneous losses. `in_turn` counts successive losses: each lost store is replaced, as a replica and as a voter, before
-the next one is lost. None means that acks or the quorum have already stopped, or that the number is unknown. Rules:
+An actor that does not respond is listed as missing.
 
-1. A partition needs the metadata quorum to replace a store. A writer that is missing two stores at once replaces neither. So if
-   two stores are lost simultaneously, one of them must return.
+The field `may_lose` says how many more stores can be lost while messages are still acked (key `acks`), and while the metadata
+quorum still works (key `register`). Each key has two numbers. `at_once` is for stores that are lost simultaneously. `in_turn`
+assumes that each lost store is replaced, as a replica and as a voter, before the next one is lost. A number is None if it is
+unknown, or if acks or the quorum have already stopped. The numbers follow from these rules:
+
+1. A partition can replace a store only while the metadata quorum works. If it loses two replicas at once, it replaces neither,
+   and waits until one of them returns.
 2. A partition acks as long as it has `min_copies` stores.
-3. The metadata quorum needs a majority of its voters. Voters lost one by one are replaced, until only two of three remain.
+3. The metadata quorum needs a majority of its voters. Voters that are lost one by one are replaced while other stores are
+   left. After that, two of three voters are enough.
 """
 
 from __future__ import annotations
@@ -113,7 +116,7 @@ def is_change_complete(
     """Return true if a change of the settings is complete.
 
     The new stores must be open, and every partition must be open with `copies` replicas. If `copies` is 0, any number of
-    replicas is enough. Old stores may be missing, because their loss may be the reason for the change.
+    replicas is enough. Old stores may be missing, because the change may be meant to replace them.
 
     `spares` holds the numbers of spare SessionActors before and after the change. Added SessionActors must respond, and removed
     ones must not.

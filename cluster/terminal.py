@@ -1,8 +1,8 @@
 """Terminal support for all commands: output streams, signal handling, and command lines for the user to paste.
 
 1. A command keeps working if an output stream is closed, cannot encode a character, or has lost its reader.
-2. Only the first signal counts, because the `timeout` program sends two signals, and people press Ctrl-C twice. A second signal
-   does not interrupt cleanup. If cleanup hangs, a signal that arrives after `second_signal_ms` exits the process at once.
+2. The first stop signal starts the cleanup. Further signals are ignored for `second_signal_ms`, because the `timeout` program
+   sends two, and people press Ctrl-C twice. After that time, a signal exits the process at once, in case the cleanup hangs.
 
 This module imports little, so that `trilogue send` starts quickly.
 """
@@ -108,9 +108,9 @@ class Interrupted(Exception):
 
 
 class _Stop:
-    """The time when the first stop signal arrived.
+    """The state of the stop-signal handler. `first_s` is the time of the first signal.
 
-    If `cancel` is set, that signal calls it. If not, the signal raises `KeyboardInterrupt`.
+    The first signal calls `cancel`, or raises `KeyboardInterrupt` if `cancel` is None.
     """
 
     first_s: float | None = None

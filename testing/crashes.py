@@ -14,7 +14,7 @@ POINTS_RECORDED_MAX: Final = 100_000
 
 
 class CrashPoint(NamedTuple):
-    """A point that a worker has passed.
+    """A point in a worker's execution at which a test can make it crash.
 
     Attributes:
         at: The moment, such as "after_step". See `TestSystem.crash`.
@@ -57,7 +57,7 @@ class Order:
             raise UsageError(f"nth={self.nth!r}: pass 1 for the next matching point, 2 for the one after it, and so on")
 
     def matches(self, point: CrashPoint) -> bool:
-        """Return whether `point` counts for this request."""
+        """Return whether `point` has the requested moment, session and name."""
         pairs = (point.session, self.session), (point.name, self.name)
         return point.at == self.at and all(text == pattern or fnmatchcase(text, pattern) for text, pattern in pairs)
 
@@ -68,7 +68,8 @@ class CrashPlan:
     def __init__(self) -> None:
         self.orders: list[Order] = []
         self.crashes: list[CrashPoint] = []
-        self.is_exploring = False  # If true, each message gets its own commit, so that all runs of a test pass the same points.
+        # True under `at_every_crash_point`. Each message then gets its own commit, so that all runs pass the same crash points.
+        self.is_exploring = False
         self.target: CrashPoint | None = None
         self.passed: list[CrashPoint] = []  # The points are recorded only if `is_exploring` is true.
         self._counts: Counter[tuple[str, ...]] = Counter()

@@ -18,9 +18,9 @@ Test = TypeVar("Test", bound=Callable[..., Any])
 def at_every_crash_point(test: Test) -> Test:
     """Decorate a plain or async test that takes a `TestSystem`, so that it also runs once for each possible crash.
 
-    The first run has no crash, and records the points that the workers pass. Each further run gets a new system, whose worker
-    crashes at one of them. The test's other arguments are the same in all runs. If a run fails, its exception gets a note that
-    names the crash point.
+    The first run has no crash, and records each point at which a worker could crash. Each further run gets a new system, whose
+    worker crashes at one of those points. The test's other arguments are the same in all runs. If a run fails, its exception
+    gets a note that names the crash point.
     """
 
     @functools.wraps(test)

@@ -28,7 +28,7 @@ LOG_ID: Final = 7
 
 class _MemoryJournal(Journal):
     def summarise(self, segment: int) -> Iterator[None]:
-        """Write no summary of the journal. A summary needs a file, and this journal is never opened again."""
+        """Do nothing. A segment's summary file only helps to reopen a journal, and this journal is never reopened."""
         return iter(())
 
 

@@ -67,7 +67,7 @@ class LoopThread:
         prepare()
         with contextlib.closing(self.loop):
             while not self._is_over:
-                # If a task raises one of these, its waiter gets the exception too. So keep the loop running.
+                # Keep the loop running if a task raises these exceptions. Whoever awaits the task still receives them.
                 with contextlib.suppress(SystemExit, KeyboardInterrupt):
                     self.loop.run_forever()
 
@@ -107,7 +107,7 @@ class _Selector(selectors.DefaultSelector):
 
 
 class _HandlerTimer(NamedTuple):
-    due_s: float  # The loop's time plus all skipped time.
+    due_s: float  # The due time on the loop's clock, plus the total time by which sleeps were shortened.
     is_sleep: bool
     handle: asyncio.TimerHandle
     fire: Callable[[], object]
@@ -123,7 +123,7 @@ class WorkerLoop(asyncio.SelectorEventLoop):
     def __init__(self) -> None:
         self._idle_selector = _Selector()
         super().__init__(self._idle_selector)
-        self.jobs = 0  # The number of jobs that handlers wait for. The selector cannot see these jobs.
+        self.jobs = 0  # The number of running executor jobs. A handler may be waiting for one while the loop looks idle.
         self._wake_up_files = set(self._idle_selector.get_map())
         self._connections: WeakSet[asyncio.BaseTransport] = WeakSet()  # The TCP connections to a real system.
         self._timers: dict[object, _HandlerTimer] = {}
@@ -136,9 +136,9 @@ class WorkerLoop(asyncio.SelectorEventLoop):
         await waiter
 
     def skip_sleep(self) -> bool:
-        """Fire the handlers' next timer now, if a handler sleeps and no thread or socket is in use.
+        """End the handlers' earliest sleep or timeout now, and return whether one was ended.
 
-        Return whether a timer fired.
+        This happens only if a handler is sleeping, and no handler may be waiting for a thread or a socket.
         """
         self._prune()
         if self.jobs or not any(timer.is_sleep for timer in self._timers.values()) or self._has_foreign_files():
@@ -197,5 +197,5 @@ def _belongs_to_handler(module: str, callback: Callable[..., object]) -> bool:
     """Whether a timer that `module` sets belongs to a handler, to a step, or to the timeout of an attempt."""
     if module.startswith(_HANDLER_MODULES) or getattr(callback, "__name__", "") == "_time_out":
         return True
-    # If a task runs `asyncio.sleep` directly, this module appears as the caller.
+    # `module` is this module if a task's coroutine is `asyncio.sleep` itself. Such a timer counts as a handler's.
     return module == __name__ or not module.startswith("trilogue.")

@@ -114,7 +114,7 @@ class MemoryMedium:
         disk.segments[segment][offset : offset + total] = data
 
     def draft(self, segment: int) -> MemoryDraft:
-        """Start a new version of the segment."""
+        """Return an empty draft, which can be filled and then replace the segment."""
         return MemoryDraft(self, segment, self._replace)
 
     def _replace(self, segment: int, data: bytearray) -> None:

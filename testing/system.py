@@ -52,7 +52,8 @@ class TestSystem:
         real: Start a real system on Ray, with its data in a temporary directory. The workers still run in this process, on the
             virtual clock. The stores keep the real time, so `advance` does not make idempotency keys expire.
         partitions: The number of partitions, at most 16.
-        timeout_s: How long, in real time, the handlers may take to settle at each stop of the clock. None means no limit.
+        timeout_s: The real time that handlers may take to finish their work, each time the clock moves or `settle` is called.
+            None means no limit.
     """
 
     __test__ = False  # Stops pytest from collecting this class.
@@ -77,7 +78,7 @@ class TestSystem:
 
     def _open(self) -> None:
         loop, cleanup = WorkerLoop(), self._cleanup
-        cleanup.callback(lambda: None if loop.is_running() else loop.close())  # In case its thread is never started.
+        cleanup.callback(lambda: None if loop.is_running() else loop.close())  # Close the loop if its thread never starts.
         self._workers = Workers(loop, self._clock, self._new_client, self._timeout_s or math.inf)
         self._backend: MemoryBackend | RayBackend
         if self._real:
@@ -223,7 +224,7 @@ class TestSystem:
         return self._wait(self._workers.failures())
 
     def crash(self, at: Moment | None = None, *, session: str = "*", name: str = "*", nth: int = 1) -> None:
-        """Crash a worker once, when it next reaches a point. Without `at`, crash all workers now. New workers take over.
+        """Crash a worker once, when it next reaches the point `at`. Without `at`, crash all workers now. New workers take over.
 
         Args:
             at: "before_commit", "after_commit", "before_step", "after_step", "before_send" or "after_send". At "after_step",

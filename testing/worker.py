@@ -37,7 +37,7 @@ T = TypeVar("T")
 
 @dataclass
 class Observations:
-    """What the workers of one test system have done. It outlives their crashes."""
+    """A record of what the workers of one test system have done. The record is kept when a worker crashes."""
 
     on_retry: Callable[[int], None]  # Receives the time at which a retry is due.
     plan: CrashPlan = field(default_factory=CrashPlan)
@@ -54,7 +54,7 @@ class ProbedWorker(HandlerWorker):
     """A worker whose `run` raises `Crashed` at an injected crash."""
 
     def __init__(self, group: Group, client: Client, seen: Observations) -> None:
-        # All workers have the same name. So after a crash, the new worker sees at once that a claim's worker is dead.
+        # All workers have the same name. A new worker that finds a claim in its own name knows at once that the holder crashed.
         super().__init__(group, client, WorkerSlot(group.name, "test", 0, 1))
         self.seen = seen
         self.partitions: list[ProbedPartition] = []
@@ -99,7 +99,7 @@ class ProbedPartition(_PartitionWorker):
     async def has_seen_log(self) -> bool:
         """Return whether the dispatcher has seen every committed message.
 
-        The feed omits frames that have no work for the group.
+        The feed omits frames that have no work for the group, so this method reads the remaining frames from the log.
         """
         try:
             upto = await self._access.committed()
@@ -183,8 +183,8 @@ class ProbedPartition(_PartitionWorker):
 
     async def _load(self, loads: list[Any]) -> int:
         count = await super()._load(loads)
-        # A loaded commit may be new to us: an operator may have written it, or a worker that crashed before it got the
-        # response.
+        # Record the loaded commits too, because some were never observed. An operator may have written them, or a worker may
+        # have crashed before it got the ack.
         for load in loads:
             if load.cell.commit is not None:
                 self._note(load.cell, load.cell.commit)

@@ -3,7 +3,7 @@
 1. The clock is frozen. `advance` moves it from one alarm to the next, and lets the workers settle at each alarm.
 2. The workers have *settled* when no session is busy, and every dispatcher has seen all committed messages.
 3. While they are settling, a handler's sleep ends as soon as nothing else can happen. The sleep takes no virtual time.
-4. A retry waits no longer than in production. Once its delay has passed in real time, the clock jumps to the retry's due time.
+4. A retry also runs without `advance`: once its delay has passed in real time, the clock jumps to the retry's due time.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ from trilogue.testing.worker import Observations, ProbedPartition, ProbedWorker
 logger = logging.getLogger(__name__)
 
 LIMITS: Final = replace(DEFAULT_LIMITS, call_tries_max=1, checkpoint_ms=7 * 86_400_000)
-"""Each failed attempt is committed, so that all retries follow the virtual clock.
+"""The limits of a test's workers. Each failed attempt is committed, so that all retries follow the virtual clock.
 
-Checkpoints are rare, so that each stop of the clock is cheap.
+Checkpoints are a week apart, so that moving the clock rarely causes one to be written.
 """
 POLL_S: Final = 0.002
 QUIET_POLL_S: Final = 0.05
@@ -115,7 +115,7 @@ class Workers:
     async def advance(self, by_us: int, to_us: int = 0, timeout_s: float | None = None) -> None:
         """Settle, and move the clock by `by_us`, or to `to_us` if that is later (rule 1).
 
-        `timeout_s` applies separately to each stop of the clock.
+        `timeout_s` starts again at each alarm on the way.
         """
         alarms, clock = self.seen.alarms_us, self._clock
         async with self._moving:

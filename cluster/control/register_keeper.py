@@ -4,17 +4,17 @@
 the voter set. A wrong decision is harmless, because a needless change leaves the register intact. An unfinished change is
 completed by the next writer that needs the register, or by the next Supervisor.
 
-1. A voter that responds with a different acceptor id has lost its state. The voter set is changed at once to list that voter
-   with its new id. A voter that is unresponsive for `register_gone_ms` is replaced by the first other store that responds. A
-   store that merely restarts is back long before that.
+1. A store votes under an *acceptor id*, which changes if the store loses its state. If a voter responds with a new id, the
+   voter set is changed at once to list that id. A voter that is unresponsive for `register_gone_ms` is replaced by the first
+   other store that responds. A normal restart takes much less time.
 2. The voter set never shrinks: a lost voter stays until a store can replace it. A set of one or two voters grows to three as
    soon as enough stores exist.
 3. The voter set changes only while a majority of the voters responds. Without a majority, `trilogue rescue` is needed.
-4. After each change, all keys are copied to the new voters. From then on, losing the previous voters is harmless.
+4. After each change, the register's contents are copied to the new voters. Then losing the previous voters is harmless.
 5. A store with an outdated voter set is sent the newest one, so that it does not vote under the old one.
 6. A store that is being evacuated is replaced, and never chosen as a replacement.
 7. Voters are on different machines if possible. So a new voter is preferably a store on a machine that has no voter yet. If two
-   voters share a machine, such a store replaces one of them after it has been up for `register_gone_ms`.
+   voters share a machine, one of them is replaced as soon as such a store has been up for `register_gone_ms`.
 """
 
 from __future__ import annotations

@@ -103,8 +103,8 @@ class SupervisorState:
     def leaving_stores(self) -> frozenset[str]:
         """The stores on drained machines that should be replaced now.
 
-        The set is empty until all SessionActors have left those machines. Their moves cause takeovers, and a takeover may need
-        the up-to-date index of such a store.
+        The set is empty until all SessionActors have left those machines. Moving a SessionActor causes a takeover, which may
+        need the up-to-date index of one of these stores.
         """
         return frozenset() if self.drained_sessions else self.drained_stores
 

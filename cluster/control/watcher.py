@@ -62,10 +62,10 @@ class ActorWatcher:
         del state.watched[name]
 
     async def _find(self, name: str, actor: WatchedActor) -> tuple[str, Connection, asyncio.Future[str]] | None:
-        """Return the actor's address, a connection, and a future for its loss. Return None if the actor is no longer wanted.
+        """Return the actor's address, a connection, and a future that completes when the connection is lost.
 
-        A restarted actor usually keeps its address, and is reachable there seconds before Ray responds to a look-up. So the
-        look-ups run beside the connection attempts, and never delay them.
+        Return None if the actor is no longer wanted. This method tries the last known address while it asks Ray for the current
+        one. A restarted actor usually keeps its address, and is reachable there seconds before Ray responds.
         """
         state, limits, search = self.state, self.state.limits, _Search(actor.address)
         looking_up = spawn(self._look_up(name, actor, search), f"look-up of {name}")
@@ -78,7 +78,7 @@ class ActorWatcher:
                         return address, await self._connect(name, address, lost), lost
                 except (TrilogueError, Refused) as error:
                     state.tokens_may_be_stale |= isinstance(error, NotAuthorized)
-                    if not search.is_unknown_to_ray:  # Otherwise Ray's reason is the more useful one.
+                    if not search.is_unknown_to_ray:  # If Ray does not know the actor, keep the state that says so.
                         actor.state = str(error)
                 is_unlikely = search.is_unknown_to_ray and name in state.retired_stores
                 wait_ms = limits.supervisor_ask_ray_ms if is_unlikely else limits.supervisor_find_ms

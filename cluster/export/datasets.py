@@ -3,9 +3,9 @@
 1. Each partition is read by a single task, so a session's messages arrive once and in order. If possible, the task runs on a
    node that has a store of the partition. The tasks are balanced over those nodes.
 2. The dataset has all messages that were acked before the dataset's creation, and no later messages.
-3. The dataset's cursor marks exactly that boundary. Without `after`, the seq ranges come from a listing of the sessions. The
-   listing may include later messages, so the ranges are truncated at the cursor. With `after`, the tasks read the frames that
-   follow `after`.
+3. The dataset's `cursor` is the log position at which the dataset ends. If the caller passes an earlier cursor as `after`, the
+   tasks read the frames between the two cursors. Otherwise the tasks read seq ranges that come from a listing of the sessions.
+   The listing may include later messages, so the ranges are truncated at the dataset's cursor.
 4. One client does all the planning. During a failover, two clients could reach different writers, and the listing would then
    not match the cursor.
 
@@ -134,7 +134,7 @@ def _by_partition(sessions: list[str] | None, partitions: int) -> dict[int, froz
 
 
 async def _cut_back(client: Client, part: Part, end: LogPosition) -> Part:
-    """Remove the messages after the position `end` from the part's seq ranges (rule 3)."""
+    """Remove the messages after the position `end` from a read task's seq ranges (rule 3)."""
     source, later = source_of(client, part.partition), dict[str, int]()
     async for page in source.stored(await source.span(end)):
         for *_, entry in page.entries:

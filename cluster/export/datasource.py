@@ -45,9 +45,9 @@ class SessionsDatasource(Datasource):
 
 
 def dataset(assigned: list[tuple[str, list[AnyPart]]], columns: list[str]) -> ray.data.Dataset:
-    """Build the dataset.
+    """Build a Ray dataset from read tasks.
 
-    Each item of `assigned` is a node id ("" for any) and the inputs of the tasks that prefer that node.
+    `assigned` holds pairs of (preferred node id, the inputs of that node's tasks). The id "" means any node.
     """
     datasets: list[ray.data.Dataset] = [
         ray.data.read_datasource(

@@ -3,14 +3,15 @@
 1. A file belongs to the export once the manifest lists it. The manifest is rewritten after each file. If an export is
    interrupted, the next export removes the unlisted files and resumes after the listed ones.
 2. Only one export process writes to a destination at a time. If the destination has locks, a second process is refused.
-   Without locks, a process takes over the manifest by writing a random id into it. The names of its files contain the same id.
-   A process stops when it finds another id in the manifest. A new process waits before it removes unlisted files, because the
-   previous process may be about to list one. It then removes them only if the manifest still has its id. If a process lists a
-   file and then finds it removed, it deletes that entry from the manifest.
+   Without locks, the newest process wins:
+   - Each process writes a random id into the manifest and into its file names. It stops if the manifest has another id.
+   - A new process waits before it removes unlisted files, because the previous process may be about to list one. It checks the
+     manifest's id again before each removal.
+   - After listing a file, a process checks that the file still exists. If the file is gone, the process removes the entry.
 3. Trimmed messages are skipped: a seq range begins with the first message that the session still has.
 4. Rows are sorted by session, then by seq. Each row group has min/max statistics for session, seq, n, sender and the times, and
    a page index, so that readers can skip rows.
-5. Memory holds the pages being received, one row group being filled, one being written, and one partition's seq ranges.
+5. Memory use is limited to the pages of messages being received, two row groups, and one partition's seq ranges.
 6. Before new messages are exported, edited messages are updated in the existing files (``editing``).
 7. An export of an earlier format is migrated before it is resumed (``formats``).
 """
@@ -59,7 +60,7 @@ TAKEOVER_WAIT_S: Final = 2.0
 
 
 class ExportSelection(NamedTuple):
-    """What to export: the listed sessions, one partition, or everything. Only messages with a seq above `after` count."""
+    """What to export: the listed sessions, one partition, or everything. Seqs up to `after` are left out."""
 
     sessions: list[str]
     partition: int | None

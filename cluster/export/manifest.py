@@ -63,7 +63,7 @@ class Manifest:
     run: int
     files: tuple[DataFile, ...] = ()
     run_id: str = ""
-    """A random id for the latest `trilogue export`. It is needed because two concurrent exports may get the same `run`."""
+    """A random id for the latest `trilogue export`. Unlike the number `run`, it differs between concurrent exports."""
     after: int = 0
     """The highest `--after` with which any file was written. Messages up to this seq may have been skipped on purpose."""
 

@@ -1,12 +1,12 @@
 """A read task of `read_sessions`: it reads one partition's messages from a store, and cuts them into Ray Data blocks.
 
-The messages are given either as seq ranges or as the partition's newest frames.
+The task's input names either seq ranges, or the frames that follow a cursor.
 
 1. A block ends after `part_rows_max` messages, or as soon as its bodies and headers reach `part_bytes`. A retried task
    therefore returns the same blocks, so Ray can safely keep blocks from the first attempt.
-2. Messages that were trimmed after the dataset's creation are skipped. A read from a cursor fails instead, unless
-   `skips_trimmed` is set. A retried task fails if any of its messages is gone, because it cannot know which blocks Ray has
-   kept.
+2. Messages may be trimmed after the dataset's creation. A task that reads seq ranges skips them. A task that reads from a
+   cursor fails, unless `skips_trimmed` is set. A retried task fails if any of its messages is gone, because the new blocks
+   might not fit the blocks that Ray has kept.
 3. A task reads in an event loop on its own thread, so that connections stay open while Ray processes a block. Meanwhile one
    finished block is buffered and the next is being read.
 """
@@ -38,7 +38,7 @@ from trilogue.cluster.export.manifest import rows_of
 PLAIN: Final = pa.schema([f.with_type(pa.string()) if pa.types.is_dictionary(f.type) else f for f in SCHEMA])
 """`SCHEMA` with plain strings instead of dictionary-encoded ones.
 
-Ray joins, sorts and groups blocks from different tasks, and their dictionaries would differ.
+Each task would build its own dictionary, but Ray must join, sort and group the blocks of different tasks together.
 """
 
 

@@ -169,7 +169,7 @@ class ExportTarget:
                 raise
 
     def files(self) -> set[str]:
-        """Return the paths of all files that exports wrote, complete or not. Include other files that readers would load."""
+        """Return the paths of all export files, complete or not, and of any other Parquet files that would be read as data."""
         root = self._list("")
         folders = [name for name, is_folder in root if is_folder and name.startswith("partition=")]
         inside = [one for folder in folders for one in self._list(folder, recursive=True)]

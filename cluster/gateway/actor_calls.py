@@ -1,9 +1,9 @@
 """The routes that call durable actors (docs/http.md#calling-actors). Rules:
 
-1. Rights are checked before the catalogue, so a refusal does not reveal which classes exist. Arguments are checked before
-   anything is stored.
-2. The cached catalogue is refreshed when it is older than `CATALOGUE_FRESH_S`. It is also refreshed before the gateway refuses
-   a call that does not match it. While the catalogue's partition does not respond, valid calls are served with the cached copy.
+1. Rights are checked before the class is looked up, so a refusal does not reveal which classes exist. Arguments are checked
+   before anything is stored.
+2. The cached catalogue is refreshed when it is older than `CATALOGUE_FRESH_S`. A call that does not match the cached copy also
+   causes a refresh before it is refused. If the catalogue cannot be fetched, valid calls are served with the cached copy.
 3. A call goes through the gateway's in-memory outbox, under the member's name. After a 503 or 504 the call may still run.
 4. A member sees a traceback only if it may read the actor's commits, because those contain the traceback anyway.
 """
@@ -76,7 +76,7 @@ _UNKNOWN: Final = "the system does not answer. The call may still run: repeat it
 
 
 class _Target(NamedTuple):
-    """The parts of the path `CLASS/ID/LAST`. The id may contain slashes."""
+    """The parts of the path `CLASS/ID/LAST`. LAST is a method's name or a call's seq. The id may contain slashes."""
 
     class_name: str
     actor_id: str
@@ -94,7 +94,7 @@ class ActorRoutes:
         self._checked_s = -math.inf
 
     def end_waits(self) -> None:
-        """End all waits for the results of stored calls, so that the server can stop. Each response has the result's URL."""
+        """Make all requests that wait for a stored call respond now with the result's URL, so that the server can stop."""
         self._caller.time_out_acked()
 
     async def call(self, admitted: AdmittedRequest) -> HttpResponse:
@@ -192,7 +192,7 @@ class ActorRoutes:
     async def _responded(
         self, responding: Awaitable[HttpResponse], late: Callable[[int | None], HttpResponse] | None = None
     ) -> HttpResponse:
-        """Await the response, and convert errors to responses. After a timeout, return ``late(seq of the call)``."""
+        """Await a call, and convert its errors to HTTP responses. On a timeout, `late` builds the response from the seq."""
         try:
             return await responding
         except ConflictingKey:

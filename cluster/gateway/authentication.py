@@ -1,13 +1,13 @@
 """Authenticates requests, and applies each member's limits. Rules:
 
 1. A *member* (an end user) proves its name and its `Rights` with a JWT from the application's back end or identity provider.
-   The key, never the token, determines the algorithm. ``protocol.rights`` checks each request, as it does on the system's other
-   ports.
+   The gateway's key determines the signature algorithm; the token cannot choose it. ``protocol.rights`` checks each request
+   against the rights, as it does for Python clients.
 2. A gateway without a key accepts any name, so it serves only this machine. It refuses requests from a proxy or from a web page
    of another origin.
 3. In each gateway, all tokens with the same name share their limits. A request above a limit waits in a FIFO queue, because the
-   official clients lose data or stop on 429. A request gets 429 only if the queue is too long or too slow.
-4. A member's live reads are counted separately from its other requests, so that they cannot block its writes.
+   official Durable Streams clients lose data or stop on 429. A request gets 429 only if the queue is too long or too slow.
+4. A member's long polls and event streams are counted separately from its other requests, so they cannot block its writes.
 """
 
 from __future__ import annotations

@@ -2,9 +2,9 @@
 
 1. Each request has its own `PatternSubscription`, limited to the sessions that the member may read. The subscription advances
    only when the socket has room, so a slow reader builds no queue.
-2. An event's id is the cursor just after that event. A browser sends it as `Last-Event-ID`, and so resumes at exactly that
-   point.
-3. Removed messages are reported in a page's `trimmed`, and the page's cursor points past them.
+2. An event's id is the cursor just after that event. A browser that reconnects sends the id as `Last-Event-ID`, and resumes at
+   exactly that point.
+3. If messages were removed before they were read, the page reports them in its field `trimmed`, and its cursor skips them.
 """
 
 from __future__ import annotations

@@ -72,7 +72,7 @@ class FollowedSession:
         self._events: dict[str, tuple[tuple[int, ...], bytes]] = {}  # view -> (cache key, last encoded event)
 
     def merge(self, state: MutationResult) -> None:
-        """Merge `state` into the cached session state. The cached state may be the newer of the two."""
+        """Update the cached session state with a higher head or revision from `state`, which may itself be outdated."""
         known, head = self.state, max(state.head, self.state.head)
         if state.properties.revision > known.properties.revision:
             self.clear_cache()

@@ -174,5 +174,5 @@ class _ClassPaths:
 
 
 def _escaped(name: str) -> str:
-    """Escape the characters that are forbidden in an OpenAPI component key. Escape dots too: they separate a key's names."""
+    """Escape the characters that are forbidden in an OpenAPI component key. Escape dots too, because keys are CLASS.NAME."""
     return re.sub(r"[^A-Za-z0-9_-]", lambda found: f"-{ord(found[0]):x}-", name)

@@ -95,7 +95,7 @@ PROXY_HEADERS: Final = frozenset((
 LIST_HEADERS: Final = frozenset((b"content-encoding", b"prefer"))
 """Headers that may be repeated. Their values are joined into one list."""
 STOPPING_S: Final = 120
-"""The server may still accept requests after a stop signal. So for this many seconds, the gateway also closes new streams."""
+"""For this many seconds after a stop signal, the gateway keeps ending streams, because the server may still accept new ones."""
 
 
 Route = Callable[[AdmittedRequest], Awaitable[HttpResponse | None]]
@@ -134,7 +134,7 @@ class Gateway:
         self._open_in: asyncio.AbstractEventLoop | None = None
         self._opening: asyncio.Task[None] | None = None
         self._counts = Counter[str]()
-        self._gaps: set[int] = set()  # hashes of the Producer-Seq gaps refused since the last cleanup
+        self._gaps: set[int] = set()  # hashes of recent requests that were refused for skipping a Producer-Seq
         changes: dict[str, Route] = dict.fromkeys(("POST", "PUT", "DELETE"), self._change)
         self._routes: dict[str, dict[str, Route]] = {
             "stream/": {"GET": self._get, "HEAD": self._get, **changes},
@@ -397,7 +397,7 @@ class Gateway:
         return await (mutations.of_producer(mutation, sender, producer) if producer else mutations.once(mutation, sender))
 
     async def _delay_repeated_gap(self, gap: int) -> None:
-        """Delay the response if the same Producer-Seq gap was refused before. This can happen after a session is recreated."""
+        """Slow down a producer that repeats the same out-of-order Producer-Seq, as it may after a session is recreated."""
         if gap in self._gaps:
             await asyncio.sleep(self._limits.http_repeated_gap_ms / 1000)
         elif len(self._gaps) < self._limits.http_connections_max:
@@ -565,7 +565,7 @@ class Gateway:
 
 
 def _listed(values: Sequence[str]) -> list[str]:
-    """Treat a single string as one value, not as a sequence of characters."""
+    """Return the values as a list. A single string counts as one value."""
     return [values] if isinstance(values, str) else [*values]
 
 

@@ -5,7 +5,7 @@
 3. The rest of a refused body is read slowly and discarded, because some clients read no response until they have sent the whole
    body.
 4. A connection carries one request at a time. If a second request is pipelined, the connection closes after the first response.
-5. An `Upgrade` header is ignored. The parser would skip such a request's body, so the request is parsed again without it.
+5. An `Upgrade` header is ignored. It would make the parser skip the body, so the request is parsed again without the header.
 """
 
 from __future__ import annotations
@@ -206,7 +206,7 @@ class HttpConnection(HttpToolsProtocol):
         if self._head_without_upgrade:
             return
         self._has_head = False
-        # If the response was sent before the request ended, uvicorn sets no idle timer. The connection then keeps its deadline.
+        # Keep the deadline if the response was sent before the request ended, because uvicorn then sets no idle timer.
         if not self.cycle.response_complete:
             self._tracker.deadline_s.pop(self, None)
         super().on_message_complete()

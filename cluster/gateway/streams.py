@@ -1,13 +1,14 @@
 """Maps Durable Streams 1.0 (github.com/durable-streams/durable-streams, PROTOCOL.md) onto sessions. No I/O. Rules:
 
 1. A stream is a session, and one POST is one message. An *offset* is a 16-digit seq; a read starts after it.
-2. For a JSON array, the text between its brackets is stored. A read joins the bodies with commas and adds brackets.
+2. A posted JSON array is stored without its outer brackets. A read joins the bodies with commas into one array.
 3. Python clients may write any bytes to any session. In a JSON response, a non-JSON body is returned as a string.
 4. A request that reuses a Producer-Seq with a different body is refused (G5). Durable Streams itself specifies that such a
    request is silently dropped.
 5. Messages can be erased, so caches must always revalidate. The ETag includes the session's revision.
 6. The official producer clients retry at once after a 403, and after a 409 that looks like a gap in Producer-Seq. To avoid
-   useless retries, a producer gets 403 only for a stale epoch, and every 409 carries a Producer-Expected-Seq.
+   useless retries, a producer gets 403 only for a stale Producer-Epoch. Every 409 carries a Producer-Expected-Seq, from which
+   the client can tell whether there is a gap.
 7. A content type is stored without its parameters, except for the charset. For JSON, which is always UTF-8, the charset is
    dropped too.
 8. A message's headers arrive as a JSON object in Message-Headers. They are returned only inside JSON, never as HTTP headers.
@@ -321,7 +322,7 @@ def read_query_of(request: Request, limits: Limits) -> StreamReadQuery:
     since = since_of(params["since"]) if "since" in params else None
     if since is not None and after == NOW:
         raise BadRequest(400, "since must not be combined with offset=now")
-    # Clients repeat the URL's other parameters when they resume, so an offset overrides `since`.
+    # An offset overrides `since`, because a client that resumes at an offset still sends its original `since`.
     since = since if after == FIRST else None
     return StreamReadQuery(after, live, view, limit, int(cursor) if _NUMBER.fullmatch(cursor) else 0, revision, since)
 

@@ -1,14 +1,14 @@
-"""Stores a staged input in a system, as *placements*: appends at given seqs (``protocol.sequencing.placements``). Rules:
+"""Stores the validated input of an import (``staging``) in a system, as placements (``protocol.sequencing.placements``). Rules:
 
-1. Progress is recorded only in the system. Each placement leaves a *marker*, which is derived from the fingerprint of its last
-   message (``staging``, rule 3). If the marker at a session's last seq matches the input, the import resumes after that seq. If
-   it does not, the session's messages are compared with the input.
+1. An import keeps its progress only in the target system. Each placement stores a *marker*: a hash of the session's input up to
+   the placement's last message (``staging``, rule 3). If the marker at a session's last seq matches the input, the import
+   resumes after that seq. Otherwise the session's stored messages are compared with the input.
 2. Every session is checked before anything is stored. A session whose messages differ from the input is a *conflict*.
 3. A session has at most one placement in flight. If another client writes to the session between two placements, that session
    stops with a conflict. The import of the other sessions continues.
 4. A message of an export matches a stored message if they have the same seq, sender and send time. If their bodies differ, the
-   original was edited since the last import, and the import applies that edit to this system too. But if the message is already
-   edited in this system, the import never replaces its body, and can only erase it.
+   original was edited since the last import, and the import repeats that edit in the target system. A message that was already
+   edited in the target system can be erased by the import, but is never replaced.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class Loader:
         self.checked = self.present = self.stored = self.edited = 0
 
     async def check(self, on_step: Callable[[], object]) -> None:
-        """Find where each session continues. Raises `ImportConflict`."""
+        """Find the seq at which the import of each session must start. Raises `ImportConflict`."""
         await self._for_each_session(self._check_session, on_step)
         self._raise_conflicts("Nothing was stored: import into a new system, or leave these sessions out with --exclude")
 

@@ -27,7 +27,7 @@ FIELDS: Final = ("session", "sender", "body", "body_base64", "headers", "seq", "
 PROBLEMS_SHOWN_MAX: Final = 5
 NOTES_MAX: Final = 50
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-# Export columns whose values the importing system assigns again.
+# These columns of an export are not imported, because the target system assigns its own values.
 _DERIVED: Final = {"n", "stored_at", "stored_at_us", "partition"}
 _NUMBER: Final = re.compile(r"[0-9]{1,20}(\.[0-9]{1,9})?")
 _EPOCH_UNITS: Final = ((10**11, Decimal(10**6)), (10**14, Decimal(1000)), (10**17, Decimal(1)), (10**20, Decimal("0.001")))
@@ -43,7 +43,7 @@ class Row(NamedTuple):
     session: str
     seq: int | None
     sender: str
-    # True if `Client.write` stored the original message. Later writes must then continue its sender's numbering.
+    # True if `Client.write` stored the original message. Later `write` calls must then continue after its n.
     is_written: bool
     sent_at_us: int | None
     body: bytes | None  # None for an erased message

@@ -25,7 +25,7 @@ from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, RELAYED
 from trilogue.cluster.importing.rows import Findings, Row
 
 IMPORT_SENDER: Final = "import"
-"""The sender name for fillers, and for the markers and edits that ``loading`` stores."""
+"""The sender name for what the import itself adds: fillers for missing seqs, progress markers and edits (``loading``)."""
 FILLERS_PER_SESSION_MAX: Final = 100_000
 SESSIONS_PER_QUERY: Final = 1024
 _FINGERPRINT_BYTES: Final = (OUTBOX_ID_HEX_DIGITS - len(RELAYED)) // 2
@@ -44,7 +44,7 @@ _MESSAGES: Final = """
 
 
 class StagedSession(NamedTuple):
-    """A session of the input. The system already has its messages up to the seq `head`."""
+    """A session of the input. Its messages up to the seq `head` are already in the target system."""
 
     name: str
     first_seq: int

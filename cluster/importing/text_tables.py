@@ -36,7 +36,7 @@ class Unreadable(Exception):
 
 def lines_of(stream: IO[bytes], encoding: str) -> Iterator[str]:
     """Yield the decoded lines with their line ends. Raises `Unreadable`."""
-    # Decode invalid bytes as surrogates. The decoder reads ahead, so a decoding error would not identify their line.
+    # Decode invalid bytes as surrogates, to find their line. An exception would not show the line: the decoder reads ahead.
     errors = "surrogatepass" if encoding.startswith(("utf-16", "utf-32")) else "surrogateescape"
     invalid = f"it is not valid {encoding.upper()}: save the file as UTF-8, or name its encoding, as in --encoding cp1252"
     with io.TextIOWrapper(stream, encoding, errors, newline="") as text:

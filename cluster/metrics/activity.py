@@ -10,7 +10,7 @@ from trilogue.actors.runtime.counters import BUCKETS_S
 
 
 class ActorActivity(NamedTuple):
-    """An actor's input and output rates and latency quantiles since the last poll. Rates count messages, or a store's bytes."""
+    """An actor's throughput and latency since the last poll. The rates are in bytes for a store, and otherwise in messages."""
 
     in_per_s: float = 0.0
     out_per_s: float = 0.0

@@ -98,8 +98,8 @@ class Alert(NamedTuple):
     text: str
 
 
-# A system is known if it reported metrics or had a TrilogueSilent alert within the last day. The second condition keeps that
-# alert firing when a system is silent for more than a day.
+# Selects the systems that should be reporting: those that had metrics or a TrilogueSilent alert within the last day. Including
+# the alert keeps it firing when a system is silent for more than a day.
 _KNOWN_SYSTEMS: Final = (
     "group by (system) (last_over_time(@partition_open[1d]))"
     ' or group by (system) (last_over_time(ALERTS{alertname="TrilogueSilent"}[1d]))'

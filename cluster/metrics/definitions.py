@@ -64,7 +64,7 @@ OF_WRITERS: Final = (
     Metric("delivered_messages_total", "Messages delivered to subscriptions and history reads", _count("messages_out")),
     Metric("retried_messages_total", "Retried messages that were deduplicated", _count("retries")),
     Metric("frames_total", "Non-empty frames written", _count("frames")),
-    Metric("ack_seconds", "Per message: time from its frame's first seq to the ack", lambda s: s["counts"], "le"),
+    Metric("ack_seconds", "Per message: time from starting its frame to sending the ack", lambda s: s["counts"], "le"),
     Metric("lookups_total", "Lookups of a session's state", _count("lookups")),
     Metric("cold_lookups_total", "Session lookups that missed the cache and queried a store", _count("cold_lookups")),
     Metric("hot_sessions", "Sessions in memory", lambda s: s["hot_sessions"]),
@@ -75,7 +75,7 @@ OF_WRITERS: Final = (
     Metric("reader_lag_messages", "Committed messages not yet delivered (a lower bound)", lambda s: s["readers_lag"]),
     Metric("missing_copies", "Complete copies short of --copies", lambda s: max(0, s["copies_wanted"] - s["whole_copies"])),
     Metric("refilling_stores", "Replicas that are being backfilled", lambda s: len(backfilling_replicas(s))),
-    Metric("takeover_seconds", "Time from takeover order to open partition", lambda s: s["took_ms"]["open"] / 1000),
+    Metric("takeover_seconds", "Duration of the writer's takeover", lambda s: s["took_ms"]["open"] / 1000),
     Metric("log_time_ahead_seconds", "How far the log's time is ahead of the stores' clocks", lambda s: s["clock_ahead_s"]),
 )
 OF_STORES: Final = (
@@ -178,7 +178,7 @@ class RayExport:
             if name not in self._metrics:
                 kind = Counter if is_counter else Gauge
                 self._metrics[name] = kind(name.removeprefix("ray_"), metric.help, (*labels,))
-            if value < self._counted.get(series, value):  # a gateway has restarted under the same name
+            if value < self._counted.get(series, value):  # A counter drops when its gateway restarts under the same name.
                 self._counted[series] = 0.0
             if not is_counter:
                 self._metrics[name].set(value, labels)

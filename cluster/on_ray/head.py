@@ -45,7 +45,8 @@ HEAD_CPUS: Final = 2
 STARTING_WORKERS_MAX: Final = 8
 OBJECT_STORE_BYTES: Final = 78_643_200  # Ray's minimum; messages never pass through the object store.
 TEMP_DIR_BYTES_MAX: Final = 43
-"""Ray's longest socket path, TEMP_DIR/session_2026-12-17_18-41-19_123456_1234567/sockets/plasma_store, must fit 107 bytes."""
+"""Socket paths are limited to 107 bytes. Ray's longest is
+TEMP_DIR/session_2026-12-17_18-41-19_123456_1234567/sockets/plasma_store."""
 
 # This shell script waits for a line on stdin before it runs the command, so that the run file can be written first. The script
 # exits if its parent dies before sending the line.
@@ -163,7 +164,7 @@ def start_head(
     ]  # fmt: skip
     # The head must read the token from its file, not from RAY_AUTH_TOKEN.
     environment = {key: value for key, value in os.environ.items() if key not in (*NOT_FOR_RAY, "RAY_AUTH_TOKEN")}
-    # By default Ray starts only HEAD_CPUS workers at a time, however many cores the machine has.
+    # Let Ray start more workers at a time. Its default is HEAD_CPUS, however many cores the machine has.
     at_a_time = max(HEAD_CPUS, min(len(os.sched_getaffinity(0)), STARTING_WORKERS_MAX))
     environment.setdefault("RAY_worker_maximum_startup_concurrency", str(at_a_time))
     with output.open("wb") as sink:
@@ -379,10 +380,10 @@ def _signal_and_wait(processes: list[psutil.Process], how: str, wait_ms: int) ->
 
 
 def members(ray_run: RayRun) -> list[psutil.Process]:
-    """Return the live processes of this head. This also works while the POSIX session leader (`ray start`) is still running.
+    """Return the live processes in the Ray head's POSIX session, including the session leader (`ray start`) if it still runs.
 
-    After all processes of the head have exited, the kernel may reuse the POSIX session id. If the leader's command line lacks
-    our temporary directory, the id now belongs to another program, and the result is empty.
+    The result is empty if the kernel has reused the session id for another program. That is the case if the leader's command
+    line lacks our temporary directory.
     """
     leader = ray_run.session_id
     if leader <= 1 or ray_run.boot != boot_mark() or (alive(leader) and not _mentions(leader, ray_run.temp_dir)):

@@ -140,8 +140,8 @@ def launch(
     starts a private Ray that stops with the system. If the same system is already running on that Ray, `launch` returns the
     system unchanged.
 
-    Existing data keeps its own partitions and copies. Retention and TLS settings persist across launches that omit them. By
-    default all messages are kept. If both `keep_for` and `keep_bytes` are set, a message is deleted as soon as either limit
+    Existing data keeps its numbers of partitions and copies. Retention and TLS settings persist across launches that omit them.
+    By default all messages are kept. If both `keep_for` and `keep_bytes` are set, a message is deleted as soon as either limit
     applies. Reading a deleted message raises `HistoryTrimmed`.
 
     Args:
@@ -289,7 +289,7 @@ def find_running(settings: Settings, *, data_is_given: bool) -> Cluster | None:
 def join_system(known: LocatedSystem | None) -> None:
     """Join the Ray cluster of the system `known`, unless this process is already connected to Ray.
 
-    The default is the system of the last `up`. Raises `LaunchError`.
+    If `known` is None, use the system of the last `up`. Raises `LaunchError`.
     """
     if _is_connected():
         return

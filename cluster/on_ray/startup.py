@@ -1,7 +1,7 @@
 """Starts and stops a system on the Ray that this process is connected to, and cleans up after a system that died.
 
 1. The settings, the data directory, the addresses and the Redis servers are checked before any actor is created.
-2. A system is alive if one of its actors responds. Restarting actors and exiting processes get a grace period.
+2. A system is alive if one of its actors responds. This check first waits briefly for restarting or exiting processes.
 3. A failed start stops the actors that it created. There is one exception: `up` leaves them running if `trilogue rescue` needs
    them. Only processes that were started for the system are stopped, and data is never removed.
 """
@@ -92,9 +92,9 @@ def find_alive(data: Path, progress: Progress = lambda _: None) -> RunFile | Non
 
 
 def _recovers_on_own_head(known: RunFile, progress: Progress) -> bool:
-    """Return whether the system responds within `come_back_ms`. The system is on a Ray head that `up` started.
+    """For a system on a Ray head that `up` started, return whether it responds within `come_back_ms`.
 
-    A run file without actors means that `up` was killed during startup.
+    If the run file lists no actors, `up` was killed during startup, and the system counts as dead.
     """
 
     def poll() -> str:
@@ -110,7 +110,7 @@ def _recovers_on_own_head(known: RunFile, progress: Progress) -> bool:
 
 
 def _is_alive_on_other_ray(known: RunFile, progress: Progress) -> bool:
-    """Return whether the system responds and will keep running. The system is on a Ray cluster that `up` did not start.
+    """For a system on a Ray cluster that `up` did not start, return whether it responds and will keep running.
 
     A cluster that `launch` started exits soon after the launching program is killed. In that case, wait for the system to stop.
     """
@@ -367,7 +367,7 @@ def _report_unopened(stores: dict[str, Any]) -> list[str]:
 def _wait_for_partitions(desired: Desired, supervisor: Any, deadline: float, progress: Progress, unopened: list[str]) -> None:
     """Wait until every partition accepts messages.
 
-    On timeout, raise a `LaunchError`. Its text has the state of one waiting partition, and the first line of `unopened`.
+    On timeout, raise a `LaunchError` that describes one waiting partition, and the first store waiting for Redis (`unopened`).
     """
     waiting = {0: "the Supervisor does not respond; see the logs"}
 

@@ -1,7 +1,7 @@
 """Starts, replaces and stops the Ray actors that run a group's workers. Rules:
 
-1. An actor is named `worker/GROUP/SLOT/ID`, in the system's namespace. There is no coordinator: Ray restarts a failed worker,
-   and meanwhile the SessionActors give its partitions to the worker in the next slot.
+1. An actor is named `worker/GROUP/SLOT/ID`, in the system's namespace. SLOT is the worker's index in its group. There is no
+   coordinator: Ray restarts a failed worker, and meanwhile the SessionActors give its partitions to the next worker.
 2. Old actors are replaced one by one. The new actor starts first, so the old actor keeps running if the new code cannot start.
    But if the new actor needs a resource that is fully in use, such as a GPU, the old actor stops first.
 3. An actor that does not stop when requested is killed.
@@ -37,8 +37,8 @@ PREFIX: Final = "worker/"
 WORKER_OPTIONS: Final = ACTOR_OPTIONS | {"get_if_exists": False, "scheduling_strategy": "SPREAD"}  # Defaults for `ray_options`.
 FIXED_OPTIONS: Final = {"name", "namespace", "max_concurrency", "max_task_retries", "get_if_exists"}
 
-# A dataclass defined in `__main__` is pickled by value, including the `MISSING` marker of each field without a default. A copy
-# of that marker would count as a default value, so pickle the marker by name.
+# Pickle `dataclasses.MISSING`, which marks a field without a default, by name. Otherwise a dataclass from `__main__`, which is
+# pickled by value, would get a copy of the marker, and treat that copy as a default value.
 copyreg.pickle(type(dataclasses.MISSING), lambda _: (pkgutil.resolve_name, ("dataclasses:MISSING",)))
 
 

@@ -110,7 +110,7 @@ class PartitionAccess:
         return await self._bulk.stores_of(self._partition).committed()
 
     async def frames(self, above: int, upto: int) -> tuple[int, list[Any]]:
-        """Read the handlers' message runs from frames `above` + 1 to at most `upto`. Return (last frame read, runs)."""
+        """Read the feed's runs from a store, from frame `above` + 1 to at most `upto`. Return (last frame read, runs)."""
 
         def read(frames: list[bytes]) -> tuple[int, list[Any]]:
             if not frames:
@@ -151,7 +151,7 @@ class PartitionAccess:
         return {session.removeprefix(CHECKPOINTS).rpartition("~")[0]: body != REMOVED for session, (_, body) in found}
 
     async def named(self, prefix: str, *, reserved: bool = True) -> AsyncGenerator[SessionBounds, None]:
-        """Yield the sessions whose names extend `prefix`. `$trilogue/` sessions are included only if `reserved` is true."""
+        """Yield the sessions whose names are `prefix` plus a suffix. `$trilogue/` sessions are omitted unless `reserved`."""
         async with aclosing(self._bulk.sessions(self._bulk.stores_of(self._partition), prefix, reserved=reserved)) as sessions:
             async for bounds in sessions:
                 if not bounds.session.startswith(prefix):

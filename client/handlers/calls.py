@@ -6,8 +6,8 @@ A *call* runs a handler on one timer, or on the pending messages in order. It do
    sees. If a state cannot be stored, the event that produced it fails.
 2. If an event fails, only its steps are committed. The events before it are committed in full.
 3. A step's result is stored before the handler sees it, in the same commit as the results of all earlier events.
-4. The first step claims the session. No step begins if another worker has continued the session, because that worker may
-   already have the step's result.
+4. The first step claims the session. No step begins if another worker has written a newer commit, because that worker may
+   already have run the step.
 5. A call takes no further message once it has run for `call_ms`, has run a step, or has half filled its commit.
 """
 
@@ -46,10 +46,10 @@ logger = logging.getLogger(__name__)
 A = TypeVar("A")
 
 SEND_OVERHEAD_BYTES: Final = 32
-# With more messages than this, starting a task is cheaper than checking whether any of them needs a task.
+# A call with more messages than this always gets an asyncio task. That is cheaper than checking each for an async method.
 BODIES_CHECKED_MAX: Final = 16
 LATER_S_MAX: Final = 100 * 365 * 86_400
-_WRAPPERS: Final = (f"{__package__}.classes.", "trilogue.client.spans")  # The modules between a call and its handler.
+_WRAPPERS: Final = (f"{__package__}.classes.", "trilogue.client.spans")  # Modules to omit from a handler's traceback.
 _new = tuple.__new__
 
 
@@ -85,7 +85,7 @@ Function = Callable[[Event, "Context"], Awaitable[None] | None]
 
 
 class MethodRunner(Protocol):
-    """What the handler of an actor class provides beyond its function. ``classes.runner`` implements and documents it."""
+    """The extra operations that a worker needs for an actor class. ``classes.runner`` implements and documents them."""
 
     interface: ActorInterface
     concurrency: int | None
@@ -116,7 +116,7 @@ class Handler(NamedTuple):
 
 
 class Group:
-    """Handlers that share their workers. With `begins_now`, messages stored before the group first starts are skipped."""
+    """Handlers that run on the same workers. With `begins_now`, messages stored before the group's first start are skipped."""
 
     # Warnings about patterns. The default is set on the class, because groups that an older release pickled lack this
     # attribute.
@@ -219,7 +219,7 @@ class Host(Protocol):
         """Call a step's function without blocking other sessions."""
 
     async def keep(self, cell: HandledSession, result: CallResult) -> bool:
-        """Commit the result, and return whether the commit succeeded."""
+        """Commit what the handler call has produced so far, and return whether the commit succeeded."""
 
     async def history(self, session: str, after: int, upto: int) -> list[Message]:
         """Return the untrimmed messages with `after` < seq <= `upto`, retrying until the system responds."""
@@ -543,7 +543,7 @@ class HandlerCall:
 
 
 def may_wait(effect: CallHandlerEffect) -> bool:
-    """Return whether this call of an async handler can suspend. An actor's call that runs only plain methods cannot suspend."""
+    """Return whether this call of an async handler can suspend. It cannot if it runs only non-async methods of an actor."""
     if (runner := effect.cell.handler.runner) is None:
         return True
     if effect.timer:

@@ -11,8 +11,9 @@
 K is the lowest number that puts the internal session in the same partition as the sessions that it describes. Retention removes
 superseded commits and checkpoints. The other sessions are trimmed by the code that writes them (``actors.session.retention``).
 
-All workers write commits and checkpoints under one sender id, `WRITER`. A worker that has read number k writes k + 1. If
-several workers do so, only one succeeds. Later versions may append fields to these records.
+All workers write commits and checkpoints under one sender id, `WRITER`. A worker that has read message k of such a session
+writes the next one with n = k + 1. If several workers do so, only one succeeds. Later versions may append fields to these
+records.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ WORKERS: Final = f"{RESERVED}workers/"
 WRITER: Final = sender_id_of("$", SHARED_ID)
 SPAN_US: Final = 600_000_000
 AT_ONCE: Final = 0
-"""The due time that means "immediately". Operator commands use it to make a worker reload a session."""
+"""The due time of a wake-up that fires immediately. Operator commands use it to make a worker reload a session."""
 REMOVED: Final = b""
 """The body of the checkpoint that marks a group as removed."""
 RESULTS_MAX: Final = 32
@@ -103,8 +104,8 @@ class HandlerCommit(NamedTuple):
     parked: Parked | None = None
     claim: Claim | None = None
     results: Results = {}  # noqa: RUF012  # The outcomes of an actor's latest awaited calls.
-    # (identity, n, is_due) of the last message to the results session. If `is_due` is true, this commit sends `results` there
-    # as message n.
+    # (identity, n, is_due). `identity` and `n` give the sender id and the number of the latest message that archives results.
+    # If `is_due` is true, this commit sends that message, with `results` as its body.
     archive: Sequence[Any] = ()
     trail: Sequence[Any] | None = None  # A `Trail`, or None if there is no state or an earlier release wrote the state.
     # [target, identity, first_n, [packed headers …]] for each run in `sends` or `parked.refused` that has headers. The headers
@@ -220,7 +221,7 @@ class Checkpoint(NamedTuple):
 def checkpoint_of(body: bytes | None, now_us: int) -> Checkpoint:
     """Deserialize a checkpoint. If the body is missing, return a checkpoint at frame 0.
 
-    An earlier release's retention may have deleted the checkpoint together with the handled messages.
+    The body can be missing because retention in an earlier release deleted checkpoints along with the handled messages.
     """
     if not body:
         return Checkpoint(0, now_us // SPAN_US, {}, (), 0)

@@ -6,11 +6,11 @@ and each of them may stop at any point. Work is then duplicated, but takes effec
 *Sessions*
 1. A call takes effect when its result is stored as commit k + 1, where k is the commit that it started from.
 2. If writing a commit gets any response other than "newly stored", the cached commit is dropped and the newest is loaded. Even
-   "duplicate" is no proof of success: if commit k + 1 was trimmed, the system reports it for any body.
+   "duplicate" is no proof of success. Once commit k + 1 is trimmed, any write of that number is reported as a duplicate.
 3. A commit's sends are written once the commit is stored. The next commit is written once the sends are stored. A worker that
-   loads a commit repeats its sends under the recorded numbers.
-4. The next message is the one after the cursor. The *feed* of new runs may repeat or skip messages. Skipped messages are read
-   from a store.
+   loads a commit resends its messages with the same n, so none is stored twice.
+4. A commit's *cursor* is the last handled seq, and handling continues after it. The *feed* of new runs may repeat or skip
+   messages. Skipped messages are read from a store.
 5. An unfinished event that has stored steps runs first. A due timer runs after the messages that were stored before its due
    time.
 6. A failed event is retried according to its handler's policy. The first few short delays are kept only in memory. Later delays
@@ -18,7 +18,7 @@ and each of them may stop at any point. Work is then duplicated, but takes effec
    caller. If there is no dead-letter session and no caller, the session is parked instead. A session is also parked if its next
    message was trimmed.
 7. A session without a commit starts at its first untrimmed message, or at the first message after the group's starting frame.
-   If no other worker has seen the frame with the session's message 1, no commit can exist, so loading is skipped.
+   If this worker is the first to see the session's message 1, no commit can exist yet, so none is loaded.
 8. Only commits below the newest one are trimmed. They are trimmed from time to time, and at once when a handler clears its
    `dict` state. A commit keeps its predecessor's results, unless the predecessor has archived them.
 
@@ -30,13 +30,14 @@ and each of them may stop at any point. Work is then duplicated, but takes effec
     begins.
 
 *Checkpoints*
-12. A checkpoint lists all busy sessions. A worker that resumes from it acts as if an alarm had fired for each of them.
+12. A checkpoint lists all *busy* sessions, which are those with unfinished work. A worker that resumes from it acts as if an
+    alarm had fired for each of them.
 13. Checkpoints are numbered like commits. After a conflict the dispatcher resumes from the newest checkpoint.
-14. A span's alarms are trimmed once a checkpoint has passed them. This includes alarms that arrive after their span has ended.
+14. A span's alarms are trimmed once a checkpoint records that they have fired. This includes alarms that arrive after their
+    span has ended.
 15. If the group has a new pattern, the log is scanned again from the group's starting frame.
 16. While more sessions are busy than a checkpoint can list, no checkpoint is written and no alarm fires. The dispatcher still
-    consumes the feed, because a larger backlog needs fewer commits per message. It pauses the feed once the checkpoint is
-    overdue.
+    consumes the feed, because each commit can then cover more messages. It pauses the feed once the checkpoint is overdue.
 
 *Claims* prevent duplicate work, and find events that kill workers. No guarantee of rules 1 to 16 depends on them.
 
@@ -44,9 +45,9 @@ and each of them may stop at any point. Work is then duplicated, but takes effec
 18. If another worker has claimed a session, the session waits. The wait ends when the commit changes, when that worker is dead,
     or after `feed_silent_ms`. To prevent this timeout, a worker that has lost the partition renews the claims of its running
     calls.
-19. A claim left by a dead worker counts as a death. Any message that the dead worker's call may have received is then handled
-    in a call of its own, which claims the session first. After `DEATHS_MAX` deaths without progress the event has failed
-    permanently.
+19. A claim left by a dead worker counts as one *death* for the session. Any message that the dead worker's call may have
+    received is then handled in a call of its own, which claims the session first. After `DEATHS_MAX` deaths without progress
+    the event has failed permanently.
 20. While `is_careful` is set, every call claims its session before it runs.
 21. A call is cancelled when its commit is outdated. An operator's alarm makes the dispatcher check for a newer commit.
 """
@@ -193,10 +194,7 @@ class Dispatcher:
         return cell.commit.state if cell is not None and cell.commit is not None and cell.number >= number else None
 
     def has_seen(self, frame: int) -> bool:
-        """Return whether all sessions with work have been marked busy.
-
-        Work means a due timer wake-up, or a message in the frames up to `frame`.
-        """
+        """Return whether the feed has been consumed up to `frame`, and no timer wake-ups are still being loaded."""
         return self._frame is not None and self._frame >= frame and self._loading is None
 
     @property
@@ -327,7 +325,7 @@ class Dispatcher:
             self._passed = [*others, TrimSessionEffect(run[1], run[4] + len(run[7]))]
 
     def _fire_alarm(self, due_us: int, session: str, begins_after: int | None = None) -> None:
-        # Delay the session. If the worker kept committing, an operator's commit would always lose the race.
+        # An operator's wake-up pauses a busy session briefly. Otherwise the worker's commits would always beat the operator's.
         if due_us == AT_ONCE and session in self.busy:
             self.busy[session].delay_ms = self._limits.operator_ms
             self.busy[session].must_check = True
@@ -369,7 +367,7 @@ class Dispatcher:
             if not follows or cell.waiting_bytes * len(self.busy) > self._limits.busy_bytes_max:
                 return
         size = RUN_OVERHEAD_BYTES + MESSAGE_OVERHEAD_BYTES * len(bodies) + sum(map(len, bodies))
-        # Someone other than the original sender may have replaced the body. So the message does not count as sent by a handler.
+        # An edited message never counts as sent by a handler, because someone else may have written its new body.
         sender_id = run[2] if run[0] != REPLACED else sender_id_of(sender_of(run[2]), SHARED_ID)
         headers = headers_of(run) if len(run) > 8 else ()
         if headers:
@@ -506,7 +504,8 @@ class Dispatcher:
     def still_running(self, cell: HandledSession) -> None:
         """Call this regularly during a handler call.
 
-        While no alarms fire (rule 16), this triggers the check of the call's commit and the renewal of its claim.
+        While too many sessions are busy, no alarms fire (rule 16). This method then checks for a newer commit and renews the
+        call's claim.
         """
         if cell.is_called and not self._has_room:
             cell.must_check, cell.must_renew = True, not self.is_owner
@@ -532,7 +531,7 @@ class Dispatcher:
     def _watch_call(self, cell: HandledSession) -> None:
         """Cancel a running call, check its commit or renew its claim, as needed (rules 18 and 21).
 
-        The call has no result that waits to be committed.
+        This method is used only while the call has no result that waits to be committed.
         """
         commit = cell.commit
         if commit is None or commit.needs_operator:
@@ -550,8 +549,8 @@ class Dispatcher:
         """Decide how a call claims its session, and limit its messages (rules 19 and 20)."""
         cell, cursor, deaths = effect.cell, effect.commit.cursor, _deaths(effect.cell, effect.commit)
         claim = effect.commit.claim
-        # The claiming worker may only be slow. A seized claim is never seized again, or two slow workers could preempt each
-        # other forever.
+        # The worker whose claim has expired may just be slow. A claim that replaced an expired one is never replaced in turn,
+        # or two slow workers could preempt each other forever.
         if claim is not None and cell.expired_claim == cell.number and (claim.is_seized or not self.is_careful):
             return effect._replace(claiming=Claiming.NEVER)
         is_suspect = deaths > 0 or cursor < cell.singly_upto
@@ -730,7 +729,7 @@ class Dispatcher:
             self._sent(cell, write, outcome)
             return
         is_stored = outcome is not None and not outcome.code and not outcome.duplicate
-        # For commits of a steady size, this is true once every 2**k commits. The larger the commits, the smaller k is.
+        # Trim about once per `SUPERSEDED_BYTES_MAX` of commits. `n & -n` is the largest power of two that divides n.
         is_large = (write.first_n & -write.first_n) * len(write.bodies[0]) >= SUPERSEDED_BYTES_MAX
         if is_stored and (is_large or write.first_n % self._limits.commits_kept_max == 0):
             self.effects.append(TrimSessionEffect(write.session, write.first_n))
@@ -749,7 +748,10 @@ class Dispatcher:
         self._responded(cell)
 
     def _sent(self, cell: HandledSession, write: WriteRunEffect, outcome: Written | None) -> None:
-        """Handle a send's outcome. A refusal means that the SessionActor was replaced, or the target was closed or restored."""
+        """Handle a send's outcome.
+
+        A send is refused if the SessionActor was replaced, or if the target session was closed or restored from a backup.
+        """
         if outcome is None:
             self.effects.append(write)
             return

@@ -23,7 +23,7 @@ class PendingRun(NamedTuple):
 
 
 class CallResult(NamedTuple):
-    """What a handler call has produced since its previous result.
+    """The progress that a handler call reports to the dispatcher. It covers the work since the call's previous report.
 
     If `waiter` is set, the call waits for a `ResumeCallEffect`.
     """
@@ -54,7 +54,7 @@ class Claiming(Enum):
 
     ON_DEMAND = auto()  # Before the first step, or when the call turns out to be slow.
     FIRST = auto()  # Before the handler runs, because it may kill the worker.
-    NEVER = auto()  # An unresponsive worker holds the claim and may still finish. The first of the two commits wins.
+    NEVER = auto()  # An unresponsive worker holds the claim. Both workers run the call, and the first to commit wins.
 
 
 class HandledSession:
@@ -89,7 +89,7 @@ class HandledSession:
         self.must_check = self.must_renew = False  # Whether the running call's commit must be checked, or its claim renewed.
         # For another worker's claim: (the number of its commit, the time at which this worker first saw it).
         self.watched: tuple[int, int] | None = None
-        # The number of a commit whose claiming worker has died, and of one whose claim has expired.
+        # Commit numbers. The worker that claimed commit `dead_claim` has died. The claim in `expired_claim` has timed out.
         self.dead_claim = self.expired_claim = -1
         self.singly_upto = 0  # Messages up to this seq may have killed a worker, so they get one call each.
         self.echoes = 0  # Number of consecutive commits whose events were all caused by the handler itself.
@@ -149,7 +149,7 @@ class ResumeCallEffect(NamedTuple):
 
 
 class WriteRunEffect(NamedTuple):
-    """Write a run of messages. Respond with `Dispatcher.written`. The dispatcher uses `what` to remember what it wrote."""
+    """Write a run of messages. Respond with `Dispatcher.written`. `what` tells the dispatcher which kind of write it was."""
 
     session: str
     sender_id: str

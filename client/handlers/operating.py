@@ -42,7 +42,7 @@ from trilogue.client.reading.bulk import SeqRange
 
 Order = Literal["retry", "skip", "pause", "resume"]
 PATIENCE_US: Final = 4_000_000
-"""If an event has failed, `App.state` keeps waiting only if the next retry is due within this time after the first failure."""
+"""`App.state` waits for the retries of a failing event only if they are due within this time of the event's first failure."""
 HUNG_US: Final = 1_000_000
 """After a handler call has run this long, the `skip` command treats it as hung and may skip its event."""
 OVERDUE_US: Final = 10_000_000
@@ -310,7 +310,7 @@ async def _behind(access: PartitionAccess, names: GroupSessionNames) -> dict[str
 async def _unfinished(access: PartitionAccess, names: GroupSessionNames) -> tuple[dict[str, int | None], bool]:
     """Return the sessions that a new worker would check, and whether that list is complete.
 
-    The sessions are mapped to seqs, as in `Checkpoint.busy`.
+    As in `Checkpoint.busy`, each session maps to the seq just before the first message that was seen in it.
     """
     [(_, body)] = await access.newest([names.checkpoints])
     checkpoint, upto = checkpoint_of(body, wall_us()), await access.committed()

@@ -2,7 +2,7 @@
 
 When a worker takes a partition, it increments a stored counter before calling any handler. It resets the counter once the
 backlog is handled. So a worker that finds the counter above zero knows that its predecessor did not finish. Each call then
-claims its session first (`is_careful`). If the worker crashes, the claim shows which session was running.
+claims its session before the handler runs (`is_careful`). If the worker crashes, the claim shows which session was running.
 """
 
 from __future__ import annotations

@@ -144,7 +144,7 @@ class RunningCalls:
     ) -> None:
         """Run the call, and hold the permit until the handler ends.
 
-        While a call waits for its permit, it has no slot, no claim and no timeout.
+        While a call waits for its permit, it holds no `Isolation` slot and no claim, and its timeout has not started.
         """
         if not self._host.is_owner:
             self._finish(one, None)

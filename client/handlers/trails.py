@@ -15,10 +15,10 @@ TIMERS_MAX: Final = 16
 
 
 class Trail(NamedTuple):
-    """The state began empty after message `after`, and reflects every later message except the skipped ones."""
+    """The history of a state. It was empty after message `after`, and reflects all later messages except the skipped ones."""
 
     after: int
-    skipped: Sequence[Sequence[int]] = ()  # The earliest ranges [first seq, last seq] that were handled without effect.
+    skipped: Sequence[Sequence[int]] = ()  # The earliest ranges of skipped messages, each as [first seq, last seq].
     more_skipped: int = 0  # A digest of the ranges that `skipped` has no room for, or 0 if there are none.
     # [cursor, name, due_us] for each past timer, in order. `due_us` is 0 for a skipped timer. The field is None if there were
     # too many timers.

@@ -236,7 +236,7 @@ class _PartitionWorker:
             else:
                 dispatcher.consume_feed(above, upto, chain.from_iterable(map(unpack_items, pages)))
                 self._context.run(self._run_effects)
-                # Sending now lets this partition's stores work while the worker handles other partitions.
+                # Send the queued writes now, so that the stores process them while the worker handles other partitions.
                 if not self._access.writes.send(self._names.partition):
                     await asyncio.sleep(0)  # Let async handlers commit before the next poll for messages.
 
@@ -294,7 +294,8 @@ class _PartitionWorker:
                 if len(dispatcher.effects) > 1:
                     effects.extendleft(reversed(dispatcher.effects))
                     dispatcher.effects.clear()
-                self._do(dispatcher.effects.pop() if dispatcher.effects else effects.popleft())  # Follow-up effects come first.
+                # Effects caused by the previous effect run first.
+                self._do(dispatcher.effects.pop() if dispatcher.effects else effects.popleft())
                 if clock() > end_s:
                     self._schedule()
                     return
@@ -522,7 +523,8 @@ class WorkerThread:
         try:
             with contextlib.closing(self._loop):
                 while not work.done():
-                    # If a handler's task raises one of these, the handler gets the exception too. So keep the loop running.
+                    # asyncio stops the loop if a task raises one of these exceptions. The handler that awaits the task gets the
+                    # exception too, so just resume the loop.
                     with contextlib.suppress(SystemExit, KeyboardInterrupt):
                         self._loop.run_until_complete(work)
         except BaseException as error:

@@ -122,7 +122,7 @@ class Deadlines:
         def saved(failure: TrilogueError | None) -> None:
             request.is_durable = True
             if failure is not None or not request.was_submitted:
-                # After a disk failure, the next process may send the message.
+                # After a disk failure the file may not mark the message as given up, so the next process may send it.
                 request.notify(may_be_stored=failure is not None)
 
         self._outbox.give_up(queue, n, saved)

@@ -14,7 +14,8 @@ form a *batch*. A message is *settled* once it has an outcome. A `SenderQueue` i
 6. A commit that finds the disk full is retried until there is space, and its messages wait. From the fourth failure on, all
    messages that are not in the file are refused. They are stored nowhere, so their numbers can be reused (G8).
 7. A reader's cursor never moves backwards: the higher of two confirmations is written.
-8. If two consecutive calls of `prune` find a batch partly settled, the batch is rewritten without its settled messages.
+8. `prune` runs periodically. If it finds a batch partly settled twice in a row, the batch is rewritten without its settled
+   messages.
 """
 
 from __future__ import annotations
@@ -97,7 +98,8 @@ class GivenUpNumbers:
     """Tracks which given-up message numbers must be written to the file, and which can be deleted from it."""
 
     def __init__(self) -> None:
-        self._waiting: list[tuple[SenderQueue, int, OnDurable]] = []  # Holds `n + queue.shift`, which survives renumbering.
+        # The int is `n + queue.shift`, which stays the same when the queue is renumbered.
+        self._waiting: list[tuple[SenderQueue, int, OnDurable]] = []
         self._in_flight: list[tuple[SenderQueue, int, OnDurable]] = []
         self._in_file: dict[tuple[str, str, str], int] = {}  # The highest given-up number of each sender queue.
 
@@ -193,11 +195,11 @@ class FileOutbox(Outbox):
         self._stored_id = self.outbox_id
         self._next_batch = 1
         self._live = 0  # Number of batches in the file.
-        # The commit in flight, the messages that it saves, and the number of sender queues that it removes from `dirty`.
+        # The commit in flight, the messages that it saves, and the number of sender queues that it saves completely.
         self._in_flight: tuple[OutboxCommit, list[QueueSlice], int] | None = None
         self._awaits_space = False  # True while a commit that found the disk full waits for its retry.
-        self._marks_done = 0  # Total number of sender queues that commits have removed from `dirty`.
-        # `when_saved` callbacks, each with the value of `_marks_done` at which it is called.
+        self._marks_done = 0  # How many times a commit has saved a sender queue completely.
+        # (count, callback) for each `when_saved` call. The callback runs once `_marks_done` reaches the count.
         self._savers: deque[tuple[int, OnDurable]] = deque()
         self._rows: list[QueueRow] = []  # Final rows of retired or stopped sender queues, for the next commit.
         self._retired = False  # True if the file has rows of retired sender queues.
@@ -357,7 +359,7 @@ class FileOutbox(Outbox):
     def _take_dirty(self, batch: FileBatch) -> tuple[list[QueueSlice], int]:
         """Select about `outbox_commit_bytes_max` of unsaved messages.
 
-        Return them, and the number of queues that have no unsaved message left over.
+        Return them, and the number of queues whose unsaved messages were all selected.
         """
         saving: list[QueueSlice] = []
         room = self.limits.outbox_commit_bytes_max
@@ -461,7 +463,7 @@ class FileOutbox(Outbox):
         return refused
 
     def _refuse_for_full_disk(self) -> int:
-        """Refuse all unsaved messages and return their count. The rest of the commit will still be retried."""
+        """Refuse all unsaved messages and return their count. The commit's other changes will still be retried."""
         assert self._in_flight is not None
         commit, saving, marks = self._in_flight
         error = OutboxDiskFull(f"{self.trouble}; unsaved messages are not stored: send them again afterwards")
@@ -541,7 +543,7 @@ class FileOutbox(Outbox):
     def _should_piggyback_deletes(self) -> bool:
         """Whether the next commit should also delete settled batches.
 
-        It should if that affects few queues or frees much data.
+        The deletes are included if they affect few sender queues, or free a lot of space.
         """
         return (
             len(self._deletable_queues) <= PIGGYBACK_QUEUES_MAX
@@ -586,7 +588,7 @@ class FileOutbox(Outbox):
             self.dirty.remove(queue)
             self.dirty.insert(0, queue)
             waiting, self._savers = self._savers, deque()
-            for _, notify in waiting:  # `dirty` was reordered, so each waiter must wait for all dirty queues.
+            for _, notify in waiting:  # The order of saving has changed, so each callback must wait for all unsaved queues.
                 self.when_saved(notify)
 
     def abandon(self, queue: SenderQueue) -> None:

@@ -13,17 +13,19 @@ An `Outbox` has all queues of a client, and a `PartitionFlow` has the queues of 
 *Numbers*
 1. No number is used for two bodies. `submitted_n` is the highest number that a SessionActor may have seen. After a conflict
    (`ConflictingRetry`), the queue waits until all messages up to `submitted_n` are settled. Its remaining messages are then
-   renumbered under a new outbox id.
+   renumbered under a new *outbox id*. That is a random id which is sent with the sender name, and has its own sequence of
+   numbers.
 2. Idle queues are evicted when there are too many. Their numbering is never continued: new queues get a new outbox id.
 
 *Submissions*
 3. A message is submitted only after it is saved. An in-memory outbox counts it as saved immediately. With an outbox file, it is
    saved once its commit returns.
-4. Nothing is submitted before the SessionActor sends OPEN, or if the SessionActor's epoch is below the highest epoch seen.
-   After each OPEN, a queue restarts from its lowest unsettled number.
-5. An unacked queue is resubmitted after 1, 3, 5, 5 … seconds, and any outcome resets this backoff. While earlier submissions
-   are still being acked, the delay counts from the last such ack. Acks of later submissions do not extend the delay. They can
-   arrive first, because the SessionActor handles cached sessions ahead of sessions that it must look up.
+4. A *submission* is one request that carries messages to a SessionActor. Nothing is submitted before the SessionActor sends
+   OPEN, or if the SessionActor's epoch is below the highest epoch seen. After each OPEN, a queue restarts from its lowest
+   unsettled number.
+5. An unacked queue is resubmitted after 1, 3, 5, 5 … seconds, and any outcome resets this backoff. The delay restarts with each
+   ack of a submission that was sent before the queue's own. Acks of later submissions do not restart it. Such acks can arrive
+   first, because the SessionActor handles cached sessions ahead of sessions that it must look up.
 6. A submission has at most one run per queue, and queues are served round-robin, so each queue is submitted in order. A flow
    with a `Pacer` lets new messages accumulate while its last submission has no response (``submit_pacing``).
 
@@ -112,7 +114,7 @@ class SubmitOutcome(NamedTuple):
 
     messages: int
     first_seq: int
-    duplicate: int  # The duplicate flag of the ACKED message.
+    duplicate: int  # Nonzero if the ack reports that the messages were already stored.
     copies: int
     epoch: int
     error: TrilogueError | None
@@ -143,8 +145,8 @@ class Flush:
 class SenderQueue:
     """The sender queue: the pending messages of one sender in one session, and the next message number.
 
-    `bodies`, `times` and `futures` are parallel lists, because an object per message would be too slow. A message's `place` is
-    its number plus `shift`, and stays the same when the queue is renumbered.
+    `bodies`, `times` and `futures` are parallel lists, because an object per message would be too slow. Renumbering changes a
+    message's n, but not `n + shift`, which is called its `place`.
     """
 
     __slots__ = (
@@ -171,7 +173,7 @@ class SenderQueue:
         self.keys: dict[int, str] = {}  # Idempotency keys by `n + shift`; most messages have none.
         self.size_bytes = self.saved_bytes = self.sent_bytes = 0
         self.saved = self.sent = 0
-        # Membership in the work lists.
+        # These flags say which lists of pending work contain this queue.
         self.dirty = False  # In `Outbox.dirty`: has messages to save.
         self.queued = False  # In `PartitionFlow.waiting`: has messages to submit.
         self.watched = False  # In `PartitionFlow._watched`: has messages in flight or awaiting a retry.
@@ -254,7 +256,7 @@ class SenderQueue:
         return size
 
     def recall(self, messages: int) -> tuple[int, int]:
-        """Keep only the first `messages` in flight. Return how many messages and bytes were taken out of flight."""
+        """Mark the in-flight messages after the first `messages` as unsent. Return their count and their size in bytes."""
         if messages >= self.sent:
             return 0, 0
         self.retried_n = self.submitted_n
@@ -430,7 +432,7 @@ class Outbox:
         queue.size_bytes += size
         if key is not None:
             queue.keys[queue.next_n - 1 + queue.shift] = key
-        # Fast path for a lone message. It skips `save`, `take` and one loop iteration, and takes 3.2 µs instead of 5.5 µs.
+        # Submit the outbox's only message directly. Skipping `save`, `take` and a loop iteration cuts 5.5 µs to 3.2 µs.
         if awaited and (flow := queue.flow) is not None:
             if self.messages == 1 and not self.durable and flow.submit_now(queue):
                 return queue
@@ -831,7 +833,7 @@ class PartitionFlow:
         return (runs, given_up) if runs or given_up else None
 
     def take_alone(self, queue: SenderQueue, now: float) -> list[Any] | None:
-        """Return a run with the client's only message, or None to fall back to `take`.
+        """Return the run to submit when the outbox holds just one message, or None to fall back to `take`.
 
         The run shares the queue's lists, so the caller must serialize it immediately.
         """
@@ -1019,7 +1021,10 @@ class PartitionFlow:
             self.ready(queue, first=True)
 
     def _out_of_order(self, queue: SenderQueue, first_n: int, expected_n: int) -> None:
-        """Resubmit from `expected_n`. Repeated refusals for runs that were already in flight are ignored."""
+        """Handle an out-of-order refusal by resubmitting from `expected_n`.
+
+        Other runs that were already in flight get the same refusal. Those refusals are ignored.
+        """
         if expected_n < queue.first_n:
             text = (
                 f"session {queue.session!r}: the system expects number {expected_n} of sender {queue.sender!r}, "

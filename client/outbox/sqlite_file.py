@@ -310,7 +310,7 @@ def _file_id_of(path: str) -> _FileId:
 def _opened(path: str, log: str, outbox_id: str | None) -> tuple[sqlite3.Connection, bool]:
     """Open and lock the file. Return the connection, and whether the file's WAL is lost.
 
-    A new file gets `outbox_id`. If that is None, a `NOT NULL` constraint prevents the creation of a new file.
+    A missing file is created with `outbox_id`. Pass None if the file must exist: creating it then fails a `NOT NULL` check.
     """
     parent = _open_files.get(_file_id_of(path))
     if parent is not None and parent != os.getpid():

@@ -4,13 +4,13 @@ For the client, the SessionActor and the stores, an extra submission costs far m
 
 1. An idle client submits at once.
 2. While a submission has no response, new messages accumulate.
-3. After the response, messages keep accumulating until an iteration of the event loop adds none. So all callers that the ack
-   woke get their next messages into the same submission. A program that posts without pause gets large submissions.
+3. After the response, messages keep accumulating until an iteration of the event loop adds none. The ack wakes several callers,
+   and this lets their next messages share one submission. A program that posts without pause gets large submissions.
 4. The delay ends at most `post_linger_s` after the previous submission. If a caller of `send` is waiting, the limit is
    `send_linger_s` instead.
-5. Callers of durable actors are woken by their results, not by the ack. So if a submission has such calls, their results count
-   as its response. A method may be slow, so the wait for results lasts at most `RESULT_ROUND_TRIPS` times the ack's latency,
-   and at most `post_linger_s`.
+5. Callers of durable actors are woken by their results, not by the ack. So after a submission with such calls, rules 2 and 3
+   wait for the results instead. A method may be slow, so the wait for results lasts at most `RESULT_ROUND_TRIPS` times the
+   ack's latency, and at most `post_linger_s`.
 6. An extra run costs several times as much as an extra message in a run. So when `post_linger_s` ends a delay, the submission
    includes only the `FLOOD_RUNS_MAX` sessions that have waited longest. The other sessions keep accumulating messages until
    their turn, or until the program pauses.

@@ -1,14 +1,14 @@
 """Bulk reads directly from the stores, for tables, exports and handlers.
 
-Pages bypass the partition's SessionActor, so a large read does not delay writers. A *span* is a requested range of a session's
-history. Rules:
+The data bypasses the partition's SessionActor, so a large read does not delay writers. A *span* is a requested range of a
+session's history. Rules:
 
 *What is read*
 1. Each requested message is returned once. Spans are returned in the requested order, and each span in seq order (G7).
-2. A few requests are in flight at a time, and only their responses are held in memory. A long span is split into *windows*. The
-   response for a window has the runs that *begin* in it, because run boundaries are not known in advance.
-3. If a page ends early or has a gap, the data after that point is discarded and requested again. Messages that were trimmed in
-   the meantime either raise an error or are skipped, as the caller chooses.
+2. A few requests are in flight at a time, and only their responses are held in memory. A long span is split into *windows*. A
+   run may cross the end of a window, so the response for a window has all runs that *begin* in it.
+3. If a response (a *page*) ends early or has a gap, the data after that point is discarded and requested again. Messages that
+   were trimmed in the meantime either raise an error or are skipped, as the caller chooses.
 
 *Which store is queried*
 4. The partition's SessionActor reports the last committed frame, and the stores that hold the partition. No request reads
@@ -253,7 +253,7 @@ class PartitionStores:
     async def _first_response(self, addresses: list[str], *request: Any) -> tuple[str, Any]:
         """Return the first response and the store's address. Raises `Unavailable` or `Refused` if all stores fail."""
         routes = self._links.routes
-        heard: dict[str, int] = {}  # Each store's `Routes.heard` counter at the time when the request was sent to it.
+        heard: dict[str, int] = {}  # For each store, the counter of received data (`Routes.heard`) when the request was sent.
 
         async def ask(address: str) -> tuple[str, Any]:
             before = dict(heard)
@@ -347,10 +347,11 @@ class BulkReader:
     async def edits(
         self, stores: PartitionStores, after: tuple[str, int], above: int | None = None
     ) -> tuple[list[Edit], tuple[str, int] | None]:
-        """Return a page of current edits, and the `after` for the next page (None at the end). `after` is (session, revision).
+        """Return a page of message edits, and the `after` for the next page, or None after the last page.
 
-        Without `above`, only the session in `after` is read. With `above`, the read continues with sessions whose names sort
-        later, and includes only the edits in frames after `above`.
+        The page starts after the (session, revision) in `after`, and has only edits that are still in effect. If `above` is
+        None, only that session is read. Otherwise the sessions whose names sort later are read too, and only edits in frames
+        after `above` are returned.
         """
 
         def read(response: Any) -> tuple[list[Edit], tuple[str, int] | None]:

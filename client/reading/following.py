@@ -4,7 +4,7 @@
    to read the previous one. So a slow program holds a bounded number of pages, and the system buffers nothing for it.
 2. Each request names the position after the previous page. So a retry neither repeats nor skips a message, even if it goes to
    another writer.
-3. The cursor advances in the same step in which the program gets a message or the report of a gap.
+3. The cursor advances at the moment when the program gets a message, or a `HistoryTrimmed` for missing messages.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ from trilogue.client.reading.pattern_source import LogSpan, MessagePage, Pattern
 OnTrimmed = Callable[[HistoryTrimmed], object] | None
 
 Step = tuple[int, Position, Message | HistoryTrimmed | None]
-"""(partition, its position after this step, item for the program). If the item is None, only the position advances."""
+"""One step of the iteration: (partition, new position, item to return). If the item is None, only the position advances."""
 
 
 def steps_of(partition: int, page: MessagePage) -> list[Step]:
-    """Expand a page into steps. Consecutive gaps become one error."""
+    """Convert a page to `Step` tuples. Consecutive ranges of trimmed messages become one `HistoryTrimmed`."""
     steps: list[Step] = []
     for frame, passed, entry in page.entries:
         if isinstance(entry, Gap):
@@ -145,7 +145,7 @@ class PatternSubscription:
         self._stop()
 
     def _take(self) -> Message | None:
-        """Perform the next step.
+        """Take the next `Step`: advance the position, and return the item.
 
         No function is called after the position advances, so a signal handler cannot interrupt there and lose the message.
         """

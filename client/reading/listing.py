@@ -23,7 +23,7 @@ from trilogue.client.connection.queries import LIMIT_MAX, check_count, needs
 
 @dataclass(slots=True)
 class _PartitionScan:
-    """The position of a listing in one partition. `ticket` is None at the end."""
+    """The position of a listing in one partition. `ticket` comes from the last response, and is None if no sessions remain."""
 
     partition: int
     after: str

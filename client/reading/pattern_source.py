@@ -33,10 +33,10 @@ Entry = TypeVar("Entry")
 
 
 class PatternPage(NamedTuple, Generic[Entry]):
-    """A page of entries and gaps, in log order.
+    """A page of matching messages, and of gaps where messages were removed, in log order.
 
-    Each is listed as (frame, passed, item), where `frame` and `passed` are the position before the item. `end` is the position
-    after the page.
+    Each entry is (frame, passed, item). Its first two fields are the `LogPosition` before the item. `end` is the position after
+    the page.
     """
 
     entries: list[tuple[int, int, Entry | Gap]]
@@ -47,9 +47,9 @@ MessagePage = PatternPage[list[Message]]
 
 
 class LogSpan(NamedTuple):
-    """A reader's starting position in a partition, and the last frame that had records when the reader started.
+    """The part of a partition's log that was already stored when a reader started: from `start` to frame `last`.
 
-    ``store.pattern_scan`` explains `baseline`.
+    `baseline` records what retention had removed by then, so that it is not reported as a gap (``store.pattern_scan``).
     """
 
     start: LogPosition
@@ -124,7 +124,7 @@ class PatternSource:
         return await stores.ask(lambda response: (response[0], response[1]), MessageType.ORIGIN)
 
     def stored(self, span: LogSpan) -> AsyncGenerator[PatternPage[Run], None]:
-        """Yield the pages of the span, from a store."""
+        """Read the frames of `span` from a store, and yield the matching runs in pages."""
         return self._stored(span, _as_run)
 
     def stored_messages(self, span: LogSpan) -> AsyncGenerator[MessagePage, None]:
@@ -156,7 +156,10 @@ class PatternSource:
 async def open_sources(
     links: Links, bulk: BulkReader, filters: Filters, start: Cursor | str, size_bytes: int
 ) -> list[tuple[PatternSource, LogSpan]]:
-    """Return each partition's source and span. `start` is a cursor, `START` or `NOW`. The sources share `size_bytes`."""
+    """Return a `PatternSource` and its `LogSpan` for each partition.
+
+    `start` is a cursor, `START` or `NOW`. `size_bytes` is divided among the partitions.
+    """
     partitions = await bulk.partitions()
     starts: list[LogPosition | str]
     starts = [*start.positions_in(bulk.cluster, partitions)] if isinstance(start, Cursor) else [start] * partitions

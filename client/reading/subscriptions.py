@@ -9,8 +9,8 @@ at the partition's SessionActor and fills the buffer. Rules:
 2. Missing messages are fetched before any later message of the session is delivered. If they were trimmed, the subscription
    raises `HistoryTrimmed` after the earlier messages. A gap is never skipped.
 3. Outstanding credit plus buffered messages never exceed `WINDOW_MESSAGES` and `WINDOW_BYTES` (plus one message), for any
-   number of sessions. Each PartitionReader has an equal share, and at least `SHARE_MESSAGES_MIN` and `SHARE_BYTES_MIN`. New
-   credit is granted whenever a quarter of a share is free, not after each message.
+   number of sessions. Each PartitionReader has an equal share of these limits, but at least `SHARE_MESSAGES_MIN` and
+   `SHARE_BYTES_MIN`. New credit is granted whenever a quarter of a share is free, not after each message.
 4. When one PartitionReader fails permanently, all stop. The program gets the buffered messages and then the error.
 5. A subscription is closed when the program drops its last reference; its tasks do not keep it alive.
 6. A cancelled wait consumes no message.
@@ -68,7 +68,7 @@ StartSeqs = Mapping[str, int | None]
 NotBefore = dict[str, int]
 """Maps sessions to the log time before which their messages are dropped (rule 7)."""
 Starts = Callable[[NotBefore], Awaitable[StartSeqs]]
-"""A function that resolves a subscription's starting seqs, and may add entries to its `NotBefore`."""
+"""A function that returns a subscription's starting seqs. For `since`, it also fills in the `NotBefore` that it is passed."""
 
 _numbers = itertools.count(1)
 
@@ -173,7 +173,7 @@ class PartitionReader:
         self.size_bytes -= delivery.size_bytes
         inbox = self._inboxes.get(delivery.session)
         if inbox is None:
-            self._before[delivery.session] += delivery.runs  # For an unknown session, the link reports the KeyError.
+            self._before[delivery.session] += delivery.runs  # An unsubscribed session raises KeyError, which the link reports.
         elif delivery.dense and inbox.follow_on(delivery.first_seq, delivery.last_seq):
             self._links.heads.note(delivery.session, delivery.last_seq)
             self._buffer.arrived(delivery.messages, delivery.size_bytes)
@@ -535,7 +535,7 @@ class Subscription:
 
 
 class MissedMessages:
-    """The async iterator of `Client.sync`. It uses a subscription, and switches to history requests after a trim error."""
+    """The async iterator of `Client.sync`. It reads through a subscription, and by history pages after `HistoryTrimmed`."""
 
     def __init__(
         self,

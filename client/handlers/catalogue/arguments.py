@@ -1,12 +1,13 @@
 """Checks a call's JSON arguments against the catalogue, and encodes them for its message. Pure. Rules:
 
-1. jsonschema checks the structure. pydantic checks formats, patterns, and scalars that have the keyword `SCALAR`. So the worker
-   accepts what is accepted here, except that the user's own validators run only in the worker.
+1. jsonschema checks the structure. pydantic checks formats, patterns, and scalars that have the keyword `SCALAR`. So arguments
+   that pass here also pass in the worker, unless a user-defined validator rejects them. Those validators run only in the
+   worker.
 2. The encoding is canonical, so a repeated call with equal JSON has an equal body.
 3. pydantic reads a JSON number with a fraction or an exponent as a float. Where that would change a `Decimal` or an `int`, the
    number is rewritten as a string or as an integer.
-4. A value is checked against each union only once, and each branch is abandoned at its first error. Without this, nested unions
-   would take exponential time.
+4. A value is checked against each union type only once. The check of a union's branch stops at its first error. Without this,
+   nested unions would take exponential time.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ _FORMATS: Final[dict[str, Any]] = {
     "ipvanyaddress": pydantic.IPvAnyAddress, "ipvanynetwork": pydantic.IPvAnyNetwork,
     "ipvanyinterface": pydantic.IPvAnyInterface, "base64": pydantic.Base64Bytes, "json-string": pydantic.Json,
 }  # fmt: skip
-"""The formats whose types pydantic validates with Python functions. `SCALAR` cannot describe such functions."""
+"""The pydantic type that checks each JSON Schema `format`. These checks are Python code, which `SCALAR` cannot express."""
 _Errors = Iterator[ValidationError]
 
 
@@ -162,7 +163,8 @@ def _union(validator: Any, union: list[Schema], value: Any, _: Schema) -> _Error
                 known[key] = branch
                 return
             errors.append(error)
-        # Report the branch that the caller probably meant: its tag and type match, and its error is the deepest.
+        # Report the error of the union branch that the caller probably meant. Prefer a matching discriminator, then the most
+        # deeply nested error, then a matching type.
         known[key] = max(errors, key=lambda one: (one.validator != "const", len(one.path), one.validator != "type"))
     if isinstance(found := known[key], ValidationError):
         yield ValidationError(found.message, path=found.path, validator=found.validator)
@@ -213,7 +215,7 @@ def _format_adapter(name: str) -> pydantic.TypeAdapter[Any]:
 
 
 def _multiple(_: Any, factor: float, value: Any, schema: Schema) -> _Errors:
-    """Check `multipleOf` for integers only. Other numbers are checked through `SCALAR`.
+    """Check `multipleOf` for integers only. pydantic checks it for other numbers (`SCALAR`).
 
     jsonschema divides floats, so it would refuse 0.07 as a multiple of 0.01.
     """

@@ -2,9 +2,9 @@
 
 1. A class name belongs to one group until that group is removed. If two groups shared a name, both would run every call in
    `CLASS/ID`.
-2. The worker that started last determines its group's descriptions. Nothing is written if they are unchanged.
-3. A change is a conditional write of the next message, so concurrent workers cannot lose an entry or share a name. Earlier
-   messages are trimmed.
+2. A group's class descriptions come from its most recently started worker. Nothing is written if they are unchanged.
+3. A new version of the catalogue is stored with a conditional write. So concurrent workers cannot overwrite each other's
+   entries, or reserve the same name. Older versions are trimmed.
 """
 
 from __future__ import annotations

@@ -24,7 +24,7 @@ def readable(packed: bytes) -> Any:
 
 
 def result_json(outcome: bytes) -> bytes:
-    """Return a successful call's outcome as JSON text, even if the call was made from Python."""
+    """Return a successful call's result as JSON text. A result that was encoded for a Python caller is converted."""
     return outcome[1:] if outcome[:1] == JSON else json.dumps(readable(outcome[1:]), separators=(",", ":")).encode()
 
 

@@ -1,8 +1,9 @@
 """A worker's side of the caps on concurrent calls. ``protocol.delivery.permits`` describes the table that grants the permits.
 
 1. Each call of an async method waits for its own permit, in order of arrival. When the call ends, the permit is returned.
-2. A plain method needs no permit. It waits only if an earlier call of the same actor is waiting for a permit.
-3. A running call continues even if its permit is lost. After reconnecting, the worker reports that it holds the permit.
+2. A non-async method needs no permit. It waits only if an earlier call of the same actor is waiting for a permit.
+3. A running call continues even if the worker loses its connection to the table. After reconnecting, the worker reports that it
+   holds the permit.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from trilogue.client.handlers.calls import Group, Handler
 from trilogue.client.handlers.dispatcher import _up_to
 from trilogue.client.handlers.effects import CallHandlerEffect
 
-PLAIN_EVENTS_MAX: Final = 256  # The most events that one handler call of a capped class runs without a permit.
+PLAIN_EVENTS_MAX: Final = 256  # The most non-async method calls in one handler call, if the class has a concurrency cap.
 
 Permit = AbstractAsyncContextManager[None]
 """Waits for a permit on entry, and returns it on exit."""
@@ -74,7 +75,7 @@ class Permits:
     def for_effect(self, effect: CallHandlerEffect) -> tuple[CallHandlerEffect, Permit | None]:
         """Return the handler call to run, and the permit that it needs.
 
-        If the first events call plain methods, the handler call is shortened to those events, and the permit is None.
+        If the first events call non-async methods, the returned call has only those events, and needs no permit (None).
         """
         handler, cursor = effect.cell.handler, effect.commit.cursor
         if (runner := handler.runner) is None or runner.concurrency is None:

@@ -37,7 +37,7 @@ class ReadOnlyServer:
         self._permits, self._slots = permits, asyncio.Semaphore(access.limits.calls_at_once_max)
 
     def asked(self, connection: Connection, ticket: int, session: str, number: int, body: bytes) -> None:
-        """Handle an ASKED message. The SessionActor limits the number of unanswered ones."""
+        """Start a read-only call that arrived in an ASKED message. The SessionActor limits how many such calls are pending."""
         self._tasks.spawn(self._answer(connection, ticket, session, number, body), "trilogue-read-only")
 
     async def _answer(self, connection: Connection, ticket: int, session: str, number: int, body: bytes) -> None:

@@ -6,8 +6,8 @@
    `on_error` method.
 3. Any other call that raises is a failed event. Its method's retry policy applies, or the class's if the method has none.
 4. A message that is not a call gets an error as its result, so it cannot block the actor.
-5. Only calls from handlers may name receivers for their outcome. If clients could name receivers, they could write to sessions
-   for which their token has no rights.
+5. A one-way call may name *receivers*: actor methods that get its result or its error. Only calls from handlers may do so.
+   Otherwise a client could use a receiver to write to a session for which its token has no rights.
 """
 
 from __future__ import annotations
@@ -155,7 +155,10 @@ class ActorRunner:
     # ------------------------------------------------------------------ read-only calls
 
     async def read(self, session: str, state: bytes, body: bytes) -> bytes:
-        """Run a read-only call on a copy of this committed state, or compare two calls. Return the outcome."""
+        """Run a read-only call on a copy of this committed state, and return its outcome.
+
+        `body` may instead hold two calls to compare. The outcome then says whether their arguments are equal.
+        """
         try:
             call = unpack_call(body)
             if call is None and (calls := unpack_comparison(body)):

@@ -19,7 +19,8 @@ from trilogue.client.handlers.commits import Timers
 def changed_by(timers: Timers, call: CallMessage, body: bytes, stored_at_us: int, event_us: int) -> Timers:
     """Return the timers after a SCHEDULE or UNSCHEDULE message. Raises `UsageError` if the message is invalid.
 
-    `event_us` is the time of the current event. An unnamed call's timer is named after it, so a rebuild gives the same name.
+    `event_us` is the time of the current event. If the scheduled call has no name, its timer's name is derived from this time,
+    so that a replay of the event produces the same name.
     """
     if call.kind == UNSCHEDULE:
         return _without(timers, call.method, None if call.detail is None else check_schedule_name(call.detail))

@@ -2,11 +2,12 @@
 
 1. Each group's commit is first replaced by an empty, paused one, the *hold*. After the hold, no commit can build on the old
    state. The hold also keeps workers from reading the session while its messages are deleted.
-2. Before the hold replaces a commit, that commit's sends are stored. They are committed, so they must not be lost. Results that
-   are due for archiving are also stored first. If they were not, a slow worker could archive them after the deletion.
+2. Before the hold replaces a commit, that commit's sends are stored. They are committed, so they must not be lost. If the
+   commit moves results to the results session, that message is also stored first. Otherwise a slow worker could store it after
+   the deletion.
 3. Messages, results and commits are *deleted* (``protocol.sequencing.mutations``), which makes the stores erase their bodies.
-4. A last commit ends the hold. Its state is empty, and its cursor is the session's last deleted seq. Commit numbers continue,
-   so the next send gets a sender id that was never used.
+4. A last commit ends the hold. Its state is empty, and its cursor is the session's last deleted seq. Commit numbers do not
+   restart. The handler's sender id is derived from a commit number, so no sender id is reused.
 5. If anything else commits between the hold and the last commit, or a new group appears, everything is repeated.
 """
 

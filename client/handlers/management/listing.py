@@ -26,7 +26,7 @@ PAGE_BYTES: Final = 16 << 20
 
 
 class Selection(NamedTuple):
-    """All sessions of one handler, or only `session`. An id is a session's name without `id_prefix`."""
+    """Selects all sessions of one handler, or only `session`. An actor's id is its session's name without `id_prefix`."""
 
     group: Group
     handler: Handler

@@ -7,8 +7,8 @@
 3. Exactly the events that originally took effect must be replayed. If that is impossible, the session is *refused*, and keeps
    its state.
 4. The new state is written as the next commit, with all other fields unchanged. If a worker commits first, the replay continues
-   up to that commit. While a call claims the session, the rebuild waits. A new commit would cancel that call, and its step
-   would run again.
+   up to that commit. The rebuild waits while a handler call claims the session, because a new commit would cancel that call and
+   make its step run again.
 """
 
 from __future__ import annotations
@@ -196,7 +196,7 @@ class _Replay:
         commit = self._done._replace(steps=self._steps.get(key, {}))
         effect = CallHandlerEffect(self._cell, commit, timer, [run] if run else (), Claiming.NEVER)
         result = await HandlerCall(effect, self).run()
-        if (task := asyncio.current_task()) is not None and task.cancelling():  # The call has caught the cancellation.
+        if (task := asyncio.current_task()) is not None and task.cancelling():  # `run` has swallowed the cancellation.
             raise asyncio.CancelledError
         if self._needs_steps and self._steps_upto < self._number:
             await self._load_steps()

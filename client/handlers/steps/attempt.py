@@ -1,15 +1,15 @@
 """The steps of one attempt at one event: which of them run, and what is recorded about them. Rules:
 
-1. A step's result is committed before the handler sees it. The step then never runs again. If the result cannot be stored, that
-   fact is committed instead, and every attempt fails.
+1. A step's result is committed before the handler sees it. The step then never runs again. If the result cannot be stored, an
+   error is committed in its place, and every attempt at the event fails.
 2. If a step has a result or is running, its name may be used again only for the same function with equal arguments.
-3. If a step fails and the handler requests another step, the failure is committed before the other step runs. When a later
-   attempt requests the failed step, it gets the committed failures in order, and then the result. A cancellation, such as a
-   timeout, counts as a failure.
+3. If a step fails and the handler requests another step, the failure is committed before the other step runs. In a later
+   attempt, each request for the failed step replays its next committed failure. After the last of these, a request gets the
+   step's result. A cancellation, such as a timeout, counts as a failure.
 4. Once its committed failures have been replayed, a step without a result runs whenever it is requested.
 
-The stored records map each step's name to its result. The record with the empty name holds ``[{name: type annotation}, {name:
-[[count, failure] …]}]``.
+The stored records map each step's name to its result. One extra record, under the empty name, holds the types of the results
+and the failures of the steps: ``[{name: type annotation}, {name: [[count, failure] …]}]``.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class StepHost(Protocol):
     """The services that a handler call provides to its steps. `event` identifies the event that a step belongs to."""
 
     async def check_newest(self, event: Any) -> None:
-        """Raise `Superseded` if another worker has continued the session."""
+        """Raise `Superseded` if another worker has written a newer commit for the session."""
 
     async def work(self, name: str, function: Callable[[], Any]) -> Any:
         """Call a step's function without blocking other sessions."""
@@ -230,7 +230,7 @@ class StepLog:
                     from trilogue.client.handlers.steps.failures import restore
 
                     error = restore(record)
-                else:  # The step was cancelled, so wait for the same cancellation to recur.
+                else:  # The step was cancelled in the earlier attempt, so wait until the handler cancels it again.
                     await asyncio.sleep(2 * record + _CANCELLATION_MARGIN_S)
                     error = TimeoutError(f"step {name!r} was cancelled")
                 error.add_note(f"Step {name!r} failed in an earlier attempt, which then continued with another step.")

@@ -1,7 +1,7 @@
 """Decides whether two uses of a step's name mean the same work: the same function with equal arguments.
 
 A loop may rebind a captured variable, or change an argument in place. So the inputs are copied when a step is requested, and
-the copies are compared. A change that a step makes to its own inputs, such as appending to a log, does not count.
+the copies are compared. The comparison ignores changes that a step makes to its own inputs, such as appending to a log.
 """
 
 from __future__ import annotations

@@ -155,8 +155,8 @@ def chat(
     """Measure rate and latency for callers that wait for each response, as most applications do.
 
     Four closed loops run first: 1 caller, 64 callers, 256 callers on 10,000 new sessions, and 64 callers that send and then
-    read the last 20 messages. Open loops follow, at 10, 50 and 80 % of the rate that 64 callers reached. Their latency counts
-    from each send's scheduled time.
+    read the last 20 messages. Open loops follow, at 10, 50 and 80 % of the rate that 64 callers reached. An open loop sends on
+    a schedule without waiting, and its latency counts from each send's scheduled time.
     """
     default_partitions = CHAT_PARTITIONS if address is None else None
     return {"workloads": _chosen("--workloads", workloads, CHAT_WORKLOADS), "partitions": partitions or default_partitions}
@@ -168,7 +168,7 @@ def peers(
     configurations: Annotated[str | None, _names("Run only these configurations of the peers", PEER_CONFIGURATIONS)] = None,
     workloads: Annotated[str | None, _names("Run only these workloads", PEER_WORKLOADS)] = None,
     seconds: WorkloadSeconds = 6,
-    warm_up: Annotated[int | None, _duration("Warm-up of each system (a third of --seconds; for Kafka at least 45 s).")] = None,
+    warm_up: Annotated[int | None, _duration("Warm-up time (default: a third of --seconds; Kafka: at least 45 s).")] = None,
 ) -> Overrides:
     """Run the same verified workloads on trilogue and on NATS, Kafka and Redis, if installed.
 
@@ -317,13 +317,13 @@ def sessions(
 @_benchmark("scenarios.sessions", without=("address",))
 def finding(
     sessions: Annotated[
-        int, _count("Number of sessions, and of messages in the long one.", limits.SESSIONS_MAX, 1_000)
+        int, _count("Number of sessions, and also of messages in the session used for seeking.", limits.SESSIONS_MAX, 1_000)
     ] = 1_000_000,
     partitions: Partitions = None,
 ) -> None:
     """Measure the time to list 100 of a million sessions by prefix, and to seek to a timestamp among a million messages.
 
-    Both times are compared with a plain send. They are also measured at a tenth of the sessions and messages.
+    Both times are compared with a plain send. They are also measured with a tenth as many sessions and messages.
     """
 
 

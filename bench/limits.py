@@ -34,8 +34,8 @@ EXIT_TIMEOUT_S: Final = 20.0
 BODY_BYTES: Final = 256  # the default size of a message body
 WARM_UP_MESSAGES: Final = 20_000
 BURST_MESSAGES: Final = 256  # messages submitted per event loop iteration
-# The limit on uncollected ack futures. It exceeds the default message count of `bench throughput`, so that benchmark never
-# pauses to collect them.
+# A load pauses to collect its acks once it holds this many futures. By default `bench throughput` sends fewer messages than
+# this, so it never pauses.
 FUTURES_MAX: Final = 600_000
 TICK_S: Final = 0.001
 TIMED_MESSAGES: Final = 20_000  # approximate number of latency samples, whatever the size of the load
@@ -62,7 +62,7 @@ PAUSE_S: Final = 3.0
 # system's timers.
 STEADY_S: Final = (0.5, 1.0)
 OFFERED_PER_S: Final = 4_000
-# Four seconds of load, which is longer than an expected stall. These messages fill a quarter of the outbox.
+# The limit on unacked messages: four seconds of load, so that sending continues during a stall. They fill 1/4 of the outbox.
 IN_FLIGHT_MAX: Final = 16_384
 
 # idle sessions
@@ -74,10 +74,10 @@ QUIET_CORES: Final = 0.05  # an actor below this CPU use is idle
 IDLE_TIMEOUT_S: Final = 600.0
 
 # handlers
-SLOW_MESSAGES: Final = 1_000  # each takes 0.5 s to handle, so together they outlast the latency measurement
+SLOW_MESSAGES: Final = 1_000  # take 0.5 s each to handle: enough to keep a handler busy while latency is measured
 PROBES_PER_ROUND: Final = 50
 PROBES_BEFORE_A_KILL: Final = 200
-ALONE_SHARE: Final = 0.25  # messages timed on an idle system, as a fraction of those timed back to back
+ALONE_SHARE: Final = 0.25  # the idle-system latency test sends this fraction of the back-to-back test's messages
 ALONE_GAP_S: Final = 0.01  # pause before each message that is timed on an idle system
 
 # the gateway
@@ -95,7 +95,7 @@ FLOOR_RESPONSE_TIMEOUT_S: Final = 30
 CONNECTIONS: Final = 4
 SINGLE_MESSAGES: Final = 2_000
 WAIT_TIMEOUT_MS: Final = 10_000
-CRASH_RESPONSES_MAX: Final = 12  # the sender is killed after at most this many responses
+CRASH_RESPONSES_MAX: Final = 12  # in the crash test, the sender is killed after at most this many responses from Redis
 CRASH_DELAY_S_MAX: Final = 0.002
 SERVER_TIMEOUT_S: Final = 20.0
 REPLICAS_TIMEOUT_S: Final = 30.0

@@ -9,9 +9,9 @@ It executes the effects of ``protocol.register.proposal``, and discovers, create
 3. The voters of voter set 1 are the *founders*. That set is created only if no founder, and no other store that responds, knows
    a voter set. It is used once all founders have it on disk.
 4. If an acceptor does not know its voter set yet, this client sends it the set (FOUND) and retries the request once.
-5. A voter set changes in steps, which another process can finish: migrate all keys in use to the current set, decide the next
-   set, notify the acceptors of the new set, and migrate the keys again, to the new set.
-6. Only a rescue adopts a voter set that no majority decided (``voter_set``, rule 5). The rescue writes each key with `restore`.
+5. Changing the voter set takes four steps. First, all of the register's keys are migrated to the current set. Then the next set
+   is decided, its acceptors are notified, and the keys are migrated to it. Another process can finish an interrupted change.
+6. A majority decides each new voter set, except in a rescue (``voter_set``, rule 5). The rescue writes each key with `restore`.
 """
 
 from __future__ import annotations
@@ -85,8 +85,8 @@ class RegisterClient:
         *,
         others: Callable[[], Iterable[str]] = tuple,
     ) -> None:
-        """`founders` are the stores that form voter set 1 (`founders_of`), and `others` returns more stores that may know a
-        voter set. Create a new client after each process start, so that its ballots are unique."""
+        """`founders` are the stores of the first voter set (`founders_of`). `others` returns further stores to ask for the
+        current voter set. Create a new client after each process start, so that no ballot number is used twice."""
         require(founders, "a register has founders")
         self._founders, self._connection_of, self._limits, self._others = tuple(founders), connection_of, limits, others
         self._voter_sets = KnownVoterSets()
@@ -105,7 +105,9 @@ class RegisterClient:
     async def compare_and_set(
         self, key: str, version: int, data: bytes, *, timeout_ms: int | None = None
     ) -> ValueWritten | VersionConflict:
-        """Set `key` if its version is `version` (0 if absent). `data` must identify the caller, so that proposals are unique.
+        """Set `key` to `data` if the key's version is `version`. An absent key has version 0.
+
+        `data` must identify the caller, so that no two callers propose the same value.
 
         Raises `Unavailable` on timeout. The change may have been applied, or may be applied later, so read the key again.
         """
@@ -264,8 +266,8 @@ class RegisterClient:
         return self._voter_sets.newest or await self._until_done(self._find_or_found)
 
     async def _find(self, number: int) -> None:
-        """Request voter set `number` from all stores and cache the first response. That set is known to its own voters, and to
-        the voters of the next set."""
+        """Request voter set `number` from all stores and cache the first response. The stores that know the set are its own
+        voters and the voters of the next set."""
 
         async def ask(connection: Connection) -> VoterSet:
             match await self._request(connection, MessageType.VOTER_SET, number):

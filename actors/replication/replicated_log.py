@@ -1,16 +1,16 @@
 """One partition's replicated log, as its SessionActor uses it.
 
-It performs the I/O for the pure state machine in ``protocol.replication.partition_writer``. An *attempt* is one
-`PartitionWriter`. Rules:
+It performs the I/O for the pure state machine in ``protocol.replication.partition_writer``. Each *attempt* to own the partition
+has its own `PartitionWriter`. Rules:
 
 1. Until a spare is ordered to `take` a partition, it only stays connected to the stores and keeps track of the voter set.
 2. If an attempt fails during the takeover, the process is a spare again. If it fails later, the process exits: a writer never
    resumes.
 3. A writer sends every store a heartbeat every `writer_ping_ms`, or `writer_rest_ping_ms` when idle. A store responds only to
    report another writer or corrupt frames. The writer backfills corrupt frames from other stores.
-4. The attempt gets a `WriterTickEvent` every `tick_ms`. While the log is idle, the attempt gets a tick only with each
-   heartbeat, and just before each other event. Ticks count only the time that this process ran, so a suspended or busy writer
-   does not mistake its stores for slow (``protocol.timing.failure_detector``).
+4. The attempt gets a `WriterTickEvent` every `tick_ms`. While the log is idle, ticks are rarer: one comes with each heartbeat,
+   and one just before any other event. Ticks count only the time that this process ran, so a writer that was suspended or busy
+   does not blame the delay on its stores (``protocol.timing.failure_detector``).
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ class ReplicatedLog:
         self._attempt: PartitionWriter | None = None
         self._requests: StoreRequests | None = None
         self._log: LogWriter | None = None
-        self._logged: object = None  # the partition record that was last logged
+        self._logged: object = None  # the partition record that was last reported in the event log
         self._backfilling: set[str] = set()  # stores whose corrupt frames are being backfilled
         self._resting: asyncio.Future[None] | None = None  # completing this future ends the sleep in `_rest`
         self._awake = AwakeTime(_now_ms(), config.limits.writer_ping_ms)
@@ -221,11 +221,11 @@ class ReplicatedLog:
         return self._links.older_than(KINDS_SINCE[kind])
 
     def allow_record(self, kind: int) -> bool:
-        """Return whether this kind of record may be logged now. If so, stores that cannot read it are refused from now on."""
+        """Return whether this kind of record may be logged now. If so, stop using any store that is too old to read it."""
         return self.allow_version(KINDS_SINCE[kind])
 
     def allow_version(self, version: int) -> bool:
-        """Like `allow_record`, but for record content that only stores of at least this wire version can read."""
+        """Like `allow_record`, for data that a store can read only if it supports protocol version `version`."""
         if self._links.older_than(version) or self.why_waiting():
             return False
         self._links.require(version)
@@ -255,12 +255,13 @@ class ReplicatedLog:
                 (partial(one.request, message_type, *items) for one in connected), self._limits.hedge_ms / 1000
             )
         except (Unavailable, Refused) as error:
-            error.__traceback__ = None  # break the reference cycle, which would keep `items` alive until a collection
+            error.__traceback__ = None  # a reference cycle would keep `items` in memory until garbage collection
             why = error if connected else self.why_waiting()
             raise Unavailable(f"no store of partition {self.partition} answers: {why}") from None
 
     async def confirm_epoch(self) -> None:
-        """Check with the stores that no newer writer had committed a frame before this call. Raises `Unavailable`."""
+        """Ask the stores to confirm that this writer is still current, and raise `Unavailable` if they do not. Success means
+        that no newer writer had committed a frame when this method was called."""
         links, epoch = self._links.by_key, self.epoch
         keys = self._log.confirmers if self._log is not None else []
         if not keys or not all(key in links for key in keys):
@@ -398,7 +399,7 @@ class ReplicatedLog:
             last_index = log.last_index
             if rests or now >= due:
                 self._send_heartbeats(log)
-                # Schedule the heartbeat half a tick early, so that it is sent on the nearest tick.
+                # Heartbeats are sent only on ticks. Subtracting half a tick rounds the due time to the nearest tick.
                 due = now + (limits.writer_ping_ms - limits.tick_ms / 2) / 1000
             if not rests or not await self._rest(aligned_delay_s(limits.writer_rest_ping_ms / 1000)):
                 await asyncio.sleep(limits.tick_ms / 1000)

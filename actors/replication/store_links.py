@@ -2,10 +2,10 @@
 
 1. A store is found by name and identified by its key, (UUID, incarnation). A different store may listen at an old address.
 2. A lost connection is retried at the old address immediately, and then every `store_find_ms`. A restarted store usually keeps
-   its address, and is up before Ray knows of it. Meanwhile, the address book is queried every `store_ask_ray_ms`. That query
-   can take seconds, so it runs in the background. It must not delay reconnecting, because the store may be the partition's only
-   spare.
-3. A store never receives a record that it cannot read. Once the log is known to have such a record, the store is kept
+   its address, and is up before Ray knows of it. Meanwhile, Ray is asked for the store's address every `store_ask_ray_ms`. That
+   query can take seconds, so it runs in the background. Reconnecting must not wait for it, because the partition may have no
+   other spare store.
+3. A store never receives a record that it is too old to read. Once the log is known to have such a record, the store is kept
    disconnected until it is upgraded.
 """
 

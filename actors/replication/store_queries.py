@@ -16,7 +16,7 @@ from trilogue.actors.runtime.clocks import boot_us, wall_us
 
 
 async def where(stores: Iterable[Connection], limits: Limits, known: dict[str, Any]) -> dict[str, Any]:
-    """Build a WHERE response: `known` plus each partition's writer. The `writers` key is absent if no store responds."""
+    """Build the response to WHERE: the fields in `known`, plus each partition's writer if any store responds."""
     asks = [partial(_route, store) for store in stores]
     routes = await responses_within(asks, limits.where_gather_ms / 1000)
     if not routes:
@@ -63,7 +63,8 @@ async def _offset(store: Connection) -> ClockReading:
     """Return the store's clock minus the local `boot_us`. This offset stays valid while other responses are awaited.
 
     The store read its clock at an unknown moment of the round trip, so a range of offsets is possible. The offset that is
-    nearest to this machine's wall clock is chosen. A message then does not appear to be stored before it was sent.
+    nearest to this machine's wall clock is chosen. That choice keeps a message's `stored_at_us` from being earlier than the
+    time at which it was sent.
     """
     asked_us = boot_us()
     reading = ClockReading(*await store.request(MessageType.CLOCK))

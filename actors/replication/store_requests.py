@@ -1,7 +1,7 @@
 """Sends a writer's requests to stores and to the register, and copies frames between stores.
 
-It serves one attempt to own the partition, and executes those effects of ``protocol.replication.partition_writer`` that expect
-a response. Rules:
+The requests are the effects of ``protocol.replication.partition_writer`` that expect a response. Each attempt to own the
+partition has its own `StoreRequests`. Rules:
 
 1. Each request produces one event. If the request's store is lost, that event is `StoreLostEvent`.
 2. Register requests are retried until they get a response. A timeout never counts as a rejection.
@@ -9,7 +9,8 @@ a response. Rules:
    frame from any store that has it, and sends it on together with the frames just before it (`FILL`). Copying is limited to
    `copy_bytes_per_s`.
 4. While new frames are being committed, backfill pauses after each step for as long as that step took. It therefore slows down
-   under load, but never stops. If no replica has the whole log, reads are blocked, so backfill does not pause.
+   under load, but never stops. Backfill does not pause while no replica has the whole log, because reads are blocked until one
+   has.
 """
 
 from __future__ import annotations
@@ -242,7 +243,8 @@ class StoreRequests:
         return log is not None and log.committed > committed_before and bool(log.whole)
 
     def _with_predecessors(self, frame: bytes, fetched: dict[tuple[int, int], bytes]) -> list[bytes]:
-        """Return `frame` and the fetched frames just before it, up to the size of one write. This saves the store syncs."""
+        """Return `frame` and the fetched frames just before it, up to the size of one write. Sending them together lets the
+        store sync once for all of them."""
         frames, room = [frame], self._limits.frame_bytes_target - len(frame)
         while True:
             header = header_of(frames[-1], len(frames[-1]))
@@ -254,9 +256,11 @@ class StoreRequests:
     async def _fetch(
         self, index: int, crc: int, first: int, sources: Iterable[str], fetched: dict[tuple[int, int], bytes], are_small: bool
     ) -> bytes | None:
-        """Return the frame with this CRC from the first store that has it, or None. Other frames received go in `fetched`."""
+        """Return the frame with this CRC from the first store that has it, or None. The frames just before it are fetched too,
+        and are put in `fetched`."""
         usual = self._limits.fill_frames_max
-        # A fetch stops at a gap in the source's log, possibly before the wanted frame, so each retry requests fewer frames.
+        # The wanted frame is the last of the requested range, and a fetch stops at the first frame that the store lacks. So
+        # each retry requests a shorter range.
         pages = [(SMALL_FRAMES_FACTOR * usual, self._limits.frame_bytes_target)] if are_small else []
         for source in sources:
             for count, bytes_max in (*pages, (usual, math.inf), (1, math.inf)):
@@ -302,7 +306,7 @@ class StoreRequests:
         return lost_frame(header_of(above, len(above)), crc, before[0][0] if before else 0, records)
 
     async def _page(self, source: str, first: int, last: int, bytes_max: float = math.inf) -> list[bytes]:
-        """Fetch frames `first` to `last` from the source, stopping at its first gap or after exceeding `bytes_max`."""
+        """Fetch frames `first` to `last` from the store `source`. Stop at a missing frame, or after exceeding `bytes_max`."""
         frames: list[bytes] = []
         while first + len(frames) <= last and sum(map(len, frames)) <= bytes_max:
             page = await self._links.by_key[source].request(

@@ -80,7 +80,8 @@ def holder_of(path: str | os.PathLike[str]) -> str:
         place = f"{os.major(seen.st_dev):02x}:{os.minor(seen.st_dev):02x}:{seen.st_ino}"
         locks = [line.split() for line in Path("/proc/locks").read_text().splitlines()]
         for pid in (fields[4] for fields in locks if fields[1] != "->" and fields[5] == place):
-            # A child can keep the lock after the locking process exits, and the PID may have been reused since.
+            # Check that this process has the file open. The listed PID may have exited, leaving the lock to a child, and may
+            # now belong to an unrelated process.
             if any(os.path.samestat(seen, opened.stat()) for opened in os.scandir(f"/proc/{pid}/fd")):
                 return f"process {pid}"
     except (OSError, IndexError):

@@ -46,7 +46,8 @@ _embedding = _Embedding()
 def embed(end: Callable[[str], NoReturn]) -> None:
     """Declare that the calling thread's actors run inside another program.
 
-    These actors do not tune the process. Instead of exiting, they call `end` with the reason.
+    Such actors leave the process's settings alone, such as garbage collection. On a fatal error, they call `end` with the
+    reason instead of exiting.
     """
     _embedding.end = end
 
@@ -97,8 +98,8 @@ def aligned_delay_s(period_s: float) -> float:
 def settle_process() -> None:
     """Tune this process after its actor has started.
 
-    Garbage collection skips all objects that exist at this point. It also runs rarely, because messages create no reference
-    cycles. The thread switch interval is short, so that reads do not delay appends.
+    Exclude all existing objects from garbage collection. Make collections rare, because messages create no reference cycles.
+    Shorten Python's thread switch interval, so that a reading thread does not delay appends.
     """
     if _embedding.end is not None:
         return

@@ -26,7 +26,7 @@ class FileKind(NamedTuple):
     schema: tuple[str, ...]
     keeps_journal_mode: bool = False
     from_previous: tuple[str, ...] = ()
-    # A file has this format number while it holds data that `format` does not allow. The schema is the same.
+    # A second format number for the same schema. A file carries it while it holds data that is not valid in `format`.
     extended_format: int = 0
 
 

@@ -6,7 +6,8 @@ It connects its components: ``protocol.sequencing.sequencer`` assigns seqs, ``re
 
 1. If no frame is in flight, new records are sent in a frame immediately. While a frame is in flight, new records accumulate
    until the next commit, or until they fill a frame. Frame size therefore adapts to the load without a timer.
-2. Clients submit only after `OPEN`. `WAITING` reports why the partition is not open, and whether it still serves reads.
+2. A client may submit messages only after the actor has sent it `OPEN`. The actor sends `WAITING` to report why the partition
+   is not open, and whether reads are still served.
 3. Submissions queue while they wait for a frame or for a session lookup. If the queue exceeds `waiting_bytes_max`, the actor
    stops reading from clients until the queue has shrunk to half that limit.
 4. Reads that miss the cache (``protocol.sequencing.message_cache``) go to a store. The store reads only the frames that this
@@ -278,7 +279,7 @@ class SessionActor:
             self._loop.call_soon(self._cut)
 
     def _cut_soon(self) -> None:
-        """Propose a frame now. If a frame is already in flight, wait until the end of this event loop iteration."""
+        """Send the pending records in a frame: now if the log is idle, otherwise at the end of this event loop iteration."""
         if self._log.is_idle:
             self._cut_now()
         else:
@@ -430,7 +431,8 @@ class SessionActor:
         self._counts.lookups += len(runs)
 
     def _headers_refusal(self) -> Code:
-        """Return `Code.OK` if headers may be logged now. Stores that cannot read them are then refused from now on."""
+        """Return the code with which to refuse a message that has headers, or `Code.OK` to accept it. After `Code.OK`, stores
+        that are too old to read headers are no longer used."""
         if self._log.allow_version(HEADERS_SINCE):
             return Code.OK
         return Code.UNAVAILABLE if self._log.why_waiting() else Code.TOO_OLD
@@ -461,7 +463,7 @@ class SessionActor:
     def _give_up(self, connection: Connection, numbers: list[Any]) -> None:
         for item in numbers:
             match item:
-                case [str(), str(), n] if type(n) is int and n > 0:  # the pattern `int(n)` would let True into the log
+                case [str(), str(), n] if type(n) is int and n > 0:  # the pattern `int(n)` would also match a bool
                     pass
                 case _:
                     raise ProtocolError("an item of a GIVE_UP message has an unknown shape")
@@ -509,7 +511,7 @@ class SessionActor:
             self._feed_timer.after(aligned_delay_s(self._limits.feed_tick_ms / 1000))
 
     def _declare_permits(self, connection: Connection, declared: Declaration) -> None:
-        may_grant = not self._waiting_text  # A writer that cannot reach its stores may have been replaced.
+        may_grant = not self._waiting_text  # A blocked writer may have been replaced, so it must not grant permits.
         for worker, *grant in self._permits.declare(connection, declared, self._now_ms(), may_grant=may_grant):
             worker.send([MessageType.GRANTED, *grant])
 
@@ -564,8 +566,8 @@ class SessionActor:
         return page
 
     def _holders(self, partition: int, asker: Connection) -> list[Any] | None:
-        # For a restricted token, a store serves only frames that it knows are committed. A store is never notified of the
-        # commit of a trailing empty frame, so the read must stop before that frame.
+        # For a restricted token, stop at the last frame that has records. A store serves such a token only the frames that it
+        # knows are committed, and it is never told that an empty frame at the end of the log is committed.
         upto = self._log.committed if asker.principal is None else min(self._log.committed, self._sequencer.last_cut)
         return [upto, self._log.holders] if partition == self._partition else None
 
@@ -618,13 +620,13 @@ class SessionActor:
             source.asker.reply(source.request, [log.epoch, log.copies, log.machines, source.outcomes])
 
     def _count(self, runs: list[Run]) -> None:
-        """Update the counters for committed runs of messages. The first run's latency is recorded for every message."""
+        """Update the counters for committed runs of messages. All messages are counted with the first run's latency."""
         messages = sum([len(run[7]) for run in runs])
         self._counts.messages_in += messages
         self._counts.waited(max(0, self._time.now_us() - runs[0][5]) / 1e6, messages)
 
     async def _recall(self, retry: Retry) -> None:
-        """Fetch the originals of a client's retry from a store, and pass them to the sequencer."""
+        """A client has resent messages. Fetch their stored originals from a store, and pass them to the sequencer."""
         self._counts.retries += len(retry.bodies)
         asker = retry.source.asker if isinstance(retry.source, PendingWrite) else retry.source
         assert isinstance(asker, Connection)

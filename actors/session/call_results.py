@@ -120,10 +120,11 @@ class CallResults:
                 connection.send([RETURNED, [(session, seq, newest.get(seq) or older.get(seq))]])
                 await connection.drained()
         except (Unavailable, Refused):
-            self.waiters.found(lookup, seqs)  # The client repeats its request.
+            self.waiters.found(lookup, seqs)  # Drop the failed lookup. The client will repeat its request.
 
     def _answer_absent(self, lookup: ResultLookup, head: int) -> None:
-        """Report that the calls after seq `head` do not exist. This must be sent before a new call with such a seq is acked."""
+        """Report that the calls after seq `head` do not exist. The report must be sent before a new call gets one of those seqs
+        and is acked."""
         absent = [seq for seq in lookup.seqs if seq > head]
         self.waiters.found(lookup, absent)
         _send(lookup.source, [(lookup.session, seq, None) for seq in absent])
@@ -143,14 +144,14 @@ class CallResults:
 
     async def _newest_commit(self, commits: str) -> tuple[int, Results]:
         tried = 0
-        while (head := await self._head(commits)) > tried:  # A worker may write a newer commit and trim this one meanwhile.
+        while (head := await self._head(commits)) > tried:  # Retry if a worker replaces and trims the commit being read.
             if isinstance(body := await self._body(commits, head), bytes):
                 return results_in_commit(body)
             tried = head
         return 0, {}
 
     async def _archived(self, archive: str, seq: int) -> Results:
-        """Return the first archive entry with a result at `seq` or later.
+        """Search the archive of older results for the first entry that has the result of call `seq` or of a later call.
 
         The newest entry is tried first, because most lookups need it.
         """

@@ -1,9 +1,12 @@
-"""Serves LIST and SEEK from a store. The response covers the frames that are committed when the request arrives. Rules:
+"""Serves LIST (list sessions) and SEEK (find the seq at a given time) by asking a store.
+
+The response covers the frames that are committed when the request arrives. Rules:
 
 1. For a restricted token, the store lists only the sessions that the token may read, whatever the request says.
-2. A store may end its scan at a name that the client must not see. The SessionActor keeps that name, and gives the client a
-   random *ticket* with which to resume the scan. A ticket works once. If a ticket is unknown, for example after a takeover, the
-   scan resumes after the last session that the client received. This is slower, but gives the same result.
+2. A store scans session names one page at a time, and a page may end at a name that the client must not see. The SessionActor
+   keeps that name, and gives the client a random *ticket* with which to resume the scan. A ticket works once. If a ticket is
+   unknown, for example after a takeover, the scan resumes after the last session that the client received. This is slower, but
+   gives the same result.
 3. If a scan ends with a ticket, its duration is charged to the principal's rate limit.
 """
 
@@ -79,6 +82,6 @@ class Finding:
         try:
             return await log.ask(message_type, log.partition, log.committed, *items)
         except Unavailable:
-            if 0 < log.stores_version < SINCE[message_type]:  # A temporary refusal would make a subscription hang.
+            if 0 < log.stores_version < SINCE[message_type]:  # Fail permanently, or a subscription would keep retrying.
                 raise VersionMismatch("a store is too old to list sessions or to find a time: upgrade trilogue there") from None
             raise

@@ -1,4 +1,4 @@
-"""Serves FOLLOW: long polls for the new messages of all sessions that match a pattern, from the partition's feed. Rules:
+"""Serves FOLLOW, a pattern reader's long poll for new messages. The messages come from the partition's feed. Rules:
 
 1. A request carries the reader's position, so nothing is queued per reader. If the feed no longer reaches back to that
    position, the reader reads from a store.
@@ -79,7 +79,8 @@ class Followers:
             del self._requests[asker]
 
     async def _check(self, query: PageQuery) -> None:
-        """Refuse a position after the end of the log. If a newer writer may have issued it, the refusal is only temporary."""
+        """Refuse a reader whose position is past the end of the log. The refusal is temporary if this writer may have been
+        replaced, because the position may come from the newer writer."""
         if query.position.frame > self._log.committed:
             await self._log.confirm_epoch()
             raise InvalidRange(

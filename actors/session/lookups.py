@@ -1,14 +1,16 @@
-"""Loads the state of uncached sessions from the stores. After a takeover, it also loads the last record's time. Rules:
+"""Loads the state of uncached sessions from the stores. After a takeover, it also loads the timestamp of the log's last record.
+Rules:
 
-1. Only a store with the whole log is queried (`ReplicatedLog.ask`). Its response covers all frames up to the requested one.
+1. Only a store with the whole log is queried (`ReplicatedLog.ask`). A query names a frame, and the response reflects the log up
+   to that frame.
 2. If a store's index has frames that this writer has not committed, another writer has taken over, and this process exits.
 3. The query for the last record's time is retried until a store responds. A session lookup fails if no store responds for a
    second. Its waiting submissions then get a temporary refusal, so that they do not accumulate.
-4. Sessions are queried in name order. A store with a million sessions then finds thousands of them in half the time.
+4. Sessions are queried in name order. That halves the time that a store needs to look up thousands of sessions among a million.
 5. Results are applied in request order, so that acks stay in order. A client would resend a message whose ack is overtaken by
    later acks.
-6. While lookups find new sessions, the names of sessions from before the takeover are read in the background
-   (``uncached_names``).
+6. While lookups keep finding that sessions are new, the names of existing sessions are loaded into a Bloom filter in the
+   background. Later new sessions then need no lookup (``uncached_names``).
 """
 
 from __future__ import annotations

@@ -101,7 +101,7 @@ class MutationRequests:
             self._respond(*effect)
 
     async def _refuse_batch(self, source: tuple[Connection, int], mutation: Mutation, refusal: MutationResult) -> None:
-        """Send the refusal only if this is still the current writer, because a newer writer may have stored the same batch."""
+        """Refuse a batch, but first confirm that this writer is still current. A newer writer may have stored the batch."""
         try:
             async with source[0].turn():
                 await self._log.confirm_epoch()

@@ -1,4 +1,6 @@
-"""Delivers committed runs to subscriptions and reads their catch-up pages, as ``protocol.delivery.fan_out`` directs. Rules:
+"""Delivers committed runs to subscriptions, as ``protocol.delivery.fan_out`` directs.
+
+A subscription that is behind catches up by reading stored messages, one *page* at a time. Rules:
 
 1. A page read is retried while no store responds and a subscription still needs the page. After the read, the session's last
    readable seq is loaded again, so that no run committed in the meantime is missed.
@@ -56,7 +58,7 @@ class Readers:
 
     def __init__(self, limits: Limits, counts: Counts, load: Load, page: Page, tails: Tails) -> None:
         self._tails = tails
-        self.now_us: Callable[[], int] = int  # returns log time, to check if the cache may be used; set by `Reads`
+        self.now_us: Callable[[], int] = int  # `Reads` sets this to the log clock, which decides if the cache may be used
         self._limits, self._counts, self._load, self._page = limits, counts, load, page
         self._page_again_s = limits.page_again_ms / 1000
         self._subscriptions = PartitionSubscriptions(limits.page_messages_max, limits.page_bytes_max, limits.credit_bytes_max)

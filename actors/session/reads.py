@@ -5,10 +5,10 @@ The sequencer supplies each session's last readable seq (`HeadsRequestedEvent`).
 1. Only committed messages are returned, either immediately from the cache (``protocol.sequencing.message_cache``) or from a
    store. A bulk reader queries the stores directly (`HOLDERS`), so that it does not delay the writer.
 2. SUBSCRIBE is answered as soon as the last seqs of its sessions are known. The subscription starts in the same event loop
-   iteration, so it misses no run. It accepts credit even before it starts, because a client may send credit before the response
-   arrives.
+   iteration, so it misses no run. Credit is accepted even before the subscription starts, because a client need not wait for
+   the response.
 3. At most `loads_at_once_max` requests wait for uncached sessions at once. Each waits for at most `subscribe_sessions_max`
-   sessions. Further requests queue behind them, unless their sessions are in memory.
+   sessions. Further requests for uncached sessions are queued.
 4. If a page's first message was trimmed, the response gives the session's first available seq. NEWEST instead returns the
    messages that remain. A trim gets its response once it is committed.
 """
@@ -130,7 +130,7 @@ class Reads:
             if done.done():
                 return
             if heads is None:
-                done.set_exception(Unavailable("no store could be asked how far a session is: ask again"))
+                done.set_exception(Unavailable("no store could be asked for a session's last seq: ask again"))
                 return
             try:
                 done.set_result(then(heads))
@@ -244,7 +244,7 @@ class Reads:
 
     def _check_read(self, session: Any, after: Any, limit: Any) -> None:
         self._check_session(session)
-        if isinstance(after, list | dict) or isinstance(limit, list | dict):  # such a value may be nested too deeply for `repr`
+        if isinstance(after, list | dict) or isinstance(limit, list | dict):  # deep nesting would make `repr` fail below
             raise ProtocolError("a read has an unknown shape")
         if type(after) is not int or after < 0:
             raise InvalidRange(f"after={after!r:.40}: a seq must be 0 or more")

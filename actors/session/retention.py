@@ -6,13 +6,14 @@ Rules:
    watermark (`Expiry`). Like a manual trim, the watermark takes effect when committed and never decreases. Stores reclaim the
    space later (``store.compactor``).
 2. Age is measured in log time (``protocol.timing.log_clock``), so a wrong clock cannot expire a recent message.
-3. Internal sessions keep their live data, and the results of calls are kept for `key_honoured_ms` at least (`expiry_rules`).
-4. A store of an earlier release reads only `LowWatermark`, which applies to every session. While such a store is in use, a
-   `LowWatermark` is logged only if there are no `--keep` rules and no internal sessions. If either exists, retention pauses,
-   and reports which stores must be upgraded.
-5. One record holds the watermarks of all rules. It is logged only if a watermark has advanced past a frame with messages, so an
-   idle partition stops logging. If the retention settings change while the watermarks are being computed, those watermarks are
-   discarded.
+3. Retention never removes data that handlers still need from internal sessions. The results of calls are kept for at least
+   `key_honoured_ms` (`expiry_rules`).
+4. A store of an earlier release cannot read `Expiry` records. While such a store is in use, the writer logs `LowWatermark`
+   records instead, which apply to every session. That is safe only without `--keep` rules and internal sessions. If there are
+   any, retention pauses, and reports which stores must be upgraded.
+5. Each retention rule has its own watermark, and one `Expiry` record holds them all. The record is logged only if a watermark
+   has advanced past a frame with messages, so an idle partition does not keep logging records. If the retention settings change
+   while the watermarks are being computed, those watermarks are discarded.
 """
 
 from __future__ import annotations
@@ -65,7 +66,7 @@ class Retention:
 
     def __init__(self, config: SessionConfig, log: ReplicatedLog, note: Note, time: LogTime) -> None:
         self._policy = RetentionPolicy()
-        self._logged: Sequence[int] = ()  # the watermarks of the last record under the current policy
+        self._logged: Sequence[int] = ()  # the watermarks that were last logged; cleared when the policy changes
         self.change(config)
         self._interval_s = config.limits.retention_look_ms / 1000
         self._results_us = config.limits.key_honoured_ms * 1000
@@ -148,7 +149,9 @@ class Retention:
             self.floor = upto
 
     async def _last_expired(self, upto: int, limits: tuple[int, int], rules: Sequence[ExpiryRule] = ()) -> int:
-        """Ask a store for the watermark of the last rule in `rules`. Without rules, the watermark applies to all sessions.
+        """Ask a store for the newest frame that has expired under the last rule in `rules`.
+
+        If `rules` is empty, the limits apply to all sessions.
 
         `limits` is (the time in µs before which messages expire, the number of bytes to keep).
         """

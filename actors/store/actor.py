@@ -406,7 +406,8 @@ class StoreActor:
             connection.reply(request, [epoch, heard[1].ms(self._loop.time() * 1000), heard[1].patience_ms])
 
     def _route(self) -> dict[str, Any]:
-        """Build the WHERE response. It lists all actors, because a store that was offline may know only outdated writers."""
+        """Build the response to WHERE, with which a client finds each partition's writer. The response also lists all actors,
+        because a store that was offline may know only outdated writers."""
         writers = {partition: [fence.epoch, fence.address] for partition, fence in self._held.state.fences()}
         addresses = [self._server.address, *self._actors.values(), *(address for _, address in writers.values())]
         return {
@@ -471,8 +472,8 @@ class StoreActor:
             source.send(message)
         if buffers:
             self._server.counts.waited(took_s)
-        # Record the positions last, so that the responses wait only for the disk. This is safe because no read request is
-        # handled in between.
+        # Record the frames' journal positions after responding, so that this work does not delay the responses. That is safe
+        # because no read request is handled in between.
         self._held.stored(writes, positions)
 
     def _on_full(self, responses: list[RespondEffect]) -> None:

@@ -6,10 +6,10 @@ The compactor counts the reclaimable bytes of each segment. It runs in small ste
    compacted repeatedly and keeps shrinking. If a compaction saves too little space, the old segment is kept. A damaged segment
    is compacted as soon as all of its frames have been backfilled into later segments.
 2. The indexes determine which messages are trimmed. A frame is compacted only if it is indexed and this store itself knows that
-   it is committed. The index may cover later frames too. Those are left intact, because the next writer may still need to
-   replicate them.
-3. Each trim is counted once. The counts are stored in the index file and survive restarts. The counts are only estimates. If
-   they are lost, everything is recounted.
+   it is committed. Other frames are left intact even if they are indexed, because the next writer may still need to replicate
+   them.
+3. The bytes that a trim makes reclaimable are counted once. The counts are stored in the index file and survive restarts. The
+   counts are only estimates. If they are lost, everything is recounted.
 4. A segment that contains an erased body is compacted even if that saves little space. If it is the last segment, it is closed
    first. Erasures are collected for `erase_every_ms` and handled together, to avoid rewriting a whole segment for each one.
    Backfill can bring an erased body back into the journal, so backfilled frames are checked too. The messages of a deleted
@@ -76,7 +76,8 @@ class Compactor:
         self._compacted, self._found_bad = compacted, found_bad
         self.damaged = {damage.segment for damage in journal.damage}
         """The segments that contain unreadable data. Any thread may add to this set."""
-        # partition -> (frame index, watermarks) up to which trims were counted; segment -> estimated reclaimable bytes
+        # `_counted` maps a partition to the (frame index, watermarks) up to which its trims were counted.
+        # `_gone_bytes` maps a segment to its estimated reclaimable bytes.
         self._counted, self._gone_bytes = indexes.counted()
         self._postponed: dict[int, int] = {}  # Reclaimable bytes of segments whose compaction failed; retried after a restart.
         self._counting: dict[int, Iterator[None]] = {}  # The count in progress for each partition.
@@ -149,8 +150,8 @@ class Compactor:
     ) -> Iterator[None]:
         """Count the bytes that have become reclaimable since the last count.
 
-        There are two causes: the watermarks have risen from `counted` to `watermarks`, and `changes` lists new trims and edits.
-        If `counted` is None, all trims in the index are counted.
+        Since then, retention has raised the watermarks from `counted` to `watermarks`, and the trims and edits in `changes`
+        were made. If `counted` is None, all trims in the index are counted.
         """
         earlier = counted or NO_WATERMARKS
         for frames in watermarks.frames_since(earlier):
@@ -179,13 +180,12 @@ class Compactor:
                 yield from self._count_edit(index, session, first)
 
     def _count_expired(self, index: PartitionIndex, frames: range, earlier: Watermarks, now: Watermarks) -> Iterator[None]:
-        """Count the bytes that became reclaimable when the watermarks of the EXPIRY rules advanced over these frames.
+        """Count the bytes that became reclaimable when the watermarks of the retention rules advanced over these frames.
 
-        The rules apply per session. A rule may keep a fixed number of a session's newest messages. Each message in these frames
-        then makes one earlier message reclaimable.
+        If a rule keeps a session's newest k messages, each message in these frames frees the message k seqs before it.
         """
         rules_of, counted_of = cache(now.rules_of), cache(earlier.rules_of)
-        displaced: dict[str, tuple[int, int]] = {}  # session -> the seqs that are removed, as (first, before)
+        displaced: dict[str, tuple[int, int]] = {}  # session -> its removed seqs, as a half-open range
         read_bytes = 0
         for frame_index in frames:
             if (position := self._places[index.partition].at(frame_index)) is None:
@@ -381,8 +381,11 @@ class Compactor:
         return lacks
 
     def _left_of(self, erases: bool) -> LeftOf:
-        """Return the function that compacts a frame. Unindexed frames are left unchanged. If a frame has moved or been
-        superseded, only its erased bodies are removed."""
+        """Return the function that compacts a frame.
+
+        The function leaves unindexed frames unchanged. From an obsolete frame, which has been superseded or stored again
+        elsewhere, it removes only the erased bodies.
+        """
         gone: dict[int, Callable[[int, list[Any]], bool]] = {}
 
         def left_of(partition: int, frame_index: int, location: Position, frame: bytes) -> bytes:

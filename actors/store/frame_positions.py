@@ -171,8 +171,8 @@ class FramePositions:
     def prepare(self, segment: int, moves: Iterable[tuple[int, int, int, int]]) -> Iterator[MovedFrames]:
         """Pack frame moves into small batches for `move`. Each move is (index, old offset, new offset, new size).
 
-        `move` must be fast, because the segment's frames are unreadable until all positions are updated. So the packing is done
-        in advance.
+        Packing in advance keeps `move` fast. That matters because a compacted segment is unreadable until `move` has updated
+        the positions of all its frames.
         """
         moves = iter(moves)
         while some := list(islice(moves, _MOVED_AT_ONCE)):
@@ -212,8 +212,8 @@ class FramePositions:
     def row(self, first: int, last: int, bytes_max: int) -> list[Position]:
         """Return the positions of the frames from `first` on that fit into one read of about `bytes_max` bytes.
 
-        The result ends at frame `last` or earlier. The read may span frames of other partitions. Offsets may also decrease,
-        because backfilled frames are stored in reverse order.
+        The result ends at frame `last` or earlier. Frames of other partitions may lie between the returned positions. The
+        offsets need not increase, because backfilled frames are stored in reverse order.
         """
         with self._lock:
             at = first - self.base

@@ -43,7 +43,7 @@ class Watched(Protocol):
 
     @property
     def needs_polling(self) -> bool:
-        """Whether `reason_to_end` can return a reason now. If not, an idle store spares itself the call in a thread."""
+        """Whether `reason_to_end` is worth calling now. That call needs a thread, so an idle store skips it when it can."""
 
     def reason_to_end(self) -> str:
         """Return why the process must exit, or "" if it need not. May block."""
@@ -80,7 +80,9 @@ def _identity(config: StoreConfig, medium: FilesMedium | RedisMedium) -> Identit
 async def open_journal(
     config: StoreConfig, identity: Identity | None, not_yet: Callable[[ServerUnusable], None]
 ) -> tuple[Journal, StoreContents]:
-    """Open the journal and return it with its contents. Each `ServerUnusable` is passed to `not_yet`, and opening is retried.
+    """Open the journal and return it with its contents.
+
+    If the Redis server is unusable (`ServerUnusable`), pass the error to `not_yet` and try again.
 
     Raises any other `DataError`, in which case nothing was changed.
     """

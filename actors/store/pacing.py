@@ -5,10 +5,10 @@ Pure: time is passed in. A partition's index is *warm* if the partition's next w
 1. While a request is waiting for an index, the store does not pause.
 2. While the store is writing, background work gets a quarter of the time, because it competes with appends.
 3. Once the warm indexes have lagged for `BEHIND_S`, background work gets half of the time. If the indexing backlog still grows,
-   the store stops pausing until the backlog has shrunk again. As a result, the duration of a takeover does not depend on the
-   log's length.
-4. An idle store spends only half of its time on indexes that are not warm. The reason is that it may be a restarted spare,
-   which could slow down active replicas on the same machine. An idle store does all other work without pausing.
+   the store stops pausing until the backlog has shrunk again. A takeover waits for the index, so this keeps its duration
+   independent of the log's length.
+4. An idle store spends only half of its time on indexes that are not warm. The store may be a restarted spare, and indexing at
+   full speed could slow down the active replicas on its machine. An idle store does all other work without pausing.
 """
 
 from __future__ import annotations

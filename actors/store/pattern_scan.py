@@ -2,9 +2,9 @@
 
 1. A frame may still contain messages that were later edited or removed. So every message is checked against the index, and is
    returned in its current form.
-2. A reader that starts at the beginning first gets a *baseline*: the last indexed frame, and the watermarks at that time. In
-   the frames up to the baseline, a message is silently omitted if those watermarks, a trim or a deletion removed it. Any other
-   removed message is reported as a gap.
+2. A reader that starts at the beginning of the log first gets a *baseline*. The baseline records the last indexed frame, and
+   the retention watermarks at that moment. Up to that frame, a message is silently omitted if those watermarks, a trim or a
+   deletion removed it. Any other removed message is reported as a gap.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ from trilogue.actors.protocol.ids import HIDDEN
 
 
 def origin_of(index: PartitionIndex) -> list[Any]:
-    """Build the ORIGIN response: the frame up to which retention has removed all messages, and the baseline."""
+    """Build the response to ORIGIN, which tells a pattern reader where the log begins. The response has the frame up to which
+    retention has removed all messages, and the reader's baseline (rule 2)."""
     marks = index.watermarks
     expired = [
         min(0 if rule.kept else rule.upto for rule in rules if not rule.pattern.startswith(HIDDEN))
@@ -48,10 +49,10 @@ def _keys_of(rules: Rules) -> Iterator[int]:
 
 
 def _watermarks_at(baseline: Sequence[int], now: Watermarks) -> Watermarks:
-    """Rebuild the watermarks from a baseline, which lists (key, upto) for each retention rule.
+    """Return the retention watermarks as they were when the reader started, from the reader's `baseline` (rule 2).
 
-    A rule that was added after the baseline gets an `upto` of 0. If a rule was dropped later (rule 3 of ``watermarks``), the
-    messages that it removed are reported as gaps.
+    The baseline lists (key, watermark) for each retention rule. A retention rule that was added since then gets watermark 0.
+    If one was dropped since then (``watermarks``, rule 3), the messages that it removed are reported as gaps.
     """
     reached = dict(zip(baseline[2::2], baseline[3::2], strict=False))
     expiries = (

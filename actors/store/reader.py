@@ -8,10 +8,10 @@ The same thread maintains the indexes and compacts the journal. Rules:
    that a session does not exist, so index queries fail with `Unavailable`. Individual frames are always served.
 4. The indexes are updated in the background (``pacing``), so that a takeover need not wait for them. While the store is
    writing, it indexes only the partitions whose next writer would query this store first. (Indexing on all three stores would
-   add 80 µs to each message that is sent alone.) If a request needs an index that is far behind, the request is refused as
-   retryable. The index then catches up immediately.
-5. An index that lags by more than one journal segment is updated even while the store is writing, because the store learns
-   about trims only by indexing them.
+   add 80 µs of latency when messages are sent one at a time.) If a request needs an index that is far behind, the request is
+   refused as retryable. The index then catches up immediately.
+5. An index that lags by more than one journal segment is updated even while the store is writing, because the space of trimmed
+   messages cannot be freed until the trims are indexed.
 6. Closed segments are summarised (``journal.summary``) even while indexes lag, because a restart must read every segment that
    has no summary. When there is no other work, closed segments are compacted in small steps (``compactor``).
 7. `found_bad` is called in this thread for each unreadable frame, so that the frame is backfilled.
@@ -94,7 +94,7 @@ LOOK_AGAIN_S = 0.1
 IDLE_POLL_S = 1.0
 """Once a store has been idle for `REST_S`, it checks at this interval whether a write or a request has given it work."""
 IDLE_SLICE_S = 5.0
-"""Without a write or a request, an idle store wakes its reader thread at this interval, for work that is due by the clock."""
+"""An idle store wakes its reader thread at this interval even without a write or a request, to run time-based work."""
 
 
 class StoreReader:
@@ -117,10 +117,10 @@ class StoreReader:
         self._warm: set[int] = set()  # Partitions whose next writer would query this store first.
         self._awaited: set[int] = set()  # Partitions whose lagging index has delayed a request.
         self._turn = count(1)
-        self._turns: dict[int, int] = {}  # partition -> a counter value from when it was last indexed, for round robin
+        self._turns: dict[int, int] = {}  # partition -> the turn in which it was last indexed; the lowest goes next
         self._ahead: dict[int, ReadAhead] = {}
         self._expired: dict[tuple[int, int], RetentionSearch] = {}  # by (partition, position of the retention rule)
-        self._protected: set[int] = set()  # Partitions in which this store has blocked retention by an older release.
+        self._protected: set[int] = set()  # Partitions where an outdated writer's retention is blocked, to protect states.
         self._summary: Iterator[None] | None = None  # The job that is summarising segment `_summarised`.
         self._summarised = 0  # All segments before this one have a summary.
         self.compactor = Compactor(journal, held, indexes, limits, self._invalidate_summary, found_bad)
@@ -367,8 +367,8 @@ class StoreReader:
     def _old(self, index: PartitionIndex, upto: int, before_us: int, bytes_max: int, shape: list[Any]) -> int:
         """Build the OLD response: the last frame that retention may remove.
 
-        `shape` describes a retention rule. If it is empty, the result will be written as a FLOOR record. A FLOOR applies to all
-        sessions, so it must not advance in a partition that holds handlers' states.
+        `shape` identifies the retention rule. If `shape` is empty, the writer will trim all sessions up to the result (a FLOOR
+        record). That would delete handlers' states, so a partition that holds any gets its current watermark back.
         """
         partition, floor = index.partition, index.watermarks.upto_of(shape)
         if not shape and (partition in self._protected or index.has_internal_sessions()):

@@ -3,8 +3,8 @@
 The search runs in the reader thread. It caches its results, so it is cheap regardless of the log's length.
 
 1. A search stops soon after its deadline, and the next search resumes from there.
-2. The result is never a frame without messages. The reason is that each new low watermark is logged in such a frame. If that
-   frame could expire, an idle partition would log another watermark after every search.
+2. The result is never a frame without messages. Otherwise an idle partition would log low watermarks forever: the frame that
+   holds one watermark would expire, and cause the next.
 3. The search remembers which frames have no messages. That never changes, so each frame is read only once for rule 2.
 """
 

@@ -21,8 +21,8 @@ from trilogue.actors.protocol.storage.partition_state import PartitionState
 from trilogue.actors.store.frame_positions import FramePositions
 
 FRAME_COST_BYTES = 48 * 1024
-"""Each frame counts as this many extra bytes, to account for the fixed cost of a disk read. With a value of 4 KiB, scrubbing
-tiny frames would take 50% of the reader thread's time."""
+"""The scrubber's rate limit charges this many extra bytes per frame, for the fixed cost of a disk read. If this were only
+4 KiB, scrubbing tiny frames would take 50% of the reader thread's time."""
 BATCH_BYTES = 256 * 1024
 
 InThread = Callable[[Callable[[], Any]], Awaitable[Any]]

@@ -6,7 +6,7 @@ Latency is measured with one 256-byte block at a time. The rate is measured with
 have responded. The code calls a block a `frame`.
 
 ``python -m trilogue.bench.harness.baseline SOCKET FILE`` runs a receiver, which reads a block, writes it, syncs it and responds
-with one byte. It does only what every store must do: there is no framing, checksum or event loop.
+with one byte. A receiver does the minimum that any store must do, without message headers, checksums or an event loop.
 """
 
 from __future__ import annotations

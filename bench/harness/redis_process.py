@@ -157,7 +157,7 @@ class RedisServer:
     def _log_tail(self) -> str:
         log = self.directory / "server.log"
         if not log.exists():
-            return "it wrote no log (is a setting unknown to it?)"
+            return "it wrote no log (it may have rejected a setting)"
         return " / ".join(log.read_text(errors="replace")[-LOG_TAIL_BYTES:].split("\n")).strip(" /")
 
 

@@ -137,7 +137,7 @@ def running_system(options: SystemOptions, progress: Progress) -> Iterator[Measu
 
 
 def _store_urls(on_redis: Sequence[str], data: Path) -> list[str] | None:
-    """Return the store URLs for three replicas and one spare. Those that `on_redis` does not supply are file stores."""
+    """Return the store URLs for three replicas and one spare: the Redis URLs in `on_redis`, and file URLs for the rest."""
     if not on_redis:
         return None
     urls = [*[""] * (limits.COPIES - len(on_redis)), *on_redis, ""]
@@ -167,7 +167,7 @@ def _existing_system(address: str, scratch: Path) -> MeasuredSystem:
     pids = pids_by_role(status)
     for role, expected in (("session", len(status["partitions"])), ("store", copies)):
         if len(pids[role]) < expected:
-            pids[role] = []  # counting only the local processes would understate the role's CPU time
+            pids[role] = []  # some of these processes are remote, so report no CPU time instead of a partial one
     return MeasuredSystem(
         target=LoadTarget(address, known.token, copies, pids, known.tls),
         partitions=len(status["partitions"]),
@@ -227,7 +227,7 @@ def _remove_leftovers(base: Path) -> None:
 def ray_nodes(options: SystemOptions, progress: Progress) -> Iterator[None]:
     """If `options.nodes` is more than 1, run simulated Ray nodes that all systems in the `with` block share.
 
-    The nodes are started only once. A process keeps the token of its first Ray cluster, so it cannot join a second cluster.
+    The systems must share the nodes because a process can join only one Ray cluster: it keeps the first cluster's token.
     """
     if options.nodes == 1:
         yield

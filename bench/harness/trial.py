@@ -139,7 +139,7 @@ class Trial:
 def combined(
     measurements: Sequence[Measurement], verdict: Verdict, floor: HardwareBaseline, scratch: Path, settings: Mapping[str, Any]
 ) -> MeasuredRun[Report]:
-    """Return the totals of all measurements. They supply the JSON keys that all benchmarks have in common."""
+    """Combine all measurements into one result, which supplies the `--json` fields that every benchmark reports."""
     latencies_ns = np.concatenate([one.latencies_ns for one in measurements])
     cpu_s: dict[str, float | None] = {}
     for role in CPU_ROLES:

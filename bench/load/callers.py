@@ -31,7 +31,8 @@ RECENT_MESSAGES: Final = 20
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """A workload. Caller c sends in turn to the sessions c, c + callers, and so on. Each session is new and has one caller."""
+    """A workload. Each session is new and belongs to one caller. With n callers, caller c takes turns among the sessions c, c +
+    n, c + 2n, and so on."""
 
     name: str
     title: str
@@ -187,7 +188,7 @@ class Share(TimedShare):
 async def jobs_of(parent: Parent) -> AsyncIterator[CallerJob]:
     """Yield the parent's jobs until it sends None. Before each job, report that this process is ready."""
     while True:
-        # Garbage collection stays on, as in an application. Freeze the records of earlier jobs, so that it does not scan them.
+        # Keep garbage collection on, as in a real application, but exclude the objects that earlier jobs have left.
         gc.collect()
         gc.freeze()
         parent.send(None)

@@ -86,14 +86,14 @@ class Acks:
 
         by_sender = np.argsort(senders, kind="stable")
         before = _before(seqs[by_sender], senders[by_sender])
-        found("reordered", by_sender[seqs[by_sender] < before], "was acked below an earlier message")
+        found("reordered", by_sender[seqs[by_sender] < before], "was acked with a lower seq than an earlier message")
         before = _before(ns[by_sender], senders[by_sender])
         # When a client has forgotten an idle sender, that sender gets a new id and its message numbers restart at 1.
-        found("reordered", by_sender[(ns[by_sender] != before + 1) & (ns[by_sender] != 1)], "does not follow the number before")
+        found("reordered", by_sender[(ns[by_sender] != before + 1) & (ns[by_sender] != 1)], "has an n that is out of sequence")
         stored = np.lexsort((seqs, sessions))
         steps = seqs[stored] - _before(seqs[stored], sessions[stored])
         found("duplicated", stored[steps == 0], "was acked for two messages")
-        found("reordered", stored[steps > 1], "follows a seq that no message has")
+        found("reordered", stored[steps > 1], "comes after a gap in the seqs")
         return verdict
 
 
@@ -127,7 +127,8 @@ class Ledger:
     """The expected contents of each session, ordered by acked seq. If there are no acks, submission order is used."""
 
     def __init__(self, workload: Workload, messages: int, acks: Acks | None = None) -> None:
-        """Expect the workload's first `messages` messages. Without `acks`, all messages must have one client and one sender."""
+        """Expect the workload's first `messages` messages. Without `acks`, they are expected in submission order, so they must
+        all come from the same client and sender."""
         self._workload = workload
         sessions = np.resize(workload.order, messages)
         seqs = np.array(acks.seqs, np.int64) if acks is not None else np.arange(messages)

@@ -2,17 +2,19 @@
 
 A session is *hot* while its state is cached, and *cold* otherwise. Rules:
 
-1. An uncached session or sender may still exist, so a store must confirm that it is new. There are two exceptions. A session is
-   new if the Bloom filter excludes it (``uncached_names``). A sender is new if it is missing from a `whole` state, which is a
-   state that lists all of the session's senders.
+1. A session or sender that is not cached may still exist in the log, so a store is asked about it (a *lookup*). Two cases need
+   no lookup. A session is new if the Bloom filter excludes it (``uncached_names``). A sender is new if it is missing from a
+   `whole` state, which is a state that lists all of the session's senders.
 2. The least recently used state is evicted first. A state stays while it has uncommitted records or a request waits for it. If
    a session has too many senders, the oldest are evicted and the state is no longer whole.
-3. To serve a lookup, a store must have the log up to frame `covers_upto`. No evicted session or sender has a later record.
+3. To serve a lookup, a store must have the log up to frame `covers_upto`. All records of evicted sessions and senders lie in
+   those frames.
 4. While a session is being looked up, its submissions wait in order.
 5. A cached state is newer than a lookup's result. For a cached session, the result supplies only the missing senders and keys.
 6. Idempotency keys follow the same rules as senders, with `keys_whole` in place of `whole`. Evicting an expired key changes
    neither `keys_whole` nor `covers_upto`.
-7. At most `states_names_max` names are being looked up at any time. Later names wait and are requested together.
+7. At most `states_names_max` names (of sessions, senders and keys) are being looked up at any time. Further names wait, and are
+   then requested together.
 """
 
 from __future__ import annotations
@@ -54,8 +56,8 @@ class SessionState:
         self.properties = NO_PROPERTIES
         self.keys: dict[str, KnownKey] | None = None  # allocated on first use, because most sessions have no keys
         self.keys_whole = keys_whole
-        self.last_record = 0  # the position of the session's newest record, counting all records that this process has logged
-        self.held = 0  # how many requests keep this state cached while they wait for their other sessions
+        self.last_record = 0  # k if the session's newest record is the k-th that this process has logged
+        self.held = 0  # the number of waiting requests that need this state; it is not evicted until they finish
 
 
 class InMemory(NamedTuple):
@@ -134,7 +136,8 @@ class SessionStates:
         self.parked_bytes += size_bytes
 
     def want(self, waiter: Any, sessions: list[str]) -> list[HeadsLoadedEffect]:
-        """Request each session's last readable seq for `waiter`. If a session is uncached, `loaded` returns the seqs later."""
+        """Return the last readable seq of each session, as a result for `waiter`. If any session is uncached, queue its lookup
+        and return nothing. The method `loaded` then returns the result later."""
         missing = [session for session in dict.fromkeys(sessions) if self.find(session) is None]
         one = _Waiter(waiter, sessions)
         if not missing:
@@ -157,13 +160,13 @@ class SessionStates:
     def ask(self) -> list[LookupEffect]:
         """Return the next lookup to send to a store, with as many queries as the limit allows."""
         room = self._limits.states_names_max - self._asked_names
-        if room < min(len(self.to_ask), self._asked_names):  # With a backlog, a few large requests beat many small ones.
+        if room < min(len(self.to_ask), self._asked_names):  # Wait for more room: large requests are more efficient.
             return []
         asked: list[SessionStateQuery] = []
         while self.to_ask and room > 1:
             session = self.to_ask.popleft()
             awaited = self.awaited[session]
-            senders, keys = [*awaited.senders][: room - 1], [*awaited.keys]  # The rest are looked up later.
+            senders, keys = [*awaited.senders][: room - 1], [*awaited.keys]  # The others go in a later lookup.
             if keys:
                 keys = keys[: max(room - 1 - len(senders), room // 2)]
                 senders = senders[: room - 1 - len(keys)]
@@ -191,7 +194,8 @@ class SessionStates:
                 self._senders += len(last_n)
                 for key, known in stored_keys.items():
                     self.note_key(session, state, key, known)
-            elif keys_whole and not state.keys_whole:  # All newer keys are cached, since none is evicted during a lookup.
+            elif keys_whole and not state.keys_whole:
+                # The store has sent all the keys that it knows. Newer keys are cached, because none is evicted during a lookup.
                 state.keys_whole = True
                 for key, known in stored_keys.items():
                     if key not in (state.keys or ()):
@@ -216,7 +220,7 @@ class SessionStates:
         return parked, ready
 
     def lookup_failed(self, asked: list[SessionStateQuery]) -> tuple[list[tuple[Source, Any]], list[HeadsLoadedEffect]]:
-        """Handle a failed lookup. Return the submissions that waited for it, and failure results for the waiters."""
+        """Handle a failed lookup. Return the submissions that waited for it, and a failure for each waiting request."""
         parked: list[tuple[Source, Any]] = []
         failed: list[HeadsLoadedEffect] = []
         for session, _, _ in asked:
@@ -229,7 +233,7 @@ class SessionStates:
         return parked, failed
 
     def loaded(self, ready: Iterable[_Waiter]) -> list[HeadsLoadedEffect]:
-        """Return the results for waiters whose sessions are all cached."""
+        """For each of these waiters, return the last readable seqs of its sessions, which must all be cached."""
         return [self._loaded(one) for one in ready]
 
     def _answered(self, session: str) -> _Awaited:
@@ -342,7 +346,8 @@ class SessionStates:
         )
 
     def evict(self, committed_records: int, committed_upto: int) -> None:
-        """Evict session states until all counts are 1/16 below their limits. This margin makes `covers_upto` change rarely."""
+        """Evict session states until all counts are 1/16 below their limits. The margin keeps evictions rare, and with them the
+        increases of `covers_upto` (rule 3)."""
         limits, hot = self._limits, self.hot
         sessions = limits.sessions_hot_max - limits.sessions_hot_max // 16
         senders = limits.senders_hot_max - limits.senders_hot_max // 16

@@ -5,12 +5,12 @@ Pure. Rules:
 1. The filter gets the name of every session that is evicted from the cache, and of every session from before the takeover (the
    *inherited* names).
 2. The inherited names are read from a store in pages. One page is read each time a few lookups have found new sessions. A
-   takeover therefore does not wait for the names, and reading them costs about as much as those lookups.
-3. Until the last page has arrived, the filter excludes nothing.
+   takeover therefore does not wait for the names. Reading a page costs about as much as the lookups that triggered it.
+3. Until the last page has arrived, the filter cannot show that any session is new.
 4. The filter has a fixed size. Beyond a few million names, its false positives grow, so more new sessions need a lookup.
 
-All bits of a name are in one word, so a check reads one number (Putze, Sanders & Singler, Cache-, Hash- and Space-Efficient
-Bloom Filters, 2007).
+Each name sets bits in only one word of the filter, so a check reads one number (Putze, Sanders & Singler, Cache-, Hash- and
+Space-Efficient Bloom Filters, 2007).
 """
 
 from __future__ import annotations
@@ -63,7 +63,8 @@ class UncachedNames:
         return self._next_start
 
     def page_read(self, sessions: Iterable[str], next_start: str | None) -> None:
-        """Add a page of inherited names. If the read has failed, pass no names, and that page's own start as `next_start`."""
+        """Add a page of inherited names. `next_start` is the name at which the next page starts. After a failed read, pass no
+        names, and set `next_start` to the start of the failed page."""
         self.add(sessions)
         self._next_start, self._is_reading = next_start, False
 

@@ -7,20 +7,22 @@ The running store and the journal scan share this code, so a replay reproduces t
    frames. The older frames are ignored until the chain reaches them, because a missing frame may have superseded some of them.
 2. A frame is accepted if it carries its predecessor's CRC, and its index is `last_index + 1` or lies within the chain. Within
    the chain, the new frame *supersedes* the stored frame at its index and all later frames. A stored frame is never superseded
-   if it is known to be committed, was written under the current fence, or has the new frame's epoch. The new frame may have an
-   *older* epoch than the stored frame. This happens because a takeover needs only one undamaged store to respond, and that
-   store may lack the newer frame.
-3. `committed_upto` is the highest value that any frame of the chain has carried. Truncation does not lower it.
-4. Each fence is higher than the previous one, or identical to it. A higher fence restarts join numbers at 1.
-5. A join names a new base; each join number is applied once per fence. If the chain already contains that base, nothing is
-   truncated. If it does not, the store drops all frames from the new base on. Below the base, it keeps only the frames up to
-   `committed_upto`, and those that the partition record lists for it.
+   if it is known to be committed, was written under the current fence, or has the new frame's epoch. The new frame may have a
+   *lower* epoch than the stored frame: a new writer may recover the log from a single undamaged store, which may never have
+   received the frame with the higher epoch.
+3. Each frame says up to which index the log is committed. `committed_upto` is the highest such index that the chain has
+   carried. Truncation does not lower it.
+4. Each fence is higher than the previous one, or identical to it.
+5. A *join* is a writer's request that the store become a replica from a new base on. Joins are numbered from 1 under each
+   fence, and each is applied once. If the chain already contains the new base, nothing is truncated. Otherwise the store drops
+   all frames from the new base on. Below that base, it keeps only the frames up to `committed_upto`, and those that the
+   partition record lists for it.
 6. A hole is backfilled newest frame first. The missing frame is identified by its index and CRC (`lacks`), so any peer may send
    it. Older frames become part of the chain as soon as they connect to its base (`absorb`).
 7. A corrupted frame of the chain (`bad`) keeps its position, and is backfilled like a missing frame.
 8. After damage (`doubt`), the store is uncertain of which frames it held. The next JOIN makes it `certain` again, under its new
-   incarnation. The writer then sends it every frame that a replica needs, and only afterwards names it in the partition record.
-   `certain` alone therefore never shows that a store is a *replica*: its identity must also be in the record.
+   incarnation. A `certain` store is not necessarily a *replica*: it must also be named in the partition record. The writer
+   names it there only after sending it every frame that a replica needs.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ from trilogue.actors.protocol.invariants import require, violated
 Item = TypeVar("Item")
 
 NOTHING_YET = 1 << 64
-"""The value of `own_from` until a frame is written under the current fence. It is greater than every index."""
+"""Greater than every frame index. In `own_from`, it means that the current writer has not written a frame here yet."""
 
 _FIRST = Header._make([0] * len(Header._fields))
 
@@ -314,8 +316,10 @@ class PartitionState:
             self.committed_upto = committed_upto
 
     def run_problem(self, first: int, prev_crc: int, epochs: array[int], crcs: array[int]) -> str:
-        """Return why these consecutive frames cannot be accepted next, or "" if they can. Each frame's `committed_upto` must be
-        below its own index."""
+        """Return why these consecutive frames cannot be accepted next, or "" if they can.
+
+        The caller must ensure that no frame claims to be committed already (its `committed_upto` must be below its index).
+        """
         return self.problem(_FIRST._replace(index=first, prev_crc=prev_crc, epoch=epochs[0], header_crc=crcs[0]))
 
     def take_run(self, first: int, prev_crc: int, committed_upto: int, epochs: array[int], crcs: array[int]) -> None:
@@ -343,8 +347,8 @@ class PartitionState:
     # ------------------------------------------------------------------ joins and older frames
 
     def join(self, number: int, first: int, prev_crc: int, intervals: Iterable[Interval]) -> list[Interval] | None:
-        """Restart the chain at `first` for a JOIN (rule 5). Return the frame intervals kept, or None if no frame was
-        removed."""
+        """Restart the chain at `first` for a JOIN (rule 5). Return the intervals of the frames that remain, or None if no frame
+        was removed."""
         require(number > self.joins, "join {} of epoch {} comes after join {}", number, self.fence.epoch, self.joins)
         self.joins = number
         self.certain = True
@@ -394,7 +398,8 @@ class PartitionState:
     def fill(self, header: Header) -> bool:
         """Accept a backfilled frame, and return True. If the frame is not acceptable, change nothing and return False.
 
-        A fresh copy of a stored frame is acceptable. So is a frame below the chain, which replaces any frame at its index.
+        A frame is acceptable if it is another copy of a stored frame, or if its index is below the chain's base. In the second
+        case, it replaces any frame at that index.
         """
         index = header.index
         if self.crc_at(index) != header.header_crc:

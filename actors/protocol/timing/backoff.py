@@ -1,8 +1,8 @@
 """Retry delays, which grow after each failure. The values are set in ``limits``.
 
 An unanswered message is resubmitted after 1, 3, 5, 5 … s. A failed round of the register restarts after a random delay, so that
-competing proposers do not collide again. All other delays start at 10 to 20 ms. A spare takes over a dead writer's partition in
-about 50 ms, and short delays let that failover go unnoticed. These delays then grow to one second.
+competing proposers do not collide again. All other delays start at 10 to 20 ms and grow to one second. They start short so that
+a failover, which takes about 50 ms, goes unnoticed.
 
 **The bound on connection attempts.** All connections of a client share one `ReconnectPacer`. In any t seconds without a
 response, the number of attempts that a client makes is at most

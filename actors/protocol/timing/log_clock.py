@@ -8,10 +8,10 @@ times are in µs. `boot_us` is CLOCK_BOOTTIME, which never jumps and keeps runni
    measures time with its own `boot_us`.
 3. Log time never goes backwards. While it is ahead of the stores' clocks, it runs slower by one part in `AHEAD_SLOWER`, until
    they catch up. Log time does not simply stop, because then nothing would expire.
-4. A forward *clock jump* of log time counts as no elapsed time, so it ages nothing. Time in which the partition had no writer
-   counts only as far as the stores' clocks were running.
-5. If a log's time is ahead of the stores' clocks, the log was written while a clock was wrong. It is unknown when the error
-   began, so the log's entire lead is treated as a clock jump.
+4. When log time leaps forward (a *clock jump*), the skipped interval does not count toward any message's age. A period without
+   a writer does count, except for any jump of the stores' clocks in that period.
+5. If a log's last record is dated later than the stores' clocks, it was written while a clock was wrong. It is unknown when the
+   error began, so the whole difference is treated as a clock jump.
 6. Clock jumps are recorded in the log (`ClockJumps`), so writers, stores and `verify` compute the same ages without a clock.
 """
 
@@ -47,7 +47,8 @@ def ago(jumps: Times, now_us: int, age_us: int) -> int:
 def expiry_cutoff_us(jumps: Times, last_us: int, wall_us: int, age_us: int) -> int:
     """Return the cutoff in log time: data stored before it is older than `age_us`. `last_us` is the time of the last record.
 
-    If `last_us` is ahead of the wall clock and no writer has logged a clock jump yet, ages are measured from the wall clock.
+    Ages are measured back from `last_us`. If the log has no clock jumps and `wall_us` is earlier, they are measured back from
+    `wall_us` instead.
     """
     return ago(jumps, last_us if jumps else min(last_us, wall_us), age_us)
 
@@ -109,7 +110,7 @@ class LogClock:
         self._jumps_max = limits.clock_leaps_max
         self._jumps = [(from_us, to_us) for from_us, to_us in jumps]
         self._has_new_jumps = False  # True if there are clock jumps that `look` has not returned yet.
-        if last_us < to_us <= clock_us:  # No writer has logged this clock jump.
+        if last_us < to_us <= clock_us:  # The stores' clocks jumped after the log's last record.
             self._add_jump(max(last_us, from_us), to_us)
         if clock_us < self._unset_before_us:
             clock_us = max(clock_us, last_us)
@@ -133,7 +134,7 @@ class LogClock:
     def look(self, clock_us: int, boot_us: int) -> ClockJumps | None:
         """Synchronize with the stores' time `clock_us`.
 
-        If this returns a record, the caller must log it before any other record.
+        Return a `ClockJumps` record if there is a new clock jump. The caller must log that record before any other.
         """
         if clock_us >= self._unset_before_us and abs(clock_us - boot_us - self._offset_us) > self._tolerance_us:
             now_us = self.now_us(boot_us)
@@ -155,6 +156,6 @@ class LogClock:
 
     def _add_jump(self, from_us: int, to_us: int) -> None:
         self._jumps = [jump for jump in self._jumps if jump[1] <= from_us] + [(from_us, to_us)]
-        while len(self._jumps) > self._jumps_max:  # Merge the oldest two, as if no time had passed between them.
+        while len(self._jumps) > self._jumps_max:  # Merge the two oldest jumps, as if no time had passed between them.
             self._jumps[:2] = [(self._jumps[0][0], self._jumps[1][1])]
         self._has_new_jumps = True

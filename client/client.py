@@ -115,7 +115,7 @@ class Client:
         self._tracker = ClientStateTracker(lambda: self._outbox.messages, NOT_OPEN, limits)
         self._links: Links | None = None
         self._tables: Tables | None = None
-        self._unsent = 0  # Number of messages that were pending at close; 0 once `close` has reported them.
+        self._unsent = 0  # The number of messages that were still unacked at close, until `close` has reported them.
 
     # ------------------------------------------------------------------ sending
 
@@ -140,16 +140,16 @@ class Client:
         no process sends it again, and the sender's later messages still follow. If the message was never sent, the future fails
         with `GivenUp` immediately. If it was in flight, the client waits up to one more second for its outcome, and returns the
         `Ack` if it was stored. `GivenUp.may_be_stored` is false if the message is certainly not stored. It is true if there was
-        no response; the message is then stored once or not at all. Deadlines do not survive a crash: the next client of the
-        outbox file sends every message not yet given up.
+        no response; the message is then stored once or not at all. Deadlines do not survive a crash: the next client that opens
+        the outbox file sends every message that was not yet given up.
 
         `key` is an idempotency key. For 24 hours of log time, the session stores no second message with that key, from any
         client or sender. The second message's `Ack` has the original's seq, and `duplicate` is true. If the two bodies differ,
         the second message fails with `ConflictingKey`.
 
         `headers` maps text to text, and readers get it as `Message.headers`. A message may have 64 headers, with 8,192 bytes in
-        all. These bytes count towards the body's size limit. Duplicates are recognized by their bodies alone, and keep the
-        original's headers. While a machine runs a release that does not support headers, a message with headers fails with
+        all. These bytes count towards the body's size limit. Duplicate detection ignores headers, and the stored message keeps
+        its original headers. While a machine runs a release that does not support headers, a message with headers fails with
         `VersionMismatch`, and nothing is stored.
 
         Raises `InvalidSession`, `InvalidSender`, `InvalidRange`, `InvalidKey`, `InvalidHeaders`, `MessageTooLarge`, `TypeError`
@@ -204,13 +204,13 @@ class Client:
         """Store `body` as message number `n` of `sender` in this session, unless another `write` has taken that number.
 
         All clients that write under one sender name share its numbers 1, 2, 3, …, which readers see as `Message.n`. For a
-        compare-and-set, read up to number k and then write number k + 1: exactly one concurrent caller succeeds. `send` uses
-        separate numbers.
+        compare-and-set, read up to number k and then write number k + 1: exactly one concurrent caller succeeds. Messages from
+        `send` are numbered separately, and do not take these numbers.
 
         Raises `ConflictingRetry` if the number is taken, and `NumberTooHigh` if number n - 1 is still free. In both cases
-        nothing was stored. If the message with that number has an equal body, the call succeeds with `Ack.duplicate`. So
-        include a unique id in the body, to tell your write from another caller's. A trimmed message cannot be compared, so it
-        counts as a conflict, even if this call stored it and lost the response.
+        nothing was stored. But if the number is taken by a message with the same body, the call succeeds, and `Ack.duplicate`
+        is true. So include a unique id in the body, to tell your write from another caller's. A trimmed message cannot be
+        compared, so it counts as a conflict, even if this call stored it and lost the response.
 
         The message bypasses the outbox. After `Unavailable` or a cancellation, the message may have been stored; repeat the
         call to find out. Invalid names, bodies and headers raise the same errors as in `post`.
@@ -247,9 +247,9 @@ class Client:
 
         After `Unavailable` or a cancellation, the batch may have been stored, so repeat the call. If it was stored, the acks
         have the original seqs and `duplicate` is true, even if the session's last seq has changed. To recognize a repeat, this
-        client remembers its last 1,024 calls that got no response. With `key`, any client can repeat the batch under the same
-        sender name, until the session is deleted. Different bodies under a used key raise `ConflictingKey`. The keys of batches
-        are separate from those of `post`.
+        client remembers its last 1,024 calls that got no response. With an idempotency `key`, a repeat is recognized from any
+        client with the same sender name, until the session is deleted. Reusing a key with different bodies raises
+        `ConflictingKey`. The keys of batches are separate from those of `post`.
 
         Raises `InvalidBatch`, `SessionClosed`, `VersionMismatch` if the session's SessionActor is too old, and the errors of
         `post` for invalid arguments. In these cases the call stored nothing.
@@ -313,9 +313,9 @@ class Client:
     def state(self) -> ClientState:
         """The connection state: `standing`, `since_s` (Unix time, for display), `waiting` (pending messages) and `trouble`.
 
-        `standing` is "online" if no partition in use has a known error. It is "connecting" during the first two seconds of an
-        error, and for as long as some process of the system is reachable. In all other cases it is "offline". An unresponsive
-        connection is detected within 6 s while a response is due, and within 14 s while it is idle.
+        `standing` is "online" if no partition in use has a known error. After an error it is "connecting" for two seconds, and
+        stays so while any process of the system is reachable. Otherwise it becomes "offline". An unresponsive connection is
+        detected within 6 s while a response is due, and within 14 s while it is idle.
         """
         self._owner.check_process()
         return self._tracker.state
@@ -352,8 +352,8 @@ class Client:
 
         A shorter result means that there are no more. For the next page, pass ``after=page[-1].session``. `pattern` is a
         case-sensitive shell glob. `prefix` is literal text that the names must start with, even if it contains `*`, `?` or `[`.
-        A page's cost depends on how many names are scanned to fill it. Only names that begin with the pattern's literal start
-        are scanned.
+        A page's cost depends on how many names are scanned to fill it. Only names that begin with the text before the pattern's
+        first wildcard are scanned.
 
         If this client got an ack for a session before the call, that session is listed, even if all its messages are trimmed.
         Deleted and internal sessions, and those that the token may not read, are omitted. Raises `InvalidSession`,
@@ -406,7 +406,7 @@ class Client:
     async def retention(self) -> RetentionPolicy:
         """Return the system's retention rules and limits. `trilogue up --keep` changes them.
 
-        Raises `Forbidden` if the token lacks the right to watch, or `Unavailable`.
+        Raises `Forbidden` if the token may not read the system's status (the right to watch). Also raises `Unavailable`.
         """
         return await self._open_history().links.ask(0, policy_in, MessageType.STATUS)
 
@@ -451,9 +451,9 @@ class Client:
         `cursor`. With `live=False`, the iteration ends after the messages that were stored when it started.
 
         If messages are trimmed, expired or deleted before the reader gets to them, the iteration raises `HistoryTrimmed`, and
-        can then continue. With `on_trimmed`, that function gets the error instead. A reader that begins at "start" gets no
-        error for messages that had already expired. Nor does it get one if a message that was stored before it began is trimmed
-        or deleted.
+        can then continue. If `on_trimmed` is given, it is called with the error instead. With the cursor "start", two cases
+        cause no error: messages that had expired before the reader began, and the trim or deletion of messages that were stored
+        before it began.
 
         Raises `InvalidSession` for a bad pattern, and `InvalidRange` for a bad cursor. Entering or iterating raises
         `InvalidRange` for another system's cursor, `VersionMismatch` if the system is too old, and `Unavailable` if a partition
@@ -542,8 +542,8 @@ class Client:
     async def read(self, session: str, seq: int | None, *, member: str | None = None) -> None:
         """Record that `member` (by default this client's sender) has read up to `seq`. A position never moves backwards.
 
-        A `seq` of 0 only adds the session to the member's list, and None removes it. Raises `InvalidRange` if `seq` is beyond
-        the session's last message. After `Unavailable` the position may still be recorded.
+        A `seq` of 0 only adds the session to those that `unread` reports for the member, and None removes it from them. Raises
+        `InvalidRange` if `seq` is beyond the session's last message. After `Unavailable` the position may still be recorded.
         """
         self._owner.check_open()
         await self._positions.read(self._outbox.name(member), {check_session(session): seq})
@@ -563,7 +563,7 @@ class Client:
     async def open(self) -> Client:
         """Open the client and return it, for use without ``async with``. Call `close` when you are done.
 
-        Like entering the block, this raises `OutboxInUse`, `OutboxUnusable`, `NotAuthorized`, or `Unavailable` if no system is
+        Like ``async with``, this raises `OutboxInUse`, `OutboxUnusable`, `NotAuthorized`, or `Unavailable` if no system is
         reachable. With an outbox file, the system need not be reachable as long as its address is known: messages wait in the
         file until the system responds.
         """

@@ -10,7 +10,8 @@ from importlib import metadata
 def install_advice(extra: str) -> str:
     """Return a command that installs the packages of this extra into the running Python.
 
-    The command names the dependencies directly: trilogue is not on a package index, where its name may belong to someone else.
+    The command lists the extra's dependencies instead of `trilogue[extra]`. trilogue is not on a package index, so that name
+    could install someone else's package.
     """
     try:
         requirements = metadata.requires("trilogue") or []

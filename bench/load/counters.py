@@ -1,4 +1,4 @@
-"""The client processes of `calls`: they call durable counters on any system, time the calls, and check every result.
+"""The client processes of `bench calls`. They call durable counters, time the calls, and check every result.
 
 Each counter has one caller, which therefore knows the result of each call in advance.
 """
@@ -75,10 +75,10 @@ class CounterShare(TimedShare):
 
 
 async def serve(parent: Parent, connect: CounterEndpoint, process: int, processes: int) -> dict[str, Verdict]:
-    """Run the parent's jobs, then read every counter with a new client. Return a `Verdict` for each job's prefix.
+    """Run the workloads (jobs) that the parent process sends, then check every counter's value with a new client.
 
-    A read-only job uses the counters of the job before it, because new counters have no state to read. Raises `Unavailable` if
-    a call fails.
+    Return a `Verdict` for each job, by the name prefix of its counters. A read-only job uses the counters of the job before it,
+    because new counters have no state to read. Raises `Unavailable` if a call fails.
     """
     tallies, verdicts = dict[str, Tally](), dict[str, Verdict]()
     try:

@@ -70,7 +70,10 @@ class Report:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SteadyReport(Report):
-    """The report of a load under faults. `numbers` lists the timed messages; `epochs` has the epoch in each message's ack."""
+    """The report of a load that ran while faults were injected.
+
+    `numbers` has the numbers of the timed messages. `epochs` has the writer's epoch from each ack, by message number.
+    """
 
     numbers: Ints
     epochs: Ints
@@ -365,5 +368,5 @@ async def first_ack(parent: Parent, target: LoadTarget) -> int:
                 await client.send("first", b"hello")
                 return time.monotonic_ns()
         except Unavailable:
-            parent.done += 1  # a retry counts as progress while the system starts
+            parent.done += 1  # report progress, so that a slow start is not mistaken for a hang
             await asyncio.sleep(limits.TICK_S)

@@ -1,4 +1,4 @@
-"""The interface through which `chat` and `peers` use a log system, and its implementation for trilogue.
+"""The interface through which `bench chat` and `bench peers` use a log system, and its implementation for trilogue.
 
 A position identifies a message in that system's own terms: a seq, a stream sequence or an offset. It is positive and increases
 within a session.

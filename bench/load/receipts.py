@@ -1,9 +1,9 @@
 """Records one workload's sent messages and their acks, and compares them with the messages read back from the log system.
 
-lost         sent, and not read back with its body at the acked position; acked with too few copies; or missing from a
-             read of recent messages
-duplicated   read back twice, or never sent
-reordered    a session's messages or positions do not follow the order of sending
+- A message is *lost* if it is not read back with its body at the acked position. It also counts as lost if it was acked with
+  too few copies, or is missing from a read of recent messages.
+- A message is *duplicated* if it is read back twice, or is read back although it was never sent.
+- Messages are *reordered* if their order or their positions in a session do not follow the order of sending.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ class Receipts:
     """A record of the sent messages and their acked positions. Each body starts with the message's number, in send order."""
 
     def __init__(self, noise: Noise, *, counts_from_one: bool) -> None:
-        self.sessions: list[str] = []  # by message number
-        self.positions = array("q")  # by message number; the sender sets each entry from its ack
+        self.sessions: list[str] = []  # each message's session, by message number
+        self.positions = array("q")  # each message's acked position, by message number; the sender fills it in
         self._noise, self._counts_from_one = noise, counts_from_one
         self._verdict = Verdict()
         self._seen = bytearray()

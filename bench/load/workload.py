@@ -32,7 +32,7 @@ Ints = npt.NDArray[np.int64]
 Floats = npt.NDArray[np.float64]
 Bodies = Callable[[Sequence[int]], list[bytes]]  # maps message numbers to their bodies
 Names = npt.NDArray[np.object_]
-# Session, body, sender; a plain tuple is the fastest to create, which matters for the measurement.
+# A message as (session, body, sender). A plain tuple is the fastest to create, so it distorts the measurement least.
 Item = tuple[str, bytes, str]
 
 
@@ -136,7 +136,7 @@ def _check_body_size(text: str) -> str:
 
 
 class Line(BaseModel):
-    """One message of a conversation. `sent_at` is milliseconds since 1970, and is not sent."""
+    """One message of a conversation. `sent_at` is Unix time in ms; the benchmark does not send this field."""
 
     model_config = ConfigDict(strict=True, frozen=True)
 

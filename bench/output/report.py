@@ -77,7 +77,10 @@ class BaselineFigures:
 
 @dataclass(frozen=True, slots=True)
 class BenchResult:
-    """The result that `--json` writes. `seconds` lasts from the first send to the last ack; `own` has command-specific keys."""
+    """The result that `--json` writes.
+
+    `seconds` is the time from the first send to the last ack. `own` has the JSON fields that only this benchmark reports.
+    """
 
     command: str
     commit: str
@@ -96,7 +99,7 @@ class BenchResult:
     own: Mapping[str, Any] = field(default_factory=dict)
 
     def as_json(self) -> dict[str, Any]:
-        """Return the JSON object, with the `own` keys appended at the top level."""
+        """Return the result as a JSON object. The benchmark-specific fields (`own`) come last, at the top level."""
         values = {one.name: _plain(getattr(self, one.name)) for one in fields(self) if one.name not in ("rows", "own")}
         rows = [{key: value for key, value in row.as_json().items() if key != "rows"} for row in self.rows]
         return {**values, "rows": rows, **_plain(self.own)}
@@ -126,7 +129,8 @@ class BenchOutcome:
 
     `summary` is the headline, and `read` describes what was verified. `rows` are printed before the standard rows. If `tables`
     are given, they are printed instead of any rows. `span` describes the interval over which the rate was measured. `also`
-    counts additional anomalies. `panels` are plotted from left to right, and a nested list is stacked vertically.
+    counts anomalies other than lost, duplicated and reordered messages. `panels` are plotted from left to right, and a nested
+    list is stacked vertically.
     """
 
     result: BenchResult

@@ -29,7 +29,7 @@ JVM_OPTIONS: Final = (
 )  # fmt: skip
 CLIENT_SETTINGS: Final = {"enable.metrics.push": False, "log_level": 0, "socket.nagle.disable": True}
 PRODUCER_SETTINGS: Final = {"acks": "all", "enable.idempotence": True}
-# Maps a minimum number of callers to linger.ms. Each value was the fastest of 0, 1 and 5 ms for that many callers.
+# Kafka's linger.ms, by the number of concurrent callers from which it applies. Each was measured as the best of 0, 1 and 5 ms.
 LINGER_MS: Final = {1: 0, 64: 1, 256: 5}
 POLL_S: Final = 0.1
 
@@ -109,8 +109,8 @@ class _KafkaConnection(LogConnection):
                 errors.append(error)
 
         async def acked() -> list[int]:
-            # The task that awaits the oldest burst polls for delivery reports. A polling thread would compete for the GIL once
-            # per message.
+            # Poll for Kafka's delivery reports in this task, because a polling thread would compete for the GIL once per
+            # message. The lock lets only the task with the oldest messages poll.
             async with self._polls_bursts:
                 while len(positions) < len(burst) and not errors:
                     if not self._batching.poll(0):

@@ -19,9 +19,9 @@ def _deploy(directory: Path, configuration: str, progress: Progress) -> Iterator
     with running_system(SystemOptions(data=directory, partitions=PARTITIONS), progress) as system:
 
         def leader() -> list[int]:
-            """Return the PIDs to kill: a SessionActor and a store.
+            """Return the PIDs that the failover test kills: a SessionActor and a store.
 
-            In the other systems, one leader process has both roles.
+            Both are killed, because in the compared systems one leader process both orders and stores messages.
             """
             status = system.status()
             partition = status["partitions"][0]

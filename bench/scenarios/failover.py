@@ -56,7 +56,10 @@ class FaultTarget(NamedTuple):
 
 
 class Fault(NamedTuple):
-    """A signal sent between `before_ns` and `after_ns`. `recovery_s` counts from the kill or from the end of the pause."""
+    """A kill or pause of one process. The signal was sent between the times `before_ns` and `after_ns`.
+
+    `recovery_s` is the time until full recovery, measured from the kill or from the end of the pause.
+    """
 
     victim: FaultTarget
     before_ns: int
@@ -256,8 +259,9 @@ class Faults:
 class FaultImpact:
     """The impact of the faults. `stalls_ms` has each fault's stall. `ended_by` has the epoch of the ack that ended each stall.
 
-    `strips` has one row per fault, with the number of acks in each `STEP_MS`. A row starts `BEFORE_MS` before its fault, and is
-    NaN after the next fault. `epochs` lists the epochs seen in each partition's acks.
+    `strips` is the data of the heat map: one row per fault, with the number of acks in each interval of `STEP_MS`. A row starts
+    `BEFORE_MS` before its fault. Intervals after the next fault are NaN. `epochs` lists the epochs seen in each partition's
+    acks.
     """
 
     stalls_ms: list[float]

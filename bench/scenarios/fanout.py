@@ -51,10 +51,10 @@ def catchup(bench: Bench, *, messages: int, body_bytes: int, rate: int) -> Bench
 
 
 def _delivery_result(run: MeasuredRun[DeliveryReport], command: str, readers: int, processes: int, **own: Any) -> BenchResult:
-    """Build the result. `deliveries` counts all deliveries during the measurement.
+    """Build the result of `bench fanout` or `catchup`. Its field `deliveries` counts the deliveries during the measurement.
 
-    `lag_ms` is the time from a message's submission until the reader's code receives it. It is sampled on the oldest message of
-    each batch.
+    `lag_ms` is the time from a message's submission until the reader's code receives it. Readers receive several messages at a
+    time, and only the oldest of them is sampled.
     """
     report, cpu_s = run.report, run.report.cpu_s
     writer_s = None if cpu_s["client"] is None else cpu_s["client"] - report.readers_cpu_s

@@ -74,8 +74,8 @@ def _handlers_outcome(run: MeasuredRun[group.HandledReport], result: BenchResult
     rows = [
         ("plain", f"{own['plain_per_s']:,.0f} messages/s", "the same load, while no worker runs"),
         ("when idle", *latency("_alone", "until a reader has its commit")),
-        ("back to back", *latency("", "each right after the last one")),
-        ("with failures", f"{beside.p99:.2f} ms p99", f"beside a parked and a slow session; {one.p99:.2f} without them"),
+        ("back to back", *latency("", "each message is sent right after the previous one")),
+        ("with failures", f"{beside.p99:.2f} ms p99", f"one other session is parked, one slow; otherwise {one.p99:.2f}"),
         ("a kill", f"{stall.p50:.0f} ms p50", f"longest {stall.max:.0f}; until the standby has handled a later message"),
         ("restart", f"{own['restart_s']:.1f} s", "from `app.start` of two new actors to the first commit"),
         peak("worker", "a worker"),

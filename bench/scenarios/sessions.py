@@ -117,7 +117,7 @@ def _memory_row(actor: dict[str, Any], grew_mib: float) -> Row:
 
 
 def _cold_row(name: str, ms: Latency, count: int) -> Row:
-    detail = f"p99 {ms.p99:.2f}, longest {ms.max:.2f}; the first of {count:,} cold sessions"
+    detail = f"p99 {ms.p99:.2f}, longest {ms.max:.2f}; first access to each of {count:,} cold sessions"
     return f"cold {name}", f"{ms.p50:.2f} ms p50", detail
 
 

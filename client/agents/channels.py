@@ -1,11 +1,13 @@
-"""Decides which channel values a LangGraph checkpoint stores, and which it shares with its parent checkpoint. Rules:
+"""Decides which channel values (fields of the graph's state) a LangGraph checkpoint stores.
+
+A checkpoint can instead *share* a value, which means that it refers to its parent checkpoint's copy. Rules:
 
 1. Small values are always stored in the checkpoint.
 2. A large value is shared if its bytes are unchanged. Channel versions do not show this reliably: a node may return an equal
    value, or change a value in place. So versions are compared only if the serializer is not deterministic, as with encryption.
-3. Retention deletes a shared value earlier than the checkpoints that refer to it. So a value is stored again when its age
-   reaches a small fraction of the retention period, and whenever it is found to be trimmed. Under a retention rule that keeps
-   only the last messages, nothing is shared.
+3. A shared value is older than the checkpoints that refer to it, and retention deletes it first. So a value is stored again
+   when its age reaches a small fraction of the retention period, and whenever it is found to be trimmed. Under a retention rule
+   that keeps only the last messages, nothing is shared.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ from trilogue.client.agents.threads import Thread
 
 INLINE_BYTES_MAX = 1024
 CACHED_CHECKPOINTS_MAX = 4096
-SHARE_S_MAX = 24 * 3600.0  # Applies even without retention, because an operator may enable retention later.
+SHARE_S_MAX = 24 * 3600.0  # Older values are stored again even without retention, because an operator may enable it later.
 SHARE_OF_RETENTION_PERIOD = 0.1
 SHARE_UNDER_SIZE_RETENTION_S_MAX = 10.0  # Short, because size-based retention may delete a message at any age.
 RETENTION_REFRESH_S = 60.0
@@ -35,7 +37,10 @@ VERSION_DIGITS = 32
 def split(
     checkpoint: Mapping[str, Any], changed: Mapping[str, Any], dump: Callable[[Any], tuple[str, bytes]]
 ) -> tuple[Mapping[str, Any], dict[str, Reference], dict[bytes, Any], set[str]]:
-    """Return (checkpoint without large values, references to them, large values, channels with unchanged versions)."""
+    """Take the large channel values out of a checkpoint.
+
+    Return the remaining checkpoint, references to the large values, those values, and the channels whose version is unchanged.
+    """
     small, references, values, unchanged = {}, {}, {}, set()
     for name, value in checkpoint.get("channel_values", {}).items():
         kind, data = dump(value)
@@ -58,7 +63,7 @@ class SharedValues:
         self._policy, self._refreshed_at = RetentionPolicy(), -math.inf
 
     def remember(self, thread: Thread, entry: CheckpointEntry) -> None:
-        """Cache a stored checkpoint's value references for its child checkpoints. Each `Reference.span` must be set."""
+        """Cache where a checkpoint's values are stored, so that its children can share them. `Reference.span` must be set."""
         if entry.references:
             key = thread.session, entry.ns, entry.id
             self._references[key] = entry.references
@@ -67,7 +72,7 @@ class SharedValues:
                 self._references.popitem(last=False)
 
     async def share(self, client: Client, thread: Thread, entry: CheckpointEntry, unchanged: set[str]) -> CheckpointEntry:
-        """Return the entry without the large values that its parent checkpoint has stored. It refers to those instead."""
+        """Return the entry with references in place of the large values that its parent checkpoint already has."""
         parent = self._references.get((thread.session, entry.ns, entry.parent), {})
         by_digest = {one.digest: one for one in parent.values()}
         shared = {}

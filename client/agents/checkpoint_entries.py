@@ -1,12 +1,12 @@
 """The records of a LangGraph thread. Each record is a list of `CheckpointEntry`. Rules:
 
 1. The latest checkpoint is the one that was stored last, regardless of timestamps.
-2. A task's writes may be stored before their checkpoint. So each record has a `mark`: the highest checkpoint id that this or
-   any earlier record refers to. To find all writes of a checkpoint, a reader scans backwards until `mark` is below that
-   checkpoint's id.
+2. The writes of a LangGraph task belong to a checkpoint, but may be stored before that checkpoint. So each record has a `mark`:
+   the highest checkpoint id that this or any earlier record refers to. To find all writes of a checkpoint, a reader scans
+   backwards until `mark` is below that checkpoint's id.
 3. A large channel value is stored outside its checkpoint, in the same record. The checkpoint has a `Reference` to the value. A
    later checkpoint may refer to the same copy. A reference names the record that has the bytes, never another reference.
-4. A record without references has format 1: its entries end after the `parent` field.
+4. A record with references has format 2. Any other record has format 1, in which an entry has no fields after `parent`.
 5. LangGraph yields an interrupt before storing it, so the resuming graph run may start to write before the interrupt is stored.
    An interrupt changes no state, so this race does not count as a conflict.
 """
@@ -108,14 +108,14 @@ def values_of(record: ThreadRecord) -> dict[bytes, Any]:
 
 
 def located(references: Mapping[str, Reference], own: RecordSpan) -> dict[str, Reference]:
-    """Return the references with each missing `span` set to `own`, the seq range of the record that contains them."""
+    """Return the references with their locations filled in. One without a `span` points to its own record, at seqs `own`."""
     return {name: one._replace(span=one.span or own) for name, one in references.items()}
 
 
 async def checkpoints(records: AsyncIterator[ThreadRecord], ns: str | None, oldest: str = "") -> AsyncIterator[CheckpointEntry]:
     """Yield the checkpoints of namespace `ns` (None: all) with their writes, newest first, down to the id `oldest`."""
     writes: defaultdict[tuple[str, str], list[Any]] = defaultdict(list)
-    waiting: deque[CheckpointEntry] = deque()  # Checkpoints that may still have writes in earlier records.
+    waiting: deque[CheckpointEntry] = deque()  # Checkpoints whose writes may not all have been read yet.
     seen = set()
     async for record in records:
         while waiting and record.mark < waiting[0].id:
@@ -164,7 +164,7 @@ def self_contained(entries: Sequence[CheckpointEntry], now_s: float) -> list[Che
 
 
 def relocated(entry: CheckpointEntry, copies: Mapping[RecordSpan, RecordSpan]) -> CheckpointEntry:
-    """Redirect an entry's references to the copied records. A reference to a trimmed record stays unresolvable."""
+    """Make the entry's references point into a copy of its thread. A reference to a trimmed record stays unresolvable."""
     references = {
         name: one._replace(span=one.span and copies.get(one.span, RecordSpan(0, 0))) for name, one in entry.references.items()
     }

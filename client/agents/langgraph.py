@@ -1,8 +1,8 @@
 """A checkpoint saver for LangGraph. ``checkpoint_entries`` describes its records.
 
-Each graph run writes under its own id. A graph run begins with `get_tuple`, which puts a `View` into the run's config. The
-`View` holds the run's id and the last message number that the run has read. LangGraph passes the config on to all writes of the
-graph run, and to its subgraphs.
+To detect concurrent graph runs on one thread, each run has its own id. A graph run begins with `get_tuple`, which puts a `View`
+into the run's config. The `View` holds the run's id and the last message number that the run has read. LangGraph passes the
+config on to all writes of the graph run, and to its subgraphs.
 """
 
 from __future__ import annotations
@@ -64,8 +64,8 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
     """A LangGraph checkpoint saver: ``builder.compile(checkpointer=TrilogueSaver(client))``.
 
     With a `SyncClient`, the saver supports all methods. With a `Client`, it supports only the async methods. A LangGraph thread
-    is stored in the session `prefix + thread_id`. If another graph run writes to the same thread, through any saver, the first
-    run raises `ConflictingRetry` and stores nothing more.
+    is stored in the session `prefix + thread_id`. If a graph run finds that another run has written to its thread meanwhile,
+    through any saver, it raises `ConflictingRetry` and stores nothing more.
 
     A large channel value is stored only when it changes. With `whole_checkpoints=True` each checkpoint stores all its values.
     Such a checkpoint survives any `Client.trim` of earlier messages, and trilogue 0.1 can read it.
@@ -204,7 +204,7 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
     async def _get(self, config: RunnableConfig, client: Client) -> CheckpointTuple | None:
         (thread_id, ns), wanted = _place(config), get_checkpoint_id(config)
         parents = config["configurable"].get("checkpoint_map") or {}
-        # A subgraph's checkpoints (namespace "parent|node:task") are no older than the parent checkpoint that started it.
+        # For a subgraph (namespace "parent|node:task"), the search can stop at the parent checkpoint that started it.
         oldest = wanted or (parents.get(ns.rpartition(":")[0].rpartition("|")[0], "") if ":" in ns else "")
 
         thread = self._thread(client, thread_id)
@@ -265,7 +265,8 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
     async def _deltas(self, config: RunnableConfig, channels: Sequence[str], client: Client) -> Histories:
         """Collect `DeltaChannel` histories in one pass.
 
-        The base class's implementation is not used, because it calls `get_tuple`, which would reset the `View`.
+        The base class's implementation is not used, because it calls `get_tuple`, which would start a new graph run with a new
+        `View`.
         """
         thread_id, ns = _place(config)
         thread = self._thread(client, thread_id)
@@ -371,7 +372,7 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
         )
 
     def _has_deltas(self, entry: CheckpointEntry) -> bool:
-        """Whether a DeltaChannel needs this checkpoint's parent."""
+        """Whether this checkpoint has only the changes of a `DeltaChannel`, and so needs its parent to rebuild the value."""
         return bool(self._load(entry.metadata).get("counters_since_delta_snapshot"))
 
     def _load(self, value: Any) -> Any:

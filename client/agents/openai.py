@@ -1,8 +1,9 @@
-"""A `Session` for the OpenAI Agents SDK. Each record of its thread is a list of JSON items, or None to record a pop.
+"""A `Session` for the OpenAI Agents SDK, stored as a `Thread`. A record is a list of JSON items, or None for a `pop_item`.
 
-The SDK's compaction session looks for three private methods on the session that it wraps. Without these methods, the SDK clears
-the wrapped session and then adds the summary, which is neither atomic nor conditional. `TrilogueSession` has the methods, so a
-compaction is one conditional record that replaces all earlier ones.
+In the SDK, *compaction* replaces a conversation's items with a summary. The SDK's compacting wrapper looks for three private
+methods on the session that it wraps. Without these methods, the SDK clears the wrapped session and then adds the summary, which
+is not atomic and ignores concurrent writes. `TrilogueSession` has the methods, so a compaction is one conditional write of a
+record that replaces all earlier ones.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
 COMPACTION_ATTEMPTS_MAX = 3
 
 _summary: ContextVar[tuple[TrilogueSession, list[str]] | None] = ContextVar("summary", default=None)
-"""While this variable is set, the given session's `add_items` appends items to the given list instead of storing them."""
+"""A session and a list. While this is set, the session's `add_items` collects items in the list instead of storing them."""
 
 
 class TrilogueSession:
@@ -53,8 +54,8 @@ class TrilogueSession:
         self._thread = lru_cache(1)(partial(Thread, session=prefix + session_id))
         self._view = View(new_id(), None)
         self._cache: tuple[int, list[str]] = 0, []  # The seq of the last cached record, and all items up to that record.
-        # A summary covers the items up to this object's last write. If this object has not written, the summary covers the
-        # items that were read for it.
+        # The message number of this object's last write. A compaction's summary is assumed to cover the items up to that write.
+        # If this is None, the summary is assumed to cover the items that the SDK read for the compaction.
         self._last_change_n: int | None = None
         self._not_summarized: list[str] = []  # Items from other clients that the last compaction kept.
         self._compaction_read_n: int | None = None
@@ -94,7 +95,7 @@ class TrilogueSession:
         """Return the items to summarize, and whether the list is complete. Bypasses the SDK's cache, which may be stale."""
         view = self._view
         items = await self.get_items(limit)
-        # Restore the `View`: the running agent has not seen these items.
+        # The running agent has not seen these items, so its next write must still be checked against its own last read.
         self._compaction_read_n, self._view = self._view.n, view
         return items, limit is not None and len(items) < limit
 
@@ -133,7 +134,8 @@ class TrilogueSession:
             await self.add_items(items)  # Go through `add_items`, because a subclass may transform the items.
         finally:
             _summary.reset(token)
-        # The SDK reads the items twice: first to summarize them, and then to keep a copy for a rollback.
+        # Find the last message that the summary covers. Of the SDK's last two reads, the first was for the summary. The second
+        # only made a copy for a rollback.
         candidates = self._last_change_n, self._compaction_read_n, *self._last_reads_n
         covered_n = next((n for n in candidates if n is not None), 0)
         has_written, earlier = self._last_change_n is not None, self._not_summarized

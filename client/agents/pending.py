@@ -53,8 +53,8 @@ class PendingWrites:
     async def read_after(self, read: Callable[[], Awaitable[Result]], id_of_now: Callable[[], str]) -> Result:
         """Repeat `read` until no write overlaps it, and return its last result.
 
-        This does not wait for the writes of an active graph run. A run counts as active if it writes checkpoint ids above
-        `id_of_now()`.
+        This does not wait for a graph run that is still making new checkpoints. Checkpoint ids increase with time, so such a
+        run is recognized by an id above `id_of_now()`.
         """
         deadline, reads_of_active_run = monotonic() + WAIT_S_MAX, 0
         is_busy = bool(self._in_flight)
@@ -91,7 +91,7 @@ def pending_writes(session: str) -> PendingWrites:
 
 
 async def let_queued_writes_start() -> None:
-    """Yield to the event loop, so that LangGraph's scheduled tasks and the clean-up of an abandoned stream reach the saver."""
+    """Yield to the event loop, so that LangGraph starts its queued writes, also those from cleaning up an abandoned stream."""
     for _ in range(LOOP_ITERATIONS):
         await asyncio.sleep(0)
 

@@ -7,7 +7,8 @@ Records can have any size. They are written with `Client.write`, and read newest
 2. A record consists of one or more consecutive messages. It takes effect when its last message is stored.
 3. A record may replace all earlier records. The earlier records are then trimmed. Readers stop at the replacing record, so they
    ignore the earlier records even if a crash prevents the trim.
-4. A body is the msgpack of `[format, *RecordPart]`, in the lowest format that fits. Messages of other senders are ignored.
+4. A message's body is the msgpack array `[format, *RecordPart]`, with the lowest format version that can hold the record.
+   Messages whose sender is not `SENDER` are ignored.
 """
 
 from __future__ import annotations
@@ -34,11 +35,14 @@ NEVER_N = 2**62
 
 
 class View(NamedTuple):
-    """An append's precondition: the caller's id and the last message number it read. With `n=None` there is no condition."""
+    """What an agent run has seen of a thread. An append uses it to detect conflicts (rule 1).
+
+    `writer` is the run's id, and `n` is the last message number that the run has read. With `n=None` no append conflicts.
+    """
 
     writer: str
     n: int | None
-    exact: bool = False  # If true, even a later message with the same `writer` id is a conflict.
+    exact: bool = False  # If true, any message after `n` is a conflict, even one from this writer.
 
 
 class RecordSpan(NamedTuple):
@@ -63,7 +67,8 @@ class RecordPart(NamedTuple):
 class ThreadRecord(NamedTuple):
     """A decoded record.
 
-    `mark` is the highest `mark` argument of `Thread.append` up to this record. A backward scan uses it to decide when to stop.
+    Each `Thread.append` may pass a sort key, such as a checkpoint id. `mark` is the highest key of this and all earlier
+    records. So a backward search for a key can stop at the first record whose `mark` is lower.
     """
 
     span: RecordSpan
@@ -121,7 +126,7 @@ class Thread:
     async def append(
         self, value: object, view: View | None, *, mark: str = "", replaces: bool = False, version: int = 1
     ) -> ThreadRecord:
-        """Store a record, or raise `ConflictingRetry` (rule 1). If `view` is None, reuse the previous record's `writer` id."""
+        """Store a record, or raise `ConflictingRetry` (rule 1). Without a `view`, append as the previous record's writer."""
         data = msgpack.packb(value)
         pieces = [data[at : at + PART_BYTES_MAX] for at in range(0, len(data), PART_BYTES_MAX)]
         async with self._write_lock:
@@ -184,7 +189,7 @@ class Thread:
                     return
 
     async def _parts(self, head: int, gone: int = 0) -> AsyncIterator[tuple[int, int, RecordPart]]:
-        """Yield (n, seq, `RecordPart`) from seq `head` down to `gone` + 1. Raises `HistoryTrimmed` if `head` was trimmed."""
+        """Yield (n, seq, part) for the seqs from `head` back to `gone` + 1. Raises `HistoryTrimmed` if `head` was trimmed."""
         upto, page_messages = head, 1
         while upto > gone:
             after = max(upto - page_messages, gone)

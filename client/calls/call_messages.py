@@ -4,12 +4,13 @@ A body is the msgpack array ``[kind, method, {parameter: value}, is_json, detail
 If `is_json` is true, the values and the result are JSON text instead. Later versions may append items to the array. `detail`
 depends on the kind:
 
-    CALL        None. The outcome is stored as a result
+    CALL        None (a call whose result is stored)
     SEND        None, or [reply_to, on_error], each None or a `ReplyTarget`
     SCHEDULE    a `Schedule` (``schedules``)
     UNSCHEDULE  the schedule's name, or None for all schedules of the method
 
-A *comparison* is the array ``[COMPARE, body, body]``. It is sent like a read-only call, and is never stored (``repeats``).
+A *comparison* asks a worker whether two bodies are the same call (see ``repeats``). It is the array ``[COMPARE, body, body]``,
+is sent like a read-only call, and is never stored.
 """
 
 from __future__ import annotations

@@ -34,7 +34,7 @@ from trilogue.client.ownership import CLOSED
 DEFAULT_SENDER: Final = "caller"
 REMIND_S: Final = 5.0
 SWEEP_GAP_S: Final = 0.02
-"""The minimum interval between two checks of all deadlines."""
+"""The minimum interval between two scans for calls that have timed out."""
 AWAIT_CALLS_MAX: Final = 2_000
 """The maximum number of calls in one AWAIT message."""
 QUERY_MS_MAX: Final = 86_400_000
@@ -53,7 +53,7 @@ class _Wait:
         self.future: asyncio.Future[Any] = caller.loop.create_future()
         self.began_s, self.seq = caller.loop.time(), 0
         self.queue: SenderQueue | None = None  # Set if this client has sent the call.
-        self.round = 0  # The value from `Pacer.expects_result`, which identifies the call's submission.
+        self.round = 0  # Identifies the group of calls in which the `Pacer` counts this call's result as outstanding.
 
     def done(self) -> bool:
         return self.future.done()
@@ -71,10 +71,11 @@ class _Wait:
 
 
 class Caller:
-    """The calls of one open client. Bodies are encoded calls (``call_messages``), and a timeout of None means no limit.
+    """Makes one client's calls to durable actors. A `body` is an encoded call, and a timeout of None means no limit.
 
-    Each method can raise `CallTimeout` and `Forbidden`. It raises `Unavailable` if the partition's machine has an older
-    release. If the `method` argument is given, a repeated call is recognized without asking a worker (``repeats``).
+    Any call can raise `CallTimeout`, `Forbidden`, or `Unavailable` if the SessionActor is too old for calls. If a call reuses
+    an idempotency key with different bytes, its arguments are compared with the original's (see ``repeats``). The `method`
+    argument lets the client compare them itself, instead of asking a worker.
     """
 
     def __init__(self, links: Links, outbox: Outbox, sender: str | None) -> None:

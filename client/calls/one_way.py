@@ -51,9 +51,9 @@ class OneWayMethod(Generic[P]):
         return self._send(SEND, self._method.encode(args, kwargs), self._replies)
 
     def options(self, *, reply_to: Callable[..., Any] | None = None, on_error: Callable[..., Any] | None = None) -> Self:
-        """Return this method with receivers for its outcome: ``payment.charge.options(reply_to=self.paid)(amount)``.
+        """Return this method with callbacks for its outcome: ``payment.charge.options(reply_to=self.paid)(amount)``.
 
-        Each receiver is a method of the calling actor, or a method of `ctx.actor(…)`. It receives the outcome exactly once, as
+        Each callback is a method of the calling actor, or a method of `ctx.actor(…)`. It receives the outcome exactly once, as
         a one-way call.
 
         Args:

@@ -1,9 +1,11 @@
 """Recognizes a repeated call whose bytes differ from the original's, such as a call from Python that is repeated as JSON.
 
-A SessionActor compares bodies with the same idempotency key only by their digests. If it refuses a call because they differ:
+A SessionActor compares bodies with the same idempotency key only by their digests. If the digests differ, it refuses the call,
+and the caller takes these steps:
 
-1. The caller reads the original call, and compares the decoded arguments. A JSON caller lacks the type hints, so it asks the
-   actor's worker. Two JSON calls are not compared again, because their encoding is canonical.
+1. The caller reads the original call, and compares the decoded arguments. A caller that sends JSON lacks the method's type
+   hints, so it asks the actor's worker to compare them. Two JSON calls need no such comparison, because equal JSON calls have
+   equal bytes.
 2. If the arguments are equal, the caller sends the original's body with the same key. The SessionActor then recognizes it as a
    duplicate. Because only the SessionActor makes that decision, the call counts once even if the caller's read was outdated.
 """

@@ -83,7 +83,7 @@ async def find(address: str | None, token: str | os.PathLike[str] | None, tls: s
         token = Path(file)
     if isinstance(token, os.PathLike):
         token = read_token(Path(token))
-    if token == "":  # It may come from an unset environment variable, so do not fall back to the system's token.
+    if token == "":  # Probably an unset environment variable. Falling back to the system's token would grant full access.
         raise NotAuthorized("token= is empty: pass a token, or omit the argument")
     if named is not None:
         addresses = split_addresses(named, source)

@@ -1,6 +1,7 @@
 """The connections to the partitions' SessionActors, and the requests that are sent over them.
 
-A *link* is one partition's connection, which is reopened whenever it is lost. It carries submissions and deliveries. Rules:
+A *link* is one partition's connection, which is reopened whenever it is lost. It carries the client's messages to the writer,
+and delivered messages back to subscribers. Rules:
 
 1. A link has at most one connection and one connection attempt. It ignores messages from an older connection.
 2. When its connection is lost, the link looks up the partition's writer at once, and then again with backoff. It connects as
@@ -9,7 +10,8 @@ A *link* is one partition's connection, which is reopened whenever it is lost. I
 3. A quiet connection is pinged, and is closed if there is no reply. This takes at most 6 s while a response is due, and at most
    14 s on an idle connection. The timer restarts if this process was itself stopped or busy.
 4. While a response is due and nothing arrives, the link looks up the partition's writer every 300 ms. If the partition has
-   moved, the link closes the connection. While the SessionActor waits for a store, the link does a look-up with each ping.
+   moved, the link closes the connection. While the SessionActor reports that it is waiting for a store, the link also looks up
+   the writer with each ping.
 5. A request is retried, at a new address if needed, until its deadline. A permanent refusal is raised immediately.
 6. A client that has never reached the system still accepts messages. They wait until the partitions are known.
 """
@@ -91,7 +93,7 @@ class DeliveryListener(Protocol):
         """Handle newly committed message runs. Other subscribers may get the same `Delivery` object."""
 
     def ended(self, code: int, text: str, *gone: Any) -> None:
-        """Handle the end of the subscription. With the code TRIMMED, `gone` is a session and its first available seq."""
+        """Handle the end of the subscription. If `code` is TRIMMED, `gone` has the session and its first available seq."""
 
     def changed(self, session: str) -> None:
         """Handle the notification that a message of the session was edited."""
@@ -138,7 +140,7 @@ class PartitionLink:
         self._draining = False
         # Detection of unresponsive connections (rules 3 and 4).
         self._heard_at = self._pinged_at = 0.0
-        self._retry_at = 0.0  # When `PartitionFlow.retry` is due.
+        self._retry_at = 0.0  # When to check next for messages that must be resent.
         self._check_at = 0.0  # When the timer fires.
         self._timer = Timer(self._check_connection)
         self._is_watched = False  # True while a response is due, so that the connection is checked at short intervals.
@@ -200,9 +202,9 @@ class PartitionLink:
         return self.connection is not None and self._readable.is_set()
 
     async def readable(self, deadline: float) -> Connection:
-        """Return the connection once the SessionActor serves reads. It serves them even while it waits for a store.
+        """Return the connection once the SessionActor serves reads, which it does even while its writes wait for a store.
 
-        Raises `Unavailable` with the reason at `deadline`.
+        If `deadline` passes first, raises `Unavailable` with the reason.
         """
         while self.connection is None or not self._readable.is_set():
             if self._end is not None:
@@ -272,7 +274,7 @@ class PartitionLink:
             raise Unavailable(why) from None
 
     async def poll(self, wait_ms: int, message_type: MessageType, *items: Any, urgent: bool = False) -> Any:
-        """Send a long poll that may take `wait_ms`. A slow response triggers no route look-up. Raises like `ask`."""
+        """Like `ask`, for a long poll that may take `wait_ms`. Its delay is not taken as a sign that the partition moved."""
         connection = await self.readable(self._loop.time() + self._limits.answer_s)
         self._polls += 1
         try:
@@ -655,7 +657,7 @@ class Links:
         def once() -> Awaitable[Result]:
             if check is None and self._end is None and (partitions := self.routes.partitions) is not None:
                 link = self._links.get(where if isinstance(where, int) else partition_of(where, partitions))
-                if link is not None and link.connection is not None and link.is_readable:  # This saves three coroutines.
+                if link is not None and link.connection is not None and link.is_readable:  # A fast path with fewer awaits.
                     return link.ask(link.connection, read, message_type, *items)
             return when_readable()
 

@@ -1,4 +1,4 @@
-"""Requests to SessionActors for history pages, times, heads and trims. A session's *head* is its last seq. Rules:
+"""Requests to SessionActors that read a session's history, seek by time, get its head (last seq) or trim it. Rules:
 
 1. A page may be shorter than requested, and the next page continues from its end. A result never has a gap.
 2. A response is stale if its head is below a seq that this client saw before the request. The client then looks up the
@@ -81,7 +81,7 @@ class TimePosition(NamedTuple):
     last_seq: int
 
     def start(self, after: int) -> int:
-        """Return the seq after which to read, for a caller that also passed `after` (rule 4)."""
+        """Combine this position with the caller's `after`, and return the seq after which to start reading (rule 4)."""
         return after if after and self.seq == self.first_available else max(after, self.seq - 1)
 
 
@@ -120,7 +120,7 @@ class History:
         while (start := position.start(after)) < position.last_seq:
             try:
                 return await self._pages(session, start, min(limit, position.last_seq - start))
-            except HistoryTrimmed:  # A trim may have overtaken this read.
+            except HistoryTrimmed:  # The messages may have been trimmed since the seek, so seek again.
                 position = (await self.seek([session], since))[session]
                 if position.start(after) == start:
                     raise
@@ -151,7 +151,7 @@ class History:
     async def page(self, session: str, after: int, limit: int, *size: int) -> tuple[list[Run], int]:
         """Return a gapless page of runs after seq `after`, and the session's last seq. At the session's end the page is empty.
 
-        Raises `HistoryTrimmed` if the next message was trimmed. SessionActors of wire version 5 accept a `size` in bytes.
+        Raises `HistoryTrimmed` if the next message was trimmed. `size` limits the page in bytes, and needs wire version 5.
         """
         return await self._page(_runs_after, session, after, limit, *size)
 

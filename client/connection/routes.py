@@ -3,11 +3,12 @@
 1. All connections of a client share one backoff (``protocol.timing.backoff``). During an outage, the number of connection
    attempts therefore does not grow with the number of partitions. Each address has one attempt at a time. If that attempt
    fails, all callers that wait for the address get its error.
-2. Requests to actors and stores do not use the links, where they would queue behind messages. They use one separate connection
-   per address, which stays open for a while after the last request.
-3. Any actor responds to WHERE. The client remembers a bounded number of reported addresses, so it depends on no single actor.
-4. If responses name different writers for a partition, the writer with the higher epoch wins. An OPEN from a SessionActor
-   counts as a response.
+2. A request to a given address does not use a partition's link, where it would queue behind messages. Such requests use one
+   separate connection per address, which stays open for a while after the last request.
+3. A *look-up* sends WHERE, which asks for the partitions' writers. Any actor can respond. The client remembers a bounded number
+   of the addresses in the responses, so it depends on no single actor.
+4. If responses name different writers for a partition, the writer with the higher epoch wins. An OPEN message, with which a
+   SessionActor announces its partition, counts as a response.
 5. One look-up runs at a time. It queries a few addresses concurrently, then more, and finishes at the first valid response.
    Later responses are also applied. The least recently queried address goes first. Each address has at most one query in
    flight.

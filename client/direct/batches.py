@@ -1,10 +1,10 @@
 """Atomic batches and deletions, which are sent as mutations (``protocol.sequencing.mutations``). Rules:
 
 1. A call first waits for the outcomes of the messages that this client has posted to the session under the same sender.
-2. Each idempotency key names a producer, and the batch with that key is the producer's only mutation. So any process can repeat
-   the batch.
-3. A batch without a key uses a channel (see ``mutation_requests``). If the call ends without a response, the next call with the
-   same arguments reuses that channel, and so repeats the batch under the same numbers.
+2. A batch with an idempotency key is sent as the only mutation of a producer that is named after the key. So a repeat is
+   recognized, whichever process sends it.
+3. A batch without a key is sent under a random sender id, called a *channel* (see ``mutation_requests``). If the call ends
+   without a response, the next call with the same arguments reuses that channel, and so the SessionActor recognizes the repeat.
 """
 
 from __future__ import annotations
@@ -168,13 +168,13 @@ class Batches:
         except BaseException:
             self._unanswered.append((call or _digest_of_call(mutation, sender), channel))
             raise
-        if earlier is None and result.outcome == MutationOutcome.DUPLICATE:  # Caused by this call's own retry.
+        if earlier is None and result.outcome == MutationOutcome.DUPLICATE:  # This call's own retry was the duplicate.
             result = result._replace(outcome=MutationOutcome.DONE)
         return channel.sender_id(sender), result
 
 
 def _digest_of_call(mutation: Mutation, sender: str) -> bytes:
-    """Identify a call by its arguments. Headers are left out, as in every comparison of messages."""
+    """Return a digest that identifies a `send_batch` call. It omits headers, because duplicate detection ignores them."""
     return digest_of(msgpack.packb([mutation.session, sender, mutation.if_head, mutation.bodies]))
 
 

@@ -1,12 +1,12 @@
 """Sends mutations (``protocol.sequencing.mutations``) for gateways, edits and read positions, bypassing the outbox. Rules:
 
 1. Like any request, a mutation is retried until its deadline. This is safe because each number is applied only once.
-2. If the caller supplies no number, the mutation uses a *channel*, which is a random sender id. A channel has one mutation in
-   flight at a time, and starts a new producer epoch for each. Numbering restarts in each epoch, so the client need not know any
-   session's last number.
-3. A session's `life` is its generation, which changes on deletion. The session's *creator* is the sender that has stored a
-   mutation as the producer `_CREATOR` in this generation. The log keeps each sender's last number permanently, so that number
-   identifies the creator without a separate record.
+2. If the caller supplies no number, the mutation is sent under a random sender id, called a *channel*. A channel has one
+   mutation in flight at a time. A mutation's number consists of a *producer epoch* and a count, and a channel starts a new
+   epoch for each mutation. The count restarts in each epoch, so the client need not know its last number in any session.
+3. A CREATE is sent under the reserved producer name `_CREATOR`. The log keeps each sender's last number permanently, so the
+   *creator* of a session needs no separate record. It is the sender that has a number under that name in the session's current
+   generation (`life`).
 """
 
 from __future__ import annotations
@@ -86,14 +86,14 @@ class MutationSender:
         return self._channels.pop() if self._channels else Channel(RELAYED + secrets.token_hex(_CHANNEL_BYTES), 0)
 
     async def on_channel(self, channel: Channel, mutation: Mutation, sender: str) -> MutationResult:
-        """Send the mutation, and release the channel. After an error, the caller keeps the channel and may repeat the call."""
+        """Send the mutation, then free the channel for reuse. If this raises, the caller keeps the channel for a retry."""
         result = await self._ask(_numbered(mutation, channel.sender_id(sender), number_of(channel.epoch, 0)))
         if channel.epoch < EPOCH_MAX:
             self._channels.append(Channel(channel.outbox_id, channel.epoch + 1))
         return result
 
     async def of_producer(self, mutation: Mutation, sender: str, producer: str) -> MutationResult:
-        """Apply the producer's mutation number `mutation.n`.
+        """Send a mutation under the name `producer`, with the number that the caller has chosen in `mutation.n`.
 
         The mutation applies to the session generation `mutation.life`, or to the current generation if that is `ANY`.
         """
@@ -108,9 +108,9 @@ class MutationSender:
     async def create(self, mutation: Mutation, sender: str) -> MutationResult:
         """Send a CREATE, and record `sender` as the creator (rule 3).
 
-        The outcome is OVERTAKEN if the session already has messages but no content type. No creator is recorded in that case.
+        If the session already has messages but no content type, no creator is recorded, and the outcome is OVERTAKEN.
         """
-        # A random producer epoch distinguishes a retry of this mutation (DUPLICATE) from the same sender's other CREATEs.
+        # The producer epoch is random, so that only a retry of this CREATE counts as a duplicate, and no other CREATE does.
         mutation, properties = mutation._replace(n=number_of(1 + secrets.randbelow(EPOCH_MAX), 0)), Properties()
         while True:
             result = await self.of_producer(mutation._replace(life=properties.life, if_head=properties.after), sender, _CREATOR)
@@ -120,8 +120,8 @@ class MutationSender:
 
     async def created_life(self, session: str, sender: str) -> int | None:
         """Return the session's current generation (`life`) if `sender` created the session, and otherwise None."""
-        # This probe is always refused, for its stale epoch or its impossible `if_head`. The refusal reports the sender's last
-        # number as `_CREATOR`, which is 0 unless the sender created the session.
+        # Send a mutation that is certain to be refused. The refusal has the last number that this sender used under the
+        # producer name `_CREATOR`. That number is 0 unless the sender created the session (rule 3).
         result = await self.of_producer(Mutation(session, APPEND, n=1, if_head=_IMPOSSIBLE_HEAD), sender, _CREATOR)
         return result.properties.life if result.last_n else None
 

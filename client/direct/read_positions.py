@@ -1,7 +1,7 @@
 """Read positions and unread counts. Seqs have no gaps, so the unread count is the last seq minus the position. Rules:
 
-1. A member's positions are stored in the ordinary session `~read/NAME`. Each message is a JSON object {session: seq}. The
-   higher seq wins, and null removes the session from the member's list. Any other content is ignored.
+1. A member's positions are stored in the ordinary session `~read/NAME`. Each message is a JSON object {session: seq}. A
+   session's position is the highest seq recorded for it, and null removes that position. Any other content is ignored.
 2. Counts are never stored. Each call reads the latest positions first and the sessions' heads second, so a count is never too
    low.
 3. When `~read/NAME` gets long, a client appends a snapshot of all positions, in consecutive messages, and trims the older
@@ -27,7 +27,7 @@ from trilogue.client.direct.mutation_requests import MutationSender
 
 @dataclass(slots=True)
 class MemberPositions:
-    """One member's read positions by partition, built from seqs `first` to `upto` of its `~read/NAME` session. Pure."""
+    """One member's read positions, grouped by partition. They reflect messages `first` to `upto` of `~read/NAME`. Pure."""
 
     partitions: int
     first: int = 1

@@ -2,10 +2,10 @@
 
 They bypass the outbox. Rules:
 
-1. Runs that are posted for a partition in one event loop iteration are sent in order, and share a WRITE if they fit.
+1. Runs that are posted for a partition in one event loop iteration are sent in order, in one WRITE request if they fit.
 2. Like any request, a WRITE is retried until its deadline. This is safe because each number is stored only once.
-3. If the message with that number was trimmed, the system reports a duplicate whatever the new body is. So after a duplicate,
-   `write` reads the stored body and compares it.
+3. If a number is taken by a trimmed message, the SessionActor reports a duplicate even if the new body differs. So after a
+   duplicate, `write` reads the stored body and compares it.
 4. Runs with and without headers never share a WRITE, because a WRITE with headers cannot be sent to an older SessionActor.
 """
 
@@ -60,10 +60,10 @@ class Writes:
         self._history, self._links, self._limits, self._tasks = history, history.links, history.links.limits, tasks
         self._waiting: defaultdict[int, deque[tuple[list[Any], OnOutcome]]] = defaultdict(deque)  # by partition
         self._in_flight: Counter[int] = Counter()
-        self._in_tasks: Counter[int] = Counter()  # The WRITEs that tasks are sending. Later WRITEs must not overtake them.
+        self._in_tasks: Counter[int] = Counter()  # WRITEs sent by background tasks. Later WRITEs must not overtake them.
         self._due: set[int] = set()  # Partitions whose runs are sent in the next event loop iteration.
         self._loop, self._is_closed = asyncio.get_running_loop(), False
-        self._stored_on = 0, 0, 0  # The epoch, copies and machines of the response that is being dispatched.
+        self._stored_on = 0, 0, 0  # From the latest response, for its acks: (epoch, number of copies, number of machines).
         self._callers: set[asyncio.Future[Any]] = set()
 
     async def write(self, session: str, sender: str, n: int, content: Content, outbox_id: str = SHARED_ID) -> Ack:

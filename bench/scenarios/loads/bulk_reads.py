@@ -57,7 +57,7 @@ async def read_tables(parent: Parent, target: LoadTarget, workload: Workload) ->
 
 
 async def export_all(parent: Parent, target: LoadTarget, workload: Workload, directory: str, *, by_name: bool) -> ExportReport:
-    """Time and verify an export. With `by_name`, only the workload's sessions are exported, as a shared system requires."""
+    """Time and verify an export. With `by_name`, export only the workload's sessions, since the system may have others."""
     known = LocatedSystem(target.address.split(","), target.token or "", None, tls=target.tls)
     chosen = ExportSelection(workload.names.tolist() if by_name else [], None, 0)
 

@@ -45,7 +45,7 @@ class DeliveryReport(Report):
 
 
 class ReaderProgress(NamedTuple):
-    """The progress of one reader process: its slowest reader's offset, and its total deliveries."""
+    """The progress of one reader process: how many messages its slowest reader has received, and its total deliveries."""
 
     at: int
     deliveries: int
@@ -54,8 +54,8 @@ class ReaderProgress(NamedTuple):
 class ReaderResult(NamedTuple):
     """The final result of one reader process. `got` is each reader's message count.
 
-    `taken` holds the number of the oldest message in each batch, and `taken_ns` holds the time at which a reader received that
-    message.
+    A reader receives several messages at a time. For each such delivery, `taken` has the number of the oldest message, and
+    `taken_ns` has the time of receipt.
     """
 
     got: list[int]
@@ -109,7 +109,7 @@ class ReaderPool(ExitStack):
         self, parent: Parent, target: LoadTarget, workload: Workload, messages: int, readers: int, processes: int
     ) -> None:
         super().__init__()
-        self.progress: list[tuple[int, int]] = []  # (time in ns, the slowest reader's offset)
+        self.progress: list[tuple[int, int]] = []  # (time in ns, messages received by the slowest reader)
         self._parent = parent
         shares = [readers // processes + (number < readers % processes) for number in range(processes)]
         self._workers = [self.enter_context(BenchSubprocess(read_live, target, workload, messages, n)) for n in shares]
@@ -160,7 +160,7 @@ class ReaderPool(ExitStack):
 async def fan_out(
     parent: Parent, target: LoadTarget, workload: Workload, warm_up: int, readers: int, processes: int, per_s: int
 ) -> DeliveryReport:
-    """Send `per_s` messages per second to a session with many live readers. If `per_s` is 0, match the slowest reader."""
+    """Send `per_s` messages per second to a session with many live readers. With 0, send at the slowest reader's pace."""
     messages = workload.messages
     with ReaderPool(parent, target, workload, messages, readers, processes) as pool:
         async with ClientLoad(parent, target, workload, burst_messages=32) as load:
@@ -219,8 +219,8 @@ def _delivery_report(
         if missing := sum(load.submitted - got for got in one.got):
             load.verdict.found("lost", f"readers of process {number} lack messages", missing)
     numbers, submitted_ns, acked_ns = np.array(load.numbers), np.array(load.submitted_ns), np.array(load.acked_ns)
-    # The lag is measured on each batch's oldest message, but only some messages were timed. So use the submission time of the
-    # nearest timed message at or before that message.
+    # A lag is measured from a message's submission, but the sender recorded that time for only some messages. For the other
+    # messages, use the nearest earlier message that has a recorded time.
     taken, taken_ns = (np.concatenate(each) for each in zip(*((one.taken, one.taken_ns) for one in results), strict=True))
     timed = np.searchsorted(numbers, taken, side="right") - 1
     taken_ns, timed = taken_ns[timed >= 0], timed[timed >= 0]

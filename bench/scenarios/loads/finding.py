@@ -24,7 +24,7 @@ PAGE_SESSIONS: Final = 100
 PROBES: Final = 300
 BATCH_MESSAGES: Final = 256
 IN_FLIGHT_MESSAGES_MAX: Final = 1_024
-"""This many messages keep all processes busy. Even a slow machine acks them before the client would resend them."""
+"""High enough to keep all processes busy, and low enough that even a slow machine acks before the client resends."""
 LONG_SENDERS: Final = 32
 """The long session has many senders, so that its runs are short, as in a chat."""
 BODY: Final = bytes(64)
@@ -40,7 +40,7 @@ class FindingReport(Report):
 
 
 def name_of(number: int) -> str:
-    """Return the name of a session. Names that differ only in their last two digits fill one page of a listing."""
+    """Return the name of session `number`. The 100 names that share all but two digits fill exactly one page of a listing."""
     return f"chat-{number:08}"
 
 
@@ -89,7 +89,7 @@ async def _list_page(client: Client, first: int, times: list[tuple[int, int]], v
     if [one[:3] for one in page] != [(name_of(first + k), 1, 1) for k in range(PAGE_SESSIONS)]:
         verdict.found("lost", f"{pattern} gave {len(page)} sessions, starting with {page[:2]}")
     elif page[-1].last_stored_at_us != (await client.history(page[-1].session))[0].stored_at_us:
-        verdict.found("reordered", f"{page[-1]} differs in time from its message")
+        verdict.found("reordered", f"{page[-1]} is listed with a different time than its last message has")
 
 
 async def _find_time(client: Client, seq: int, times: list[tuple[int, int]], verdict: Verdict) -> None:

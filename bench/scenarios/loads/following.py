@@ -26,7 +26,7 @@ STARTED = "started"
 
 
 class FollowerResult(NamedTuple):
-    """What the reader measured. A lag lasts from `post` until the reader's code has the oldest message of a batch."""
+    """The reader's measurements. `lags_ns` has the time from `post` to receipt, for the oldest message of each delivery."""
 
     verdict: Verdict
     lags_ns: Ints
@@ -53,7 +53,7 @@ class _ArrivalChecker:
     def __init__(self, workload: Workload) -> None:
         self.verdict, self.received = Verdict(), 0
         self._workload = workload
-        self._numbers = array("q", np.argsort(workload.order, kind="stable").tobytes())  # by session, then by seq
+        self._numbers = array("q", np.argsort(workload.order, kind="stable").tobytes())  # message numbers by session, then seq
         counts = np.bincount(workload.order, minlength=len(workload.names))
         firsts = (np.cumsum(counts) - counts).tolist()
         # session -> [its offset in `_numbers`, its number of messages, the last seq received]

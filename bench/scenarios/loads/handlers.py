@@ -87,7 +87,7 @@ async def submit_all(parent: Parent, target: LoadTarget, workload: Workload, war
             while True:
                 for role, pids in roles.items():
                     memory_mib[role].append(max(map(_memory_mib, pids)))
-                parent.done += worker.cpu_percent() > 100 * limits.QUIET_CORES  # a busy worker counts as progress
+                parent.done += worker.cpu_percent() > 100 * limits.QUIET_CORES  # a busy worker is not hung
                 await asyncio.sleep(1.0)
 
         async def until_handled(upto: int) -> None:
@@ -104,7 +104,7 @@ async def submit_all(parent: Parent, target: LoadTarget, workload: Workload, war
         watching.cancel()
         await load.checked_acks()
         commits, last_us = await _verify_states(parent, load.client, workload, load.verdict)
-        seconds = max(seconds, last_us / 1e6 - began_s)  # other sessions may finish after the probe message
+        seconds = max(seconds, last_us / 1e6 - began_s)  # the last commit of any session ends the measurement
         return load.report(HandledReport, seconds=seconds, commits=commits, memory_mib=memory_mib)
 
 
@@ -174,7 +174,7 @@ async def _timed(parent: Parent, once: Callable[[], Awaitable[object]], times: i
 
 
 async def waits(parent: Parent, target: LoadTarget, probes: int) -> dict[str, list[int]]:
-    """Return lists of latencies in ns, by key.
+    """Measure the latencies of single messages. Return a list of latencies in ns for each kind of measurement.
 
     A `plain` latency ends at the ack, and a `handled` latency ends at the handler's commit. `beside` is like `handled`, but one
     other session is parked and another is slow. For the keys that end in `_alone`, each message reaches an idle system. For the
@@ -189,7 +189,7 @@ async def waits(parent: Parent, target: LoadTarget, probes: int) -> dict[str, li
         found[name] += await _timed(parent, once, times)
 
     async def interleaved(count: int) -> None:
-        """Alternate plain and handled sends, since machine speed drifts. Suspend the worker during the plain sends."""
+        """Alternate sends with and without a running worker, so that drift in the machine's speed affects both equally."""
         for done in range(0, count, limits.PROBES_PER_ROUND):
             times, worker = min(limits.PROBES_PER_ROUND, count - done), (await worker_pids(client))[0]
             os.kill(worker, signal.SIGSTOP)

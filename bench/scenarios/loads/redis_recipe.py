@@ -238,7 +238,7 @@ def rows_in(entries: Sequence[StreamEntry]) -> MessageColumns:
 class SenderJob(NamedTuple):
     """A request to send the messages `first` to `last`.
 
-    The sender halts at step `halt_step` of message `halt_at`. If `halt_at` is 0, it never halts.
+    For a targeted kill, the sender halts after step `halt_step` of message `halt_at`. If `halt_at` is 0, it never halts.
     """
 
     url: str
@@ -270,10 +270,10 @@ async def send_until_killed(parent: Parent, job: SenderJob) -> None:
 
 @dataclass(slots=True)
 class SenderReports:
-    """The combined reports of all senders: the last submitted message number, and the message numbers by report kind.
+    """What the crash test's senders have reported. `responses` groups the message numbers by status, such as "stored".
 
-    `killed_at` has one pair per kill. The first item is the message that got no response, or 0. The second item is the step at
-    which a targeted kill happened.
+    `killed_at` has one pair per kill: the number of the message that got no response (or 0), and the step of the recipe after
+    which the sender was killed (or `AT_RANDOM`).
     """
 
     submitted_upto: int = 0
@@ -295,7 +295,7 @@ class SenderReports:
 
 
 def crash(url: str, replicas: int, kills: int, body_bytes: int, seed: int, show: Callable[..., None]) -> SenderReports:
-    """Start and kill `kills` senders in turn, then let a final one finish. `show` is `Progress.phase`."""
+    """Start and kill `kills` senders in turn, then let a final one finish. `show` updates the progress bar."""
     reports, choose = SenderReports(), random.Random(seed)
     for number in range(kills):
         show("killing senders", number, kills)
@@ -333,7 +333,8 @@ def losses(reports: SenderReports, entries: Sequence[StreamEntry], last_seq: int
 
     A submitted message is permanently lost if it has a dedupe key but is not in the stream. Every retry of such a message is
     treated as a duplicate. `told_duplicate` counts the messages that were treated as duplicates. `kills_between` counts the
-    targeted kills, and `lost_between` counts the losses that they caused. A hole is an assigned seq without a message.
+    kills that were timed between two steps of the recipe, and `lost_between` counts the losses that they caused. A hole is an
+    assigned seq without a message.
     """
     lost = {n for n in range(1, reports.submitted_upto + 1) if n in claimed} - {entry.n for entry in entries}
     exact = {n for n, step in reports.killed_at if step}

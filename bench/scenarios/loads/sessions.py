@@ -30,8 +30,8 @@ async def access_cold_sessions(
     """Time the first access to sessions that have not been used since the system started.
 
     The workload's first `filled` messages are already stored. Read the first page of each session in `to_read`. Send the
-    workload's remaining messages, each to a different session. Then check the last seq of every session. Check the messages
-    too, but only in the accessed sessions and in the sessions in `also`.
+    workload's remaining messages, each to a different session. Then check the last seq of every session. Read back the messages
+    only for the accessed sessions and for those listed in `also`.
     """
     verdict, pages_ns, sends_ns = Verdict(), list[int](), list[int]()
     held = np.bincount(workload.order, minlength=len(workload.names)).tolist()
@@ -39,8 +39,8 @@ async def access_cold_sessions(
 
     def rows(page: Sequence[Message]) -> MessageColumns:
         by_columns = rows_of(page)
-        # Two clients sent these messages, and each started at n = 1. Replace the numbers with the seqs, which the checker
-        # expects.
+        # The checker expects each message's n to equal its seq. Here two clients sent the messages, and each started at n = 1.
+        # So pass the seq as the n.
         return by_columns._replace(ns=by_columns.seqs)
 
     async with target.client() as client:

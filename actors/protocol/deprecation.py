@@ -20,4 +20,5 @@ def warn_deprecated(what: str, advice: str) -> None:
 
 
 def _is_internal(module: str) -> bool:
-    return module.startswith("trilogue.") or module == "dataclasses"  # `dataclasses.replace` calls constructors
+    # `dataclasses.replace` calls our constructors for the user, so the warning skips its stack frame too.
+    return module.startswith("trilogue.") or module == "dataclasses"

@@ -128,14 +128,16 @@ class InvalidSettings(UsageError, ValueError):
 class ConflictingRetry(TrilogueError):
     """The message's number was already used for a different body. This message was **not** stored.
 
-    If `write` raises this, another client used the number first. If `send` raises it, the outbox was copied or restored, and
-    later messages continue under a new sender_id.
+    If `write` raises this, another client used the number first. If `send` raises it, the outbox file was copied or restored.
+    The client then sends later messages under a new sender id, with new numbers.
     """
 
 
 class ImportConflict(TrilogueError):
-    """An import's seqs already hold different messages, or its session is closed. The error names the affected sessions, and
-    says how the import ended."""
+    """An import cannot write to a session: the session is closed, or already has different messages at the imported seqs.
+
+    The error text names the affected sessions, and says how the import ended.
+    """
 
 
 class ConflictingKey(TrilogueError):
@@ -145,7 +147,7 @@ class ConflictingKey(TrilogueError):
     sender has already used the key for a different batch, and no message of this batch was stored.
     """
 
-    _original_seq = 0  # The seq of the message that has used the key. An old SessionActor reports an unrelated number.
+    _original_seq = 0  # The seq of the key's first message. It is meaningless if the SessionActor predates wire version 7.
 
 
 class UnexpectedSeq(TrilogueError):
@@ -307,7 +309,7 @@ class CallFailed(TrilogueError):
     """
 
     # These attributes must have no defaults. Ray wraps a task's error in a subclass that forwards attributes through
-    # `__getattr__`, and Python would find a default without calling that method.
+    # `__getattr__`, but Python would find a default first, and return it instead of the real value.
     type_name: str
     message: str
     traceback: str

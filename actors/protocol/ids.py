@@ -23,7 +23,7 @@ POSITIONS = "~read/"
 HIDDEN = RESERVED, POSITIONS
 """Prefixes of sessions that the pattern `*` of a token or a handler does not match."""
 RELAYED = "e90c00000000"
-"""A sender of mutations has an outbox id with this prefix. Such a sender's message numbers include a producer epoch."""
+"""The outbox id prefix that marks a sender of mutations. Its message numbers encode a producer's epoch (``mutations``)."""
 EPOCH_NUMBERS = 1 << 32
 
 
@@ -107,7 +107,7 @@ def has_epochs(sender_id: str) -> bool:
 
 
 def is_handler_id(sender_id: str) -> bool:
-    """Return whether a handler sends under this id. A handler's outbox id is a commit number instead of 128 random bits."""
+    """Return whether this is a handler's sender id, which ends with a commit number instead of a random outbox id."""
     outbox_id = sender_id[-OUTBOX_ID_HEX_DIGITS:]
     return sender_id.startswith("@") and outbox_id.startswith("0" * 16) and outbox_id != "0" * OUTBOX_ID_HEX_DIGITS
 

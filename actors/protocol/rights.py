@@ -2,7 +2,7 @@
 
 The system's own token may do everything. Any other token names a *principal* and carries `Rights`. Rules:
 
-1. Only the messages listed here are allowed, so a new message type is forbidden until it is added.
+1. A principal may send only the wire message types that this module lists, so a new type is forbidden by default.
 2. Patterns are shell globs (`room-*`). A principal can never write or trim `$trilogue/` sessions. It can read them only through
    a pattern that starts with `$trilogue/`. Patterns do not apply to a user's read positions: any token that may send under the
    user's name can access them. The right to trim is also needed to close or delete a session, and to edit another sender's
@@ -36,9 +36,9 @@ class Rights:
     `read`, `write` and `trim` list patterns of the sessions in which each operation is allowed. `senders` lists patterns of the
     names under which the principal may write; the default is its own name. `watch` grants access to status, metrics and logs.
 
-    Each actor enforces the limits separately, across all connections of this principal. A request counts once for each session
-    or run that it names. Both sent and received bytes count. The token expires at the Unix time `expires_s`, or never if that
-    is 0.
+    Each actor enforces the rate limits separately, across all connections of this principal. For the request rate, a request
+    counts once for each session or run that it names. The byte rate covers both directions. The token expires at the Unix time
+    `expires_s`, or never if that is 0.
     """
 
     name: str
@@ -116,7 +116,7 @@ class Rights:
     def relay_refusal(self, relay: Mutation, sender: str) -> str:
         """Return why the mutation is forbidden, or "" if it is allowed.
 
-        This does not check who sent the message that is edited; the SessionActor does.
+        For an edit, the SessionActor checks separately who sent the original message.
         """
         session = relay.session
         if relay.action == LOOK:

@@ -7,10 +7,11 @@
    retries.
 3. Only committed frames are compacted, and only if that saves space or erases a body. A frame can be compacted repeatedly.
 4. Stores keep compacted frames and use them to backfill other stores. A writer never sends one in an APPEND.
-5. A frame that is lost on every store is replaced by a compacted frame without bodies, rebuilt from an index (`lost_frame`).
+5. A frame that is lost on every store is replaced by a compacted frame without bodies, rebuilt from a store's index
+   (`lost_frame`).
 
-A compacted frame has the normal frame layout with `FLAG_COMPACTED` set. Like a control record of the journal, it contains its
-own segment number and offset. Its payload is the original 64-byte header followed by the records.
+A compacted frame has the normal frame layout with `FLAG_COMPACTED` set. Its header records its location in the journal (segment
+number and offset), as the journal's control records do. Its payload is the original 64-byte header followed by the records.
 """
 
 from __future__ import annotations
@@ -186,7 +187,7 @@ def lost_frame(above: Header, crc: int, prev_crc: int, records: list[list[Any]])
     )  # fmt: skip
     fields = header[: HEADER_BYTES - 8]
     wanted = crc ^ 0xFFFFFFFF
-    for _ in range(4):  # Run the CRC backwards over four zero bytes.
+    for _ in range(4):  # Undo the CRC steps for the last field's four bytes, to solve for that field's value.
         entry = _BY_TOP_BYTE[wanted >> 24]
         wanted = (wanted ^ _CRC_TABLE[entry]) << 8 & 0xFFFFFFFF | entry
     payload_crc = wanted ^ crc32(fields) ^ 0xFFFFFFFF

@@ -23,7 +23,7 @@ VERSION = 1
 CODEC_MSGPACK = 1
 HEADER_BYTES = 64
 ALIGNMENT = 8
-# A limit that every frame meets. Use it for stored frames, which may have been written under higher limits.
+# A size limit so high that no frame exceeds it. Use it to read stored frames, as the configured limit may have been lowered.
 ANY_FRAME_BYTES = 1 << 33
 
 _HEADER = struct.Struct("<IBBHQIQQIIIQII")

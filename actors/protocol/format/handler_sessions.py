@@ -1,7 +1,7 @@
 """The parts of the handlers' stored data that a SessionActor reads.
 
-These are the names of the reserved sessions for commits and results, and the call results in their messages.
-``trilogue.client.handlers.commits`` defines the rest of the format.
+A SessionActor needs the names of the reserved sessions that hold commits and results. It also extracts call results from the
+messages of those sessions. ``trilogue.client.handlers.commits`` defines the rest of the format.
 
 The *outcome* of a call is its encoded return value or exception. The SessionActor treats it as opaque bytes.
 """
@@ -34,11 +34,12 @@ def plain_name(session: str) -> str:
     encoded = session.encode()
     if len(encoded) <= PLAIN_NAME_BYTES_MAX and session.isprintable():
         return session
-    return f"{RESERVED}{blake2b(encoded, digest_size=16).hexdigest()}"  # No handled session has this prefix.
+    # With this prefix, the digest cannot equal the name of a session that has a handler.
+    return f"{RESERVED}{blake2b(encoded, digest_size=16).hexdigest()}"
 
 
 def name_in_partition(name: str, partition: int, partitions: int) -> str:
-    """Return `name~K`, where K is the lowest number that puts this session name in the partition."""
+    """Return a session name that maps to `partition`. It has the form `name~K`, with the lowest number K that works."""
     k = 0
     while partition_of(f"{name}~{k}", partitions) != partition:
         k += 1

@@ -108,7 +108,7 @@ def split(contents: list[Any]) -> tuple[list[bytes], list[bytes]]:
 
 
 def run_columns(contents: list[Any], keys: list[str | None]) -> list[list[Any]]:
-    """Return the last items of a submitted run, in the shortest form that holds them.
+    """Return the lists of bodies, keys and headers with which a submitted run ends. Unused lists at the end are omitted.
 
     The forms are [bodies], [bodies, keys] and [bodies, keys, headers].
     """

@@ -22,8 +22,8 @@ DIGEST_BYTES = 16
 class KnownKey(NamedTuple):
     """The message that first used an idempotency key.
 
-    `record` is the number of records that this writer had logged when it reached that message. `record` is 0 if the key was
-    loaded from a store.
+    `record` is that message's position among the records that this writer has logged. The key stays cached until that many
+    records are committed. `record` is 0 if the key was loaded from a store.
     """
 
     seq: int  # 0 if no message has used the key

@@ -18,9 +18,9 @@ numbers n = first_n + k and seq = first_seq + k. The kinds are:
     EDIT  [10, session, seq, revision, stored_at_us, body or None]   the message's new body; None erases it permanently
     EXPIRY [13, [[pattern, upto, kept] …], stored_at_us]   low watermarks by session name (`ExpiryRule`, ``watermarks``)
 
-If any message of a RUN or KEYED has headers, the record ends with one further item, [packed headers …] (``headers``). Such runs
-do not have their own record kind, because a worker of wire version 5 would skip a record of an unknown kind. An extra item is
-harmless, because that worker ignores it.
+If any message of a RUN or KEYED has headers, the record ends with one further item, [packed headers …] (``headers``). A new
+record kind would not work for this: a worker of wire version 5 skips records of unknown kinds, and would miss the messages.
+Such a worker simply ignores an extra item.
 
 Readers receive a KEYED as a RUN without the keys. They receive an edited message as a separate run of kind REPLACED or ERASED.
 In a compacted frame, a string replaces each removed body. The string is the body's hex digest if the message has an unexpired
@@ -77,7 +77,7 @@ class Run(NamedTuple):
 
 
 class HeadedRun(Run):
-    """A run with a ninth item: the packed headers of its messages. `part_of` keeps them, and `_replace` does not."""
+    """A `Run` whose ninth item lists its messages' packed headers. `part_of` keeps the headers, but `_replace` drops them."""
 
     __slots__ = ()
 
@@ -244,7 +244,8 @@ def unpack_items(payload: bytes | memoryview) -> list[Any]:
 
 def unpack_record(item: Any) -> Record:
     """Convert an array to a record. Raises `ProtocolError` for an unknown shape."""
-    # This avoids `match`: in Python 3.11 each class pattern such as `int(…)` costs 0.6 µs, and an index reads millions.
+    # A `match` statement would be too slow for the millions of records that a store indexes. In Python 3.11, each class pattern
+    # such as `int(…)` costs 0.6 µs.
     if type(item) is list and item:
         types = [*map(type, item)]
         if types == _RUN_TYPES and item[0] in EDITS:
@@ -356,7 +357,7 @@ def messages_in(session: str, raw: Iterable[Any]) -> tuple[list[Message], bool]:
     next_seq, dense = 0, True
     known_id = sender = ""
     for item in raw:
-        try:  # In a chat, most runs have one message and no headers, and there are few senders.
+        try:  # The fast path is tuned for chats, which have few senders, and mostly runs of one message without headers.
             kind, name, sender_id, n, seq, stored_at_us, (sent_at_us,), (body,) = item
         except ValueError:
             kind = None

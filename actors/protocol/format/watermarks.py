@@ -1,4 +1,7 @@
-"""Tracks what retention has removed from one partition, according to its FLOOR and EXPIRY records (``records``). Rules:
+"""Tracks which messages retention has removed from one partition.
+
+Retention logs *watermarks*: frame indexes up to which messages are removed. A FLOOR record has one watermark. An EXPIRY record
+has a list of rules, each with a session pattern and its own watermark (``records``). Rules:
 
 1. A FLOOR record applies to every session. In an EXPIRY record, each session is subject only to the first rule whose pattern
    matches its name.
@@ -20,7 +23,10 @@ Rules = tuple[ExpiryRule, ...]
 
 
 class Watermarks(NamedTuple):
-    """The highest FLOOR, and the highest watermarks of each distinct list of EXPIRY rules."""
+    """How far retention has advanced in a partition.
+
+    `floor` is the highest FLOOR watermark. `expiries` has each distinct list of EXPIRY rules, with their highest watermarks.
+    """
 
     floor: int = 0
     expiries: tuple[Rules, ...] = ()
@@ -49,10 +55,10 @@ class Watermarks(NamedTuple):
         return max((rule.upto for rule in self.rules_of(session) if not rule.kept), default=self.floor)
 
     def upto_of(self, shape: Sequence[Sequence[Any]]) -> int:
-        """Return a rule's watermark.
+        """Return the watermark of one EXPIRY rule.
 
-        `shape` identifies the rule. It has one pair for each preceding rule, and then one for the rule itself. A pair is a
-        pattern and the number of newest messages that are kept. All of these affect which messages the rule removes.
+        `shape` is the list of rules up to and including that rule, each as (pattern, number of newest messages kept). The
+        preceding rules are needed because they affect which messages the rule removes.
         """
         wanted, count = tuple(map(tuple, shape)), len(shape)
         return max(
@@ -60,7 +66,7 @@ class Watermarks(NamedTuple):
         )
 
     def frames_since(self, earlier: Watermarks) -> list[range]:
-        """Return the frames over which any EXPIRY rule's watermark has advanced since `earlier`.
+        """Return the frames in which EXPIRY rules may have removed messages since the watermarks were `earlier`.
 
         The result is a list of disjoint, ascending ranges. It excludes the frames up to the FLOOR.
         """

@@ -44,9 +44,9 @@ class MessageType(IntEnum):
     REPLY = 1
     # [id] -> [role, name]
     PING = 2
-    # [id] -> {cluster, partitions, addresses, actors, writers}: other actors to query, and each partition's writer. `writers`
-    # is omitted if the writers are unknown. A Supervisor's request also carries {name: address} for all actors, so that a store
-    # can pass the addresses on
+    # [id] -> {cluster, partitions, addresses, actors, writers}: locate each partition's writer, and learn of other actors to
+    # query. `writers` is omitted if the writers are unknown. When a Supervisor sends WHERE, it adds {name: address} for all
+    # actors, so that a store can include these addresses in its own responses
     WHERE = 3
     # [id] -> a map for status output
     STATUS = 4
@@ -61,9 +61,9 @@ class MessageType(IntEnum):
     OPEN = 11
     # [partition, text, readable]: do not submit yet. `text` gives the reason, and `readable` is true if reads are served
     WAITING = 12
-    # [epoch, copies, [[session, sender_id, first_n, count, first_seq, duplicate] …], machines]
+    # [epoch, copies, [[session, sender_id, first_n, count, first_seq, duplicate] …], machines]: these runs are stored
     ACKED = 13
-    # [epoch, [[session, sender_id, first_n, count, code, text, expected_n] …]]
+    # [epoch, [[session, sender_id, first_n, count, code, text, expected_n] …]]: these runs were not stored
     REFUSED = 14
     # [[subscription …], [Run …]]: committed runs of one session, in seq order, for all these subscriptions of the connection
     DELIVER = 15
@@ -85,7 +85,7 @@ class MessageType(IntEnum):
     HISTORY = 23
     # [id, session, last] -> [[Run …], last_seq]: the newest `last` messages
     NEWEST = 24
-    # [id, [session …]] -> [last_seq …]
+    # [id, [session …]] -> [last_seq …]: each session's head
     HEADS = 25
     # [id, subscription, [[session, after or None] …], messages, bytes] -> [after …]: add these sessions to the subscription,
     # and add `messages` and `bytes` to its credit. The first request creates the subscription
@@ -104,8 +104,9 @@ class MessageType(IntEnum):
     # [id, [run …]] -> [epoch, copies, machines, [[code, first_seq or expected_n, duplicate] …]]: like SUBMIT, but without keys
     # and with a single response for all runs (``conditional_writes``)
     WRITE = 91
-    # [id, above or None, group, worker, place, places] -> [turn, upto, [packed [Run …] …] or None]: the runs committed after
-    # the frame `above`, if this worker owns the partition (``feeds``)
+    # [id, above or None, group, worker, place, places] -> [turn, upto, [packed [Run …] …] or None]: a worker requests the runs
+    # that were committed after the frame `above`. It gets them only if it owns the partition, which `turn` reports. `place` is
+    # the worker's slot among its group's `places` slots (``feeds``)
     FEED = 92
     # [id, group, alone] -> None: instruct the group's workers to exit, or only the requesting worker if `alone` is true
     DISMISS = 93
@@ -124,11 +125,13 @@ class MessageType(IntEnum):
     RETURNED = 103
     # [id, session, group, body] -> outcome: a client calls a read-only method
     QUERY = 104
-    # [ticket, session, number, body]: the worker must run this read-only call on the session's commit `number` or a later one
+    # [ticket, session, number, body]: a SessionActor forwards a read-only call to a worker. The call must see the state of the
+    # session's commit `number`, or a later state
     ASKED = 105
     # [ticket, outcome]: the worker's response to ASKED
     ANSWER = 106
-    # [name, worker, cap, held, wanted, received]: a worker's `Declaration` for a class with a concurrency cap (``permits``)
+    # [name, worker, cap, held, wanted, received]: a worker reports how many permits it holds and wants for the actor class
+    # `name` (`Declaration` in ``permits``)
     PERMITS = 107
     # [name, permits]: the worker may start this many more calls of that class
     GRANTED = 108
@@ -136,8 +139,8 @@ class MessageType(IntEnum):
     # ---------------------------------------------------------------- finding sessions and times. Since version 7
 
     # [id, partition, pattern, prefix, readable or None, after, ticket, count] -> [[`SessionInfo` …], ticket or None]: a client
-    # lists the sessions that this `NameFilter` selects, after the name `after`. The ticket tells the SessionActor where to
-    # resume its scan. It is 0 in the first request, and None in the last response
+    # lists the sessions whose names sort after `after`. `pattern`, `prefix` and `readable` filter the names (`NameFilter`). The
+    # ticket tells the SessionActor where to resume its scan. It is 0 in the first request, and None in the last response
     LIST = 113
     # [id, partition, [session …], time_us, is_age] -> [time_us, the response to TIMES]: a client looks up each session's seq at
     # the log time `time_us`. If `is_age` is true, the request's `time_us` is an age instead of a time
@@ -151,14 +154,16 @@ class MessageType(IntEnum):
 
     # ---------------------------------------------------------------- following a pattern. Since version 7
 
-    # [id, `PageQuery`] -> [the last committed frame with records, page or None]: a long poll to a SessionActor. A page is
-    # [[[frame, passed, Run or Gap] …], [frame, passed]] (``pattern_pages``). In this response, an entry may hold several packed
-    # runs instead of a Run. If the page is None, the client must query a store
+    # [id, `PageQuery`] -> [the last committed frame with records, page or None]: a pattern reader's long poll to a
+    # SessionActor. A page is [[[frame, passed, Run or Gap] …], [frame, passed]]. Each frame and `passed` form a position in the
+    # log: `passed` messages after that frame (``pattern_pages``). A SessionActor may put several packed runs in place of one
+    # Run. If the page is None, the client must query a store
     FOLLOW = 118
     # [id, partition, upto, `PageQuery`, last, baseline] -> page: a store builds a page from the frames up to `last`
     # (``pattern_scan``)
     SCAN = 119
-    # [id, partition, upto] -> [frame, baseline]: where a pattern reader starts if it wants all retained messages
+    # [id, partition, upto] -> [frame, baseline]: where a pattern reader starts if it wants all retained messages. `baseline`
+    # records how far retention had advanced at that time, and the reader passes it to SCAN
     ORIGIN = 120
 
     # ---------------------------------------------------------------- a SessionActor to a store: writing
@@ -204,10 +209,11 @@ class MessageType(IntEnum):
 
     # [id, partition, first, last] -> [frame …]: as many frames as fit in one response
     FRAMES = 51
-    # [id, partition, upto, before_us, bytes] -> the last frame that exceeds a retention limit. A frame does so if it is older
-    # than `before_us`, or if the frames after it total more than `bytes`. Since version 7, the request may end with
-    # [[pattern, kept] …], which identifies an `ExpiryRule` (`Watermarks.upto_of`). The response is then never below that rule's
-    # watermark. A request without a rule asks for the next FLOOR. If the log has internal sessions, the FLOOR does not advance
+    # [id, partition, upto, before_us, bytes] -> the last frame that retention may remove. A frame qualifies if it is older than
+    # `before_us`, or if the frames after it total more than `bytes`.
+    # Since version 7, the request may end with [[pattern, kept] …], which identifies a retention rule (`Watermarks.upto_of`).
+    # The response is then never below that rule's watermark. Without a rule, the response becomes the low watermark of all
+    # sessions. That watermark does not advance in a log with reserved sessions, because it would remove handlers' states
     OLD = 52
     # [id, partition, upto, session, after, limit] or [… bytes] -> [Run …] in seq order, or first_available
     RUNS = 53
@@ -220,11 +226,12 @@ class MessageType(IntEnum):
     # STATES), from the name `start` on. This includes sessions without messages. Since version 8
     KNOWN = 140
     # [id, partition, upto, [[session, [sender_id …], [key …]] …]]
-    # -> [last_stored_at_us, covered_upto, [state …], [[from_us, to_us] …]], with the states of as many sessions as fit, in
-    # order. A state is [last_seq, {sender_id: last_n}, whole, {key: [seq, stored_at_us, digest]}, keys_whole]. If `whole` is
-    # true, the first map has all senders of the session; if it is false, the map has only the requested senders. Likewise,
-    # `keys_whole` is true if the second map has all keys. Keys are returned only if the request names at least one. Since
-    # version 5, a state ends with the session's properties if the session has any
+    # -> [last_stored_at_us, covered_upto, [state …], [[from_us, to_us] …]]: load the states of as many sessions as fit, in
+    # order. The states are as of the frame `covered_upto`. The [from_us, to_us] pairs are the log's clock jumps.
+    # A state is [last_seq, {sender_id: last_n}, whole, {key: [seq, stored_at_us, digest]}, keys_whole]. `whole` is true if the
+    # state has all of the session's senders, not only the requested ones. `keys_whole` says the same of idempotency keys. Keys
+    # are returned only if the request names at least one. Since version 5, a state ends with the session's properties if the
+    # session has any
     STATES = 56
 
     # ---------------------------------------------------------------- a client to a store
@@ -238,10 +245,10 @@ class MessageType(IntEnum):
     SESSIONS = 62
     # [id] -> a map for `trilogue doctor` (``host_checks``)
     CHECKUP = 63
-    # [id, partition, upto, session, revision, above] -> [[Edit …], next]: list the session's edits after `revision` that are
-    # still in force. `next` is the [session, revision] for the next request, or None on the last page. `above` is None or a
-    # frame index. If it is a frame index, only edits in later frames are listed, and the list continues through all sessions
-    # whose names sort after `session`. Since version 5
+    # [id, partition, upto, session, revision, above] -> [[Edit …], next]: list the session's edits after `revision`, except
+    # those that were superseded. `next` is the [session, revision] for the next request, or None on the last page. If `above`
+    # is not None, the list also covers all sessions whose names sort after `session`, but omits the edits in frames up to
+    # `above`. Since version 5
     EDITS = 64
 
     # ---------------------------------------------------------------- anyone to a store, for the register
@@ -251,10 +258,10 @@ class MessageType(IntEnum):
     VOTER_SET = 71
     # [id, number, {name: acceptor}] -> None: learn this voter set
     FOUND = 72
-    # [id, voter set number, key, n, proposer] -> [ok, [n, proposer] promised, [n, proposer] accepted, value or None]. A value
-    # is [version, data, moved]
+    # [id, voter set number, key, n, proposer] -> [ok, promised ballot, accepted ballot, value or None]: Paxos phase 1. A ballot
+    # is [n, proposer], and a value is [version, data, moved] (``votes``)
     PREPARE = 73
-    # [id, voter set number, key, n, proposer, value] -> [ok, [n, proposer] promised]
+    # [id, voter set number, key, n, proposer, value] -> [ok, promised ballot]: Paxos phase 2
     ACCEPT = 74
 
     # ---------------------------------------------------------------- the Supervisor to a SessionActor
@@ -262,9 +269,9 @@ class MessageType(IntEnum):
     # [id, partition, epoch] -> None: take over the partition from the writer of `epoch` (0 if it has no writer)
     TAKE = 81
     # [changes, address, voter set number, {name: acceptor}, stores, leaving, copies, min_copies, keep_s, keep_bytes]: the
-    # Supervisor's address, the voter set (number 0 if unknown) and the current `SessionConfig`. The receiver keeps the settings
-    # with the highest `changes` counter. Since version 7, the message ends with the retention rules if there are any:
-    # [[pattern, keep_s, last] …]
+    # Supervisor's address, the voter set (number 0 if unknown) and the current `SessionConfig`. `changes` counts the changes to
+    # the settings, so the receiver keeps the settings with the highest count. Since version 7, the message ends with the
+    # retention rules if there are any: [[pattern, keep_s, last] …]
     PLAN = 82
 
     # ---------------------------------------------------------------- a command to the Supervisor
@@ -283,7 +290,7 @@ class MessageType(IntEnum):
 
     # ---------------------------------------------------------------- one Supervisor to the other one
 
-    # [id, the fields of a ClusterRecord] -> None: this record has been persisted on the machines
+    # [id, the fields of a ClusterRecord] -> None: the sending Supervisor has saved this `ClusterRecord` on the machines' disks
     WRITTEN = 85
 
 
@@ -413,13 +420,13 @@ class StoreView(NamedTuple):
 
 
 class FenceResponse(NamedTuple):
-    """Describes a store's frames of a partition.
+    """A store's response to a fence, which describes the frames that the store holds for the partition.
 
-    It covers every frame that the store has confirmed to the old writer, or will still confirm.
+    The old writer can never get a confirmation from this store for a frame that the response does not cover.
 
     `base` is the index of the first frame in the store's chain, so it is 1 if the store has the whole log. `tail` lists the
-    frames from max(`committed_upto`, `base`) to the last frame. If the tail starts at a base above 1, an extra entry
-    (base - 1, 0, CRC) precedes it.
+    frames from max(`committed_upto`, `base`) to the last frame. If that list starts at `base` and `base` is above 1, an extra
+    first entry (base - 1, 0, CRC) identifies the preceding frame.
 
     `certain` is false if the store may have lost data and has not received a JOIN since. In that case, the store may once have
     held a frame that it now lacks. The store counts as a *replica* only if the partition record names its current incarnation.

@@ -20,7 +20,7 @@ from trilogue.actors.protocol.limits.units import MIB as MIB
 # Constants that are the same in every process.
 RAY_ANSWER_S = 30.0  # a client's timeout for looking up the system through Ray
 RAY_HEDGE_S = 1.0  # how long a lookup through Ray waits before it also queries the second Supervisor
-ABANDONED_OPENING_S = 1.0  # how long a SyncClient waits for its cleanup after a failed or interrupted attempt to open
+ABANDONED_OPENING_S = 1.0  # how long a SyncClient waits to be cleaned up if opening it failed or was interrupted
 OUTBOX_LOCK_TRIES = 4
 OUTBOX_LOCK_AGAIN_S = 0.05  # maximum delay between attempts to lock an outbox file; random, in case two processes compete
 OUTBOX_DISK_TRIES = 4  # how many times a transaction may fail on a full disk before its messages are refused
@@ -29,7 +29,7 @@ CONFLICTS_KEPT_MAX = 1_000  # how many conflict errors a client remembers
 HEADS_KEPT_MAX = 131_072  # how many sessions' last seqs a client caches
 ANSWERS_KEPT_MAX = 4_096  # how many response times a client remembers per partition, to schedule retries
 ADDRESSES_MAX = 4_096  # how many actor addresses a client remembers
-WHERE_AT_ONCE = 3  # how many actors a client queries at first to locate the partitions
+WHERE_AT_ONCE = 3  # how many actors a client queries initially when it looks up the partitions' writers
 WINDOW_MESSAGES = 8_192  # maximum messages per subscription that are in flight or buffered for its reader
 WINDOW_BYTES = 4 * MIB
 SHARE_MESSAGES_MIN = 64  # each partition may use at least this many messages of a subscription's buffer
@@ -110,9 +110,9 @@ _DEPENDENT_DEFAULTS: Final[dict[str, Callable[[Limits, int], int]]] = {
     "ask_timeout_ms": lambda x, default: max(default, x.supervisor_silent_ms + 1),
     "register_move_ms": lambda x, default: max(default, x.register_round_ms + 1),
 }
-"""The default of each of these fields is adjusted to the nearest value that is consistent with the other limits.
+"""The fields whose defaults adapt to the other limits. Each function returns the valid value that is nearest to the default.
 
-An older program does not set the fields that were added later, and this adjustment keeps its `Limits` valid.
+A program written for an earlier release does not set these fields, so fixed defaults could conflict with the limits it sets.
 """
 
 DEFAULT_LIMITS = Limits()

@@ -26,7 +26,7 @@ class _ControlLimits:
     supervisor_create_ms: int = 2_000  # Interval at which a Supervisor tries to create an actor that it cannot find.
     register_look_ms: int = 2_500  # Interval at which the voters of the metadata quorum are checked.
     register_gone_ms: int = 10_000  # A voter is replaced after it has not responded for this long.
-    register_move_ms: int = 3_000  # How long each check of the voters may spend moving the quorum to other stores.
+    register_move_ms: int = 3_000  # Time limit for changing the voter set during one periodic check of the voters.
 
     # Failure detection: a peer that was recently late gets a longer heartbeat timeout
     silence_remembered_ms: int = 10_000  # After a late heartbeat, the peer's timeout stays lengthened for this long.

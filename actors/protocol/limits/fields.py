@@ -42,7 +42,7 @@ class _LimitFields(
 
     # Client submissions
     send_linger_ms: int = field(default=25, kw_only=True)  # A busy client batches `send` messages for up to this long.
-    # A busy client batches `post` messages for this long per 1,500 sessions with waiting messages.
+    # A busy client batches `post` messages for a time proportional to the sessions with waiting messages: this long for 1,500.
     post_linger_ms: int = field(default=100, kw_only=True)
 
     # Deprecated

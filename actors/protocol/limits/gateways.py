@@ -25,7 +25,8 @@ class _GatewayLimits:
     http_answer_ms: int = 10_000  # A gateway responds with 503 if the system has not responded within this time.
     http_bodies_bytes_max: int = 64 * MIB  # Maximum total size of the bodies of all pending requests.
     http_requests_per_s: int = 500  # Request rate limit per user, unless the user's token sets another.
-    http_request_sessions_max: int = 100  # The rate limit charges one extra request per this many sessions in a request.
+    # For rate limiting, a request counts once more for each group of this many sessions that it names.
+    http_request_sessions_max: int = 100
     http_burst_ms: int = 5_000  # In one burst, a user may send as much as its rate limits allow in this time.
     # A user's default limit on open live reads. The same limit applies separately to the user's other open requests.
     http_open_max: int = 256

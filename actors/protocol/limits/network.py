@@ -24,10 +24,9 @@ class _NetworkLimits:
     # Access control and rate limits
     strangers_max: int = 512  # Maximum number of unauthenticated connections.
     stranger_bytes_max: int = 64 * KIB  # Maximum bytes from an unauthenticated peer, including its certificates.
-    failure_ms: int = 50  # Each failed handshake adds this much penalty time to the peer's machine.
+    failure_ms: int = 50  # The penalty that a peer's machine gets for each failed handshake (see `suspect_ms`).
     suspect_ms: int = 3_000  # A machine's TLS handshakes are throttled while its accumulated penalty exceeds this time.
-    # Once this many throttled handshakes are queued, a new one skips the queue if its machine also has an authenticated
-    # connection.
+    # When this many throttled handshakes are queued, machines that already have an authenticated connection bypass the queue.
     suspects_max: int = 64
     suspect_gap_ms: int = 5  # Interval between throttled handshakes.
     tokens_look_ms: int = 1_000  # Interval at which an actor checks its peers' tokens for expiry.

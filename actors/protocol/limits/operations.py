@@ -14,8 +14,7 @@ class _OperationLimits:
     part_bytes: int = 16 * MIB  # Target size of the bodies in a block or row group. The last message may exceed it.
     export_file_rows_max: int = 2 * MIB  # An export starts a new file after this many rows.
     export_file_bytes: int = 256 * MIB  # Target size of the bodies in an export file.
-    # Maximum number of seq ranges per export file. The file's metadata lists them, and readers accept at most 100 MB of
-    # metadata.
+    # Maximum number of seq ranges per export file. They are listed in its metadata, which Parquet readers limit to 100 MB.
     export_file_ranges_max: int = 128 * KIB
 
     # Timeouts for starting, querying and stopping a system

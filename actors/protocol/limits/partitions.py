@@ -45,7 +45,7 @@ class _PartitionLimits:
     # How long a new writer waits for a replica to connect. A slow store also stays marked as slow for this long.
     member_grace_ms: int = 3_000
     member_lag_ms: int = 1_000  # A replica is marked as slow once it has delayed commits for this long.
-    # A writer moves copies to spread them across machines, but only to stores that have been connected for this long.
+    # How long a store must be connected before a writer moves a copy to it just to spread the copies across machines.
     spread_after_ms: int = 10_000
     join_frames_max: int = 1_024  # A joining store is dropped if it has not caught up after this many new frames.
     copy_bytes_per_s: int = 64 * MIB  # Rate limit of a backfill.

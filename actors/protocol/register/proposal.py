@@ -8,13 +8,13 @@ most one response from each acceptor to each request. Rules:
    or the new value that the operation derives from it. The operation has an outcome only when a majority has accepted.
 2. A round without a majority is retried until there is an outcome. A missing response never means "no".
 3. A compare-and-set has succeeded if it finds its own data with the intended version. Two proposers must therefore never
-   propose the same data, so the data names its writer. If the operation finds another version, the outcome is
-   `VersionConflict`. The field `tried` is then true if the operation ever proposed its data, because that data may have been
-   current for a while.
+   propose the same data. To ensure this, the data includes the id of its writer. If the operation finds another version, the
+   outcome is `VersionConflict`. Its field `tried` is true if the operation had already proposed its data. That write may have
+   succeeded and then been overwritten.
 4. A value that a majority has accepted under the same ballot is current. A read first queries the acceptors without a ballot,
    which writes nothing. It runs a full round only if their responses do not reveal a current value.
-5. Once a key's value is marked as moved, the key never changes again under that voter set. The operation continues under the
-   next voter set, which is stored in `VOTER_SET_KEY`.
+5. When the voter set changes, a key's value is marked as *moved*, and never changes again under the old voter set. The
+   operation continues under the next voter set, which is stored in `VOTER_SET_KEY`.
 6. A key that is empty under voter set v > 1 may have a value under v - 1. That value (or its absence) is first marked as moved,
    and then carried over to voter set v.
 7. The first voter set after a quorum rescue starts with the values that the rescue restores. Under that voter set, an empty key
@@ -147,7 +147,7 @@ class Proposal:
     """
 
     def __init__(self, key: str, operation: Operation, voter_sets: KnownVoterSets, ballots: Ballots, pinned: int = 0) -> None:
-        require((key == VOTER_SET_KEY) == (pinned > 0), "an operation is pinned exactly if it is on the next voter set")
+        require((key == VOTER_SET_KEY) == (pinned > 0), "an operation must be pinned if and only if its key is VOTER_SET_KEY")
         require(voter_sets.newest is not None, "a register that was not founded")
         self._key, self._operation, self._voter_sets, self._ballots = key, operation, voter_sets, ballots
         self._pinned = pinned
@@ -156,7 +156,7 @@ class Proposal:
         self._tried = False
         self._carried: tuple[int, Value] | None = None  # (voter set number, the value inherited from the previous voter set)
         self._lookup: Proposal | None = None
-        # The number of the voter set in which the operation takes effect. Earlier sets only record that the key has left them.
+        # The number of the voter set in which the operation takes effect. In earlier sets, it only marks the key as moved.
         self._goal = pinned
         self._votes: dict[str, Vote] = {}
         self._failed: set[str] = set()
@@ -222,7 +222,7 @@ class Proposal:
         return [RetryRoundEffect(self._conflict)]
 
     def _decide(self) -> list[Effect]:
-        """Continue from the value with the highest ballot, once a majority has reported what it accepted (rule 1)."""
+        """Decide what to propose, once a majority has reported its accepted values. The highest ballot wins (rule 1)."""
         top = max(self._votes.values(), key=lambda vote: vote.accepted)
         in_force = all(vote.accepted == top.accepted for vote in self._votes.values())
         value = top.value

@@ -6,9 +6,9 @@
 3. Voter set 1 is formed when all its voters agree. Voter set v + 1 is the value of `VOTER_SET_KEY` under voter set v. That
    value is written once, and is not announced before it is decided.
 4. The voter set with a given number never changes.
-5. Voter set numbers are grouped into *eras*. Within an era, each voter set was decided under its predecessor. A later era
-   starts when an operator declares the previous majority permanently lost (`rescued`). Once an acceptor knows a voter set of a
-   later era, it no longer votes in earlier eras. Lost stores therefore cannot form a majority if they return.
+5. Voter set numbers are grouped into *eras*. Within an era, each voter set was chosen by the previous one. A new era starts
+   with a rescue, when an operator declares that most voters are permanently lost (`rescued`). Once an acceptor knows a voter
+   set of a later era, it no longer votes in earlier eras. Lost stores therefore cannot form a majority if they return.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ def is_first(number: int) -> bool:
 
 
 def is_retired_era(number: int, newest: VoterSet | None) -> bool:
-    """Return whether `newest` shows that a quorum rescue has retired the voter set with this number (rule 5)."""
+    """Return whether a rescue happened between voter set `number` and `newest`. The older set then may not vote (rule 5)."""
     return newest is not None and number // ERA < newest.number // ERA
 
 

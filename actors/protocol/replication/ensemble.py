@@ -5,11 +5,12 @@ The set of replicas is the *ensemble*; ``log_writer`` carries out changes to it.
 1. A spare store replaces a replica that is lost, full or persistently slow. The writer waits for a replica that has not
    connected yet.
 2. If most replicas (and at least two) are unreachable, the writer is probably isolated itself, so it changes nothing. A replica
-   whose name another store has taken can never return, so it does not count as unreachable.
+   does not count as unreachable if a new store has taken its name, because that replica can never return.
 3. Without a spare store, the partition waits. If `min_copies` is below `copies`, it continues with fewer replicas until a spare
    store is available.
-4. A new `Range` starts at the first frame not known to be committed. If the last range starts at that frame or later, the new
-   range replaces it.
+4. The partition record divides the log into ranges of frames (`Range`), each with its own replicas. An ensemble change starts a
+   new range at the first frame not known to be committed. If the last range starts at that frame or later, the new range
+   replaces it.
 5. Two ranges are merged when every replica of the newer range holds the log from the older range's first frame onward.
 6. A draining store is replaced by any spare store, and never becomes a replica.
 7. Replicas are on different machines if possible, so a spare store on a machine without a replica is preferred. Once such a
@@ -99,9 +100,10 @@ def choose_replicas(
 
     `up` maps keys to connected stores. `failed` lists stores that are lost, full or damaged. A `slow` replica is replaced only
     by a store that is not slow, and a slow store is chosen only as a last resort. `machines` maps stores to machines, where
-    known. `settled` lists the stores that have been connected for a while. A move that merely spreads the copies across
-    machines requires such a store. Even if all replicas have lost their data, their stores can be chosen again, because the
-    writer still holds the frames that they had confirmed.
+    known. `settled` lists the stores that have been connected for a while. Only these stores may replace a healthy replica in
+    order to spread the copies across machines.
+
+    Even if all replicas have lost data, their stores can be chosen again: the writer still has the frames that they confirmed.
     """
     inside = {member.key for member in members}
     is_healthy = len(members) == options.copies and not (failed or slow or options.leaving)
@@ -131,7 +133,8 @@ def choose_replicas(
     if any(member.key not in up for member in wanted):
         return None
 
-    silent = {machines.get(key, key) for key in out if key in slow}  # A slow store's machine may have lost power.
+    # Avoid the machines of slow stores: they may have lost power.
+    silent = {machines.get(key, key) for key in out if key in slow}
 
     def rank(spare: Replica) -> tuple[bool, bool, int, bool, int]:
         machine = machines.get(spare.key, spare.key)
@@ -151,7 +154,7 @@ def choose_replicas(
 def _colocated_replica(members: Sequence[Replica], machines: Mapping[str, str], free: Set[str]) -> set[str]:
     """Return the key of one replica that shares its machine with another replica.
 
-    The result is empty if every machine in `free` already has a replica.
+    `free` lists the machines with a usable spare. The result is empty if all of those machines already have a replica.
     """
     at = {member.key: machines.get(member.key, member.key) for member in members}
     count = Counter(at.values())

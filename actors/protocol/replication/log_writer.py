@@ -12,9 +12,9 @@ Pure. A `LogWriter` lives for one epoch and starts where ``takeover`` ends. Stor
    join, and a takeover can rely on that replica alone.
 5. A writer that learns of a newer writer stops and never resumes (one process, one epoch).
 6. A writer that inherits uncommitted frames appends an empty frame of its own epoch (`open_at`), and commits them all together.
-   It accepts nothing new until then. The frame with the highest (epoch, index) therefore shows what was committed, even if all
-   stores have lost data. Without this rule, a superseded frame could reappear if its replacement has an older epoch
-   (`tests/model`).
+   It accepts nothing new until then. A later takeover can therefore trust the log whose last frame has the highest (epoch,
+   index), even if all stores have lost data. Without the empty frame, an uncommitted frame could win over a committed frame
+   that has the same index but an older epoch (`tests/model`).
 7. When the log is idle, one empty frame notifies the stores of the last commit (`committed_upto`), so that they can serve the
    committed frames.
 
@@ -135,7 +135,7 @@ class LogWriter:
 
     @property
     def copies(self) -> int:
-        """The fewest copies that any committed frame has. Old frames count too, because a retry may refer to them."""
+        """The fewest copies of any committed frame. Old frames count too, because a retry's ack may be for an old message."""
         return min([len(one.members) for one in self.record.ranges])
 
     @property
@@ -336,7 +336,7 @@ class LogWriter:
         return [*self._send_from(store, match), *self._commit_if_all(), *self._consider()]
 
     def _matching(self, match: int, held: dict[int, int]) -> int:
-        """Return the last frame that a store has in common with this log. They are known to agree up to frame `match`."""
+        """Return the last frame that a store's log shares with this writer's log. The logs are known to agree up to `match`."""
         for frame in self._frames:
             if frame.frame_index > match:
                 if held.get(frame.frame_index) != frame.crc:
@@ -452,8 +452,10 @@ class LogWriter:
         return [*self._commit_if_all(), *self._consider()]
 
     def _fill_or_merge(self) -> list[Effect]:
-        """Backfill older frames to one replica at a time. Once all replicas have them, merge the partition record's last two
-        frame ranges."""
+        """Backfill the frames from before the last ensemble change, to one replica at a time.
+
+        Once all replicas have those frames, merge the last two frame ranges of the partition record.
+        """
         ranges = self.record.ranges
         if len(ranges) < 2 or self._filling or self.committed < self.open_at:
             return []

@@ -1,9 +1,9 @@
 """A partition's record in the register: its current writer, and which stores hold which part of its log. Rules:
 
 1. A replica is identified by (store, incarnation); its name serves only to find the store.
-2. Ranges start at frame 1 and are contiguous: each ends where the next begins. The last range is open-ended.
-3. The record states which frames the replicas of each finished range hold. Only the replicas of the last range know where that
-   range ends.
+2. The record divides the log into ranges of frames, each with its own replicas. The first range starts at frame 1, and each
+   range ends where the next begins. The last range is open-ended.
+3. The record does not say where the log ends. Only the replicas of the last range know that.
 4. A record is decoded completely, or `ProtocolError` is raised.
 """
 

@@ -5,11 +5,11 @@ The *tail* is the frames at the end of the log that may or may not be committed.
 1. Each attempt to take over has a new writer UUID. Its epoch is above any epoch in the partition record or on the stores. A
    failed attempt is never resumed.
 2. The new writer proceeds only if no reachable store has had a recent heartbeat from the current writer. A spare therefore
-   never replaces a live writer. Each store reports the timeout after which a heartbeat is no longer recent. That timeout
-   exceeds `writer_silent_ms` if earlier heartbeats were late (``failure_detector``). A connected store may never respond,
-   because a machine that loses power closes no connections. The new writer waits `writer_silent_ms` for such a store. If that
-   store is on the current writer's machine, the wait is counted from that writer's last heartbeat.
-3. The new writer first writes its epoch to the register by compare-and-set, and then fences the replicas of the last range.
+   never replaces a live writer. Each store reports its own heartbeat timeout, which is `writer_silent_ms`, or longer if earlier
+   heartbeats were late (``failure_detector``). A connected store may never respond, because a machine that loses power closes
+   no connections. The new writer waits `writer_silent_ms` for such a store. If that store is on the current writer's machine,
+   the wait is counted from that writer's last heartbeat.
+3. The new writer first writes its epoch to the register by compare-and-set, and then fences the current replicas.
 4. A replica is *certain* if it responds with the incarnation that the record names. A replica with a higher incarnation may
    have lost data. The new writer adopts the tail of the certain replica whose last frame has the highest (epoch, index). One
    certain response is enough. Uncertain responses are used only if all replicas have responded and none is certain. In that
@@ -280,8 +280,11 @@ class Takeover:
         return 0 <= heard.silent_ms < max(self._limits.writer_silent_ms, heard.patience_ms) and heard.epoch > 0
 
     def _claim_if_silent(self) -> list[Effect]:
-        """Claim the partition if no replica has a recent heartbeat from the current writer (rule 2). Two of three conditions
-        must hold: most replicas have responded; all reachable replicas have responded; the wait for responses has expired."""
+        """Claim the partition if no replica reports a recent heartbeat from the current writer (rule 2).
+
+        The claim waits until two of these three conditions hold: most replicas have reported, all reachable replicas have
+        reported, and the wait for reports has timed out.
+        """
         if self._phase is not _TakeoverPhase.LISTEN or self._record is None:
             return []
         reachable = [member.key for member in self._reachable()]
@@ -332,7 +335,7 @@ class Takeover:
         return self._decide(sure)
 
     def _backfill_tails(self) -> list[Effect]:
-        """Backfill each store's missing frames after the last committed frame. Each such store is fenced again afterwards."""
+        """Backfill the stores that have a gap after the last committed frame. A second fence then shows what each holds."""
         committed = max(answer.committed_upto for answer in self._answers.values())
         lacking = {store: one.base for store, one in self._answers.items() if one.base > committed + 1 and store in self._up}
         fills: list[Effect] = []

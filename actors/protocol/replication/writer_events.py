@@ -95,7 +95,7 @@ class IdleEvent(NamedTuple):
 class WriterTickEvent(NamedTuple):
     """A timer event, sent every `tick_ms`. `now_ms` is the time since this process started connecting to its stores.
 
-    While the log is idle, a tick is sent only every `writer_rest_ping_ms`, and just before each other event.
+    While the log is idle, the interval is `writer_rest_ping_ms`, and an extra tick precedes each event of another type.
     """
 
     now_ms: int
@@ -118,7 +118,7 @@ class FramesCommittedEffect(NamedTuple):
 
 
 class SendFenceEffect(NamedTuple):
-    """Request the replica to obey this writer's epoch. The response is `FencedEvent`."""
+    """Fence the replica, so that it refuses writes from epochs below `epoch`. The response is `FencedEvent`."""
 
     store: str
     epoch: int

@@ -1,4 +1,4 @@
-"""Conditional writes: runs with numbers chosen by the caller, under an identity that several clients may share.
+"""Conditional writes: runs whose numbers (n) the caller chooses. Several clients may write under the same sender id.
 
 The sequencer treats them like any other runs: each number is stored once, permanently (G5). If two clients use the same number,
 one is refused. Rules:
@@ -22,8 +22,11 @@ SHARED_ID: Final = "0" * OUTBOX_ID_HEX_DIGITS
 
 
 class Written(NamedTuple):
-    """The outcome of a run in a conditional write. If `code` is 0, the run is stored and `number` is its first seq. For
-    OUT_OF_ORDER, `number` is the expected n. If the original of a `duplicate` was trimmed, their bodies were not compared."""
+    """The outcome of a run in a conditional write.
+
+    If `code` is 0, the run is stored and `number` is its first seq. For OUT_OF_ORDER, `number` is the expected n. `duplicate`
+    is true if a message was already stored under its number. If that message was trimmed, its body may have been different.
+    """
 
     code: int
     number: int

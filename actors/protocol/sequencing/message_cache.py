@@ -2,10 +2,10 @@
 
 Pure. A session's *tail* is a contiguous suffix of its committed messages. Rules:
 
-1. A session gets a tail when it is read (`admit`). The tail starts empty and collects later commits (`extend`). The page that a
-   store returns for that read is prepended (`fill`).
+1. A session gets a tail when it is read (`admit`). The tail starts empty and collects later commits (`extend`). A store serves
+   that first read, and the messages that it returns are prepended to the tail (`fill`).
 2. Committing an edit, a trim or a deletion drops the session's tail, and committing a low watermark drops all tails. If a tail
-   is dropped while a store reads its page, that page is not cached, because it may predate the change.
+   is dropped during a store's read, the messages from that read are not cached, because they may predate the change.
 3. A tail keeps roughly enough messages for the session's largest read so far, but at most `session_bytes_max` bytes.
 4. If the cache exceeds `bytes_max` or `sessions_max`, the least recently read tail is evicted.
 5. A replaced writer does not see its successor's trims and edits, so it could serve removed messages. A lease prevents this.
@@ -37,7 +37,10 @@ TAIL_MESSAGES_MIN: Final = 16
 
 LEASE_US: Final = 250_000
 LEASE_WAIT_S: Final = 2 * LEASE_US / 1_000_000
-"""How long a new writer waits for its predecessor's cache lease to expire: twice the lease, as log time may run slow."""
+"""How long a new writer waits for its predecessor's cache lease to expire (rule 5).
+
+The wait is twice the lease, because the lease is measured in log time, which may run slower than real time.
+"""
 
 TAIL_OVERHEAD_BYTES: Final = 1024
 RUN_OVERHEAD_BYTES: Final = 96

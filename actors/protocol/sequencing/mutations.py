@@ -1,6 +1,6 @@
-"""Mutations (`Mutation`): single changes to a session, each with a number chosen by the caller and exactly one response. Pure.
+"""Decides mutations (`Mutation`): requests that change a session. The caller numbers each one, and gets one response. Pure.
 
-Gateways forward requests as mutations, which keeps them stateless. Rules, in the order in which they are applied:
+Gateways forward HTTP requests as mutations, so a gateway needs no state. Rules, in the order in which they are applied:
 
 1. A session *exists* if it has been created or received messages since its last deletion. Each deletion starts a new *life*. A
    producer has separate numbers in each life, so each of its mutations names a life.
@@ -8,14 +8,15 @@ Gateways forward requests as mutations, which keeps them stateless. Rules, in th
    The count is the number of earlier mutations in that epoch. A sender may jump to the first number of a later epoch; earlier
    epochs become *stale*.
 3. In the sender's current epoch, any number up to its last number is a duplicate, regardless of the session's current state.
-4. A mutation with a content type needs an existing session with that type or no type. A closed session accepts no new body.
+4. A mutation with a content type needs an existing session, whose content type must be the same or unset. A closed session
+   accepts no new body.
 5. A number that would leave a gap is refused, and so is a mutation whose `if_head` is not the session's last seq.
 6. A refused mutation consumes no number. An applied mutation consumes its number even if it appends no message, so it is
    applied only once (G5).
 7. A mutation's records share one frame. The response, even a refusal, waits until all the session's records are committed
    (G1, G8).
-8. An APPEND with a `batch` is logged as one ordinary run, which is never split across frames (G19). The batch starts an epoch,
-   and consumes one number for each message.
+8. An APPEND with a `batch` is logged as one ordinary run, which is never split across frames (G19). The batch takes the first
+   numbers of a new producer epoch, one for each message.
 """
 
 from __future__ import annotations
@@ -90,7 +91,7 @@ class Mutation(NamedTuple):
 
     @property
     def erases_anything(self) -> bool:
-        """True if the mutation may erase even a trimmed message. Such a message can still be on disk and in exports."""
+        """True if the mutation may erase any message, even a trimmed one, whose body can still be on disk and in exports."""
         return self.of_anyone and self.body is None
 
 
@@ -146,7 +147,7 @@ def split_number(n: int) -> tuple[int, int]:
 
 def producer_of_key(key: str) -> str:
     """Return the producer name under which the batch with this idempotency key is sent. This mapping must never change."""
-    return f"\N{KEY} {key}"  # The prefix is outside Latin-1, so no Producer-Id header can name such a producer.
+    return f"\N{KEY} {key}"  # HTTP headers are Latin-1 and this prefix is not, so no Producer-Id can collide with the name.
 
 
 def check_batch(mutation: Mutation, limits: Limits) -> Mutation:
@@ -259,9 +260,10 @@ def types_match(one: str, other: str) -> bool:
 
 
 def resolve_duplicate(mutation: Mutation, duplicate: MutationResult, originals: Sequence[Numbered]) -> MutationResult:
-    """Compare a duplicate mutation with its logged records, and return the response. A removed body matches any body.
+    """Return the response to a mutation whose number is already used, by comparing it with the logged `originals`.
 
-    If the send time matches too, the caller has lost the response and is retrying the same request. The outcome is then DONE.
+    A trimmed or erased original matches any body. If both the bodies and the send time match, the caller is retrying after a
+    lost response, so the outcome is DONE.
     """
     bodies, other = mutation.bodies, duplicate._replace(outcome=MutationOutcome.OTHER_BODY)
     runs = [one for one in originals if isinstance(one, Run | TrimmedRun)]

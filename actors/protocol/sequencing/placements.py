@@ -1,8 +1,8 @@
 """Placements (`Placement`): messages of several senders that an import appends to a session at given seqs. Pure.
 
-Each placement has a *marker*: a sender id that is derived from the import's input for the session, up to the placement's last
-message. The log keeps senders' numbers permanently, so a logged marker proves that this input was imported. The proof remains
-after the messages are trimmed. Rules, in the order in which they are applied:
+Each placement has a *marker*, which is a fingerprint of the session's imported input up to the placement's last message. The
+marker is logged as a sender id, because the log keeps senders permanently. A logged marker therefore proves that this input was
+imported, even after the messages are trimmed. Rules, in the order in which they are applied:
 
 1. If the session has the marker, the outcome is DONE and nothing is logged. A placement without messages is a *probe*: it gets
    MISSING if the session lacks the marker.
@@ -90,8 +90,8 @@ def placement_of(item: Any, limits: Limits) -> Placement:
         check_packed(packed)
     try:
         check_writable(session)
-        # The marker must have the prefix of a mutation's sender id, because retries under such ids are refused. A retry under
-        # the marker's id would have to be compared with all the seqs that the import skipped.
+        # The marker must look like a mutation's sender id, because the sequencer refuses resubmitted runs from such ids.
+        # Otherwise, a run sent under the marker would count as a retry, and be compared with every seq that the import skipped.
         if any(has_epochs(check_sender_id(sender_id)) != (sender_id == marker) for sender_id in placement.sender_ids):
             raise ProtocolError("a placement has an invalid outbox id")
     except UsageError as error:

@@ -10,8 +10,8 @@ in memory. Rules, in the order in which they are applied:
    records are committed, and is then compared with the stored messages. A message with the same body gets the original's seq. A
    message with a different body is refused with `CONFLICTING_RETRY`. The part of the run above `last_n` is new. If a source
    resubmits its own uncommitted run, one ack covers both submissions and no store is queried.
-2. For a sender that is new to the session, the names and the session's partition are checked first. A run that starts above
-   `last_n + 1` is refused with the expected number, and nothing of it is stored.
+2. If a sender is new to the session, the sender and session names are validated first, and the session must belong to this
+   partition. A run that starts above `last_n + 1` is refused with the expected number, and nothing of it is stored.
 3. A run that starts at `last_n + 1` is checked against the limits *before* it gets the session's next seqs.
 4. An abandoned number becomes a *skip*, which consumes its n but no seq. A message that repeats an idempotency key becomes an
    *alias* of the original's seq or is refused permanently (``idempotency_keys``). If the key's state is not in memory, rule 0
@@ -126,7 +126,8 @@ class Sequencer:
     ) -> None:
         self._tails = Tails() if tails is None else tails
         self._states = SessionStates(limits, committed)
-        self.uncached_names = self._states.uncached  # The shell adds the session names from the inherited log.
+        # The names of sessions that may exist but are not cached. The shell adds the names from the inherited log.
+        self.uncached_names = self._states.uncached
         self._partition, self._partitions, self._limits = partition, partitions, limits
         self._key_honoured_us = limits.key_honoured_ms * 1000
         self._run_bytes_max = limits.submit_bytes_max + limits.body_bytes_max + 64 * KIB
@@ -353,7 +354,7 @@ class Sequencer:
         return self._log_decision(state, records, size, MutationDecidedEffect(source, mutation, answer))
 
     def place(self, source: Source, placement: Placement, now_us: int) -> list[Effect]:
-        """Apply or refuse a validated placement. The response is a `MutationDecidedEffect` with a LOOK mutation."""
+        """Apply or refuse a validated placement. The response is a `MutationDecidedEffect` with a placeholder mutation."""
         states, session, size = self._states, placement.session, placement.size_bytes
         state = states.find(session)
         unknown = [one for one in placement.sender_ids if state is None or not (state.whole or one in state.last_n)]
@@ -382,7 +383,8 @@ class Sequencer:
         if records:
             self._waiting += records
             self._waiting_from += [_MUTATION] * len(records)
-            self._waiting_sizes += [0] * (len(records) - 1) + [size_bytes]  # A size of 0 prevents a split across frames.
+            # The last record carries the whole size, so that a frame cannot fill up between these records.
+            self._waiting_sizes += [0] * (len(records) - 1) + [size_bytes]
             self.waiting_bytes += size_bytes
             state.last_record = self._cut_records + len(self._waiting)
         self._states.hot.move_to_end(response.mutation.session)
@@ -519,7 +521,8 @@ class Sequencer:
         if crowded := states.crowded:
             uncommitted = [self._waiting, *(records for _, records, _ in self._in_frames)]
             busy = {(record[1], record[2]) for records in uncommitted for record in records if record[1] in crowded}
-            for session in crowded & states.awaited.keys():  # A placement may need several lookups to load all its senders.
+            # Keep the senders of a waiting placement cached, because loading them all may take several lookups.
+            for session in crowded & states.awaited.keys():
                 parked = (item for _, item in states.awaited[session].parked if isinstance(item, Placement))
                 busy.update((session, sender_id) for placement in parked for sender_id in placement.sender_ids)
             states.drop_senders(busy, self._committed)
@@ -628,8 +631,10 @@ class Sequencer:
     # ------------------------------------------------------------------ retries
 
     def _answer_retries(self, records: Sequence[tuple[Any, ...]], sources: Sequence[Source]) -> None:
-        """Drop the pending retries that the acks for these records will answer. A retry qualifies if it came from the same
-        connection and has the same bodies."""
+        """Drop the pending retries of these records, because the records' own acks also answer those retries.
+
+        This applies only to a retry that has the same bodies and came from the same connection as the original.
+        """
         retries = self._retries
         for record, source in zip(records, sources, strict=True):
             if record[0] not in (RUN, KEYED):
@@ -648,7 +653,8 @@ class Sequencer:
 
     def _retry(self, retry: Retry) -> list[Effect]:
         """Resolve the retry once everything numbered so far is committed. Identical retries share one response."""
-        if has_epochs(retry.sender_id):  # This id belongs to mutations, whose numbers have gaps, so the log may lack this n.
+        # A sender of mutations can skip numbers, so the log may have no original to compare with.
+        if has_epochs(retry.sender_id):
             text = "this outbox id is reserved for gateways: use a random one"
             refusal = RunRefusal(retry.session, retry.sender_id, retry.first_n, len(retry.bodies), Code.INVALID_SENDER, text, 0)
             return [RefusedEffect(retry.source, [refusal])]

@@ -55,9 +55,11 @@ class HeadsRequestedEvent(NamedTuple):
 
 
 class StoredSessionState(NamedTuple):
-    """A session's state as reported by a store: its last seq and its senders' last numbers. `whole` is true if `last_n` covers
-    all senders, not only the requested ones. Likewise, `keys_whole` is true if `keys` covers all of the session's idempotency
-    keys."""
+    """A session's state as reported by a store: its last seq and its senders' last numbers.
+
+    `whole` is true if `last_n` covers all senders, not only the requested ones. Likewise, `keys_whole` is true if `keys` covers
+    all of the session's idempotency keys.
+    """
 
     last_seq: int
     last_n: dict[str, int]
@@ -76,8 +78,10 @@ class SessionStateQuery(NamedTuple):
 
 
 class LookupResultEvent(NamedTuple):
-    """A store's results for a `LookupEffect`, one per session. They may cover only the first few queries of the lookup. `told`
-    is None if no store responded."""
+    """A store's response to a `LookupEffect`.
+
+    `told` has one state for each query in `asked`, or only for the first few queries. It is None if no store responded.
+    """
 
     asked: list[SessionStateQuery]
     told: list[StoredSessionState] | None

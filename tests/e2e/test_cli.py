@@ -310,7 +310,7 @@ def test_the_run_file_lists_all_actors_and_contains_no_secret(running: Shell) ->
     assert found["ray_address"].startswith("127.0.0.1:")
 
 
-def test_the_private_ray_runs_without_unused_processes(running: Shell) -> None:
+def test_the_ray_cluster_that_up_starts_runs_no_dashboard_monitor_or_client_server(running: Shell) -> None:
     logs = {path.name for path in Path(running.run_file["ray"]["temp_dir"], "session_latest", "logs").iterdir()}
     assert {"raylet.out", "dashboard_agent.log", "runtime_env_agent.log"} <= logs
     assert not logs & {"dashboard.log", "monitor.log", "log_monitor.log", "ray_client_server.err"}

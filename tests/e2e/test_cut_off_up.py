@@ -110,7 +110,7 @@ def check_down_finds_everything(user: CutOff, *options: str) -> None:
     assert not (user.data / "run.json").exists()
 
 
-def test_the_down_command_stops_ray_without_any_options_after_the_up_command_is_killed(user: CutOff) -> None:
+def test_down_needs_no_options_to_stop_the_ray_processes_of_a_killed_up_command(user: CutOff) -> None:
     """`up` is killed while it is starting Ray."""
     starting = user.start()
     noted = Path(user.environment["HOME"]) / ".local/state/trilogue/run.json"  # written last, just before Ray starts

@@ -125,7 +125,7 @@ def test_the_gateway_ignores_an_http_upgrade_header(system: LocalSystem) -> None
         assert listed() == []
 
 
-def test_throttled_request_does_not_time_out_while_its_body_is_unread(system: LocalSystem) -> None:
+def test_time_spent_throttled_does_not_count_towards_the_timeout_for_a_request_body(system: LocalSystem) -> None:
     (key := system.root / "key").write_text(SECRET)
     headers = {"authorization": f"Bearer {token_of('ann', bytes_per_s=60_000)}"}  # the second request waits for 5 s
 

@@ -150,7 +150,7 @@ def running(system: LocalSystem, line: str) -> Iterator[str]:
             process.terminate()
 
 
-def test_both_exporters_provide_every_metric_used_by_the_dashboard_or_the_alerts(system: LocalSystem, trilogue: Any) -> None:
+def test_every_metric_in_the_dashboard_and_alerts_is_exported_with_and_without_ray(system: LocalSystem, trilogue: Any) -> None:
     trilogue("metrics --grafana grafana")
     trilogue("send room-1 hello")
     rules, board = system.root / "grafana/trilogue-alerts.yml", Path("grafana/trilogue-dashboard.json").read_text()
@@ -189,7 +189,9 @@ def test_both_exporters_provide_every_metric_used_by_the_dashboard_or_the_alerts
         ("SessionsParked", "handler_parked_sessions", "0x200", "1x200"),
     ],
 )
-def test_each_alert_fires_only_for_the_unhealthy_system(tmp_path: Path, alert: str, series: str, well: str, ill: str) -> None:
+def test_each_alert_fires_for_an_unhealthy_system_and_not_for_a_healthy_one(
+    tmp_path: Path, alert: str, series: str, well: str, ill: str
+) -> None:
     assert cli.run(["metrics", "--grafana", str(tmp_path)]) == 0
     values = [
         {"series": f'ray_trilogue_{series}{{system="{name}"}}', "values": one} for name, one in (("well", well), ("ill", ill))

@@ -338,7 +338,7 @@ def test_a_member_sees_no_data_of_the_previous_member_who_used_the_browser(devic
 # ---------------------------------------------------------------------- reading
 
 
-def test_sender_gets_a_receipt_once_the_messages_are_shown_to_the_reader(
+def test_sender_sees_its_messages_marked_as_read_once_the_recipient_has_opened_them(
     device: Device, new_device: Callable[..., Device], client: SyncClient, room: Room
 ) -> None:
     """Until then, the reader's page counts them as unread."""

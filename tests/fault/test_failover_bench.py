@@ -28,7 +28,7 @@ def place() -> Iterator[Path]:
 
 
 @pytest.mark.guarantee("G2", "G3", "G4", "G5", "G11")
-def test_the_failover_benchmark_measures_a_stall_for_each_killed_writer(place: Path) -> None:
+def test_the_failover_benchmark_measures_how_long_acks_stall_after_each_kill_of_a_writer(place: Path) -> None:
     """No message may be lost, duplicated or reordered."""
     kept = {key: value for key, value in os.environ.items() if not key.startswith(("RAY_", "TRILOGUE_", "XDG_"))}
     environment = {**kept, "XDG_STATE_HOME": str(place / "state"), "XDG_DATA_HOME": str(place / "share")}

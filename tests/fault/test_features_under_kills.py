@@ -25,7 +25,7 @@ RULES = (RetentionRule("order-*"), RetentionRule("log-*", last=5), RetentionRule
 @pytest.mark.long
 @pytest.mark.guarantee("G15", "G17", "G18", "G19", "G20")
 @pytest.mark.parametrize("kills", [7, 50])
-def test_features_keep_their_guarantees_together_while_processes_are_killed(tmp_path: Path, kills: int) -> None:
+def test_all_features_used_at_once_keep_their_guarantees_while_processes_are_killed(tmp_path: Path, kills: int) -> None:
     seed, is_over = seed_of_this_run(), Event()
     print(f"TRILOGUE_FAULT_SEED={seed}")
     record = Record([Policy(RULES, 0, began=0)], clock_error_s=1)

@@ -89,7 +89,7 @@ def suite(system: LocalSystem, gateway: LocalGateway, names: set[str], *, kills:
     return {name: found[name] for name in names}
 
 
-def test_exactly_the_listed_conformance_tests_pass(system: LocalSystem, gateway: LocalGateway) -> None:
+def test_conformance_tests_pass_unless_they_are_listed_as_refused(system: LocalSystem, gateway: LocalGateway) -> None:
     """A timing-sensitive test that fails is retried once, with a warning. Any other failure is final."""
     assert TIMING_SENSITIVE <= PASSING
     failures = {name: why for name, why in suite(system, gateway, {*LISTED}).items() if why}

@@ -33,7 +33,7 @@ def check_stored(system: BareSystem, rows: int) -> None:
     assert asyncio.run(read()) == [(FIRST_SEQ + k, f"user-{k % 7}", b"%d" % (k // 2)) for k in range(rows)]
 
 
-def test_import_is_completed_after_kills(tmp_path: Path) -> None:
+def test_an_import_completes_despite_kills_of_the_importer_the_writer_and_a_store(tmp_path: Path) -> None:
     async def head_above(seq: int) -> int:
         async with asyncio.timeout(PATIENCE_S), system.client("reader") as client:
             while (head := (await client.heads(["room"]))["room"]) <= seq:  # noqa: ASYNC110  # Another process writes.

@@ -73,7 +73,7 @@ def test_store_directories_deleted_one_after_another_are_backfilled(campaign: Ca
 
 @pytest.mark.parametrize("process", ["raylet", "gcs_server"])
 @pytest.mark.guarantee("G2", "G5", "G11")
-def test_running_up_recovers_the_system_after_a_ray_process_is_killed(campaign: Campaign, process: str) -> None:
+def test_the_up_command_recovers_the_system_after_a_ray_process_is_killed(campaign: Campaign, process: str) -> None:
     campaign.until_acked(50)
     campaign.kill_part_of_ray(process)
 
@@ -234,7 +234,7 @@ def test_killing_all_processes_during_replica_changes_loses_nothing(
 
 
 @pytest.mark.guarantee("G1", "G2", "G3")
-def test_verify_finds_no_problem_after_all_campaigns(campaign: Campaign) -> None:
+def test_verify_finds_no_problem_after_all_the_faults_injected_by_this_module(campaign: Campaign) -> None:
     campaign.rest()
     report = campaign.system.verify()
     assert report["counts"]["messages"] > 0

@@ -121,7 +121,7 @@ def actors_on(machines: Machines, machine: int) -> set[str]:
 
 @pytest.mark.parametrize("kind", ["machines", "machines_with_redis"])
 @pytest.mark.guarantee("G2", "G11")
-def test_running_up_on_any_machine_recovers_the_system_after_all_addresses_change(
+def test_the_up_command_on_any_machine_recovers_the_system_after_all_addresses_change(
     kind: str, request: pytest.FixtureRequest
 ) -> None:
     machines: Machines = request.getfixturevalue(kind)
@@ -306,7 +306,7 @@ with launch() as cluster, SyncClient("job") as client:
 """
 
 
-def test_a_ray_job_uses_the_system_of_its_cluster() -> None:
+def test_a_ray_job_finds_the_system_that_runs_on_its_ray_cluster() -> None:
     with Machines(1, jobs=True) as machines:
         machines.start_ray(1)
         machines.up(1, "--partitions", "1")

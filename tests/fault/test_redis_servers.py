@@ -160,7 +160,7 @@ def test_flushall_under_load_loses_nothing_and_the_store_is_backfilled(campaign:
 
 
 @pytest.mark.guarantee("G2", "G3", "G5", "G11")
-def test_a_store_is_backfilled_after_its_redis_server_is_restored_under_load(
+def test_a_store_is_backfilled_after_its_redis_server_is_restored_from_a_backup_under_load(
     campaign: Campaign,
 ) -> None:
     campaign.until_acked(50)

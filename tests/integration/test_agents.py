@@ -237,7 +237,7 @@ def test_sync_call_inside_the_loop_of_an_async_client_raises_with_advice(bare: B
         asyncio.run(call())
 
 
-def test_reading_a_thread_does_not_disturb_a_running_graph(client: SyncClient, thread: Any) -> None:
+def test_reading_a_langgraph_thread_does_not_disturb_a_graph_that_is_running_on_it(client: SyncClient, thread: Any) -> None:
     graph: Any = graph_of(saver_on(client), lambda: apart(graph.get_state, thread) and "ok")
     assert graph.invoke({"said": []}, thread) == {"said": ["ok"]}
 
@@ -258,7 +258,7 @@ def test_pending_writes_are_found_even_if_stored_before_their_checkpoint(client:
     assert saver.get_tuple(thread).pending_writes == [("task", "said", "early")]
 
 
-def test_new_saver_reads_only_the_end_of_a_thread(client: SyncClient, thread: Any, seqs_read: list[int]) -> None:
+def test_a_new_saver_reads_only_recent_messages_of_a_thread(client: SyncClient, thread: Any, seqs_read: list[int]) -> None:
     for _ in range(10):
         seqs_read.clear()
         graph_of(saver_on(client), nested()).invoke({"said": ["hi"]}, thread)
@@ -338,7 +338,7 @@ def test_async_calls_finish_while_the_default_thread_pool_is_full(client, thread
 
 
 @pytest.mark.parametrize("version", ["9", "v3", "00000000000000000000000000000009.0.25", 1.5, 7])
-def test_next_channel_version_is_higher_for_each_version_format(client, version):
+def test_next_channel_version_is_higher_than_the_previous_one_whatever_its_format(client, version):
     """The previous version may come from another kind of saver."""
     for _ in range(12):
         previous, version = version, saver_on(client).get_next_version(version, None)
@@ -415,7 +415,7 @@ def test_value_that_a_node_changes_in_place_is_stored(client, thread):
     assert counter_on(saver_on(client)).get_state(thread).values["image"][1:] == [0, 1, 2]
 
 
-def test_shared_value_survives_when_its_thread_is_copied_or_pruned(client, thread, name):
+def test_value_shared_by_several_checkpoints_survives_copying_or_pruning_their_thread(client, thread, name):
     """Several checkpoints share the value."""
     saver, copy = saver_on(client), {"configurable": {"thread_id": f"{name}-copy"}}
     counter_on(saver).invoke({"image": IMAGE, "count": 0}, thread)
@@ -448,7 +448,7 @@ def test_reading_a_checkpoint_raises_if_its_value_was_trimmed(client, thread, na
     assert counter_on(saver).invoke({"count": 0}, thread) == {"count": 3}
 
 
-def test_a_checkpoint_that_is_stored_whole_stays_readable_after_earlier_ones_are_trimmed(client, thread, name):
+def test_a_self_contained_checkpoint_stays_readable_after_earlier_checkpoints_are_trimmed(client, thread, name):
     """With `whole_checkpoints=True`, the saver writes format 1."""
     saver = saver_on(client, whole_checkpoints=True)
     assert state_after_the_first_turn_is_trimmed(client, thread, saver) == {"image": IMAGE, "count": 6}
@@ -509,7 +509,7 @@ async def turn(session: TrilogueSession, text: str, meanwhile: Any = None, strea
     return texts_of(model.calls[0].input)
 
 
-def test_model_sees_all_items_when_two_runners_take_turns_on_a_session(client: SyncClient, name: str) -> None:
+def test_llm_gets_the_whole_conversation_when_two_agent_runners_alternate_on_a_session(client: SyncClient, name: str) -> None:
     one, other = TrilogueSession(name, client), TrilogueSession(name, client)
     asyncio.run(turn(one, "a"))
     asyncio.run(turn(other, "b"))
@@ -561,7 +561,7 @@ def test_session_reads_only_new_or_requested_items(client: SyncClient, name: str
     assert min(seqs_read) > 10
 
 
-def test_session_still_works_after_an_unrelated_message_and_a_full_trim(client: SyncClient, name: str) -> None:
+def test_agent_session_survives_a_non_agent_message_and_a_trim_of_all_its_messages(client: SyncClient, name: str) -> None:
     session = TrilogueSession(name, client)
     asyncio.run(session.add_items(items("a")))
     stray = client.send(f"openai/{name}", b"stray")
@@ -692,7 +692,7 @@ def test_manual_compaction_summarizes_the_earlier_turns_of_other_workers(client,
     assert held(TrilogueSession(name, client)) == ["[aAbBcC]"]
 
 
-def test_compacting_by_response_id_never_replaces_later_turns(client, name):
+def test_compaction_up_to_a_response_id_keeps_the_conversation_turns_after_that_response(client, name):
     async def run():
         await turn(wrapper := compacting(TrilogueSession(name, client), False, mode="auto"), "a")
         await turn(TrilogueSession(name, client), "b")
@@ -712,7 +712,7 @@ def test_compaction_does_not_restore_a_session_that_was_cleared(client, name):
 # ------------------------------------------------------------------ threads of an earlier release
 
 
-def test_threads_of_release_8c22d5b_load_and_continue(client):
+def test_agent_threads_stored_by_release_8c22d5b_can_be_loaded_and_continued(client):
     from langgraph.graph import START, StateGraph
 
     golden = Path(__file__).parents[1] / "compat" / "agent_threads" / "8c22d5b.msgpack"

@@ -94,7 +94,7 @@ def test_evicted_sessions_keep_their_order_and_deduplicate_retries(system: BareS
 
 
 @pytest.mark.guarantee("G3")
-def test_new_sessions_stop_needing_a_lookup_soon_after_a_takeover(tmp_path: Path) -> None:
+def test_a_new_writer_soon_stops_asking_the_stores_whether_a_new_session_exists(tmp_path: Path) -> None:
     """Existing sessions continue with their next seq."""
     old = [f"old-{k}" for k in range(2_500)]
 

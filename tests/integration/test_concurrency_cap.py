@@ -53,7 +53,7 @@ class Service:
 
 
 @pytest.mark.long
-def test_the_cap_holds_through_a_failover_and_a_killed_worker(tmp_path):
+def test_the_concurrency_cap_holds_through_a_failover_and_a_killed_worker(tmp_path):
     (program := tmp_path / "worker.py").write_text(WORKER)
     mailer, service = runpy.run_path(str(program))["Mailer"], Service()
     first, second = ([str(k) for k in range(60) if partition_of(f"Mailer/{k}", 2) == partition] for partition in (0, 1))

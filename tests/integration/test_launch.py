@@ -79,7 +79,7 @@ def test_launch_succeeds_only_if_ray_can_reserve_the_requested_resources(system:
         eventually(lambda: ray.available_resources().get("CPU", 0) == 0.5, 300.0, "six actors have a quarter of a CPU each")
 
 
-def test_launching_another_data_directory_on_the_same_ray_is_refused(system: Any, tmp_path: Path) -> None:
+def test_launch_refuses_a_second_data_directory_on_a_ray_cluster_that_has_a_system(system: Any, tmp_path: Path) -> None:
     """The directory is not created."""
     with pytest.raises(SettingsDiffer, match="already runs the system of"):
         launch(data=tmp_path / "other")

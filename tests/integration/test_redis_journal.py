@@ -138,7 +138,7 @@ def test_a_log_can_be_scanned_for_damage_without_taking_ownership_of_it(store: R
     assert store.opened.reason_to_end() == "", "it is still its owner's"
 
 
-def test_the_independent_parser_of_the_checker_finds_records_and_damage(server: RedisServer, tmp_path: Path) -> None:
+def test_the_journal_checker_finds_records_and_damage_on_redis_with_its_own_parser(server: RedisServer, tmp_path: Path) -> None:
     store, client, records = RedisStore(server, tmp_path / "store-1"), client_of(server), msgpack.packb(["a record"])
     store.open()
     store.append(fence(0, 1), *(store.frame(0, records) for _ in range(3)), fence(3, 2), store.frame(3, records))
@@ -363,7 +363,7 @@ def test_a_store_gets_a_higher_incarnation_after_its_server_is_restored_from_a_b
 
 
 @pytest.mark.guarantee("G2", "G11")
-def test_a_partition_that_rejoined_the_store_after_data_loss_is_trusted_after_a_restart(
+def test_after_data_loss_and_a_restart_a_store_trusts_only_the_partitions_that_it_has_rejoined(
     store: RedisStore, tmp_path: Path
 ) -> None:
     (store.directory / "witness.json").unlink()
@@ -404,7 +404,7 @@ def test_a_store_detects_the_loss_of_its_most_recent_writes(
 
 
 @pytest.mark.guarantee("G2")
-def test_the_witness_file_records_an_append_even_if_a_server_check_fails_meanwhile(
+def test_an_append_is_noted_in_the_local_witness_file_even_if_the_periodic_server_check_fails_during_the_append(
     store: RedisStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Later appends are refused."""
@@ -459,7 +459,7 @@ def test_a_log_replaced_by_another_of_the_same_length_is_detected(store: RedisSt
     assert store.opened.incarnation == 3
 
 
-def test_a_store_takes_an_unused_incarnation_after_losing_its_witness_file(store: RedisStore) -> None:
+def test_a_store_that_loses_its_local_witness_file_skips_ahead_to_an_unused_incarnation(store: RedisStore) -> None:
     (store.directory / "witness.json").unlink()
     assert store.open()[-1] == IncarnationRaised(2 + JUMP)
     (store.directory / "witness.json").write_bytes(b"half a wit")
@@ -532,7 +532,7 @@ def test_the_server_refuses_an_append_if_the_log_ends_at_an_unexpected_position(
 
 
 @pytest.mark.guarantee("G1", "G2")
-def test_a_killed_server_breaks_the_journal_and_nothing_is_lost(store: RedisStore) -> None:
+def test_a_journal_fails_when_its_server_is_killed_and_reopens_later_with_all_its_records(store: RedisStore) -> None:
     store.server.kill()
     with pytest.raises(JournalBroken):
         store.append(store.frame(0, b"to nobody"))

@@ -120,7 +120,7 @@ def test_a_log_stays_readable_if_the_connection_is_lost_during_compaction(
     assert again.originals("s", 1, LAST) == {n: n for n in range(1, LAST + 1)}
 
 
-def test_the_independent_parser_of_the_checker_understands_compacted_frames(server: RedisServer, store: Store) -> None:
+def test_the_journal_checker_reads_compacted_frames_on_redis_with_its_own_parser(server: RedisServer, store: Store) -> None:
     store.append((TRIM, "s", LAST + 1, 9))
     store.thin()
     assert is_compacted(store.frame(1))

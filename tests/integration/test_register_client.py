@@ -107,7 +107,7 @@ def run_scenario(place: Path, scenario: Callable[[System], Coroutine[Any, Any, N
     asyncio.run(bounded())
 
 
-def test_register_serves_after_all_initial_voters_bootstrap_it(tmp_path: Path) -> None:
+def test_register_accepts_reads_and_writes_once_it_is_created_on_all_initial_voters(tmp_path: Path) -> None:
     async def scenario(system: System) -> None:
         client = system.client()
         assert await client.voter_set() == VoterSet(1, {name: f"id of {name}" for name in FOUNDERS})
@@ -143,7 +143,7 @@ def test_concurrent_bootstraps_agree(tmp_path: Path) -> None:
     run_scenario(tmp_path, scenario)
 
 
-def test_a_write_takes_two_rounds_and_a_read_takes_one(tmp_path: Path) -> None:
+def test_a_write_takes_two_round_trips_to_the_voters_and_a_read_takes_one(tmp_path: Path) -> None:
     """The read writes nothing."""
 
     async def scenario(system: System) -> None:

@@ -151,7 +151,7 @@ def test_rescue_is_refused_when_its_preconditions_are_not_met(tmp_path: Path) ->
 
 
 @pytest.mark.guarantee("G8")
-def test_an_emptied_store_that_is_not_declared_lost_is_detected(tmp_path: Path) -> None:
+def test_rescue_is_refused_if_a_store_was_wiped_but_is_not_declared_lost(tmp_path: Path) -> None:
     with started(tmp_path) as system:
         send(system, b"1")
         lose(system, "store-2", "store-3")

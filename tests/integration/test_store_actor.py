@@ -123,7 +123,7 @@ async def join(writer: Connection, epoch: int, number: int, first: int, *kept: l
 
 
 @pytest.mark.guarantee("G9")
-def test_a_store_serves_discovery_even_if_it_cannot_open_its_journal(run: Callable[[Scenario], None]) -> None:
+def test_a_store_reports_actor_addresses_even_if_it_cannot_open_its_journal(run: Callable[[Scenario], None]) -> None:
     """The store may have been offline, so the writers that it knows may be outdated."""
 
     async def scenario(world: World) -> None:
@@ -386,7 +386,7 @@ def test_new_store_knows_no_session(run: Callable[[Scenario], None]) -> None:
     run(scenario)
 
 
-def test_store_serves_the_register_even_if_its_journal_is_full_or_too_new(
+def test_store_answers_register_requests_even_if_its_journal_is_full_or_has_a_newer_format(
     run: Callable[[Scenario], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(*_: Any) -> None:

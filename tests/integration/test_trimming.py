@@ -80,7 +80,7 @@ def test_trimmed_messages_are_hidden_from_all_readers(system: BareSystem) -> Non
 
 
 @pytest.mark.guarantee("G5", "G8")
-def test_old_messages_expire_automatically_after_a_trim_and_a_takeover(system: BareSystem) -> None:
+def test_retention_deletes_old_messages_of_a_session_that_was_trimmed_before_a_takeover(system: BareSystem) -> None:
     """The next writer has a retention of one second. It expires all messages, but still deduplicates their retries."""
 
     async def before() -> list[Ack]:

@@ -121,7 +121,7 @@ def test_both_versions_can_load_objects_passed_through_ray(later: Path) -> None:
     assert pickle.loads(done.stdout) == [store, session, replace(desired, record=kept)]  # noqa: S301
 
 
-def test_without_a_common_version_the_error_names_what_to_upgrade(tmp_path: Path) -> None:
+def test_peers_without_a_common_protocol_version_get_an_error_that_names_the_side_to_upgrade(tmp_path: Path) -> None:
     with BareSystem(tmp_path, stores=1) as system:
         system.start("store-1", code=next_version.install(tmp_path / "next", alone=True))
         eventually(

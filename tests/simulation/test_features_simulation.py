@@ -25,7 +25,7 @@ EXPECTED_COVERAGE = ("followed", "gaps", "dataset rows", "send_batch", "erase", 
 
 
 @pytest.mark.guarantee("G15", "G17", "G18", "G19", "G20")
-def test_features_keep_their_guarantees_together_under_faults() -> None:
+def test_all_features_used_at_once_keep_their_guarantees_under_faults() -> None:
     outcomes = [play(seed, kind=FeaturesRun) for seed in range(SEEDS)]
     assert {one.seed: one.anomalies[:5] for one in outcomes if one.anomalies} == {}
     covered = sum((Counter(one.covered) for one in outcomes), Counter())
@@ -34,7 +34,7 @@ def test_features_keep_their_guarantees_together_under_faults() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("bug", FEATURE_BUGS)
-def test_each_planted_bug_causes_its_kind_of_anomaly(bug: str) -> None:
+def test_each_planted_bug_is_detected_as_the_expected_kind_of_anomaly(bug: str) -> None:
     assert seeds_to_detect(bug)
 
 

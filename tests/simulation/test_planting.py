@@ -11,7 +11,7 @@ from real_shells.recent import CACHE_BUGS
 from simulated.bugs import BUGS, without_invariants
 
 
-def test_every_patch_names_an_existing_attribute() -> None:
+def test_every_attribute_that_a_planted_bug_patches_exists() -> None:
     patches = [patch for bugs in (BUGS, REGISTER_BUGS, REAL_BUGS) for bug in bugs.values() for patch in bug.patches]
     check_targets([*patches, *GATEWAY_BUGS.values(), *CACHE_BUGS.values(), *WITHOUT_INVARIANTS, *without_invariants()])
 

@@ -60,14 +60,14 @@ def test_real_calls_keep_their_guarantees_under_faults(pool: ProcessPoolExecutor
     assert sum(min(one.covered["calls returned"], one.covered["read-only calls"]) for one in outcomes) >= 30 * len(plans)
 
 
-def test_simulation_detects_stale_reads_when_read_only_calls_skip_confirming_the_writer(pool: ProcessPoolExecutor) -> None:
+def test_simulation_finds_stale_reads_if_read_only_calls_do_not_check_for_a_newer_writer(pool: ProcessPoolExecutor) -> None:
     found = pool.map(first_anomaly_without_confirmation, STRANDED.values(), chunksize=len(STRANDED))
     assert [anomaly.partition(":")[0] for anomaly in found] == ["stale"] * len(STRANDED)
 
 
 @pytest.mark.guarantee("G3", "G5", "G7", "G8")
 @sizes("seeds", ci=2, long=HANDLERS_SEEDS)
-def test_real_gateways_match_their_model_under_faults(pool: ProcessPoolExecutor, seeds: int) -> None:
+def test_real_gateways_behave_like_the_reference_model_under_faults(pool: ProcessPoolExecutor, seeds: int) -> None:
     outcomes = [*pool.map(partial(play, kind=GatewaySystemRun), range(seeds))]
     assert {one.seed: one.anomalies for one in outcomes if one.anomalies} == {}
     assert sum(one.covered["requests"] for one in outcomes) >= 100 * seeds

@@ -17,12 +17,12 @@ CHUNKS, CHUNK_SEEDS = 4, 500
 
 @pytest.mark.parametrize("chunk", [0, *(pytest.param(chunk, marks=pytest.mark.long) for chunk in range(1, CHUNKS))])
 @pytest.mark.guarantee("G2", "G11")
-def test_no_schedule_breaks_the_register(chunk: int) -> None:
+def test_no_seeded_run_violates_a_guarantee_of_the_register(chunk: int) -> None:
     seeds = range(chunk * CHUNK_SEEDS, (chunk + 1) * CHUNK_SEEDS)
     assert [f"seed {seed}: {anomaly}" for seed in seeds for anomaly in World(seed).play()[:1]] == []
 
 
-def test_schedules_cover_every_kind_of_fault() -> None:
+def test_seeded_runs_cover_writes_refusals_reads_and_voter_set_changes() -> None:
     done = refused = reads = moves = voter_sets_seen = 0
     for seed in range(80):
         world = World(seed)
@@ -40,7 +40,7 @@ def test_schedules_cover_every_kind_of_fault() -> None:
     assert voter_sets_seen > 100
 
 
-def test_same_seed_makes_the_same_schedule() -> None:
+def test_same_seed_always_gives_the_same_run() -> None:
     first, second = World(5), World(5)
     first.play()
     second.play()
@@ -49,7 +49,7 @@ def test_same_seed_makes_the_same_schedule() -> None:
 
 
 @pytest.mark.parametrize("name", REGISTER_BUGS)
-def test_planted_bug_is_detected_by_the_checker_alone(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_checker_alone_detects_each_bug_planted_in_the_register(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     plant_in_register(name, monkeypatch.setattr)
     seeds, _ = first_register_anomaly(name)
     assert seeds, f"{name!r} was not detected in {REGISTER_BUGS[name].seeds} seeds"

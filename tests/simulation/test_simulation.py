@@ -133,7 +133,7 @@ def test_steady_sending_survives_a_flapping_link(minutes: int) -> None:
 
 
 @pytest.mark.timeout(5_400)
-def test_each_planted_bug_is_detected_within_its_seed_limit(pool: ProcessPoolExecutor) -> None:
+def test_each_planted_bug_is_detected_within_the_number_of_seeds_allowed_for_it(pool: ProcessPoolExecutor) -> None:
     """The seed from BUGS.md is tried first. If it misses the bug, all seeds are tried, which is slow: run `make bugs` then."""
     names, known = list(BUGS), known_seeds(TABLE.read_text())
     seeds = [known.get(name, 0) for name in names]

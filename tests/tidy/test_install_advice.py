@@ -48,7 +48,7 @@ def test_no_file_installs_trilogue_by_name():
         ("pip install /tmp/trilogue && trilogue up", False),
     ],
 )
-def test_the_check_for_installs_by_name_ignores_installs_from_a_file_or_a_url(text, is_by_name):
+def test_installing_from_a_file_or_a_url_does_not_count_as_installing_trilogue_by_name(text, is_by_name):
     assert bool(INSTALLS_BY_NAME.search(text)) == is_by_name
 
 
@@ -59,7 +59,7 @@ def test_advice_for_an_extra_installs_its_packages_into_the_running_interpreter(
     assert list(map(Requirement, words[4:])) == list(map(Requirement, EXTRAS[extra]))
 
 
-def test_advice_names_the_checkout_if_trilogue_has_no_package_metadata(monkeypatch):
+def test_install_advice_refers_to_a_source_checkout_if_trilogue_has_no_package_metadata(monkeypatch):
     def requires(name):
         raise metadata.PackageNotFoundError(name)
 

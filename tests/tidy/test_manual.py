@@ -47,7 +47,7 @@ def definitions() -> dict[str, set[str]]:
     return dict(files)
 
 
-def test_every_name_in_the_architecture_is_defined():
+def test_every_identifier_in_the_architecture_document_is_defined_in_the_source():
     names = {name for name in re.findall(r"`([^`]+)`", ARCHITECTURE) if re.fullmatch(r"\w+|_?[A-Z]\w+\.\w+", name)}
     names -= {"simulation"}  # A folder in the table of faults.
     assert "Sequencer.submit" in names
@@ -71,7 +71,7 @@ def test_the_reference_lists_exactly_the_environment_variables_of_the_source():
 
 
 @pytest.mark.parametrize("package", ["trilogue.client", "trilogue.cluster", "trilogue.cluster.gateway", "trilogue.testing"])
-def test_the_reference_has_every_exported_name(package):
+def test_the_api_reference_documents_every_exported_name(package):
     module = importlib.import_module(package)
     pages = "".join(path.read_text() for path in REFERENCE.glob("*.md"))
     missing = {name for name in module.__all__ if f"::: {package}.{name}\n" not in pages}

@@ -58,7 +58,7 @@ async def test_retention_deletes_exactly_what_the_rules_allow_while_the_rules_ch
 
 @pytest.mark.guarantee("G18")
 @in_system
-async def test_a_session_does_not_inherit_the_watermark_of_a_rule_that_never_applied_to_it(system: System) -> None:
+async def test_a_new_retention_rule_does_not_apply_deletions_made_under_a_rule_for_other_sessions(system: System) -> None:
     client = system.client
     await plan(system, [["order-*", 0, 0], ["log-*", 0, 2]], keep_bytes=1)
     for session in [f"{kind}-{k}" for kind in ("order", "log", "other") for k in range(4)] * 3:
@@ -74,7 +74,7 @@ async def test_a_session_does_not_inherit_the_watermark_of_a_rule_that_never_app
 
 
 @in_system
-async def test_an_idle_system_stops_logging(system: System) -> None:
+async def test_retention_stops_writing_frames_once_the_system_is_idle(system: System) -> None:
     rules = [["a", 0, 1], ["b", 3600, 0]]
     await plan(system, rules, keep_bytes=1)
     for session in "abcabc":

@@ -57,7 +57,7 @@ def test_checker_counts_lost_duplicated_and_reordered_messages(damage, expected)
 
 
 @pytest.mark.parametrize(("counts_from_one", "expected"), [(True, (0, 0, 2)), (False, (0, 0, 0))])
-def test_position_gaps_are_anomalies_only_if_the_log_promises_consecutive_positions(counts_from_one, expected):
+def test_gaps_between_positions_are_anomalies_only_if_the_measured_log_promises_consecutive_ones(counts_from_one, expected):
     receipts = new_receipts(counts_from_one)
     assert findings(receipts, acked(receipts, "aa", [5, 9])) == expected
 
@@ -126,7 +126,7 @@ def test_processes_divide_the_sessions_between_them(few_messages):
     assert [sorted(log.sessions) for log in logs] == [["s0", "s3", "s6"], ["s1", "s4"], ["s2", "s5"], []]
 
 
-def test_schedule_has_the_requested_rate_and_exponential_gaps():
+def test_send_times_have_the_requested_rate_and_exponentially_distributed_gaps():
     offsets = open_loop.schedule(2_000, 5, seed=1)
     gaps = np.diff(offsets)
     assert len(offsets) == 10_000

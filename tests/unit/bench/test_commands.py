@@ -164,7 +164,7 @@ def test_only_processes_on_this_machine_are_counted() -> None:
     assert pids_by_role(status) == {"session": [1], "store": []}
 
 
-def test_replacement_of_a_redis_store_invalidates_the_run(tmp_path: Path) -> None:
+def test_benchmark_fails_if_a_spare_replaced_a_redis_store_during_the_run(tmp_path: Path) -> None:
     def checked(*members: str) -> None:
         status: dict[str, Any] = {"partitions": [{"stores": list(members)}]}
         MeasuredSystem(None, 1, 1, tmp_path, lambda: status, on_redis=("store-3",)).check_replicas()  # type: ignore[arg-type]
@@ -174,7 +174,7 @@ def test_replacement_of_a_redis_store_invalidates_the_run(tmp_path: Path) -> Non
         checked("store-1", "store-2", "store-4")
 
 
-def test_baseline_measurement_leaves_no_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_floor_benchmark_leaves_no_files_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(floor, "scratch_directory", lambda _: nullcontext(tmp_path))
     monkeypatch.setattr(limits, "FLOOR_ALONE_S", 0.01)
 

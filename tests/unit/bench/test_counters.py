@@ -35,7 +35,7 @@ def test_a_wrong_counter_value_is_reported_as_one_loss_or_one_duplicate(second_a
         ("echo 'unshare failed: Operation not permitted' >&2; exit 1", "Operation not permitted.*run as root"),
     ],
 )
-def test_nothing_runs_if_no_network_namespace_can_be_created(unshare, reason, tmp_path, monkeypatch):
+def test_private_network_raises_if_no_network_namespace_can_be_created(unshare, reason, tmp_path, monkeypatch):
     for name in ("unshare", "nsenter") if unshare else ():
         (tmp_path / name).write_text(f"#!/bin/sh\n{unshare}\n")
         (tmp_path / name).chmod(0o755)

@@ -54,7 +54,7 @@ def status(
     return {"actors": actors, "partitions": partitions, "missing": list(missing)}
 
 
-def test_fault_targets_cycle_through_the_active_writers_or_the_replicas() -> None:
+def test_the_benchmark_picks_each_active_writer_or_replica_in_turn_as_the_target_of_a_fault() -> None:
     moved = status({0: "session-2", 1: "session-1"})
     assert [choose(moved, "session", turn).name for turn in range(3)] == ["session-2", "session-1", "session-2"]
     assert choose(moved, "session", 0) == FaultTarget("session-2", PID, [0], 5)
@@ -75,7 +75,7 @@ def test_fault_target_must_be_a_local_ray_actor_that_serves_a_partition() -> Non
         signal_victim(FaultTarget("session-0", PID, [0]), signal.SIGKILL)
 
 
-def test_fault_records_the_time_before_and_after_the_signal() -> None:
+def test_the_benchmark_records_the_time_before_and_after_it_signals_the_target_process() -> None:
     victim = subprocess.Popen(["ray::not", "60"], executable="/bin/sleep")
     named = Path(f"/proc/{victim.pid}/cmdline")
     while not named.read_bytes():  # the command line is briefly empty after exec
@@ -140,7 +140,7 @@ def test_stall_ends_with_the_first_ack_of_a_message_submitted_after_the_fault() 
     assert (found.stalls_ms, found.ended_by, found.stale) == ([440], [2], [])
 
 
-def test_a_stall_is_measured_conservatively_when_the_signal_time_is_uncertain() -> None:
+def test_a_message_submitted_while_the_kill_signal_was_being_sent_does_not_end_the_stall() -> None:
     """The signal was sent between 1010 and 1012 ms, so a message submitted at 1011 ms may have been acked before it."""
     assert of([(1011, 1011.5, 1), (1013, 1200, 2)], kill(1010, 1012, epoch=1)).stalls_ms == [190]
 

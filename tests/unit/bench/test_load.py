@@ -124,7 +124,7 @@ def test_message_that_cannot_be_read_back_counts_as_lost(parent: Any) -> None:
     assert (report.verdict.lost, report.verdict.duplicated, report.verdict.reordered) == (1, 0, 0)
 
 
-def test_paced_load_skips_sends_when_a_stall_fills_the_in_flight_limit(parent: Any) -> None:
+def test_fixed_rate_load_skips_sends_while_a_stall_keeps_too_many_messages_in_flight(parent: Any) -> None:
     system: Any = FakeSystem()
     system.is_full_at = 0
 

@@ -160,7 +160,7 @@ async def test_the_client_follows_a_moved_partition() -> None:
 
 
 @in_loop
-async def test_the_successor_is_found_when_the_first_address_is_permanently_down() -> None:
+async def test_the_client_finds_the_new_writer_when_the_configured_address_is_permanently_down() -> None:
     async with system() as (client, actor):
         await client.send("room", b"0")
         successor = FakeSessionActor(actor.cluster)
@@ -329,7 +329,7 @@ async def test_messages_pass_through_an_outbox_file_and_are_all_stored(tmp_path:
 
 
 @in_loop
-async def test_the_saved_call_raises_without_an_outbox_file() -> None:
+async def test_waiting_for_messages_to_be_saved_raises_without_an_outbox_file() -> None:
     async with system() as (client, _):
         with pytest.raises(UsageError, match="outbox=FILE"):
             await client.saved()

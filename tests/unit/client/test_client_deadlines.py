@@ -107,7 +107,7 @@ async def test_the_deadline_of_an_acked_message_has_no_effect() -> None:
 
 
 @in_loop
-async def test_a_deadline_still_applies_after_its_future_is_cancelled() -> None:
+async def test_the_deadline_of_a_message_still_applies_after_the_future_of_its_post_is_cancelled() -> None:
     async with system() as (client, actor):
         await shut(client, actor)
         future = client.post("room", b"1", deadline_s=SOON_S)

@@ -122,7 +122,7 @@ async def test_replacing_a_body_keeps_the_headers_and_erasing_it_removes_them(sy
 
 
 @in_system
-async def test_a_reader_with_little_credit_gets_many_large_headers(system: System) -> None:
+async def test_large_headers_count_against_the_byte_credit_without_stalling_the_reader(system: System) -> None:
     headers = {"a": "x" * 8000}
     await asyncio.gather(*(system.client.post("s", b"", headers=headers) for _ in range(200)))
     limits = replace(DEFAULT_LIMITS, credit_bytes_max=65_536)

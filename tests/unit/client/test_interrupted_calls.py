@@ -168,7 +168,7 @@ def test_an_interrupt_at_any_point_loses_no_buffered_message(actor: FakeSessionA
         assert seqs == list(range(1, 101))
 
 
-def test_an_interrupted_states_iterator_returns_the_state_on_the_next_call(actor: FakeSessionActor) -> None:
+def test_an_interrupted_connection_state_iterator_returns_the_state_on_the_next_call(actor: FakeSessionActor) -> None:
     with opened(actor) as client:
 
         def look(step: int) -> bool:

@@ -118,7 +118,7 @@ def test_running_system_is_accepted_only_if_it_has_the_requested_settings(
         check_same(settings, run, ray_address)
 
 
-def test_wildcard_listen_address_matches_a_system_that_listens_on_the_network(tmp_path: Path) -> None:
+def test_a_wildcard_listen_option_matches_a_running_system_that_listens_on_a_network_address(tmp_path: Path) -> None:
     run = replace(run_file(tmp_path / "data"), actors={"store-1": "10.1.2.3:4321"})
     open_data(settings_of(data=tmp_path / "data"))
     check_same(settings_of(data=tmp_path / "data", listen="0.0.0.0:4321"), run, None)
@@ -126,7 +126,7 @@ def test_wildcard_listen_address_matches_a_system_that_listens_on_the_network(tm
         check_same(settings_of(data=tmp_path / "data", listen="127.0.0.1:4321"), run, None)
 
 
-def test_system_matches_the_requested_port_even_while_its_first_store_is_down(tmp_path: Path) -> None:
+def test_the_listen_option_matches_the_port_of_a_running_system_even_while_its_first_store_is_down(tmp_path: Path) -> None:
     run = replace(run_file(tmp_path / "data"), actors={"store-2": "10.1.2.4:4322"})
     record, _ = open_data(settings_of(data=tmp_path / "data"))
     places = Places({"store-1": "10.1.2.3", "store-2": "10.1.2.4"}, {"store-1": 4321, "store-2": 4322})
@@ -195,7 +195,7 @@ def test_failed_write_keeps_the_old_content_and_leaves_no_temporary_file(tmp_pat
     assert [entry.name for entry in tmp_path.iterdir()] == ["file"]
 
 
-def test_stale_process_session_id_matches_no_process() -> None:
+def test_stale_unix_session_id_in_the_run_file_matches_no_process() -> None:
     """The id may come from an earlier boot, or belong to another program."""
     own = os.getsid(0)
     assert members(RayRun("", "/tmp/trilogue-1", own, "another boot")) == []
@@ -317,7 +317,7 @@ def test_down_command_with_another_systems_token_stops_nothing(tmp_path: Path, m
     assert ended == [known.data]
 
 
-def test_process_session_with_a_zombie_leader_is_still_recognized_as_ours(tmp_path: Path) -> None:
+def test_ray_processes_are_still_found_if_the_leader_of_their_unix_session_is_a_zombie(tmp_path: Path) -> None:
     program = "import subprocess, sys; print(subprocess.Popen(['sleep', '60'], stdout=subprocess.DEVNULL).pid, flush=True)"
     with subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE, start_new_session=True) as leader:
         assert leader.stdout is not None

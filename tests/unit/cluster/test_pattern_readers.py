@@ -123,7 +123,7 @@ async def rows_after(system: System, cursor: str | None, sessions: list[str] | N
 
 
 @in_system
-async def test_datasets_chained_by_their_cursors_have_each_message_once(system: System) -> None:
+async def test_datasets_that_each_start_at_the_cursor_of_the_previous_one_contain_each_message_once(system: System) -> None:
     plan = datasets.plan
 
     async def plan_during_sends(*arguments: Any) -> Any:

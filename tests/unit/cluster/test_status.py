@@ -62,7 +62,7 @@ def test_the_newest_voter_set_is_reported() -> None:
         (2, 0, 3, 3, 3, (0, 0), (1, 1)),  # fewer replicas than `min_copies`
     ],
 )
-def test_tolerable_store_losses_are_computed_from_replicas_spares_and_voters(
+def test_status_computes_how_many_stores_may_be_lost_from_the_replicas_spares_and_voters(
     members: int, spares: int, min_copies: int, answering: int, there: int, acks: tuple[int, int], of_register: tuple[int, int]
 ) -> None:
     found = margins([partition(members, spares), partition(3, 3)], register(answering), there, min_copies)
@@ -70,7 +70,7 @@ def test_tolerable_store_losses_are_computed_from_replicas_spares_and_voters(
     assert (found["register"]["at_once"], found["register"]["in_turn"]) == of_register
 
 
-def test_tolerable_store_losses_are_undefined_once_a_partition_or_quorum_has_stopped() -> None:
+def test_status_gives_no_number_of_stores_that_may_be_lost_once_a_partition_or_the_quorum_has_stopped() -> None:
     found = margins([partition(state="waiting: …")], register(1), 4, 3)
     assert found == {"acks": {"at_once": None, "in_turn": None}, "register": {"at_once": None, "in_turn": None}}
     assert "already stopped" in margins_in_words(found)

@@ -68,7 +68,7 @@ def test_an_ambiguous_quantity_is_refused_with_its_cause(tmp_path, name, typed, 
     [("keep_bytes", "50", "50 bytes"), ("keep_bytes", 50_000, "50000 bytes"), ("memory", 512, "512 bytes"),
      ("keep_for", 30, "30 seconds")],
 )  # fmt: skip
-def test_a_small_number_without_a_unit_warns_at_the_callers_line(tmp_path, name, typed, meaning):
+def test_a_small_number_without_a_unit_gives_a_warning_that_points_to_the_calling_line(tmp_path, name, typed, meaning):
     with pytest.warns(UserWarning, match=f"has no unit, so it means {meaning}") as caught:
         settings_of(data=tmp_path, **{name: typed})
     assert caught[0].filename == __file__

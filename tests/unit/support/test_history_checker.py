@@ -154,13 +154,13 @@ def test_an_acked_message_that_no_store_has_is_lost(run: GoodRun) -> None:
     assert run.kinds() == {Kind.LOST}
 
 
-def test_an_acked_message_that_is_missing_on_one_store_is_a_disagreement(run: GoodRun) -> None:
+def test_an_acked_message_that_is_missing_on_one_store_is_reported_as_stores_disagreeing(run: GoodRun) -> None:
     run.history.readings = []
     del run.stores[1].partitions[0].chain[4:]
     assert run.kinds() == {Kind.STORES_DISAGREE, Kind.LOST}
 
 
-def test_a_saved_message_that_a_flushed_outbox_never_sent_is_lost(run: GoodRun) -> None:
+def test_a_saved_message_is_reported_as_lost_if_its_outbox_was_flushed_without_sending_it(run: GoodRun) -> None:
     run.enqueue(70, ALICE, at_ns=900)
     run.history.saved.add(run.mark(70))
     assert run.kinds() == {Kind.LOST}
@@ -428,7 +428,7 @@ def test_a_message_covered_by_a_logged_trim_may_be_compacted_and_counts_as_store
     ],
 )
 @pytest.mark.parametrize("stores", [(0, 1, 2), (1,)])
-def test_a_message_compacted_without_a_trim_is_a_distinct_anomaly(
+def test_a_message_that_was_compacted_but_never_trimmed_is_reported_as_not_trimmed(
     run: GoodRun, trim: list[Any], stores: tuple[int, ...]
 ) -> None:
     run.append_to_all(*trim)
@@ -447,7 +447,7 @@ def test_a_partly_trimmed_run_must_not_be_compacted(run: GoodRun) -> None:
     assert run.kinds() == {Kind.NOT_TRIMMED}
 
 
-def test_an_ack_with_a_different_sender_number_does_not_match_a_compacted_message(run: GoodRun) -> None:
+def test_an_acked_message_is_reported_as_lost_if_the_compacted_message_at_its_seq_has_another_n(run: GoodRun) -> None:
     run.append_to_all(TRIM_BELOW_4)
     give_up(run, 2)
     run.history.readings = []
@@ -462,7 +462,7 @@ def test_a_compacted_message_that_is_also_stored_at_another_seq_is_duplicated(ru
     assert Kind.DUPLICATED in run.kinds()
 
 
-def test_a_different_sender_number_in_one_compacted_copy_is_a_disagreement(run: GoodRun) -> None:
+def test_a_compacted_copy_with_a_different_n_is_reported_as_stores_disagreeing(run: GoodRun) -> None:
     run.append_to_all(TRIM_BELOW_4)
     give_up(run, 2, stores=(1,))
     chain = run.stores[1].partitions[0].chain
@@ -495,7 +495,7 @@ def test_reporting_untrimmed_messages_as_trimmed_counts_as_a_loss(run: GoodRun) 
     assert run.kinds() == {Kind.LOST}
 
 
-def test_an_unacked_message_is_not_reported_as_lost_if_a_compacted_message_accounts_for_it(run: GoodRun) -> None:
+def test_a_saved_message_without_an_ack_is_not_reported_as_lost_if_it_may_be_a_compacted_message(run: GoodRun) -> None:
     run.append_to_all(TRIM_BELOW_4)
     give_up(run, 2)
     run.history.readings = []
@@ -559,7 +559,7 @@ def test_a_new_replica_must_hold_earlier_frames_only_after_the_frame_ranges_merg
     assert run.kinds() == {Kind.STORES_DISAGREE}, "the ranges were merged before the replica was backfilled"
 
 
-def test_a_new_replica_without_the_first_frames_of_its_range_is_a_disagreement(run: GoodRun) -> None:
+def test_a_new_replica_that_lacks_the_first_frames_of_its_range_is_reported_as_stores_disagreeing(run: GoodRun) -> None:
     run.stores.append(filled_from(run, 5))
     run.declare_ranges((1, "123"), (4, "124"))
     assert run.kinds() == {Kind.STORES_DISAGREE}
@@ -577,7 +577,7 @@ def test_an_older_frame_range_is_reported_lost_only_if_all_its_replicas_are_lost
     assert Kind.LOST in run.kinds()
 
 
-def test_frames_held_only_by_a_store_that_is_not_their_replica_count_as_lost(run: GoodRun) -> None:
+def test_frames_count_as_lost_if_only_a_store_outside_their_ensemble_holds_them(run: GoodRun) -> None:
     run.declare_ranges((1, "123"))
     run.history.readings = []
     run.stores.append(run.store("store-4"))
@@ -599,7 +599,7 @@ def test_a_different_frame_on_a_spare_is_ignored_unless_marked_as_committed(run:
     assert run.kinds() == {Kind.STORES_DISAGREE}
 
 
-def test_a_frame_is_reported_if_its_epoch_is_missing_from_the_register(run: GoodRun) -> None:
+def test_a_frame_is_reported_if_its_epoch_is_higher_than_the_epoch_in_the_register(run: GoodRun) -> None:
     run.declare_ranges((1, "123"))
     for store in run.stores:
         store.partitions[0].fence = 2
@@ -628,7 +628,7 @@ def test_a_register_without_a_majority_is_reported(run: GoodRun) -> None:
     assert run.kinds() == {Kind.DAMAGED}
 
 
-def test_a_deposed_writer_is_reported_if_an_ack_has_an_older_epoch_than_its_frame(run: GoodRun) -> None:
+def test_an_ack_with_an_older_epoch_than_its_frame_is_reported_as_coming_from_a_deposed_writer(run: GoodRun) -> None:
     run.history.acked[:] = [ack._replace(epoch=1, by="alice.1") for ack in run.history.acked]
     assert run.kinds() == set()
     for store in run.stores:

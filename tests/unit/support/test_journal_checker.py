@@ -198,7 +198,7 @@ def test_a_store_added_as_a_replica_holds_frames_from_its_join_index_onwards(jou
     assert holding.at(5) is not None
 
 
-def test_backfilled_frames_join_the_chain_once_they_reach_the_join_index(journal: Journal, tmp_path: Path) -> None:
+def test_backfilled_frames_extend_the_chain_once_no_gap_remains_before_it(journal: Journal, tmp_path: Path) -> None:
     frames = frames_of(6)
     journal.append([FenceRecord(0, 1, WRITER, WHERE), frames[0], join(2, 4, crc_of(frames[2]), (1, 1)), *frames[3:]])
     holding = held(tmp_path)

@@ -49,7 +49,7 @@ def test_a_cron_schedule_fires_at_its_times(system):
     assert ann.statement() == 3
 
 
-def test_advance_drives_the_timeouts_and_retries_of_a_started_call(system):
+def test_advancing_the_clock_triggers_the_timeouts_and_retries_of_a_started_call(system):
     system.start(app)
     handle = system.client.actor(Account, "ann").audit.start()
     system.advance(minutes=20)
@@ -74,7 +74,7 @@ def test_a_transfer_is_applied_once_at_every_crash_point(system):
     assert len(crashed) == 6
 
 
-def test_capped_calls_that_sleep_finish_across_a_crash(system):
+def test_sleeping_calls_under_a_concurrency_cap_finish_despite_a_worker_crash(system):
     capped, running = App("capped"), []
 
     @capped.actor(concurrency=2)

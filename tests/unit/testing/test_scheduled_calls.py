@@ -50,7 +50,7 @@ def test_a_one_time_scheduled_call_is_replaced_only_by_a_call_with_the_same_name
     assert notes_after(system, hours=1) == ["a", "b", "c"]
 
 
-def test_setting_the_same_interval_again_does_not_delay_it(system):
+def test_setting_the_same_interval_schedule_again_does_not_delay_its_next_call(system):
     note = system.client.actor(Diary, "ann").note
     for _ in range(4):
         note.schedule(every=100)("tick")
@@ -68,14 +68,14 @@ def test_several_missed_due_times_cause_only_one_call(system):
     assert notes_after(system, minutes=10) == ["tick"] * 5
 
 
-def test_an_actor_sets_and_cancels_its_own_schedules_without_messages(system):
+def test_an_actor_sets_and_cancels_its_own_schedules_without_adding_messages_to_its_session(system):
     for seconds in (5, None, 6):
         system.client.actor(Diary, "ann").remind(seconds)
     assert notes_after(system, minutes=1) == ["reminder"]
     assert system.client.heads(["Diary/ann"]) == {"Diary/ann": 3}
 
 
-def test_a_repeating_schedule_continues_after_a_dead_letter(system):
+def test_a_repeating_schedule_continues_after_a_failed_call_becomes_a_dead_letter(system):
     system.client.actor(Diary, "ann").fail.schedule(every=10)()
     system.advance(seconds=35)
     assert len(system.client.history("failed")) == 3

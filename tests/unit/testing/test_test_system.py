@@ -89,7 +89,7 @@ def test_an_idempotency_key_expires_after_a_day(system):
         {"to": datetime(2000, 1, 1, tzinfo=UTC)}, {"to": datetime(2100, 1, 1, tzinfo=UTC), "days": 1},
     ],
 )  # fmt: skip
-def test_advance_refuses_invalid_times(system, arguments):
+def test_advancing_the_clock_by_an_invalid_duration_is_refused(system, arguments):
     before = system.now
     with pytest.raises(InvalidRange):
         system.advance(**arguments)
@@ -111,7 +111,7 @@ def test_settle_waits_for_a_chain_of_sends_between_two_apps(system):
     assert bodies(system) == [b""]
 
 
-def test_skipped_sleeps_and_timeouts_end_in_the_order_of_their_deadlines(system):
+def test_fast_forwarded_sleeps_and_timeouts_end_in_the_order_of_their_deadlines(system):
     async def sleepy(event, ctx):
         await asyncio.gather(asyncio.sleep(10), asyncio.sleep(20))
         try:
@@ -139,7 +139,7 @@ def test_an_attempt_that_sleeps_too_long_times_out(system):
 
 
 @pytest.mark.parametrize("work", ["step", "thread", "socket"])
-def test_real_work_is_not_timed_out_by_a_skipped_sleep(system, work):
+def test_fast_forwarding_a_sleep_does_not_time_out_work_in_a_thread_or_on_a_socket(system, work):
     def blocking() -> bytes:
         threading.Event().wait(0.05)
         return b"done"
@@ -206,7 +206,7 @@ def failing(times: int):
     return handler
 
 
-def test_advance_drives_retries_at_their_delays(system):
+def test_advancing_the_clock_runs_each_retry_after_its_delay(system):
     system.start(app := app_of(failing(3), retry=RetryPolicy(first_delay_s=100, max_delay_s=1_000, jitter=0)))
     system.allow_failures()
     system.client.send("s", b"")

@@ -69,7 +69,7 @@ def test_one_trace_covers_a_send_and_everything_that_its_handler_does(system, tr
     assert (receipt.headers["kind"], receipt.headers["traceparent"].split("-")[1]) == ("receipt", f"{trace_id:032x}")
 
 
-def test_a_call_repeated_in_a_new_trace_is_processed_only_in_the_first_trace(system, traced):
+def test_a_call_repeated_with_the_same_key_has_a_processing_span_only_in_the_trace_of_the_first_call(system, traced):
     tracer, exporter = traced
     for name in ("first", "second"):
         with tracer.start_as_current_span(name):
@@ -77,7 +77,7 @@ def test_a_call_repeated_in_a_new_trace_is_processed_only_in_the_first_trace(sys
     assert paths(exporter) == {"first", "first > call", "first > call > process Counter/*", "second", "second > call"}
 
 
-def test_a_message_without_room_for_the_trace_is_sent_without_it(system, traced):
+def test_a_message_with_the_maximum_number_of_headers_is_sent_without_the_trace_header(system, traced):
     full = {str(k): "" for k in range(64)}
     system.client.send("s", b"x", headers=full)
     assert system.client.history("s")[0].headers == full

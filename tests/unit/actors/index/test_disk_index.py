@@ -78,7 +78,7 @@ def test_index_of_another_incarnation_is_discarded(tmp_path: Path, mark: str) ->
     assert len(frames_read(log, log.keeper(tmp_path, mark))) == len(log.frames)
 
 
-def test_index_of_different_frames_is_discarded(tmp_path: Path) -> None:
+def test_index_is_discarded_if_it_was_built_from_other_frames_than_the_journal_holds(tmp_path: Path) -> None:
     written(Log([*STEPS, (0, 0, 2)]), tmp_path)
     log = Log([*STEPS, (1, 1, 3), (1, 1, 3)])
     assert len(frames_read(log, log.keeper(tmp_path))) == len(log.frames)
@@ -236,7 +236,7 @@ def test_no_query_scans_a_potentially_large_table(name: str) -> None:
     assert not any("TEMP B-TREE FOR GROUP BY" in step for step in plan)
 
 
-def test_trimmed_sessions_are_listed_in_name_order_with_their_highest_trim_point() -> None:
+def test_trimmed_sessions_are_listed_in_name_order_with_their_first_available_seq() -> None:
     on_disk = DiskIndex.open(None, "m")
     rows = {1: ["a", "c", "e", "g"], 2: ["a", "b", "c"], 3: ["c", "f"], 4: ["d"]}
     for segment, names in rows.items():

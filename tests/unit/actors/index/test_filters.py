@@ -43,7 +43,7 @@ class Store:
 
 @pytest.mark.parametrize("filters_max", [1, 3, 64])
 @pytest.mark.guarantee("G3")
-def test_each_session_is_still_found_after_merges_restarts_and_filter_evictions(tmp_path: Path, filters_max: int) -> None:
+def test_sessions_are_still_found_after_index_merges_restarts_and_filter_evictions(tmp_path: Path, filters_max: int) -> None:
     dice, store = Random(filters_max), Store(tmp_path, filters_max)
     for _ in range(80):
         if dice.random() < 0.1:

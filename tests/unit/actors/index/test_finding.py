@@ -46,7 +46,7 @@ def log_of(runs, flushes=()):
     st.lists(FILTERS, min_size=5, max_size=5),
     st.integers(1, 5),
 )  # fmt: skip
-def test_listing_pages_of_any_size_add_up_to_the_selected_sessions(sent, flushes, filters, size):
+def test_a_paged_listing_returns_exactly_the_selected_sessions_for_any_page_size(sent, flushes, filters, size):
     log, index, times = log_of([(session, count, 10 + k) for k, (session, count) in enumerate(sent)], flushes)
     for pattern, prefix, readable in filters:
         found, start = [], ""
@@ -77,7 +77,7 @@ def test_a_listing_examines_only_the_names_that_start_with_its_prefix(flushes):
 @given(
     st.lists(st.tuples(st.integers(0, 3), st.integers(0, 1)), max_size=30), st.sets(st.integers(0, 30), max_size=3), st.data()
 )
-def test_a_search_by_time_finds_the_first_available_message_that_is_not_older_than_the_given_time(runs, flushes, data):
+def test_a_search_by_time_finds_the_first_untrimmed_message_at_or_after_that_time(runs, flushes, data):
     log, index, times = log_of(
         [("s", count, 2 + sum(step for _, step in runs[:k])) for k, (count, _) in enumerate(runs)], flushes
     )

@@ -190,7 +190,7 @@ def test_an_idempotency_key_maps_to_its_newest_message(log: Log, cuts: list[tupl
 
 
 @pytest.mark.parametrize(("last_at_us", "kept"), [(4, True), (5, False)])
-def test_merge_drops_only_expired_keys(last_at_us: int, kept: bool) -> None:
+def test_merging_index_segments_drops_only_expired_idempotency_keys(last_at_us: int, kept: bool) -> None:
     log = Log([(0, 0, 3)] * 4)  # Every message has the timestamp 5.
     keeper = log.keeper()
     for upto in range(1, len(log.frames) + 1):

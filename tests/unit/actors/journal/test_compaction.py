@@ -96,7 +96,7 @@ def test_crash_during_compaction_leaves_either_the_old_or_the_new_segment(store:
 
 
 @pytest.mark.parametrize("summaries", [False, True])
-def test_a_backfilled_compacted_frame_is_replayed(make_store: Callable[..., Store], summaries: bool) -> None:
+def test_replay_restores_a_compacted_frame_received_by_backfill(make_store: Callable[..., Store], summaries: bool) -> None:
     store = make_store(file_bytes=1024)
     store.open()
     run = [1, "s", "ann/" + "0" * 32, 1, 1, 5, [1], [bytes(200)]]

@@ -128,7 +128,7 @@ def test_append_larger_than_the_segment_size_gets_a_larger_segment_file(make_sto
     assert store.opened.status()["files"] == 2
 
 
-def test_stale_fence_violates_an_invariant_and_writes_nothing(store: Store) -> None:
+def test_appending_a_stale_fence_raises_invariant_broken_and_writes_nothing(store: Store) -> None:
     store.append(FenceRecord(0, 2, "writer-a", "127.0.0.1:1"))
     store.append(FenceRecord(0, 2, "writer-a", "127.0.0.1:9"))
     for lower in (FenceRecord(0, 1, "writer-a", "127.0.0.1:1"), FenceRecord(0, 2, "writer-b", "127.0.0.1:1")):

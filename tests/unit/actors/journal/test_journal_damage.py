@@ -177,7 +177,7 @@ def test_checker_detects_a_journal_scan_that_breaks_the_recovery_rules(
 
 
 @pytest.mark.guarantee("G2")
-def test_damage_raises_the_incarnation_only_if_it_hits_a_fence_or_a_join_or_an_uncommitted_frame(log: Store) -> None:
+def test_only_damage_to_a_fence_a_join_record_or_an_uncommitted_frame_raises_the_incarnation(log: Store) -> None:
     files = log.whole()
     last, ends = log.segments, log.truth.partitions
     for (key, _), (number, start, _) in zip(log.book, log.extents, strict=True):
@@ -222,7 +222,7 @@ def test_write_whose_beginning_never_reached_the_disk_is_truncated(store: Store)
 
 
 @pytest.mark.guarantee("G2")
-def test_a_superseded_frame_is_never_mistaken_for_its_missing_replacement(store: Store) -> None:
+def test_a_superseded_frame_is_not_used_when_the_frame_that_replaced_it_is_damaged(store: Store) -> None:
     store.append(store.frame(body=b"one"), store.frame(committed=1, body=b"old"))
     store.append(fence(0, 2))
     store.append(store.frame(epoch=2, index=2, committed=1, body=b"new"))
@@ -262,7 +262,7 @@ def claim(upto: int) -> bytes:
     return data
 
 
-def test_frames_inside_message_bodies_do_not_count_as_proof_of_a_commit(store: Store) -> None:
+def test_a_message_body_that_looks_like_a_frame_is_not_taken_as_proof_of_a_commit(store: Store) -> None:
     store.append(store.frame(body=b"one"))
     store.append(
         store.frame(committed=1, body=b"12345" + claim(98) + b"tail"), store.frame(committed=1, body=b"12345" + claim(98))

@@ -37,7 +37,7 @@ def reopen(store: Store, cluster: str = CLUSTER, log_id: int = LOG_ID) -> Identi
     return open_identity(store.medium, cluster=cluster, log_id=log_id, fresh_store="cd" * 16, jump=1000)
 
 
-def test_empty_location_becomes_a_store_with_a_persistent_identity(small: Store) -> None:
+def test_opening_empty_storage_creates_a_store_and_saves_its_identity(small: Store) -> None:
     assert reopen(small) == Identity(STORE, 1, CLUSTER, LOG_ID)
     written = json.loads(small.place.snapshot()[IDENTITY])
     assert {key: written[key] for key in ("format", "store", "incarnation", "cluster", "log_id")} == {

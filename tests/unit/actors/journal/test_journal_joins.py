@@ -25,13 +25,13 @@ def test_position_of_a_backfilled_frame_excludes_the_backfill_record_header(join
 
 
 @pytest.mark.guarantee("G2")
-def test_a_backfilled_frame_replaces_an_old_one_even_if_the_preceding_join_is_lost(joined: Store) -> None:
+def test_a_backfilled_frame_replaces_an_old_frame_even_if_the_join_record_before_it_is_lost(joined: Store) -> None:
     start, end = joined.extents[7][1], joined.extents[9][2]
     joined.open_damaged(with_bytes(joined.whole(), start, bytes(end - start)))
     assert joined.held.crc_at(0, 4) == joined.chains[0][3]
 
 
-def test_torn_backfilled_frame_is_truncated_regardless_of_its_contents(store: Store) -> None:
+def test_torn_backfilled_frame_is_truncated_even_if_its_message_body_looks_like_a_frame(store: Store) -> None:
     frames = [store.frame(epoch=2, committed=k, body=b"12345" + store.frame(1, epoch=9, committed=k)) for k in range(9)]
     store.append(store.join(0, 2, 1, 10), FillRecord(0, frames[-1]))
     files = store.whole()

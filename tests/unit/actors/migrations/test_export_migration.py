@@ -248,7 +248,7 @@ async def test_migration_aborts_when_an_earlier_release_writes_concurrently(old,
 
 
 @in_loop
-async def test_original_data_file_is_kept_if_its_copy_differs(old, any_file_system, monkeypatch):
+async def test_migration_keeps_the_original_data_file_if_the_migrated_copy_differs(old, any_file_system, monkeypatch):
     before = {path: path.read_bytes() for path in [*data_files(old), old / JSON_MANIFEST]}
     write_table = pq.ParquetWriter.write_table
     monkeypatch.setattr(pq.ParquetWriter, "write_table", lambda writer, rows, **_: write_table(writer, rows.slice(1)))

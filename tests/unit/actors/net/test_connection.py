@@ -492,7 +492,7 @@ def test_refused_request_leaves_no_reference_cycle() -> None:
         gc.enable()
 
 
-def test_concurrent_requests_are_batched_except_for_the_first() -> None:
+def test_first_request_is_written_at_once_and_concurrent_later_requests_are_batched() -> None:
     """Their responses are batched too."""
 
     async def check() -> None:
@@ -512,7 +512,7 @@ def test_concurrent_requests_are_batched_except_for_the_first() -> None:
 
 
 @pytest.mark.parametrize("ending", ["send", "close", "many"])
-def test_batched_requests_are_flushed_in_order_by_a_send_or_a_close_or_the_size_limit(ending: str) -> None:
+def test_sending_closing_or_reaching_the_size_limit_flushes_batched_requests_in_order(ending: str) -> None:
     async def check() -> None:
         _, connector = pair()
         body = b"x" * (40 * KIB if ending == "many" else 1)

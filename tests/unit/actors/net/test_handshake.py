@@ -29,7 +29,7 @@ def meet(store: tuple[int, int], client: tuple[int, int]) -> tuple[Handshake, Ha
     ("store", "client", "spoken"),
     [((2, 2), (2, 2), 2), ((2, 3), (2, 2), 2), ((2, 2), (2, 3), 2), ((2, 4), (3, 5), 4), ((3, 3), (2, 3), 3)],
 )
-def test_both_sides_use_the_lower_of_their_newest_versions(
+def test_the_handshake_picks_the_newest_protocol_version_that_both_sides_support(
     store: tuple[int, int], client: tuple[int, int], spoken: int
 ) -> None:
     assert [side.version for side in meet(store, client)] == [spoken, spoken]

@@ -133,7 +133,7 @@ async def test_a_dangerously_malformed_message_closes_the_connection(system: Sys
 
 @in_system
 @pytest.mark.guarantee("G5")
-async def test_a_retry_that_replaces_ten_large_bodies_with_empty_ones_is_a_conflict(system: System) -> None:
+async def test_a_retry_with_empty_bodies_conflicts_with_the_ten_large_bodies_already_stored(system: System) -> None:
     for n in range(1, 11):
         ack = await system.client.write("room", bytes(MIB), n=n, sender="eve")
     retry = ["room", ack.sender_id, 1, [5] * 10, [b""] * 10]

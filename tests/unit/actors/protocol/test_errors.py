@@ -77,7 +77,7 @@ def test_error_tree_in_the_docstring_matches_the_class_hierarchy() -> None:
     assert drawn == real
 
 
-def test_final_error_codes_are_those_for_which_a_retry_can_never_succeed() -> None:
+def test_an_error_code_is_marked_final_exactly_if_a_retry_can_never_succeed() -> None:
     final = {code.name for code in Code if code.final}
     assert final == {
         "FORBIDDEN",

@@ -14,7 +14,7 @@ NAMES = ["".join(letters) for size in range(5) for letters in product("ab]", rep
 TOKENS = "a", "b", "*", "*", "?", "[ab]", "[!a]", "[]a]", "[", "]"
 
 
-def test_pattern_comparisons_agree_with_the_names_that_the_patterns_match() -> None:
+def test_checks_for_covering_and_overlapping_patterns_agree_with_matching_actual_names() -> None:
     dice = Random(1)
     patterns = {"".join(dice.choices(TOKENS, k=dice.randint(1, 3))) for _ in range(150)}
     matched = {pattern: {name for name in NAMES if fnmatchcase(name, pattern)} for pattern in patterns}
@@ -36,7 +36,7 @@ def test_dropping_a_retention_rule_never_restores_deleted_messages() -> None:
                 assert any(one.upto >= rule.upto and one.kept <= rule.kept for one in watermarks.rules_of(name))
 
 
-def test_superseded_rules_do_not_accumulate_in_the_watermarks() -> None:
+def test_watermarks_keep_no_entries_for_superseded_retention_rules() -> None:
     watermarks = NO_WATERMARKS
     for upto in range(1, 100):
         watermarks = watermarks.raised([ExpiryRule("order-*", 0), ExpiryRule(f"test-{upto}-*", upto), ExpiryRule("*", upto)])

@@ -75,7 +75,7 @@ def test_prepare_stores_a_promise_and_returns_the_accepted_value() -> None:
 
 
 @pytest.mark.parametrize("ballot", [ONE, TWO])
-def test_equal_or_lower_ballot_is_not_promised(ballot: Ballot) -> None:
+def test_acceptor_refuses_to_promise_a_ballot_that_is_not_above_its_last_promise(ballot: Ballot) -> None:
     kept, vote = prepare(AcceptorCell(TWO, ONE, X1), ballot)
     assert (kept, vote) == (None, Vote(False, TWO, ONE, X1))
 
@@ -320,7 +320,7 @@ def test_one_vote_of_three_does_not_decide_an_operation() -> None:
     assert talk.hear(A).outcome is None  # A repeated vote counts once.
 
 
-def test_value_with_the_highest_ballot_is_adopted_first() -> None:
+def test_operation_first_completes_the_write_of_the_accepted_value_with_the_highest_ballot() -> None:
     talk = Talk(RegisterCompareAndSet(0, b"z"), a=held(Y1, TWO), b=held(X1))
     assert talk.rounds(A, B) == VersionConflict(1, b"y", False)
     assert talk.cells[1, "k", B].value == Y1
@@ -335,7 +335,7 @@ def test_compare_and_set_succeeds_if_it_finds_its_own_data_already_written() -> 
     assert Talk(RegisterCompareAndSet(0, b"x"), a=held(X1)).rounds(A, B) == ValueWritten(1)
 
 
-def test_compare_and_set_conflicts_if_its_data_is_stored_under_another_version() -> None:
+def test_compare_and_set_fails_if_equal_data_is_already_stored_under_an_unexpected_version() -> None:
     talk = Talk(RegisterCompareAndSet(0, b"x"), a=held(Value(7, b"x", False)), b=held(Value(7, b"x", False)))
     assert talk.rounds(A, B) == VersionConflict(7, b"x", False)
 
@@ -352,14 +352,14 @@ def test_one_failed_acceptor_of_three_does_not_block_the_operation() -> None:
     assert talk.outcome == ValueWritten(1)
 
 
-def test_version_conflict_reports_whether_an_earlier_round_already_proposed_the_data() -> None:
+def test_version_conflict_tells_the_caller_whether_its_data_was_proposed_in_an_earlier_round() -> None:
     talk = Talk(RegisterCompareAndSet(0, b"x")).start().hear(A, B).miss(A, B)
     for name in (A, B, C):
         talk.cells[1, "k", name] = held(Y1, Ballot(5, "q"))
     assert talk.rounds(A, B) == VersionConflict(1, b"y", True)
 
 
-def test_conflict_is_followed_by_a_higher_ballot() -> None:
+def test_round_that_loses_to_another_ballot_is_retried_with_a_higher_ballot() -> None:
     talk = Talk(RegisterCompareAndSet(0, b"x")).start()
     for name in (A, B, C):
         talk.cells[1, "k", name] = AcceptorCell(Ballot(40, "q"), NO_BALLOT, None)
@@ -403,7 +403,7 @@ def test_a_read_first_commits_a_value_that_only_one_acceptor_holds() -> None:
     assert talk.cells[1, "k", B].value == X1
 
 
-def test_same_value_under_two_different_ballots_is_not_yet_committed() -> None:
+def test_value_that_acceptors_hold_under_different_ballots_is_written_again_before_it_is_returned() -> None:
     talk = Talk(RegisterRead(), a=held(X1, TWO), b=held(X1))
     assert talk.rounds(A, B) == ValueFound(1, b"x")
     assert isinstance(talk.asks[-1], SendAcceptEffect)
@@ -430,7 +430,7 @@ def test_operation_follows_a_moved_key_to_the_next_voter_set() -> None:
     assert talk.cells[1, "k", A].value == MOVED
 
 
-def test_moved_marker_is_committed_before_the_next_voter_set_is_used() -> None:
+def test_key_is_marked_as_moved_on_a_majority_before_the_next_voter_set_is_used() -> None:
     talk = decided(Talk(RegisterRead(), a=held(MOVED)))
     assert talk.rounds(A, B) == ValueFound(1, b"x")
     assert talk.cells[1, "k", B].value == MOVED
@@ -480,7 +480,7 @@ def test_next_round_switches_to_a_newer_voter_set() -> None:
     assert (1, "k", A) not in talk.cells
 
 
-def test_successor_voter_set_is_written_once_and_never_moves() -> None:
+def test_successor_of_a_voter_set_is_written_once_and_stays_stored_in_that_voter_set() -> None:
     ours = RegisterCompareAndSet(0, encode_voter_set(SECOND))
     assert decided(Talk(ours, key=VOTER_SET_KEY, pinned=1)).rounds(A, B) == ValueWritten(1)
     other = RegisterCompareAndSet(0, encode_voter_set(SECOND._replace(acceptors={C: "id c"})))
@@ -496,7 +496,7 @@ def test_round_is_retried_if_looking_up_the_next_voter_set_fails() -> None:
     assert talk.rounds(A, B) == ValueFound(1, b"x")
 
 
-def test_only_the_operations_on_the_voter_set_key_are_pinned_to_a_voter_set() -> None:
+def test_an_operation_names_a_fixed_voter_set_exactly_if_it_accesses_the_voter_set_key() -> None:
     with pytest.raises(InvariantBroken):
         Talk(RegisterRead(), key="k", pinned=1)
     with pytest.raises(InvariantBroken):
@@ -518,7 +518,7 @@ X9 = Value(9, b"x", False)
 
 @pytest.mark.parametrize("operation", [RegisterRead(), RegisterCompareAndSet(0, b"y")])
 @pytest.mark.guarantee("G8")
-def test_key_awaiting_restoration_after_a_rescue_is_never_reported_absent(operation: Any) -> None:
+def test_key_that_a_rescue_has_not_restored_yet_is_never_reported_as_absent(operation: Any) -> None:
     talk = Talk(operation, FIRST, SAVED, a=held(X1), b=held(X1)).start().hear(A, B)
     assert talk.again == RetryRoundEffect(False)
     assert talk.outcome is None

@@ -146,7 +146,7 @@ def test_backfill_resumes_where_it_stopped_after_a_store_restart(stores: Stores)
     ("commits", "whole", "step_s", "rest_s"),
     [(1, ["b"], 0.03, 0.03), (1, ["b"], 5, 0.1), (0, ["b"], 0.03, 0), (1, [], 0.03, 0)],
 )
-def test_backfill_slows_down_during_commits_unless_reads_are_waiting_for_it(
+def test_backfill_slows_down_while_frames_are_being_committed_unless_reads_wait_for_the_backfill(
     stores: Stores, monkeypatch: pytest.MonkeyPatch, commits: int, whole: list[str], step_s: float, rest_s: float
 ) -> None:
     for index in (5, 20, 40):
@@ -214,7 +214,7 @@ def test_frame_lost_on_all_stores_is_reported_to_readers_and_its_seqs_are_never_
 
 
 @pytest.mark.guarantee("G5", "G8")
-def test_backfill_reports_why_it_is_stuck_if_no_index_covers_a_lost_frame(stores: Stores) -> None:
+def test_backfill_reports_that_it_is_stuck_if_no_store_has_a_lost_frame_in_its_index(stores: Stores) -> None:
     for name in "abc":
         stores.hit(name, 10, HEADER)
         (stores.directory / name / "index.db").rename(stores.directory / name / "moved away")

@@ -41,7 +41,7 @@ def test_doctor_command_names_the_unsupported_platform(cause, tmp_path, capsys):
     assert cause in capsys.readouterr().out
 
 
-def test_a_store_on_another_machine_names_the_unsupported_platform(cause, tmp_path):
+def test_opening_a_store_on_an_unsupported_platform_gives_an_error_that_names_the_platform(cause, tmp_path):
     with pytest.raises(DirectoryUnusable, match=cause):
         Acceptor.open(tmp_path, cluster="c", fresh_acceptor="0" * 32, limits=DEFAULT_LIMITS)
 
@@ -54,7 +54,7 @@ def test_ray_version_without_token_support_is_not_started(tmp_path, monkeypatch)
             start()
 
 
-def test_token_mode_is_read_from_ray_and_not_from_the_environment():
+def test_whether_ray_requires_a_token_is_read_from_ray_and_not_from_the_environment():
     program = """
 import os, ray
 from trilogue.cluster.ray_auth import enable_token, ray_has_token

@@ -47,7 +47,7 @@ def test_indexer_catches_up_on_a_backlog_using_at_most_half_of_the_time() -> Non
     assert under_load(0.1, 10 * FRAMES_PER_S, 30)[1] < 0.1 * FRAMES_PER_S
 
 
-def test_spare_store_pauses_while_indexing_unless_a_request_is_waiting() -> None:
+def test_spare_store_rests_between_indexing_steps_unless_a_request_waits_for_the_index() -> None:
     behind = Slice(SLICE_S, True, other_frames=1000)
     assert Pacing().rest_s(behind, 0, busy=False, asked=False) == SLICE_S
     assert [Pacing().rest_s(behind, 0, busy=busy, asked=True) for busy in (False, True)] == [0, 0]

@@ -224,7 +224,7 @@ def _full(*_: Path) -> None:
     raise OSError(errno.ENOSPC, "the disk is full")
 
 
-def test_space_is_freed_without_a_restart_even_if_a_trim_is_flushed_to_the_index_at_once(store: Store) -> None:
+def test_space_is_freed_without_a_restart_even_if_the_trim_reaches_the_index_file_before_it_is_counted(store: Store) -> None:
     store.thin()
     before = store.disk_bytes()
     store.append((TRIM, "s", 401, 9))
@@ -234,7 +234,7 @@ def test_space_is_freed_without_a_restart_even_if_a_trim_is_flushed_to_the_index
     assert store.disk_bytes() < before - 300_000
 
 
-def test_counting_trimmed_data_survives_a_merge_of_index_segments(tmp_path: Path) -> None:
+def test_trimmed_data_is_counted_correctly_if_index_segments_merge_during_the_count(tmp_path: Path) -> None:
     """Regression: counting continued in deleted index segments, which caused the whole index to be discarded."""
     store = Store(tmp_path / "store")
     for segment in range(SMALL.index_merge_segments_max):
@@ -350,7 +350,7 @@ def test_a_completely_lost_segment_is_recreated(store: Store, left: int) -> None
     last.journal.close()
 
 
-def test_a_segment_that_became_readable_again_is_checked_once_and_left_unchanged(store: Store) -> None:
+def test_a_segment_that_is_readable_again_after_a_read_error_is_not_rewritten(store: Store) -> None:
     store.found_bad(0, 3, "the disk did not answer")
     assert store.fill(store.frame(3)) == [1, 0, 0]
     assert not all(one_step(store) for _ in range(1000)), "it never finishes"

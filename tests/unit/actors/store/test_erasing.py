@@ -81,7 +81,7 @@ def test_erasure_removes_bodies_from_the_files_without_breaking_deduplication(tm
         store = restarted(store)
 
 
-def test_erasure_that_waits_for_the_next_compaction_survives_a_restart(tmp_path: Path) -> None:
+def test_a_pending_erasure_is_carried_out_by_the_first_compaction_after_a_restart(tmp_path: Path) -> None:
     store = Store(tmp_path)
     store.append((RUN, "s", ANN, 1, 1, 5, [1] * 3, BODIES))
     edit(store, 1, 3, None)

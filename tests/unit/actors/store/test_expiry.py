@@ -69,7 +69,7 @@ def test_each_session_expires_by_the_first_rule_that_matches_it(store: Store, re
         assert again.originals("t", 1, 400) == {n: n for n in range(1, 401)}
 
 
-def test_disk_space_of_a_session_is_freed_only_when_its_own_rule_expires_it(store: Store) -> None:
+def test_disk_space_of_a_session_is_freed_only_by_the_retention_rule_that_applies_to_it(store: Store) -> None:
     before = store.disk_bytes()
     store.append(expiry(("s", 0, 0), ("*", 200, 0)))
     store.thin()
@@ -149,7 +149,7 @@ def test_expired_messages_are_freed_even_if_their_frames_also_hold_permanent_mes
         assert (store.runs("tokens", 0), store.runs("log", 0), seqs(store.runs("log", 394))) == (401, 395, [*range(395, 401)])
 
 
-def test_new_retention_rules_do_not_change_the_baseline_of_a_running_pattern_reader(store: Store) -> None:
+def test_new_retention_rules_do_not_change_what_a_pattern_reader_treats_as_deleted_before_its_start(store: Store) -> None:
     """The baseline records what retention had already removed when the reader started."""
     store.append(expiry(("t", 150, 0), ("s", 100, 0)))
     store.catch_up()

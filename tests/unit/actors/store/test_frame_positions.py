@@ -34,7 +34,7 @@ def move(made: FramePositions, moves: list[Moved]) -> list[Position | None]:
 
 @pytest.mark.parametrize("base", [1, 2000])
 @pytest.mark.parametrize("order", ["a row", "with gaps", "twice", "backwards"])
-def test_only_frames_of_the_rewritten_segment_move(base: int, order: str) -> None:
+def test_compaction_changes_the_positions_of_only_the_frames_in_the_rewritten_segment(base: int, order: str) -> None:
     moves: list[Moved] = [(index, 80 * index, 40 * index, 40) for index in range(5, FRAMES - 5)]
     if order == "with gaps":
         moves = Random(1).sample(moves, len(moves) // 2)

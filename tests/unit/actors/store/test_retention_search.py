@@ -65,7 +65,7 @@ def before_last_slowly(sizes: list[int], upto: int, floor: int, bytes_max: int) 
     return upto
 
 
-def test_size_limit_search_stays_correct_across_repeated_calls_and_moved_frames() -> None:
+def test_the_cutoff_frame_for_a_size_limit_stays_correct_while_compaction_changes_frame_sizes() -> None:
     random = Random(1)
     sizes = [8 * random.randint(10, 100) for _ in range(FRAMES)]
     places = places_of(sizes)
@@ -81,7 +81,7 @@ def test_size_limit_search_stays_correct_across_repeated_calls_and_moved_frames(
         places.move(ready)
 
 
-def test_position_lookup_is_not_blocked_while_a_long_log_is_searched() -> None:
+def test_frame_positions_can_be_read_while_retention_searches_a_long_log() -> None:
     """Regression: searching a million frames stalled acks for 0.45 s."""
     places = places_of([80] * FRAMES)
     looked = 0
@@ -138,7 +138,7 @@ def test_retention_search_resumes_where_the_previous_search_hit_its_deadline(
     assert looks >= 10
 
 
-def test_search_finds_the_newest_frame_that_falls_outside_the_retention_size_limit(tmp_path: Path) -> None:
+def test_retention_search_finds_the_newest_frame_that_exceeds_the_size_limit(tmp_path: Path) -> None:
     looking = Looking(filled(tmp_path / "store"))
     last = looking.store.places.last_index
     size = looking.store.places.at(last)

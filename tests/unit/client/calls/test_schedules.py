@@ -37,7 +37,7 @@ def test_an_interval_schedule_skips_missed_times_without_shifting_later_ones():
     [("@hourly", (2026, 3, 4, 6)), ("@daily", (2026, 3, 5)), ("@weekly", (2026, 3, 8)), ("@monthly", (2026, 4, 1)),
      ("@yearly", (2027, 1, 1))],
 )  # fmt: skip
-def test_a_cron_nickname_is_due_at_the_start_of_its_period(nickname, first):
+def test_a_cron_alias_such_as_daily_is_due_at_the_start_of_its_period(nickname, first):
     assert schedule(cron=nickname).first_us(us(2026, 3, 4, 5, 30)) == us(*first)
 
 

@@ -118,7 +118,7 @@ def test_discovery_falls_back_to_the_run_file_without_a_usable_supervisor(
     assert found().addresses == ["run:1"]
 
 
-def test_a_ray_failure_does_not_switch_to_another_system(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_discovery_keeps_its_system_when_a_ray_lookup_fails(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     write_run_file(tmp_path, ["another:1"])
     pretend_ray(monkeypatch, {"addresses": ["ray:1"], "token": "t"})
     known = found()

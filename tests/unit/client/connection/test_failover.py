@@ -36,7 +36,7 @@ def looked(actor: FakeSessionActor) -> int:
 
 @in_loop
 @pytest.mark.guarantee("G4", "G5", "G11")
-async def test_after_the_owner_is_killed_the_spare_acks_every_message_once_in_order() -> None:
+async def test_after_the_writer_is_killed_the_spare_acks_every_message_once_in_order() -> None:
     async with owner_and_spare() as (client, owner, spare):
         owner.holding = True  # The messages are stored, but their acks are lost with the owner.
         futures = [client.post("room", b"%d" % k) for k in range(1, 6)]
@@ -69,7 +69,7 @@ async def test_the_client_follows_five_consecutive_failovers() -> None:
 
 
 @in_loop
-async def test_a_spare_at_the_dead_owners_address_is_not_mistaken_for_the_owner() -> None:
+async def test_a_spare_at_the_address_of_the_dead_writer_is_not_mistaken_for_the_writer() -> None:
     async with owner_and_spare() as (client, owner, spare):
         await owner.kill()
         again = FakeSessionActor(owner.cluster)
@@ -183,7 +183,7 @@ async def test_the_client_stops_waiting_for_a_writer_that_is_replaced_before_it_
 
 
 @in_loop
-async def test_a_subscriber_of_an_idle_session_sends_no_look_ups() -> None:
+async def test_a_subscriber_of_an_idle_session_sends_no_route_lookups() -> None:
     async with owner_and_spare() as (client, owner, spare), client.subscribe("room") as messages:
         assert (await anext(aiter(messages))).body == b"0"
         before = looked(owner) + looked(spare)

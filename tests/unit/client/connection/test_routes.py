@@ -118,7 +118,7 @@ async def test_a_late_route_lookup_response_updates_the_route_and_wakes_waiters(
 
 
 @in_loop
-async def test_an_open_message_from_a_spare_updates_the_route() -> None:
+async def test_the_route_changes_when_a_spare_announces_that_it_has_opened_the_partition() -> None:
     cluster, others = Cluster(), Cluster()
     others.writers[0] = (4, "10.0.0.4:1")
     async with actors(cluster) as [spare], actors(others) as [other]:

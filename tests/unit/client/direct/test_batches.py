@@ -78,7 +78,7 @@ async def test_only_one_of_several_concurrent_batches_with_the_same_expected_seq
 @pytest.mark.parametrize("key", [None, "k"])
 @in_system
 @pytest.mark.guarantee("G19")
-async def test_a_repeat_after_a_lost_response_gets_the_same_seqs(system: System, key: str | None) -> None:
+async def test_a_batch_resent_after_a_lost_response_gets_the_same_seqs(system: System, key: str | None) -> None:
     async with system.new_client(IMPATIENT) as client:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(MutationRequests, "_respond", lambda *_: None)
@@ -168,7 +168,7 @@ def test_a_malformed_batch_is_a_protocol_error(change: dict[str, Any]) -> None:
 
 
 @in_system
-async def test_a_writer_refuses_an_expected_seq_only_after_confirming_its_epoch(system: System) -> None:
+async def test_a_writer_refuses_a_wrong_expected_seq_only_after_checking_that_it_is_still_the_writer(system: System) -> None:
     """If the writer may have been replaced, the caller gets `Unavailable` instead."""
 
     async def unconfirmed(_: ReplicatedLog) -> None:

@@ -42,7 +42,7 @@ async def test_a_number_that_is_too_high_is_refused_with_the_expected_number(sys
 
 @in_system
 @pytest.mark.guarantee("G5")
-async def test_a_repeated_write_is_a_duplicate_until_its_message_is_trimmed(system: System) -> None:
+async def test_a_repeated_write_is_a_duplicate_but_becomes_a_conflict_once_its_message_is_trimmed(system: System) -> None:
     await system.client.write("s", b"a", n=1)
     again = await system.client.write("s", b"a", n=1)
     assert (again.seq, again.duplicate) == (1, True)

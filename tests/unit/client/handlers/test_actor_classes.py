@@ -88,7 +88,7 @@ def test_equal_arguments_have_equal_bytes_in_every_process():
     assert first.startswith(b"{'tags'")
 
 
-def test_an_argument_cannot_name_an_undeclared_class_of_another_package():
+def test_decoding_refuses_an_argument_whose_class_is_from_another_package_and_not_in_the_type_hint():
     from pstats import FunctionProfile
 
     method = interface_of(actor(m=lambda self, value: None)).methods["m"]

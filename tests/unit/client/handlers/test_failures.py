@@ -310,7 +310,9 @@ async def await_tasks(event: Event, ctx: Context) -> None:
     ],
 )
 @in_system
-async def test_a_handler_mistake_causes_one_warning(system: System, caplog: Any, function: Any, warning: str | None) -> None:
+async def test_a_mistake_in_handler_code_is_reported_by_exactly_one_warning(
+    system: System, caplog: Any, function: Any, warning: str | None
+) -> None:
     async with system.working(app := app_of(function)):
         await handled(system, app, b"", b"")
         await asyncio.sleep(3)
@@ -333,7 +335,7 @@ async def test_a_handler_that_is_never_called_is_reported(
     assert len(app.group.warnings) == count
 
 
-def test_a_pattern_covers_another_only_if_it_matches_every_name_the_other_matches() -> None:
+def test_a_wide_pattern_covers_a_narrow_one_only_if_it_matches_all_names_that_the_narrow_one_matches() -> None:
     names = ["".join(letters) for size in range(5) for letters in product("ab", repeat=size)]
     patterns = ["".join(parts) for size in (1, 2, 3) for parts in product(("a", "*", "?", "[!a]"), repeat=size)]
     matched = {pattern: {name for name in names if fnmatchcase(name, pattern)} for pattern in patterns}

@@ -57,7 +57,7 @@ def now() -> float:
 
 
 @in_system
-async def test_pending_messages_are_handled_in_one_shared_commit(system: System) -> None:
+async def test_many_waiting_messages_are_handled_with_a_single_commit(system: System) -> None:
     async with system.working(app := app_of(), limits=Limits(commits_kept_max=3)):
         assert await handled(system, app, *[b""] * 300) == {"seen": [*range(1, 301)]}
         for _ in range(3):
@@ -117,7 +117,7 @@ async def test_sessions_with_unusual_names_are_handled(system: System) -> None:
 
 
 @in_system
-async def test_a_commit_is_loaded_only_if_an_earlier_worker_may_have_seen_the_session(system: System) -> None:
+async def test_a_worker_loads_the_commit_of_a_session_only_if_an_earlier_worker_may_have_handled_it(system: System) -> None:
     calls, loaded, real = [], [], Dispatcher.loaded
     app = app_of(lambda event, ctx: calls.append((event.session, event.seq)))
     with pytest.MonkeyPatch.context() as patch:
@@ -174,7 +174,7 @@ async def test_misuse_of_app_raises(system: System) -> None:
 
 
 @in_system
-async def test_a_stored_step_and_earlier_events_are_not_repeated_after_a_kill(system: System) -> None:
+async def test_stored_steps_and_handled_events_do_not_run_again_after_the_worker_is_killed(system: System) -> None:
     paid, calls, is_paid = [], [], asyncio.Event()
 
     async def pay(event: Event, ctx: Context) -> None:

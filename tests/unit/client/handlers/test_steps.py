@@ -150,7 +150,7 @@ async def test_repeating_the_same_call_under_one_step_name_runs_it_once():
 
 
 @in_loop
-async def test_handler_never_takes_both_branches_even_if_it_crashes_twice():
+async def test_a_step_and_its_fallback_step_never_both_take_effect_even_if_the_handler_crashes_twice():
     async def scenario(*crashes):
         paid, card, mail = Counter(), failing(Declined(code=51)), failing(OSError())
 
@@ -197,7 +197,7 @@ async def test_a_retry_loop_around_a_step_gives_the_same_result_when_replayed():
 
 
 @in_loop
-async def test_a_step_failure_is_recorded_only_if_it_is_caught_and_another_step_follows():
+async def test_a_step_failure_is_stored_only_if_the_handler_catches_it_and_then_runs_another_step():
     first, second, disk = failing(OSError(), OSError(), OSError()), failing(OSError()), Disk()
 
     async def twice(once):
@@ -219,7 +219,7 @@ async def test_a_step_failure_is_recorded_only_if_it_is_caught_and_another_step_
 
 
 @in_loop
-async def test_a_caught_step_timeout_is_replayed_if_another_step_followed_it():
+async def test_a_step_timeout_recurs_in_later_attempts_if_the_handler_caught_it_and_ran_another_step():
     delays_s, disk = [0, 60], Disk()
 
     async def handler(once):

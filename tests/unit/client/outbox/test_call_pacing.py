@@ -5,7 +5,7 @@ import pytest
 from trilogue.client.outbox.submit_pacing import Pacer
 
 
-def test_pending_results_delay_the_next_submission_by_at_most_a_few_round_trips():
+def test_waiting_for_call_results_delays_the_next_submission_by_at_most_a_few_round_trips():
     wakes, polls = [], []
     pacer = Pacer(0.025, 0.1, wakes.append, polls.append)
     pacer.submitted(10.0, 2, has_waiting=False)

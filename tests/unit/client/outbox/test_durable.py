@@ -22,7 +22,7 @@ from trilogue.client.outbox.durable import FileOutbox, GivenUpNumbers, OutboxCom
 from trilogue.client.outbox.outbox import SenderQueue
 
 
-def test_a_conflict_for_a_message_of_a_previous_process_is_reported(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_conflict_is_reported_for_a_message_restored_from_the_outbox_file(caplog: pytest.LogCaptureFixture) -> None:
     stored = OutboxContents("a" * 32, [], [(1, [["red", "ann", "a" * 32, 1, [1, 1], [b"old", b"older"]]])])
     ids = itertools.count(1)
     outbox = FileOutbox(LIMITS, lambda: f"{next(ids):032x}", lambda: None, lambda commit: None, lambda: None)
@@ -249,7 +249,7 @@ def test_after_a_lost_wal_new_messages_get_a_new_outbox_id(caplog: pytest.LogCap
     assert "may be lost" in outbox.conflicts[0]
 
 
-def test_waiting_until_messages_are_saved_ignores_later_posts() -> None:
+def test_waiting_for_messages_to_be_saved_does_not_wait_for_messages_posted_later() -> None:
     commits: list[OutboxCommit] = []
     outbox = FileOutbox(LIMITS, lambda: "a" * 32, lambda: None, commits.append, lambda: None)
     outbox.restore("a.db", OutboxContents("a" * 32, [], []))
@@ -314,7 +314,7 @@ def test_a_disk_failure_is_reported_to_all_waiters() -> None:
     assert outcomes == [failure, failure]
 
 
-def test_rows_of_abandoned_messages_are_deleted_once_their_outcome_is_known() -> None:
+def test_records_of_given_up_messages_are_deleted_from_the_file_once_the_messages_are_settled() -> None:
     numbers = GivenUpNumbers()
     numbers.found([("room", "ann", ID, 3), ("room", "ann", ID, 7), ("room", "bob", ID, 1)])
     assert numbers.settled([("room", "ann", ID, 5, 0), ("room", "ann", OTHER, 9, 0)]) == (("room", "ann", ID, 5),)

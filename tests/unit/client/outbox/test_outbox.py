@@ -101,7 +101,7 @@ def test_a_submission_has_a_bounded_number_of_runs() -> None:
 
 
 @pytest.mark.guarantee("G4")
-def test_the_client_resubmits_from_the_lowest_unacked_number_when_the_partition_opens() -> None:
+def test_the_client_resends_from_the_lowest_unacked_n_when_the_partition_reopens() -> None:
     bench = OutboxHarness()
     bench.post(b"1", b"2", b"3")
     bench.submitted()
@@ -114,7 +114,7 @@ def test_the_client_resubmits_from_the_lowest_unacked_number_when_the_partition_
 
 
 @pytest.mark.guarantee("G9")
-def test_acks_and_open_messages_of_an_older_epoch_are_ignored() -> None:
+def test_acks_and_partition_open_notices_from_an_older_epoch_are_ignored() -> None:
     bench = OutboxHarness()
     callers = bench.post(b"1")
     bench.flow.opened(5)
@@ -171,7 +171,7 @@ def test_an_ack_for_an_unsubmitted_number_raises_protocol_error() -> None:
         bench.ack(1, 2, 1)
 
 
-def test_several_refusals_for_the_same_gap_cause_only_one_resubmission() -> None:
+def test_several_out_of_order_refusals_for_the_same_missing_n_cause_only_one_resend() -> None:
     bench = OutboxHarness(limits=Limits(run_messages_max=1))
     bench.post(b"1", b"2", b"3", b"4")
     assert [n for _, n, _ in bench.submitted()] == [1, 2, 3, 4]

@@ -46,7 +46,7 @@ async def test_a_program_that_posts_in_every_iteration_of_the_loop_gets_large_ba
 
 
 @in_loop
-async def test_an_unanswered_submission_delays_the_next_send_only_by_the_linger_time():
+async def test_a_send_waits_for_an_unanswered_earlier_submission_only_for_the_batching_delay():
     async with system() as (client, actor):
         await client.send("room", b"")
         actor.holding = True
@@ -106,7 +106,7 @@ def test_the_batching_delay_is_bounded_even_while_messages_keep_coming():
     assert timers == [110.0]
 
 
-def test_only_a_full_frame_is_written_while_another_frame_is_in_flight():
+def test_while_a_frame_is_in_flight_the_next_frame_is_written_only_if_it_is_full():
     sequencer, sender = Sequencer(0, 1, DEFAULT_LIMITS), f"ann/{0:032x}"
     assert not sequencer.is_frame_due(0)
     [look_up] = sequencer.submit("client", [["room", sender, 1, [0], [b"small"]]], 1)

@@ -46,7 +46,7 @@ def test_committed_batches_survive_reopening(tmp_path: Path) -> None:
     assert [run[5] for _, runs in stored.batches for run in runs] == [[b"one", b"two"], [b"three"]]
 
 
-def test_deleting_a_batch_keeps_the_numbers_of_its_sender_queues(tmp_path: Path) -> None:
+def test_deleting_a_batch_keeps_the_next_n_of_its_senders(tmp_path: Path) -> None:
     file = opened(tmp_path / "a.db")
     file.commit(commit(1, b"one"))
     file.commit(commit(2, delete=[1], upto=1))
@@ -140,7 +140,7 @@ def test_the_error_for_a_locked_file_names_the_locking_process_even_through_a_li
 
 
 @pytest.mark.guarantee("G5")
-def test_deleting_sidecar_files_does_not_let_a_second_process_open_the_outbox(tmp_path: Path) -> None:
+def test_deleting_the_files_beside_the_outbox_file_does_not_let_a_second_process_open_it(tmp_path: Path) -> None:
     path = tmp_path / "a.db"
     with another_process(HOLD, path) as process:
         for beside in tmp_path.glob("a.db?*"):

@@ -96,7 +96,7 @@ async def test_last_seqs_of_many_sessions_are_requested_in_chunks() -> None:
 
 
 @in_loop
-async def test_a_last_seq_below_an_already_acked_seq_is_requested_again() -> None:
+async def test_the_client_requests_a_head_again_if_the_reported_head_is_below_an_acked_seq() -> None:
     async with system(5) as (client, actor):
         assert (await client.send("room", b"6")).seq == 6
         behind = [4, 5]
@@ -202,7 +202,7 @@ async def test_a_subscription_resumes_without_a_gap_after_a_lost_connection() ->
 
 @in_loop
 @pytest.mark.guarantee("G7")
-async def test_a_subscription_drops_duplicates_and_fetches_gaps() -> None:
+async def test_a_subscription_drops_duplicates_and_fetches_missing_messages() -> None:
     async with system(9) as (client, actor), client.subscribe("room", after=9) as messages:
         entry = actor.cluster.sessions["room"][0]
         actor.cluster.sessions["room"] += [(entry[0], n, b"%d" % n) for n in range(10, 15)]

@@ -164,7 +164,7 @@ async def test_a_subscription_can_start_at_a_past_or_future_time(system: System)
 
 
 @in_system
-async def test_a_cursor_started_with_a_relative_since_keeps_its_position_as_time_passes(system: System):
+async def test_a_reopened_cursor_keeps_its_start_position_even_if_since_was_given_as_a_duration(system: System):
     await spaced(system)
     with tempfile.TemporaryDirectory() as directory:
         for _ in range(2):

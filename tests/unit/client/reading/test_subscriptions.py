@@ -142,7 +142,7 @@ async def test_an_invalid_session_mapping_is_refused() -> None:
 
 @in_loop
 @pytest.mark.guarantee("G7")
-async def test_the_sync_call_yields_only_the_missed_messages_that_were_stored_before_the_call() -> None:
+async def test_client_sync_yields_only_the_missed_messages_that_were_stored_before_it_was_called() -> None:
     rooms = names(2_000)
     async with systems(dict.fromkeys(rooms, 4)) as (client, actors):
         cursors = dict.fromkeys(rooms, 4) | {"room-1": 0, "room-5": 3, "room-1999": 2, "nowhere": 0}
@@ -162,7 +162,7 @@ async def test_the_sync_call_yields_only_the_missed_messages_that_were_stored_be
 
 
 @in_loop
-async def test_an_interrupted_sync_resumes_from_the_callers_cursors() -> None:
+async def test_an_interrupted_client_sync_resumes_from_the_seqs_that_the_caller_passes() -> None:
     async with systems({"room": 50, "hall": 50}) as (client, _):
         got = Got({"room": 0, "hall": 10})
         missed = client.sync(got.at)
@@ -246,7 +246,7 @@ async def test_misuse_of_a_cursor_raises_usage_error(tmp_path: Path) -> None:
                 client.subscribe("room", cursor=name)  # type: ignore[arg-type]
 
 
-def test_confirmations_share_a_commit_and_never_move_a_cursor_backwards() -> None:
+def test_cursor_confirmations_share_one_outbox_commit_and_never_move_a_cursor_backwards() -> None:
     outbox, commits = file_outbox()
     reported: list[TrilogueError | None] = []
     for name, session, seq in (("first", "room", 1), ("ui", "room", 5), ("ui", "room", 3), ("log", "room", 1)):

@@ -291,7 +291,7 @@ def test_every_requested_message_is_returned_once_in_order_for_any_page_size(
     assert read_all(plan, store, ahead, page_runs, gone) == wanted
 
 
-def test_the_planner_raises_on_trimmed_messages_unless_it_is_set_to_skip_them() -> None:
+def test_the_read_planner_raises_on_trimmed_messages_unless_it_is_set_to_skip_them() -> None:
     runs = runs_from("s", [3, 3, 3])
     strict, lenient = ReadPlanner(10_000, sessions_max=10), ReadPlanner(10_000, sessions_max=10, passes_over_gone=True)
     for plan in (strict, lenient):
@@ -316,7 +316,7 @@ def test_runs_after_a_gap_are_discarded_and_requested_again() -> None:
     assert plan.match(again, RecordsPage([second, third], 100, None)) == ([second, third], [])
 
 
-def test_a_page_without_its_first_run_is_not_mistaken_for_a_valid_empty_page() -> None:
+def test_a_page_that_lacks_the_first_requested_message_is_reported_as_invalid() -> None:
     whole, part = [Window(HistoryRange("s", 4, 9, True), 9)], [Window(HistoryRange("s", 4, 9, False), 9)]
     first, second = runs_from("s", [3, 6])
     assert page_problem(whole, RecordsPage([second], 1, None)) is None
@@ -327,7 +327,7 @@ def test_a_page_without_its_first_run_is_not_mistaken_for_a_valid_empty_page() -
     assert page_problem(part, RecordsPage([], 0, None)) is None
 
 
-def test_the_window_size_adapts_to_the_observed_message_size() -> None:
+def test_the_number_of_messages_per_request_adapts_to_the_observed_message_size() -> None:
     plan = ReadPlanner(1_000, sessions_max=10)
     plan.add(SeqRange("s", 0, 10_000))
     [(piece, _)] = asked = plan.next()

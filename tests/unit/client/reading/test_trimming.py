@@ -168,7 +168,7 @@ def trim_when(actor: FakeSessionActor, asked: Callable[[int], bool], trim: Calla
 
 
 @in_loop
-async def test_an_inconsistent_trimmed_response_is_retried() -> None:
+async def test_a_read_is_retried_if_the_response_wrongly_claims_that_its_messages_are_trimmed() -> None:
     """G7: the response reports a trim, although the first requested message is still available."""
     async with system({ROOM: 5}) as (client, actors, _):
         wrong: list[Any] = [[3, 5], [0, 5], [True, 5]]
@@ -235,7 +235,7 @@ async def test_a_trim_during_a_lost_connection_raises_history_trimmed() -> None:
 
 @in_loop
 @pytest.mark.guarantee("G7")
-async def test_a_delivery_gap_that_was_trimmed_raises_history_trimmed() -> None:
+async def test_a_subscription_raises_history_trimmed_if_messages_that_it_missed_were_trimmed() -> None:
     async with system({ROOM: 9}) as (client, actors, cluster), client.subscribe(ROOM, after=9) as messages:
         await until(lambda: owner(actors, ROOM).subscriptions, "the subscription")
         actor = owner(actors, ROOM)
@@ -288,7 +288,7 @@ async def some_of(messages: Subscription, session: str, count: int) -> AsyncIter
 
 
 @in_loop
-async def test_a_malformed_ended_message_closes_the_connection_and_the_subscription_resumes() -> None:
+async def test_a_malformed_end_of_subscription_notice_makes_the_client_reconnect_and_resubscribe() -> None:
     async with system({ROOM: 2}) as (client, actors, _), client.subscribe(ROOM) as messages:
         assert seqs([await anext(messages) for _ in range(2)]) == [1, 2]
         actor = owner(actors, ROOM)
@@ -317,7 +317,7 @@ async def test_a_permanent_error_while_fetching_a_gap_reaches_the_reader() -> No
 
 
 @in_loop
-async def test_a_cursor_at_trimmed_messages_raises_until_the_reader_confirms_the_error(tmp_path: Path) -> None:
+async def test_a_cursor_at_trimmed_messages_keeps_raising_until_the_reader_confirms_the_gap(tmp_path: Path) -> None:
     """G7, G8: a cursor skips trimmed messages only after the reader acknowledges the gap."""
     async with system({ROOM: 9}, outbox=tmp_path / "bob.db") as (client, _, _):
         async with client.subscribe(ROOM, cursor="ui") as messages:
@@ -335,7 +335,7 @@ async def test_a_cursor_at_trimmed_messages_raises_until_the_reader_confirms_the
 
 @in_loop
 @pytest.mark.guarantee("G7", "G8")
-async def test_the_sync_call_reports_all_trimmed_sessions_in_one_final_error() -> None:
+async def test_client_sync_reports_all_trimmed_sessions_in_one_error_at_its_end() -> None:
     """Stopping at the first trimmed session would take one `sync` call per trimmed session."""
     rooms = {f"room-{k}": 6 for k in range(40)}
     gone = {f"room-{k}": 3 + k % 5 for k in range(0, 40, 2)}
@@ -360,7 +360,7 @@ async def test_the_sync_call_reports_all_trimmed_sessions_in_one_final_error() -
 
 @in_loop
 @pytest.mark.guarantee("G7")
-async def test_the_sync_call_falls_back_to_history_requests_after_a_trimmed_session() -> None:
+async def test_client_sync_falls_back_to_history_requests_once_it_finds_a_trimmed_session() -> None:
     rooms = {ROOM: 9} | {f"room-{k}": 500 for k in range(40)}
     async with system(rooms, {ROOM: 4}) as (client, actors, cluster):
         at = dict.fromkeys(rooms, 0)

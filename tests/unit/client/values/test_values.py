@@ -172,7 +172,7 @@ def test_typed_state_round_trips_between_this_release_and_the_first_release(hint
     assert released_load(kind, StateCodec(kind).save(kind())[0]) == kind()
 
 
-def test_subclasses_time_zones_and_non_init_fields_survive_in_typed_state():
+def test_saving_a_typed_state_preserves_subclasses_time_zones_and_fields_with_init_false():
     dog, tags = Dog("rex", {1}), Tags("ann")
     dog.visits = 3
     for hint, value in [
@@ -185,7 +185,7 @@ def test_subclasses_time_zones_and_non_init_fields_survive_in_typed_state():
     assert restarted(Dog, dog).visits == 3
 
 
-def test_a_dict_state_is_plain_msgpack_unless_its_values_need_the_newer_encoding():
+def test_a_dict_state_is_saved_as_plain_msgpack_unless_it_has_values_such_as_decimals():
     state = {"level": Level.HIGH, "counts": Counter("aa"), "pair": (1, 2)}
     packed, following = StateCodec(dict).save(state)
     assert described(msgpack.unpackb(packed, strict_map_key=False)) == described(
@@ -227,7 +227,7 @@ def test_a_state_that_contains_itself_is_refused():
         StateCodec(dict).save(state)
 
 
-def test_validators_do_not_run_again():
+def test_validators_do_not_run_again_when_a_state_is_loaded():
     calls = []
 
     @dataclass
@@ -254,7 +254,7 @@ def test_validators_do_not_run_again():
     assert (order.cents, order.line.cents, calls) == (200, 100, [])
 
 
-def test_unstored_attributes_are_recomputed_without_changing_the_stored_fields():
+def test_loading_a_state_recomputes_unstored_attributes_and_leaves_the_stored_fields_unchanged():
     @dataclass
     class Indexed:
         cents: int = 1
@@ -323,7 +323,7 @@ class NewCart(pydantic.BaseModel):
     credit: Any = None
 
 
-def test_older_code_preserves_unknown_fields_on_the_objects_that_had_them():
+def test_older_code_that_loads_and_saves_a_state_keeps_each_unknown_field_on_its_original_object():
     a, b, c = (NewLine(sku, 1, datetime(2026, 1, day, tzinfo=OSLO)) for day, sku in enumerate("abc", 1))
     packed, _ = StateCodec(NewCart).save(NewCart(lines=[a, b, c], by_sku={"a": a}, credit=Decimal(5)))
     codec = StateCodec(OldCart)

@@ -150,7 +150,7 @@ def test_a_frame_that_belongs_elsewhere_is_reported_as_misplaced(change: dict[st
     assert kinds(judged(chain(RIGHT, **change))) == ["misplaced"]
 
 
-def test_without_a_known_log_id_the_first_frames_log_id_is_used() -> None:
+def test_the_checker_takes_the_log_id_from_the_first_frame_if_none_is_given() -> None:
     assert kinds(judged(chain(RIGHT), log_id=None)) == []
     assert kinds(judged(chain(RIGHT, log_id=LOG + 1), log_id=None)) == ["misplaced"]
 
@@ -244,7 +244,7 @@ def test_a_logged_clock_jump_does_not_expire_a_key() -> None:
 
 
 @pytest.mark.guarantee("G5")
-def test_a_key_may_be_deduplicated_before_expiry_and_reused_after_expiry() -> None:
+def test_the_checker_accepts_deduplication_before_a_key_expires_and_reuse_of_the_key_afterwards() -> None:
     records = [keyed(1, 1, "k"), keyed(2, 2, "l"), alias(3, 1, DAY_US), keyed(4, 3, "k", DAY_US + 1), alias(5, 3, 2 * DAY_US)]
     findings = judged(chain([records]))
     assert kinds(findings) == []
@@ -282,7 +282,7 @@ def test_an_invalid_key_or_duplicate_key_record_is_reported(kind: str, records: 
     ],
 )
 @pytest.mark.guarantee("G8")
-def test_a_trim_record_in_a_later_frame_justifies_compacted_messages(behind: list[Any], found: list[str]) -> None:
+def test_compacted_messages_are_accepted_if_a_later_frame_has_their_trim_record(behind: list[Any], found: list[str]) -> None:
     gone = [GONE, SESSION, ALICE, 1, 1, 1, 3, []]
     checked_frame, *more = chain([[gone], [run(4, 4)], [behind, run(9, 9)]])
     findings = Findings()

@@ -34,7 +34,7 @@ def test_each_machine_is_listed_with_its_actors_copies_and_votes() -> None:
     assert (gone["state"], gone["missing"], gone["copies"]) == ("away", ["store-3"], 1)
 
 
-def test_a_drained_machine_is_empty_only_without_actors_and_copies() -> None:
+def test_a_draining_machine_is_reported_as_empty_only_once_it_has_no_actors_and_no_copies() -> None:
     one, _, gone = machines_of(status([ONE, GONE], ["store-2"]))
     assert one["state"] == "being emptied"
     assert (gone["state"], gone["missing"], gone["copies"]) == ("empty", [], 0)

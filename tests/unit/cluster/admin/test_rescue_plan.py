@@ -76,13 +76,13 @@ def test_frames_missing_from_the_chosen_log_are_reported_as_possibly_committed()
 
 
 @pytest.mark.guarantee("G2")
-def test_a_frame_that_conflicts_with_a_committed_frame_is_not_reported_as_in_doubt() -> None:
+def test_a_frame_that_conflicts_with_a_committed_frame_is_not_reported_as_possibly_committed() -> None:
     found = decide(holding(A, (1, 5), (4, 6), committed=5), holding(B, (5, 6), (5, 7), committed=6))
     assert (found.source, found.doubts) == ("store-2", ())
 
 
 @pytest.mark.guarantee("G2")
-def test_a_higher_epoch_does_not_win_if_it_lacks_a_committed_frame() -> None:
+def test_the_log_with_the_highest_epoch_is_not_chosen_if_it_lacks_a_committed_frame() -> None:
     found = decide(holding(A, (4, 6), (4, 7), committed=6), holding(B, (1, 5), (5, 6)))
     assert found.source == "store-1"
     assert found.ranges == (Range(1, (A,)),)
@@ -90,7 +90,7 @@ def test_a_higher_epoch_does_not_win_if_it_lacks_a_committed_frame() -> None:
 
 @pytest.mark.parametrize("tail", [[(5, 6)], []])
 @pytest.mark.guarantee("G8")
-def test_a_committed_frame_that_is_missing_or_has_two_versions_is_a_conflict(tail: list[tuple[int, int]]) -> None:
+def test_rescue_reports_a_conflict_if_a_committed_frame_is_missing_or_has_two_versions(tail: list[tuple[int, int]]) -> None:
     one = holding(A, *tail, committed=6)
     other = holding(B, (4, 6), committed=6) if tail else holding(B, (4, 5), committed=5)
     assert "frame 6 is known to be committed" in decide(one, other).conflict
@@ -149,7 +149,7 @@ def test_an_empty_partition_resumes_empty() -> None:
 
 
 @pytest.mark.guarantee("G8")
-def test_the_smallest_ensemble_size_excludes_vacancies() -> None:
+def test_vacancies_do_not_count_towards_the_smallest_number_of_copies_of_any_frame_range() -> None:
     assert least_ensemble(3, []) == 3
     assert least_ensemble(3, [Range(1, (A, B))]) == 2
     assert least_ensemble(3, [Range(1, (A, NONE)), Range(1, (A, B, C))]) == 1
@@ -187,7 +187,7 @@ def test_rescue_reads_the_original_header_from_a_compacted_frame() -> None:
         ),
     ],
 )
-def test_rescue_is_refused_unless_an_up_to_date_supervisor_confirms_that_the_store_is_unreachable(
+def test_rescue_is_refused_unless_a_supervisor_confirms_that_the_store_declared_lost_is_unreachable(
     supervisor: dict[str, Any], printed: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The command may be partitioned from a store that others can reach, and this machine's list of stores may be stale."""

@@ -138,7 +138,7 @@ def test_a_frame_that_no_store_has_is_reported_as_lost(data: Data) -> None:
     assert report["counts"]["messages"] == FRAMES - 1
 
 
-def test_damage_that_a_store_has_recovered_from_is_only_a_note(data: Data) -> None:
+def test_damage_that_a_store_has_already_repaired_is_reported_as_a_note_and_not_as_a_problem(data: Data) -> None:
     data.hit("store-1", 2)
     medium = FilesMedium(data.path / "store-1", 16384)
     journal = Journal.open(medium, open_identity(medium, cluster=CLUSTER, log_id=LOG_ID, fresh_store=""), lambda _: None)

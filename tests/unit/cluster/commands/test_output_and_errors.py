@@ -189,7 +189,7 @@ def test_each_command_refuses_an_unknown_option_with_exit_code_2(command: str, c
     assert (printed.out, len(printed.err.splitlines())) == ("", 1)
 
 
-def test_the_command_line_starts_without_its_slow_libraries() -> None:
+def test_the_command_line_starts_without_importing_slow_libraries_such_as_ray() -> None:
     program = "import sys, trilogue.cluster.commands.cli; print(*{name.partition('.')[0] for name in sys.modules})"
     loaded = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout.split()
     assert {"ray", "pyarrow", "numpy", "rich", "cryptography", "prometheus_client"} & set(loaded) == set()
@@ -200,7 +200,7 @@ def test_the_version_is_shown(capsys: pytest.CaptureFixture[str]) -> None:
     assert capsys.readouterr().out.startswith("trilogue ")
 
 
-def test_the_default_help_includes_commands_from_other_packages(capsys: pytest.CaptureFixture[str]) -> None:
+def test_running_without_arguments_lists_all_commands_including_bench(capsys: pytest.CaptureFixture[str]) -> None:
     assert cli.run([]) == 2
     printed = capsys.readouterr().out
     for command in ("up", "down", "status", "send", "tail", "verify", "bench"):

@@ -102,7 +102,7 @@ def test_stores_on_several_machines_listen_on_their_own_machines_address() -> No
         ("a", 1, "one copy only"),
     ],
 )
-def test_protection_summary_describes_the_survivable_losses(hosts: str, copies: int, expected: str) -> None:
+def test_the_startup_summary_says_which_losses_the_system_can_survive(hosts: str, copies: int, expected: str) -> None:
     assert expected in protection({f"store-{k}": host for k, host in enumerate(hosts)}, copies)
 
 
@@ -212,5 +212,7 @@ def test_two_supervisors_run_on_different_machines_if_possible() -> None:
         ("ab", "abc", "a", ["supervisor"]), ("ab", "abc", "ab", ["supervisor-2"]),
     ],
 )  # fmt: skip
-def test_both_supervisors_agree_on_which_of_them_must_move(at: str, homes: str, drained: str, moves: list[str]) -> None:
+def test_supervisors_agree_on_which_one_must_move_to_another_machine(
+    at: str, homes: str, drained: str, moves: list[str]
+) -> None:
     assert misplaced_supervisor({"supervisor": at[0], "supervisor-2": at[1]}, homes, drained) == moves

@@ -139,7 +139,7 @@ def test_default_partition_count_grows_with_the_cluster_up_to_a_limit(machines: 
     assert partitions_for(machines, cores) == partitions
 
 
-def test_cluster_size_sets_partitions_only_for_new_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cluster_size_sets_the_partition_count_only_for_a_new_system(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     nodes = [RayNode(f"n{k}", f"10.0.0.{k // 2}", frozenset(["disk=ssd"] * (k < 8)), cpus=4) for k in range(20)]
     monkeypatch.setattr(starting, "living_nodes", lambda: nodes)
 
@@ -197,7 +197,7 @@ def test_adding_stores_at_startup_does_not_change_any_initial_ensemble(tmp_path:
         open_data(settings_of(data=tmp_path, stores=4))
 
 
-def test_changed_settings_are_saved_only_after_the_start_checks_pass(tmp_path: Path) -> None:
+def test_changed_settings_are_saved_only_after_the_startup_checks_pass(tmp_path: Path) -> None:
     start(settings_of(data=tmp_path))
     before = (tmp_path / "cluster.json").read_text()
     requested, _ = open_data(settings_of(data=tmp_path, stores=6, min_copies=2, spare_sessions=3))
@@ -273,7 +273,7 @@ def test_node_selection_persists_until_it_is_changed(tmp_path: Path) -> None:
     assert [option_text("on", value) for value in (changed_to.on, ())] == ["--on disk=ssd --on store", "--on any"]
 
 
-def test_ray_reservations_persist_until_a_start_changes_them(tmp_path: Path) -> None:
+def test_cpu_and_memory_settings_are_kept_until_a_later_start_gives_new_values(tmp_path: Path) -> None:
     record = start(settings_of(data=tmp_path, cpus=0.5, memory="1GiB"))
     assert (record.cpus, record.memory) == (0.5, 1 << 30)
     assert start(settings_of(data=tmp_path)) == record
@@ -329,7 +329,7 @@ def test_cluster_record_with_more_store_locations_than_stores_is_refused_as_dama
         read_record(tmp_path)
 
 
-def test_stores_without_a_cluster_file_are_not_given_a_new_identity(tmp_path: Path) -> None:
+def test_a_data_directory_with_stores_but_no_cluster_file_is_refused(tmp_path: Path) -> None:
     (tmp_path / "store-1").mkdir()
     (tmp_path / "store-1" / "store.json").write_text("{}")
     with pytest.raises(DirectoryUnusable, match="restore it"):
@@ -355,7 +355,7 @@ def test_empty_token_file_is_refused(tmp_path: Path) -> None:
         open_data(settings_of(data=tmp_path))
 
 
-def test_each_partition_has_as_many_stores_as_copies_and_all_stores_share_the_load(tmp_path: Path) -> None:
+def test_each_partition_has_one_store_per_copy_and_all_stores_hold_equally_many_partitions(tmp_path: Path) -> None:
     record, _ = open_data(settings_of(data=tmp_path, partitions=4, copies=3, stores=4))
     ensembles = [config_of(record).ensemble(partition) for partition in range(4)]
     assert all(len(set(ensemble)) == 3 for ensemble in ensembles)
@@ -488,7 +488,7 @@ def test_store_directories_follow_the_urls_and_a_redis_store_has_a_local_directo
     assert {name: own_directory(record, name, tmp_path) for name in wanted} == wanted
 
 
-def test_protection_summary_counts_the_redis_servers_machine() -> None:
+def test_a_copy_on_redis_counts_as_being_on_the_machine_of_the_redis_server() -> None:
     hosts = dict.fromkeys(("store-1", "store-2", "store-3"), "127.0.0.1")
     assert "3 copies on 2 machines" in protection(hosts, 3, {"store-3": REDIS})
     assert protection(hosts, 3, {"store-3": REDIS}).endswith(f"store-3 is on {REDIS}")

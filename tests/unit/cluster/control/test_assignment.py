@@ -212,7 +212,7 @@ def test_cpu_starved_supervisor_does_not_replace_healthy_owners() -> None:
     assert harness.reports("session-0", 0, 1) == []
 
 
-def test_owner_with_the_higher_epoch_wins() -> None:
+def test_the_actor_with_the_higher_epoch_owns_a_partition_that_two_actors_claim() -> None:
     """G9: the owner with the lower epoch is never restored, even if the winner is lost."""
     harness = AssignmentHarness(1, spares=2).started()
     del harness.pinging["session-0"]
@@ -242,7 +242,7 @@ def test_without_a_spare_the_killed_actor_takes_its_partition_back_after_restart
     assert harness.reports("session-1") == [OrderTakeoverEffect("session-1", 1, 1)]
 
 
-def test_third_lost_partition_waits_when_both_spares_are_taken() -> None:
+def test_a_partition_that_loses_its_owner_waits_if_all_spares_are_in_use() -> None:
     harness = AssignmentHarness(3, spares=2).started()
     orders = harness.lost("session-0") + harness.lost("session-1") + harness.lost("session-2")
     assert orders == [OrderTakeoverEffect("session-3", 0, 1), OrderTakeoverEffect("session-4", 1, 1)]

@@ -55,7 +55,7 @@ def test_unresponsive_voter_is_replaced_by_a_spare_only_after_the_timeout() -> N
     assert one.update(VOTER_SET, without("store-2"), GONE_MS) == ("store-1", "store-4", "store-3")
 
 
-def test_evacuated_store_is_replaced_as_a_voter_and_never_chosen_as_one() -> None:
+def test_store_on_a_draining_machine_is_replaced_as_a_voter_and_never_chosen_as_one() -> None:
     one = watch()
     one.change(STORES, frozenset({"store-2"}))
     assert one.update(VOTER_SET, IDS, STEP_MS) == ("store-1", "store-4", "store-3")

@@ -233,7 +233,7 @@ def test_lost_actor_is_looked_up_again_before_it_is_recreated() -> None:
 
 
 @pytest.mark.parametrize("name", ["session-1", "store-1"])
-def test_actor_that_restarts_at_its_address_is_found_while_a_ray_lookup_is_pending(name: str) -> None:
+def test_actor_that_restarts_at_the_same_address_is_found_without_waiting_for_the_ray_lookup(name: str) -> None:
     async def test(world: World, supervisor: Supervisor) -> None:
         await until(all_connected, supervisor)
         address, is_asked = world.addresses[name], asyncio.Event()
@@ -459,7 +459,7 @@ def test_machine_that_ray_is_draining_is_evacuated_automatically() -> None:
 
 
 @pytest.mark.guarantee("G11")
-def test_session_actors_crowded_on_one_machine_are_rebalanced_by_moving_the_spare() -> None:
+def test_the_spare_session_actor_moves_to_another_machine_if_all_session_actors_share_one() -> None:
     one, other = "127.0.0.2", "127.0.0.3"
     record = desired().record._replace(places=Places({"store-1": one, "store-2": other}, {}), stores_asked=True)
 

@@ -147,7 +147,7 @@ BODIES = st.lists(st.integers(0, 9), max_size=40)
 
 
 @given(BODIES, st.lists(st.integers(1, 7)), st.integers(1, 9), st.integers(1, 30))
-def test_block_boundaries_depend_on_the_messages_and_not_on_the_runs(
+def test_dataset_blocks_are_split_the_same_way_however_the_messages_are_grouped_into_runs(
     sizes: list[int], cuts: list[int], rows: int, size_bytes: int
 ) -> None:
     expected: list[list[int]] = [[]]
@@ -186,7 +186,7 @@ def test_partition_with_no_replica_on_a_ray_node_can_be_read_anywhere() -> None:
     assert assigned({0: ["x"], 1: [], 2: ["a"]}, {"a": "1"}) == {"": [0, 1], "a": [2]}
 
 
-def test_host_with_several_ray_nodes_is_not_mapped_to_any_of_them() -> None:
+def test_a_host_address_maps_to_a_ray_node_only_if_exactly_one_live_node_has_that_address() -> None:
     def node(host: str, name: str, alive: bool = True) -> dict[str, Any]:
         return {"NodeManagerAddress": host, "NodeID": name, "Alive": alive}
 

@@ -267,7 +267,7 @@ DAMAGES = {
 
 
 @pytest.mark.parametrize("damage", DAMAGES)
-def test_comparison_detects_damage(damage: str, tmp_path: Path) -> None:
+def test_verifying_an_export_detects_damage(damage: str, tmp_path: Path) -> None:
     harm, kind, text = DAMAGES[damage]
 
     @in_loop
@@ -406,7 +406,7 @@ def test_manifest_round_trips_and_a_newer_format_is_refused() -> None:
         Manifest.of_json(b'{"trilogue_export": 99}', "here")
 
 
-def test_only_export_file_names_are_recognized_as_ours() -> None:
+def test_only_file_names_that_an_export_generates_are_recognized_as_export_files() -> None:
     assert is_ours("partition=00001/part-000001-00000.parquet")
     assert is_ours("partition=00001/part-000001-0123abcd-00000.parquet")
     assert is_ours("partition=00001/_part-000001-00000.parquet")
@@ -424,7 +424,7 @@ def test_only_export_file_names_are_recognized_as_ours() -> None:
 
 
 @in_loop
-async def test_comparison_does_not_report_a_concurrent_trim_as_damage(
+async def test_verifying_an_export_does_not_report_a_concurrent_trim_as_damage(
     tmp_path: Path,
 ) -> None:
     """It still reports a real difference."""
@@ -453,7 +453,7 @@ async def test_comparison_does_not_report_a_concurrent_trim_as_damage(
 
 
 @in_loop
-async def test_comparison_reports_a_parquet_file_that_the_manifest_does_not_list(tmp_path: Path) -> None:
+async def test_verifying_an_export_reports_a_parquet_file_that_the_manifest_does_not_list(tmp_path: Path) -> None:
     async with system({"s": 20}) as (known, _):
         await export(known, str(tmp_path), EVERYTHING, silent)
         whole = next(tmp_path.glob("partition=00000/part-*.parquet"))
@@ -478,7 +478,7 @@ def as_plain(table: pa.Table) -> pa.Table:
 
 
 @in_loop
-async def test_file_rewritten_by_other_software_compares_equal_even_after_a_trim(tmp_path: Path) -> None:
+async def test_export_file_rewritten_by_other_software_passes_verification_even_after_a_trim(tmp_path: Path) -> None:
     async with system({"s": 20, "t": 20}) as (known, actor):
         await export(known, str(tmp_path), EVERYTHING, silent)
         change(next(tmp_path.glob("partition=00000/part-*.parquet")), as_plain)
@@ -507,7 +507,7 @@ ODD = {
 
 @pytest.mark.parametrize("trimmed", [1, 3])
 @pytest.mark.parametrize("damage", ODD)
-def test_comparison_describes_unexpected_columns(damage: str, trimmed: int, tmp_path: Path) -> None:
+def test_verifying_an_export_describes_unexpected_columns(damage: str, trimmed: int, tmp_path: Path) -> None:
     harm, text = ODD[damage]
 
     @in_loop
@@ -524,7 +524,7 @@ def test_comparison_describes_unexpected_columns(damage: str, trimmed: int, tmp_
 
 
 @in_loop
-async def test_comparison_completes_whichever_byte_of_a_file_is_corrupted(tmp_path: Path) -> None:
+async def test_verifying_an_export_completes_whichever_byte_of_a_file_is_corrupted(tmp_path: Path) -> None:
     async with system({"s": 20}) as (known, _):
         await export(known, str(tmp_path), EVERYTHING, silent)
         for path in (*tmp_path.glob("partition=00000/part-*.parquet"), *tmp_path.glob("partition=00000/_part-*.parquet")):
@@ -645,7 +645,7 @@ def test_invalid_destinations_and_manifests_are_refused_in_one_line(tmp_path: Pa
 
 
 @in_loop
-async def test_comparison_accepts_missing_messages_only_if_the_after_option_skipped_them(tmp_path: Path) -> None:
+async def test_verifying_an_export_accepts_missing_messages_only_if_the_after_option_skipped_them(tmp_path: Path) -> None:
     async with system({"a": 30, "b": 5}) as (known, actor):
         await export(known, str(tmp_path), ExportSelection([], None, 20), silent)
         await export(known, str(tmp_path), EVERYTHING, silent)

@@ -169,7 +169,7 @@ async def deploy(system: System, deployed: App) -> None:
 
 
 @in_system
-async def test_a_repeated_key_with_equal_json_gets_the_original_result_from_any_gateway(system):
+async def test_a_call_repeated_with_the_same_key_and_equivalent_json_gets_its_first_result_from_any_gateway(system):
     async with system.working(app), serving(system) as http, serving(system) as other:
         first = await http("POST", "actor/Account/ann/deposit", {"amount": 10}, idempotency_key="k")
         again = await other("POST", "actor/Account/ann/deposit", b' { "\\u0061mount" : 10 }', idempotency_key='"k"')
@@ -306,7 +306,7 @@ async def test_the_result_of_a_pending_call_can_be_fetched_later_from_its_locati
 
 
 @in_system
-async def test_a_waiting_call_gets_a_location_header_when_a_mounted_gateway_stops(system):
+async def test_a_call_still_waiting_when_a_mounted_gateway_stops_responds_with_the_url_of_its_result(system):
     await deploy(system, app)
     (outer := FastAPI()).mount("/api", gateway := Gateway(client=system.new_client, origins=["http://shop"]))
     async with httpx.AsyncClient(transport=httpx.ASGITransport(outer), base_url="http://localhost") as http:
@@ -374,7 +374,7 @@ async def test_the_openapi_document_shows_only_what_the_token_may_use(system):
 
 
 @in_system
-async def test_a_gateway_notices_a_deploy(system):
+async def test_a_gateway_picks_up_the_actor_classes_of_a_new_deploy(system):
     """A deploy that changes nothing is not published to the catalogue."""
     async with serving(system) as http:
         assert (await http("POST", "actor/Counter/a/one")).status == 404

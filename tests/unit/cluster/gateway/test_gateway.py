@@ -97,7 +97,7 @@ def test_posted_json_is_read_back_unchanged_except_that_top_level_arrays_are_fla
 
 
 @given(st.lists(st.binary() | st.sampled_from([b'1]},{"sender":"bob","values":[2', b"NaN", b" ", b"[" * 5000, b"1],[2"])))
-def test_no_body_can_break_a_read_or_forge_another_sender(bodies: list[bytes]) -> None:
+def test_no_message_body_can_corrupt_a_read_response_or_forge_another_sender(bodies: list[bytes]) -> None:
     assert [one["sender"] for one in read_back(bodies, "messages")] == ["ann"] * len(bodies)
     assert isinstance(read_back(bodies, ""), list)
 
@@ -161,7 +161,7 @@ async def test_native_write_under_the_sender_id_of_an_http_producer_is_refused(s
 
 
 @in_system
-async def test_request_bodies_beyond_the_memory_limit_are_read_later_and_all_stored(system: System) -> None:
+async def test_requests_beyond_the_memory_limit_for_bodies_wait_and_are_all_stored(system: System) -> None:
     async with serving(system, limits=Limits(http_bodies_bytes_max=4000)) as http:
         await http("PUT", "stream/b", content_type="a/b")
         post = partial(http, "POST", "stream/b", content_type="a/b", content_length=1000)
@@ -257,7 +257,7 @@ async def test_the_reserved_routes_are_refused(system: System) -> None:
 
 
 @in_system
-async def test_a_close_request_is_refused_if_the_host_server_dropped_its_body(system: System) -> None:
+async def test_a_close_request_is_refused_if_the_http_server_dropped_its_body(system: System) -> None:
     async with serving(system) as http:
         assert (await http("POST", "stream/s", stream_closed="true", upgrade="h2c", content_length=1)).status == 400
         assert "stream-closed" not in (await http("HEAD", "stream/s")).headers
@@ -397,7 +397,7 @@ async def test_member_above_its_rate_limits_is_throttled_without_affecting_other
 
 
 @in_system
-async def test_the_default_rate_does_not_delay_token_streaming(system: System) -> None:
+async def test_the_default_rate_limit_allows_200_requests_per_second(system: System) -> None:
     async with serving(system, has_key=True) as http:
         ann, began_s = bearer("ann"), asyncio.get_running_loop().time()
         assert {(await http("GET", "me", **ann)).status for _ in range(2000)} == {200}

@@ -85,7 +85,7 @@ def test_audience_and_issuer_must_match(tmp_path: Path) -> None:
         assert not accepts(members, token("ES256", **wrong))
 
 
-def test_a_token_with_an_unconfigured_audience_is_accepted_only_with_a_shared_secret(tmp_path: Path) -> None:
+def test_without_a_configured_audience_a_jwt_with_an_aud_claim_is_accepted_only_with_a_shared_secret(tmp_path: Path) -> None:
     assert accepts(members_with(tmp_path / "secret", SECRET), token(aud="chat"))
     assert not accepts(members_with(tmp_path / "public", pem_of(PRIVATE["ES256"])), token("ES256", aud="chat"))
     with pytest.raises(InvalidSettings, match="needs a key"):

@@ -82,7 +82,7 @@ def test_export_keeps_its_seqs_in_a_system_with_more_partitions(tmp_path) -> Non
         assert (client.send("room-0", b"next").seq, client.write("account", b"next", n=2).seq) == (6, 2)
 
 
-def test_importing_a_continued_export_adds_its_new_messages_and_edits(tmp_path) -> None:
+def test_importing_a_later_export_of_the_same_system_adds_its_new_messages_and_edits(tmp_path) -> None:
     with TestSystem() as old:
         for body in (b"a", b"b", b"c"):
             old.client.send("room", body)
@@ -159,7 +159,7 @@ def test_repeated_import_stores_only_the_rows_added_to_the_file(system, tmp_path
 
 @pytest.mark.parametrize("is_trimmed", [False, True])
 @pytest.mark.parametrize("other", ["x", "xb", "xbc"])
-def test_different_file_is_refused_before_anything_is_stored(system, tmp_path, other, is_trimmed) -> None:
+def test_a_file_that_conflicts_with_an_earlier_import_is_refused_without_storing(system, tmp_path, other, is_trimmed) -> None:
     import_messages(written(tmp_path / "rows", ("room", "a"), ("room", "b")))
     if is_trimmed:
         system.client.trim("room", before=3)

@@ -161,7 +161,7 @@ def test_new_run_is_delivered_immediately_to_a_caught_up_reader() -> None:
 
 
 @pytest.mark.guarantee("G7")
-def test_credit_granted_before_a_subscription_has_a_session_is_kept() -> None:
+def test_credit_is_kept_if_it_arrives_before_the_first_session_is_added_to_the_subscription() -> None:
     """The client may grant more credit while the sessions' heads are being looked up."""
     readers = Readers()
     readers.commit(5)
@@ -172,7 +172,7 @@ def test_credit_granted_before_a_subscription_has_a_session_is_kept() -> None:
     assert readers.got[1] == [1, 2, 3, 4]
 
 
-def test_a_refusal_removes_a_subscription_only_if_it_follows_no_session_yet() -> None:
+def test_a_refused_subscribe_request_removes_the_subscription_only_if_it_has_no_sessions_yet() -> None:
     readers = Readers()
     readers.subscribe(1, 0, 1, sessions=())
     readers.subscribe(2, 0, 1)
@@ -202,7 +202,7 @@ def test_reader_that_starts_at_the_last_seq_gets_only_new_messages() -> None:
     assert readers.got[1] == [6]
 
 
-def test_reader_that_starts_beyond_the_last_seq_gets_nothing_before_its_start() -> None:
+def test_reader_with_a_start_seq_beyond_the_head_gets_only_the_messages_after_that_start_seq() -> None:
     readers = Readers()
     readers.subscribe(1, 3, 10)
     readers.commit(2)
@@ -277,7 +277,7 @@ def test_run_is_sent_once_to_a_connection_with_many_readers() -> None:
     assert all(readers.got[number] == [1, 2, 3] for number in range(5))
 
 
-def test_readers_lagging_at_the_same_seq_share_one_page_read() -> None:
+def test_readers_that_are_behind_at_the_same_seq_share_one_read_from_the_store() -> None:
     readers = Readers()
     readers.commit(3, 1)
     readers.subscribe(1, 0, 10)

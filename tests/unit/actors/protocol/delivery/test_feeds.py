@@ -32,7 +32,7 @@ def test_another_worker_owns_a_partition_only_while_the_preferred_worker_is_disc
     assert turns(ask(feeds, "b")) == {"b": FeedOwnership.ON, "c": FeedOwnership.OFF}
 
 
-def test_workers_in_the_same_slot_share_the_partitions() -> None:
+def test_two_workers_configured_with_the_same_slot_number_share_the_partitions() -> None:
     def first_of(partition: int) -> str:
         feeds = Feeds(partition, DEFAULT_LIMITS)
         for name in "xy":
@@ -42,7 +42,7 @@ def test_workers_in_the_same_slot_share_the_partitions() -> None:
     assert [*map(first_of, range(4))] == [*"xyxy"]
 
 
-def test_unresponsive_worker_that_returns_first_learns_that_it_lost_ownership() -> None:
+def test_a_worker_that_was_unresponsive_is_told_on_its_next_request_that_it_lost_the_partition() -> None:
     """It regains ownership with its next request."""
     feeds, silent_ms = Feeds(0, DEFAULT_LIMITS), DEFAULT_LIMITS.feed_silent_ms
     ask(feeds, "a")
@@ -52,7 +52,7 @@ def test_unresponsive_worker_that_returns_first_learns_that_it_lost_ownership() 
     assert [turns(ask(feeds, "a", now_ms=silent_ms)) for _ in range(2)] == [{"a": FeedOwnership.OFF}, {"a": FeedOwnership.ON}]
 
 
-def test_worker_feed_includes_alarm_sessions_but_not_commit_sessions() -> None:
+def test_worker_feed_includes_the_reserved_sessions_for_alarms_but_not_those_for_commits() -> None:
     feeds = Feeds(0, DEFAULT_LIMITS)
     ask(feeds, "a")
     ask(feeds, "a", 0)
@@ -62,7 +62,7 @@ def test_worker_feed_includes_alarm_sessions_but_not_commit_sessions() -> None:
     assert (fed.upto, [*map(msgpack.unpackb, fed.pages)]) == (2, [news])
 
 
-def test_old_or_oversized_runs_must_be_read_from_the_stores() -> None:
+def test_a_feed_omits_runs_that_are_too_old_or_too_large_so_that_workers_read_them_from_the_stores() -> None:
     feeds = Feeds(0, Limits(feed_bytes_max=12 * MIB))
     ask(feeds, "a")
     for upto, size in enumerate((3, 3, 3, 5), 1):

@@ -28,7 +28,7 @@ def test_a_permit_in_flight_is_not_granted_a_second_time():
     assert declare("a", received=1) == {"b": 1}
 
 
-def test_workers_take_turns_with_a_single_permit():
+def test_a_single_permit_is_granted_to_the_waiting_workers_in_turn():
     _, declare = new_table()
     assert [declare(one, cap=1, wanted=9) for one in "abc"] == [{"a": 1}, {}, {}]
     assert [declare(one, cap=1, wanted=8, received=1) for one in "abc"] == [{"b": 1}, {"c": 1}, {"a": 1}]
@@ -50,13 +50,13 @@ def test_an_unresponsive_worker_loses_its_permits():
     assert declare("b", wanted=1, received=2, at=3_000) == {}
 
 
-def test_a_pause_of_the_permit_table_does_not_free_any_permit():
+def test_permits_do_not_expire_while_the_process_that_grants_them_is_paused():
     _, declare = new_table()
     assert declare("a", wanted=2) == {"a": 2}
     assert declare("b", wanted=1, at=60_000) == {}
 
 
-def test_a_worker_that_reconnects_keeps_only_the_permits_that_it_declares():
+def test_a_worker_that_reconnects_keeps_only_the_permits_that_it_reports_as_held():
     table, declare = new_table()
     assert declare("a1", wanted=3) == {"a1": 2}
     table.lost("a1")
@@ -73,6 +73,6 @@ def test_no_permit_is_granted_during_the_grace_period_after_a_takeover():
 
 
 @pytest.mark.parametrize("items", [[], ["n", b"w", 0, 0, 0, 0], ["n", b"w", 1, -1, 0, 0], ["n", "w", 1, 0, 0, 0]])
-def test_a_malformed_declaration_is_refused(items):
+def test_a_malformed_permit_declaration_from_a_worker_is_refused(items):
     with pytest.raises(ProtocolError):
         declaration_of(items)

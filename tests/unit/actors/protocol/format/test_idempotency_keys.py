@@ -144,7 +144,7 @@ def test_duplicate_of_an_uncommitted_keyed_message_commits_after_the_original(pa
 
 
 @pytest.mark.guarantee("G8")
-def test_message_with_a_conflicting_key_blocks_later_messages_until_it_is_abandoned(partition: Partition) -> None:
+def test_message_that_reuses_a_key_with_another_body_blocks_later_messages_until_it_is_given_up(partition: Partition) -> None:
     partition.submit(ANN, 1, (b"pay", "k"))
     heard = partition.submit(ANN, 2, (b"a", None), (b"other", "k"), (b"b", None), (b"c", "l"))
     assert heard[0][2:5] == (3, 1, Code.CONFLICTING_KEY)
@@ -212,7 +212,7 @@ def test_backward_clock_jump_does_not_extend_the_lifetime_of_a_key(partition: Pa
 
 
 @given(st.lists(st.sampled_from([None, "a", "b", "c"]), max_size=8), st.integers(0, 7), st.integers(0, 30))
-def test_scan_for_new_keys_stops_at_the_first_duplicate(keys: list[str | None], at: int, now_us: int) -> None:
+def test_scanning_a_run_for_new_keys_stops_at_the_first_duplicate_key(keys: list[str | None], at: int, now_us: int) -> None:
     known = {"a": KnownKey(1, 5, b""), "b": KnownKey(0, 0, b"")}
     end = new_upto(keys, at, known, now_us - 10)
     new = [key for key in keys[at:end] if key is not None]
@@ -225,7 +225,7 @@ def test_scan_for_new_keys_stops_at_the_first_duplicate(keys: list[str | None], 
 # ---------------------------------------------------------------------- memory
 
 
-def test_keys_are_looked_up_individually_only_in_a_session_with_many_keys() -> None:
+def test_writer_looks_up_each_key_separately_only_if_the_session_has_too_many_keys_to_load_at_once() -> None:
     few, many = Partition(tells_all=True), Partition(tells_all=False)
     for partition in (few, many):
         for n in range(1, 6):

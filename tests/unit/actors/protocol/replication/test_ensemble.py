@@ -79,7 +79,7 @@ def test_store_missing_from_the_configured_order_is_chosen_last() -> None:
     assert wanted(ABC, up=(unlisted, B, A), failed=[C]) == {A, B, unlisted}
 
 
-def test_replica_that_truncated_its_damaged_log_is_preferred_over_other_spares() -> None:
+def test_store_that_truncated_its_damaged_log_is_the_first_choice_to_replace_its_earlier_incarnation() -> None:
     options = STRICT._replace(order=tuple(reversed(ORDER)))
     assert wanted(ABC, up=(A, B, damaged(C), D), failed=[C], options=options) == {A, B, damaged(C)}
 
@@ -134,7 +134,7 @@ def test_writer_that_reaches_only_one_replica_changes_nothing() -> None:
 
 
 @pytest.mark.guarantee("G11")
-def test_replica_does_not_count_as_unreachable_once_a_new_store_has_its_name() -> None:
+def test_failed_replica_counts_as_reachable_once_a_wiped_store_with_its_name_connects() -> None:
     assert wanted(ABC, up=(A, emptied(B), D, E), failed=[B, C]) == {A, emptied(B), D}
     assert wanted(ABC, up=(A, emptied(B), emptied(C)), failed=[B, C]) == {A, emptied(B), emptied(C)}
 
@@ -149,7 +149,7 @@ def test_new_replica_set_is_chosen_after_all_replicas_lost_their_data() -> None:
     assert wanted(ABC, up=restarted, failed=ABC) == set(restarted)
 
 
-def test_store_counts_as_replaced_when_its_name_comes_back_with_a_new_identity_or_incarnation() -> None:
+def test_store_counts_as_replaced_when_a_store_with_its_name_but_a_new_identity_or_incarnation_connects() -> None:
     def up(*members: Replica) -> dict[str, Replica]:
         return {member.key: member for member in members}
 
@@ -188,7 +188,7 @@ def test_unresponsive_replica_is_not_replaced_by_a_store_on_the_same_machine() -
 
 
 @pytest.mark.guarantee("G2")
-def test_a_copy_moves_to_a_third_machine_once_that_machine_has_stayed_connected() -> None:
+def test_one_of_two_copies_on_the_same_machine_moves_to_another_machine_once_that_machine_is_stable() -> None:
     up = {A: "1", B: "2", D: "1", E: "3"}
     assert spread((A, B, D), up) is None, "a new store may disconnect again soon"
     assert spread((A, B, D), up, settled=[E]) == {A, B, E}
@@ -238,7 +238,7 @@ def test_raising_the_number_of_copies_adds_spares_to_the_existing_replicas() -> 
     assert wanted((A, B, C, D), up=(A, B, C, D), options=five) is None
 
 
-def test_least_useful_replicas_are_removed_if_there_are_too_many() -> None:
+def test_surplus_replicas_are_removed_starting_with_the_lost_draining_slow_or_colocated_ones() -> None:
     all_five = (E, D, C, B, A)
     assert wanted(all_five, up=all_five) == {A, B, C}, "the configured order decides"
     assert wanted(all_five, up=all_five, slow=[A]) == {B, C, D}
@@ -314,7 +314,7 @@ def test_every_choice_of_replicas_obeys_all_rules(it: dict[str, Any]) -> None:
 
 @settings(max_examples=examples(300))
 @given(situations())
-def test_ensemble_changes_converge_without_further_events(it: dict[str, Any]) -> None:
+def test_repeatedly_choosing_replicas_for_the_same_store_states_reaches_a_stable_ensemble(it: dict[str, Any]) -> None:
     """A failed replica is replaced first, then slow replicas. No store is added and removed forever."""
     for _ in range(len(STORES)):
         found = wanted(**it)
@@ -375,5 +375,5 @@ def test_ranges_stay_in_order_through_all_changes_and_merges(steps: list[tuple[i
         ({"a": 5, "b": 4, "c": 4, "d": 4, "e": 6}, ""),
     ],
 )
-def test_only_a_minority_that_is_behind_all_other_replicas_counts_as_lagging(stored: dict[str, int], who: str) -> None:
+def test_replicas_count_as_lagging_only_if_they_are_a_minority_behind_all_the_others(stored: dict[str, int], who: str) -> None:
     assert laggards(stored) == set(who)

@@ -206,7 +206,7 @@ def shrinking() -> tuple[Driver, bytes]:
 
 
 @pytest.mark.guarantee("G1")
-def test_commits_need_the_old_ensemble_until_the_compare_and_set_finishes() -> None:
+def test_commits_need_the_old_ensemble_until_the_new_ensemble_is_stored_in_the_partition_record() -> None:
     driver, frame = shrinking()
     assert driver.everybody_stored(frame, B, C) == []
     assert driver.settled()[0] == FramesCommittedEffect(11)
@@ -214,7 +214,7 @@ def test_commits_need_the_old_ensemble_until_the_compare_and_set_finishes() -> N
 
 
 @pytest.mark.guarantee("G1")
-def test_commits_also_need_the_new_ensemble_while_the_compare_and_set_is_in_flight() -> None:
+def test_commits_need_both_ensembles_while_the_partition_record_is_being_updated() -> None:
     driver = Driver()
     driver.up(D)
     driver.lost(C)
@@ -227,7 +227,7 @@ def test_commits_also_need_the_new_ensemble_while_the_compare_and_set_is_in_flig
 
 
 @pytest.mark.guarantee("G1")
-def test_unanswered_compare_and_set_is_never_treated_as_failed() -> None:
+def test_unanswered_update_of_the_partition_record_is_never_treated_as_failed() -> None:
     """BookKeeper #1591: however long the register takes to respond, neither ensemble alone may commit a frame."""
     driver, frame = shrinking()
     driver.everybody_stored(frame, B, C)
@@ -260,7 +260,7 @@ def test_reconnected_replica_is_sent_its_missing_frames_unchanged(driver: Driver
     assert driver.log.missing == []
 
 
-def test_fence_response_of_a_reconnected_replica_counts_as_confirmation(driver: Driver) -> None:
+def test_frames_that_a_reconnected_replica_lists_in_its_fence_response_count_as_confirmed(driver: Driver) -> None:
     frames = [driver.propose() for _ in range(2)]
     driver.everybody_stored(frames[1], A, C)
     driver.lost(B)
@@ -268,7 +268,7 @@ def test_fence_response_of_a_reconnected_replica_counts_as_confirmation(driver: 
     assert driver.fenced(B, [*HISTORY, *frames]) == [FramesCommittedEffect(12)]
 
 
-def test_different_frames_on_a_replica_do_not_count_as_confirmation(driver: Driver) -> None:
+def test_frame_is_not_confirmed_by_a_replica_that_holds_a_different_frame_at_its_index(driver: Driver) -> None:
     frame = driver.propose()
     driver.lost(B)
     driver.up(B)
@@ -437,7 +437,7 @@ def test_confirmations_from_an_abandoned_ensemble_change_are_discarded() -> None
 
 
 @pytest.mark.guarantee("G11")
-def test_commits_wait_for_a_newly_joined_store_until_it_is_lost() -> None:
+def test_commits_wait_for_a_newly_joined_store_unless_that_store_is_lost() -> None:
     driver = Driver(A, B, options=REDUCED)
     driver.up(C)
     frames = [driver.propose(), driver.propose()]
@@ -467,7 +467,7 @@ def test_loss_of_the_departing_replica_does_not_affect_the_ensemble_change() -> 
 
 
 @pytest.mark.guarantee("G1")
-def test_sent_compare_and_set_takes_effect_even_if_its_new_replica_is_lost(driver: Driver) -> None:
+def test_ensemble_change_already_sent_to_the_register_takes_effect_even_if_the_new_replica_is_lost(driver: Driver) -> None:
     driver.up(D)
     driver.lost(C)
     driver.joined(D, 1)
@@ -532,7 +532,7 @@ def test_replica_that_never_connected_is_replaced_after_a_grace_period() -> None
 
 
 @pytest.mark.parametrize("restarted", [damaged(C), emptied(C)], ids=["damaged", "emptied"])
-def test_store_with_a_new_identity_may_replace_its_former_identity_immediately(driver: Driver, restarted: Replica) -> None:
+def test_restarted_store_with_a_new_identity_replaces_its_lost_replica_at_once(driver: Driver, restarted: Replica) -> None:
     driver.lost(C)
     assert driver.up(restarted) == [SendJoinEffect(restarted.key, 1, 11, LAST_CRC, [])]
 
@@ -607,7 +607,7 @@ def test_store_is_marked_slow_only_for_a_limited_time(driver: Driver, later_ms: 
     assert asks_join(driver.up(D)) == joins
 
 
-def test_log_is_idle_only_while_no_timeout_is_pending(driver: Driver) -> None:
+def test_log_writer_needs_timer_ticks_only_while_a_timeout_is_pending(driver: Driver) -> None:
     log = driver.log
     assert log.is_at_rest
     frame = driver.propose()
@@ -633,7 +633,7 @@ def test_partition_waits_for_a_lost_replica_if_there_is_no_spare(driver: Driver)
     assert driver.log.missing == [C.name]
 
 
-def test_isolated_writer_does_not_keep_swapping_in_spares(driver: Driver) -> None:
+def test_writer_that_cannot_reach_most_of_its_replicas_does_not_replace_them_with_spares(driver: Driver) -> None:
     driver.up(D)
     driver.up(E)
     assert asks_join(driver.lost(C)) == [(D.key, 1)]
@@ -647,7 +647,7 @@ def test_isolated_writer_does_not_keep_swapping_in_spares(driver: Driver) -> Non
     assert asks_join(driver.fenced(B)) == [(D.key, 2)]
 
 
-def test_replica_set_shrinks_without_a_join_request() -> None:
+def test_shrinking_the_ensemble_sends_no_join_request_to_any_store() -> None:
     driver = Driver(options=REDUCED)
     assert range_of(driver.lost(C)) == Range(11, (A, B))
     assert driver.log.copies == 3, "not declared yet"
@@ -853,7 +853,7 @@ def test_failed_compare_and_set_of_a_merge_stops_the_writer() -> None:
     assert kinds(driver.told(RecordWriteResultEvent(9, "another writer's"))) == ["WriterStoppedEffect"]
 
 
-def test_late_event_from_an_earlier_startup_stage_is_ignored(driver: Driver) -> None:
+def test_partition_record_that_arrives_after_the_writer_has_started_is_ignored(driver: Driver) -> None:
     assert driver.told(RecordReadEvent(1, None)) == []
 
 
@@ -885,7 +885,7 @@ def test_recovered_frames_are_not_resent_to_a_replica_that_has_them_all() -> Non
 # ---------------------------------------------------------------------- rule 7: announcing commits
 
 
-def test_idle_writer_announces_the_last_commit_to_the_stores_once(driver: Driver) -> None:
+def test_idle_writer_sends_one_empty_frame_to_tell_the_stores_of_the_last_commit(driver: Driver) -> None:
     driver.everybody_stored(driver.propose())
     (sent,) = driver.told(IdleEvent())
     header = head(sent.frames[0])

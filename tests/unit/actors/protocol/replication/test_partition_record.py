@@ -78,17 +78,17 @@ def test_encoding_refuses_a_record_that_decoding_would_reject() -> None:
         encode_record(GOOD._replace(ranges=(Range(1, (A, A)),)))
 
 
-def test_recorded_intervals_list_the_closed_frame_ranges_of_a_store() -> None:
+def test_intervals_recorded_for_a_store_are_its_frame_ranges_except_the_current_one() -> None:
     assert recorded_intervals(GOOD.ranges, *C.identity) == [(1, 4)]
     assert recorded_intervals(GOOD.ranges, *D.identity) == [(5, 8)]
     assert recorded_intervals(GOOD.ranges[:1], *A.identity) == []
 
 
-def test_adjacent_intervals_are_merged() -> None:
+def test_adjacent_frame_ranges_of_a_store_are_reported_as_one_interval() -> None:
     assert recorded_intervals(GOOD.ranges, *A.identity) == [(1, 8)]
 
 
-def test_another_incarnation_of_a_store_has_no_recorded_intervals() -> None:
+def test_frame_ranges_of_a_store_do_not_apply_to_another_incarnation_of_that_store() -> None:
     assert recorded_intervals(GOOD.ranges, A.store, 2) == []
     assert is_member(A, (A.store, 1))
     assert not is_member(A, (A.store, 2))

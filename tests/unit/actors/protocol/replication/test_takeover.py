@@ -239,7 +239,7 @@ def test_takeover_fences_the_latest_replicas_after_claiming_the_partition() -> N
     assert attempt.up(C) == [SendFenceEffect(C.key, 5)]
 
 
-def test_no_request_is_sent_while_the_compare_and_set_for_ownership_is_pending() -> None:
+def test_takeover_sends_no_request_while_its_claim_in_the_partition_record_is_pending() -> None:
     attempt = Attempt()
     attempt.up(A, B)
     attempt.read()
@@ -318,7 +318,7 @@ def test_frames_that_a_replica_knows_to_be_committed_are_not_fetched() -> None:
     assert (log.committed, log.last_index, log.open_at) == (2, 5, 5)
 
 
-def test_frames_in_earlier_ranges_are_not_fetched() -> None:
+def test_takeover_fetches_no_frames_from_before_the_last_frame_range() -> None:
     attempt = Attempt(RECORD._replace(ranges=(Range(1, (B, C, D)), Range(4, ABC))))
     attempt.claimed(A)
     assert attempt.fenced(A, LOG, base=4) == [Fetch(A.key, 4, 4)]
@@ -349,7 +349,7 @@ def test_replica_whose_incarnation_has_increased_is_assumed_to_have_lost_data() 
 
 
 @pytest.mark.guarantee("G2")
-def test_replicas_that_may_have_lost_data_are_used_only_when_all_have_responded() -> None:
+def test_takeover_waits_for_all_replicas_if_those_that_responded_may_have_lost_data() -> None:
     attempt = Attempt()
     attempt.claimed(damaged(A), damaged(B))
     assert attempt.fenced(damaged(A), LONGER, certain=False) == attempt.fenced(damaged(B), BASE, certain=False) == []
@@ -388,7 +388,7 @@ def test_new_store_with_a_replicas_name_does_not_count_as_that_replica() -> None
     assert attempt.ticked(60_000) == []
 
 
-def test_replica_with_possible_data_loss_is_trusted_if_the_partition_record_has_its_incarnation() -> None:
+def test_replica_that_may_have_lost_data_is_trusted_if_the_partition_record_lists_its_current_incarnation() -> None:
     """The partition's creator accepted this replica along with all others, and the record names this incarnation."""
     attempt = Attempt(RECORD._replace(ranges=(Range(1, (damaged(A), B, C)),)))
     attempt.claimed(damaged(A))
@@ -458,7 +458,7 @@ def foreign(**other: int) -> bytes:
     ],
     ids=["hole", "before", "gap", "twice", "page", "chain", "cut", "junk", "log", "partition"],
 )  # fmt: skip
-def test_frames_that_were_not_requested_or_do_not_chain_are_refused(frames: list[bytes]) -> None:
+def test_fetched_frames_are_refused_if_they_were_not_requested_or_break_the_crc_chain(frames: list[bytes]) -> None:
     with pytest.raises(ProtocolError):
         fetching().machine.handle(FramesFetchedEvent(frames))
 
@@ -471,7 +471,7 @@ def test_pages_that_do_not_chain_to_each_other_are_refused() -> None:
 
 
 @pytest.mark.guarantee("G9")
-def test_fetched_frames_that_chain_but_differ_from_the_chosen_log_are_refused() -> None:
+def test_fetched_frames_with_a_valid_crc_chain_are_refused_if_they_differ_from_the_chosen_log() -> None:
     """A writer of a higher epoch may have superseded the frames since. The chosen log determines their CRCs."""
     with pytest.raises(ProtocolError):
         fetching().machine.handle(FramesFetchedEvent(chain(7, 7, 7, before=LOG[:1])[1:]))

@@ -344,12 +344,12 @@ def test_retry_is_refused_temporarily_if_no_store_responds(partition: Partition)
 
 
 @pytest.mark.guarantee("G2")
-def test_assigned_number_missing_from_the_log_breaks_an_invariant(partition: Partition) -> None:
+def test_retry_of_a_stored_n_that_the_log_does_not_contain_breaks_an_invariant(partition: Partition) -> None:
     with pytest.raises(InvariantBroken, match="is not in the log"):
         partition.machine.handle(RecalledEvent(Retry("c", "s", ALICE, 1, [b"a"]), []))
 
 
-def test_deduplication_takes_precedence_over_other_refusals(partition: Partition) -> None:
+def test_oversized_retry_is_refused_as_a_conflict_and_not_for_its_size(partition: Partition) -> None:
     partition.store(1, b"a")
     effects = partition.recall(partition.submit(1, b"beyond the bound"))
     assert [refusal.code for refusal in refusals(effects)] == [Code.CONFLICTING_RETRY]

@@ -122,7 +122,7 @@ def test_abandoning_an_n_in_an_uncached_session_waits_for_the_session_lookup(wri
 
 
 @pytest.mark.guarantee("G5")
-def test_new_sender_skips_the_lookup_only_if_all_senders_are_cached(writer: Writer) -> None:
+def test_new_sender_needs_no_lookup_only_if_all_senders_of_the_session_are_cached(writer: Writer) -> None:
     writer.store("s")
     assert writer.submit(("s", BOB, 1)) == []
     assert (writer.machine.waiting, writer.asked) == (1, []), "all senders of a new session are known"
@@ -189,7 +189,7 @@ def test_session_with_a_waiting_run_is_not_evicted(writer: Writer) -> None:
     assert acked(writer.commit()) == [("s", BOB, 1, 9)]
 
 
-def test_many_pinned_sessions_do_not_block_the_eviction_of_others() -> None:
+def test_many_sessions_that_cannot_be_evicted_yet_do_not_block_the_eviction_of_others() -> None:
     writer = Writer(replace(FEW, sessions_hot_max=2))
     sessions = [f"s{k}" for k in range(200)]
     writer.submit(*((session, ALICE, 1) for session in sessions))
@@ -228,7 +228,7 @@ def test_sender_with_uncommitted_records_is_not_evicted(writer: Writer) -> None:
 # ---------------------------------------------------------------------- 3: the frames that a lookup must cover
 
 
-def test_frame_index_that_lookups_require_rises_only_when_a_modified_session_is_evicted(writer: Writer) -> None:
+def test_lookups_need_a_store_with_newer_frames_only_after_a_modified_session_is_evicted(writer: Writer) -> None:
     """Until then, the frames from before the takeover are enough."""
     for session in "st":
         writer.store(session)
@@ -240,7 +240,7 @@ def test_frame_index_that_lookups_require_rises_only_when_a_modified_session_is_
     assert writer.asked[-1].upto == 12, "frame 12 was the last commit before the eviction"
 
 
-def test_evicting_an_unmodified_session_does_not_raise_the_frame_index_that_lookups_require(writer: Writer) -> None:
+def test_lookups_need_no_store_with_newer_frames_after_an_unmodified_session_is_evicted(writer: Writer) -> None:
     for session in "stu":
         writer.do(HeadsRequestedEvent("reader", [session]))
         writer.tell(StoredSessionState(3, {ALICE: 3}, True))
@@ -268,7 +268,7 @@ def test_other_sessions_continue_while_one_is_looked_up(writer: Writer) -> None:
     assert acked(writer.commit()) == [("t", ALICE, 2, 2)]
 
 
-def test_cached_sender_waits_in_order_behind_an_uncached_sender(writer: Writer) -> None:
+def test_run_of_a_cached_sender_waits_behind_an_earlier_run_whose_sender_is_being_looked_up(writer: Writer) -> None:
     writer.store("s", ALICE, StoredSessionState(7, {ALICE: 3}, False))
     writer.submit(("s", ALICE, 5))
     writer.submit(("s", BOB, 1))

@@ -227,7 +227,7 @@ def test_join_at_a_frame_that_the_store_already_has_truncates_nothing() -> None:
 
 
 @pytest.mark.guarantee("G2")
-def test_join_beyond_the_end_of_the_log_keeps_only_committed_or_listed_frames() -> None:
+def test_join_beyond_the_end_of_the_log_keeps_only_frames_that_are_committed_or_listed_in_the_request() -> None:
     """The join request lists the ranges of frames to keep."""
     state = holding(*chain_of(10, committed=8))
     assert state.committed_upto == 2
@@ -291,7 +291,7 @@ def test_backfilled_frames_extend_the_chain_as_soon_as_no_gap_remains(order: str
     assert (state.base, state.base_prev, state.last_index, state.older) == (1, 0, 21, [])
 
 
-def test_backfill_of_a_different_frame_at_or_after_the_join_index_is_refused() -> None:
+def test_backfill_cannot_replace_or_add_a_frame_in_the_part_of_the_log_written_since_the_join() -> None:
     state = holding(*LOG[:5])
     assert not state.fill(header(3, 1, LOG[1], 2, b"another"))
     assert not state.fill(LOG[5])
@@ -332,7 +332,7 @@ def test_backfill_requests_missing_frames_before_corrupted_frames() -> None:
 
 
 @pytest.mark.guarantee("G2")
-def test_backfill_replaces_a_superseded_frame_that_precedes_a_gap() -> None:
+def test_backfill_replaces_a_frame_that_was_superseded_by_a_frame_that_the_store_has_lost() -> None:
     """A lost frame may have superseded it: for example, an uncommitted frame 6 of epoch 1 becomes visible again."""
     wrong = header(6, 1, LOG[4], 0, b"superseded")
     state = damaged(7, candidates=(wrong,))

@@ -121,7 +121,7 @@ def test_refused_fence_changes_nothing(store: Book) -> None:
     assert [type(effect) for effect in store.append(F2)] == [WriteFrame, RespondEffect]
 
 
-def test_fence_of_another_writer_needs_a_higher_epoch_than_the_stored_frames() -> None:
+def test_another_writer_can_fence_a_store_only_with_a_higher_epoch_than_that_of_its_frames() -> None:
     store = Book()
     store.fence(5)
     store.append(frame(1, 5), epoch=5)
@@ -192,7 +192,7 @@ def test_frame_that_does_not_chain_is_refused_and_not_stored(store: Book, frames
     assert store.state.view(PARTITION).last_index <= 1
 
 
-def test_frame_at_an_occupied_index_that_does_not_chain_is_refused(store: Book) -> None:
+def test_frame_that_breaks_the_crc_chain_cannot_replace_a_stored_frame(store: Book) -> None:
     store.append(F1, F2)
     store.fence(2)
     assert refusal(store.append(frame(2, 2, F2), epoch=2)) == Code.NOT_CHAINED
@@ -304,7 +304,7 @@ def test_store_reports_possible_data_loss_for_a_partition_that_it_lost_entirely(
     assert store.answer(1).certain
 
 
-def test_replay_supersedes_the_same_frames_as_the_running_store() -> None:
+def test_replaying_the_journal_drops_the_frames_that_a_later_epoch_superseded() -> None:
     other = frame(2, 2, F1)
     store = replayed(F1, F2, F3, Fence(2, "v", ""), other)
     assert store.state.view(PARTITION) == StoreView(2, 2)

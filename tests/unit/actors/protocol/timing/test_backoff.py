@@ -16,7 +16,7 @@ def test_retry_delays_are_1_and_3_seconds_and_then_stay_at_5_seconds() -> None:
 
 
 @given(st.integers(0, 1000), st.floats(0, 1, exclude_max=True))
-def test_jitter_delays_a_retry_by_at_most_a_fifth_and_never_advances_it(tries: int, jitter: float) -> None:
+def test_jitter_lengthens_a_retry_delay_by_at_most_a_fifth_and_never_shortens_it(tries: int, jitter: float) -> None:
     assert retry_after_s(tries) <= retry_after_s(tries, jitter) <= 1.2 * retry_after_s(tries)
 
 
@@ -56,7 +56,7 @@ JITTERS = st.lists(st.floats(0, 1, exclude_max=True), min_size=1, max_size=30)
 
 
 @given(st.floats(0, 60), JITTERS)
-def test_unanswered_connection_attempts_stay_within_the_bound(seconds: float, jitters: list[float]) -> None:
+def test_unanswered_connection_attempts_never_exceed_the_attempt_limit(seconds: float, jitters: list[float]) -> None:
     assert 1 <= begun_within(ReconnectPacer(), 100.0, seconds, jitters) <= attempts_max(seconds)
 
 
@@ -76,7 +76,7 @@ def test_connection_attempts_stay_within_the_bound_during_repeated_outages(flaps
         pace.answered()
 
 
-def test_a_response_allows_the_next_connection_immediately() -> None:
+def test_a_response_from_the_peer_resets_the_reconnect_delay_to_zero() -> None:
     pace = ReconnectPacer()
     for now in range(100):
         pace.began(float(now), 0.0)

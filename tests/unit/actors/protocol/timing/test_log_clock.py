@@ -126,7 +126,7 @@ def test_clock_jump_while_there_was_no_writer_does_not_make_records_older() -> N
     assert after.look(reading.clock_us, STANDS) is None, "the former writer had logged it"
 
 
-def test_unset_clock_neither_stalls_log_time_nor_makes_records_younger() -> None:
+def test_log_time_and_record_ages_keep_advancing_when_the_wall_clock_is_unset() -> None:
     clock = LogClock(TODAY, (), ClockReading(UNSET), 0, LIMITS)
     assert clock.look(UNSET + S, S) is None
     assert clock.now_us(HOUR) == TODAY + HOUR
@@ -142,7 +142,7 @@ def test_clock_set_back_by_an_hour_catches_up_with_log_time_within_a_day() -> No
     assert clock.now_us(30 * HOUR) == TODAY + 29 * HOUR
 
 
-def test_merging_logged_clock_jumps_makes_no_record_older() -> None:
+def test_merging_the_recorded_clock_jumps_never_increases_the_age_of_a_record() -> None:
     """Jumps are merged to keep their number bounded."""
     clock = LogClock(0, (), ClockReading(TODAY), 0, LIMITS)
     for hour in range(1, 30):
@@ -161,7 +161,7 @@ def lives(draw: st.DrawFn) -> list[tuple[int, int, bool]]:
 
 
 @given(lives())
-def test_log_time_never_overstates_an_age_under_one_writer(
+def test_log_time_never_overstates_the_age_of_a_record_that_the_current_writer_stored(
     life: list[tuple[int, int, bool]],
 ) -> None:
     """Log time also never goes backwards, even across a takeover."""

@@ -80,8 +80,8 @@ class SessionConfig:
     The Supervisor assigns the actor a partition (`TAKE`) and notifies it of configuration changes (`PLAN`).
 
     Each frame is written to `copies` stores. If fewer stores are available, `min_copies` are enough. The stores in `leaving`
-    are replaced as soon as other stores are available. `first_stores` are the stores that the system was created with; if it is
-    empty, `stores` is used.
+    are replaced as soon as other stores are available. A partition's initial replicas are chosen from `first_stores`, the
+    stores that the system was created with. If `first_stores` is empty, they are chosen from `stores`.
 
     Retention deletes messages older than `keep_s`. It also deletes a partition's oldest messages while the partition is larger
     than `keep_bytes`. For both limits, 0 means no limit. Neither limit applies to sessions that match one of `keep_rules`
@@ -126,7 +126,7 @@ def trust_of(config: StoreConfig | SessionConfig) -> Trust:
 
 
 def preferred_stores(stores: tuple[str, ...], copies: int, partition: int) -> tuple[str, ...]:
-    """Return up to `copies` stores, rotated by partition so that all stores share the load."""
+    """Choose up to `copies` stores for a partition. The choice rotates with the partition number, to spread the load."""
     return tuple(stores[(partition + k) % len(stores)] for k in range(min(copies, len(stores))))
 
 

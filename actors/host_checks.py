@@ -31,7 +31,7 @@ def checkup(directory: str, tls: str = "") -> dict[str, Any]:
     for name in ("trilogue", "Ray"):
         with contextlib.suppress(PackageNotFoundError):
             found["versions"][name] = version(name)
-    if os.environ.get("RAY_RAYLET_PID"):  # Ray sets this for its workers, which inherit their node's settings.
+    if os.environ.get("RAY_RAYLET_PID"):  # Set only in Ray workers, whose environment shows their Ray node's settings.
         found["ray_memory_monitor"] = os.environ.get("RAY_memory_monitor_refresh_ms") != "0"  # noqa: SIM112
         with contextlib.suppress(OSError, ValueError):
             own, raylets = (int(Path(f"/proc/{pid}/oom_score_adj").read_text()) for pid in ("self", os.getppid()))

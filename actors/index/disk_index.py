@@ -6,16 +6,18 @@
    `upto`. Its rows are written first, in several transactions. They become live when a final transaction adds the segment to
    the table `segments`. For a merge, that transaction also removes the old segments from the table.
 3. An interrupted flush or merge leaves orphaned rows. They are deleted later, and their segment id is not reused.
-4. Once a level has `index_merge_segments_max` segments, they are merged into one segment of the next level. The highest level
-   is `LEVELS_MAX`, so a row is written only a few times. A merge drops idempotency keys that have expired by log time.
-5. Each row has a CRC. If a row fails its CRC or does not continue the previous row, `DiskIndexDamaged` is raised and the whole
-   file is deleted.
+4. Segments are arranged in levels, as in an LSM tree. Once a level has `index_merge_segments_max` segments, they are merged
+   into one segment of the next level. The highest level is `LEVELS_MAX`, so a row is written only a few times. A merge drops
+   idempotency keys that have expired by log time.
+5. Each row has a CRC. If a row fails its CRC, or a session's rows leave a gap in its seqs, `DiskIndexDamaged` is raised and the
+   whole file is deleted.
 6. SQLite syncs its write-ahead log before each checkpoint (`synchronous=NORMAL`). A power failure can therefore lose the newest
    segments, but it never leaves a partial segment.
 7. The last `index_filters_max` segments written by this process keep a Bloom filter of their sessions in memory (``filters``).
    To search for a session, SQLite does one lookup in each segment that has no filter. Those segments are few: once merging has
    caught up, each level has fewer than `index_merge_segments_max`.
-8. Other queries read only the rows that they return. They use `CROSS JOIN` to keep SQLite from reordering a join.
+8. Apart from that search, queries read only the rows that they return. Queries use `CROSS JOIN` to keep SQLite from reordering
+   a join.
 
     identity  mark: a string that identifies the store, incarnation, log and format (rule 1)
     segments  id -> partition, level, upto, frame_crc (of the frame at `upto`), last_stored_at_us, leaps (jumps of the log
@@ -207,12 +209,12 @@ class Segment(NamedTuple):
 
     @property
     def watermarks(self) -> Watermarks:
-        """What retention has removed, according to the frames up to this segment's last frame."""
+        """How far retention had trimmed the partition as of this segment's last frame."""
         return Watermarks.of(self.floor, msgpack.unpackb(self.packed_expiries))
 
     @property
     def jumps(self) -> Times:
-        """The jumps of the log's clock (sudden changes of the system time) up to this segment's last frame."""
+        """The sudden changes of the system time that the log had recorded as of this segment's last frame."""
         jumps: Times = msgpack.unpackb(self.packed_jumps)
         return jumps
 
@@ -295,7 +297,7 @@ class DiskIndex:
         return older + candidate_segments(filters, session)
 
     def _filters_of(self, partition: int) -> tuple[int, list[SegmentFilter]]:
-        """Return the last frame index that no filter covers, and the filters of the segments after that frame."""
+        """Return (frame index, Bloom filters). The filters cover the partition's segments that follow that frame."""
         filters = [one for one in self.filters if one.partition == partition]
         upto, below, found = 0, 0, list[SegmentFilter]()
         for segment in (one for one in self.segments if one.partition == partition):
@@ -314,7 +316,7 @@ class DiskIndex:
     def names_between(self, segment: int, low: str, high: str, *, by_properties: bool = False) -> Iterator[str]:
         """Yield the segment's session names from `low` up to, but excluding, `high`, in order and each once.
 
-        These are the sessions that have entries, or with `by_properties`, those that have properties.
+        Normally the sessions with index entries are listed. With `by_properties`, those with stored `Properties` are listed.
         """
         count, query = NAME_ROWS_FIRST, _REVISED_BETWEEN if by_properties else _NAMES_BETWEEN
         while rows := self.database.execute(query, (segment, low, high, count)).fetchall():
@@ -322,7 +324,7 @@ class DiskIndex:
             yield from names
             if len(rows) < count:
                 return
-            # Skip the remaining rows of the last session. The more names this query found, the more rows the next one reads.
+            # Continue after the last name found. Read more rows next time if this query found many distinct names.
             low, count = just_after(names[-1]), max(NAME_ROWS_FIRST, min(2 * len(names), NAME_ROWS_MAX))
 
     def newest_part(self, segments: list[int], session: str) -> IndexPart | None:
@@ -424,15 +426,15 @@ class DiskIndex:
         return NO_PROPERTIES
 
     def edits_below(self, partition: int, session: str, bound: tuple[int, ...]) -> list[EditEntry]:
-        """From each index segment, return the session's greatest `EditEntry` below `bound`, a (seq, erases, revision) tuple."""
+        """From each segment, return the session's last edit that sorts before `bound`, in (seq, erases, revision) order."""
         return [entry for _, entry in self._edits(self.filled("edits", partition), _EDIT_BELOW, session, *bound)]
 
     def edits_behind(
         self, partition: int, above: int, after: tuple[str, int], last: str, count: int
     ) -> list[tuple[str, EditEntry]]:
-        """Return up to `count` edits from each segment that ends after frame `above`.
+        """Return a page of edits: up to `count` from each segment that has frames newer than frame `above`.
 
-        The edits sort after the (session, revision) pair `after`. Sessions whose names sort after `last` are left out.
+        Edits are ordered by (session, revision). The page starts after the pair `after`, and ends with the session `last`.
         """
         segments = [one.id for one in self.segments if one.upto > above and one.id in self.filled("edits", partition)]
         return [*self._edits(segments, _EDITS_BEHIND, *after, last, count)]
@@ -540,7 +542,7 @@ class DiskIndexWriter:
             yield found
 
     def _new_id(self) -> int:
-        """Allocate a segment id. Its rows count as garbage until the segment is added to the table `segments`."""
+        """Allocate an id for a new segment. Rows with this id count as orphaned until the segment becomes live (rule 2)."""
         self._next_id += 1
         self._garbage.add(self._next_id - 1)
         return self._next_id - 1
@@ -643,7 +645,10 @@ class DiskIndexWriter:
             yield
 
     def _copy(self, table: str, old: list[int], new: int, after: str, only: str) -> str | None:
-        """Copy the rows of the next few sessions after the name `after`. Return the last name, or None when finished."""
+        """Do one step of a merge: copy the rows of a few sessions from the segments `old` to the segment `new`.
+
+        Starts after the session name `after`. Returns the last name copied, or None if no sessions remain.
+        """
         end = self._end_of_slice(table, old, after)
         until = only if end is None else f"{only} AND session <= ?3"
         columns = _TABLES[table]

@@ -1,8 +1,8 @@
 """Index entries. Each entry gives the location of one record of a session.
 
-1. An `IndexPart` holds consecutive entries of one session, in log order. The messages of an entry end just before the next
-   entry's `first_seq`. The messages of the last entry end at `last_seq`. A skip record has no messages, but uses up one sender
-   number.
+1. An `IndexPart` holds consecutive entries of one session, in log order. An entry stores only its first seq, because its
+   messages end where the next entry's begin. The part's `last_seq` ends the last entry. A skip record, which marks a sender's
+   `n` as skipped, has an entry but no messages.
 2. An entry holds the CRC of its record's bytes, computed from a fully verified frame.
 3. An entry stores only a CRC of the sender_id, so the full sender_id must be compared when the record is read.
 """
@@ -29,7 +29,7 @@ pack_entry = _ENTRY.pack
 
 
 class RecordLocation(NamedTuple):
-    """One record's seq and sender number, and its location within frame `frame_index`."""
+    """A record's first seq and first `n`, and where its bytes are in frame `frame_index`."""
 
     first_seq: int
     first_n: int
@@ -38,7 +38,7 @@ class RecordLocation(NamedTuple):
     size: int
     crc: int
     sender: int  # The `sender_crc` of the sender_id.
-    messages: int  # The message count; 0 for a skip.
+    messages: int  # The message count; 0 for a record that only skips an `n`.
 
     @property
     def last_n(self) -> int:
@@ -54,12 +54,12 @@ class RecordLocation(NamedTuple):
 class EditEntry(NamedTuple):
     """The location of an edit record. If a message has several entries, the entry that sorts highest is in effect.
 
-    An entry with a negative revision means that compaction removed the message's body from its run. The edit that erased the
-    message comes later in the log.
+    An entry with a negative revision is a placeholder: it marks an erased message whose body compaction has already removed.
+    The actual edit record comes later in the log.
     """
 
     seq: int
-    erases: int  # 0 or 1
+    erases: int  # 1 if the edit erases the message, otherwise 0.
     revision: int
     frame_index: int
     offset: int = 0

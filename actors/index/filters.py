@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from trilogue.actors.protocol.sequencing.uncached_names import word_and_mask
 
 NAMES_IN_A_WORD: Final = 4
-"""Session names per word of a Bloom filter. This uses two bytes per name, and gives about 1 false positive in 200."""
+"""A Bloom filter has one 64-bit word for this many session names, which gives about 1 false positive in 200."""
 
 
 class Filter(NamedTuple):

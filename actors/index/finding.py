@@ -3,10 +3,10 @@
 1. A listing reads only the ranges of names that can match. It stops when its work budget is used up, even if it has found
    nothing. It then reports the name at which to continue.
 2. A session is listed if it exists (rule 1 of ``protocol.sequencing.mutations``), even if all of its messages are trimmed.
-3. The index holds the time of a session's last message, so a listing rarely reads the journal. Other messages are found by time
-   with a binary search, which is possible because log time never decreases. Each step of the search reads one record.
-4. The records of trimmed messages are never read. They may be compacted, and finding a compacted record requires decoding its
-   whole frame.
+3. The index holds the time of a session's last message, so a listing rarely reads the journal. To find a message by its time, a
+   binary search is used. This works because log time never decreases. Each step of the search reads one record.
+4. The records of trimmed messages are never read. Compaction may have moved such a record within its frame, so the whole frame
+   would have to be decoded to find it.
 """
 
 from __future__ import annotations
@@ -62,7 +62,10 @@ def _describe(index: PartitionIndex, session: str, segments: list[int], read: Re
 def find_times(
     index: PartitionIndex, sessions: Iterable[str], time_us: int, may_continue: MayContinue, read: ReadRecord
 ) -> list[list[int]]:
-    """Build the TIMES response. It covers the first session, and further sessions while `may_continue` allows."""
+    """Build the TIMES response: for each session, [first available seq, first seq stored since `time_us`, last seq].
+
+    The first session is always included. The response ends early once `may_continue` returns False.
+    """
     found: list[list[int]] = []
     for session in sessions:
         if found and not may_continue(len(found)):
@@ -78,7 +81,7 @@ def _first_since(index: PartitionIndex, session: str, low: int, high: int, time_
     runs_from = index.run_locator(session)
     while low < high:
         middle = (low + high) // 2
-        # A run that all stores have lost has the time 0. The search needs ordered times, so use the next run's time.
+        # If all stores have lost a run, its time reads as 0, which would mislead the search. Use the next run's time instead.
         timed = ((one, _stored_at_us(session, one, read)) for one in runs_from(middle))
         location, stored_at_us = next((one for one in timed if one[1]), (None, 0))
         if location is None:

@@ -9,9 +9,9 @@ Only `status` is thread-safe. Rules:
 3. A damaged on-disk index is deleted and rebuilt from the journal. If the disk is full, the file is left unchanged, new entries
    stay in memory, and the flush is retried. If no file can be created, the SQLite database is kept in memory.
 4. Work is done in slices: each call returns soon after its deadline.
-5. The compactor saves its counts of reclaimable bytes in the index file. A partition's counts are used only if the journal
-   still holds the last counted frame. The on-disk index must also end at or before that frame. Trims in later frames are
-   reported to the compactor again.
+5. The compactor counts how many bytes it could reclaim, and saves these counts in the index file. For each partition, it also
+   saves the frame up to which it has counted. The saved counts are reused only if the journal still holds that frame, and the
+   on-disk index does not extend past it. The trims in later frames are then reported to the compactor again.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ class IndexManager:
         return index
 
     def known(self, partition: int) -> PartitionIndex | None:
-        """Return the partition's index even if frames are missing from the journal, or None if the index cannot be trusted."""
+        """Like `of`, but never start a rebuild: return None if the index is not loaded and has no valid data on disk."""
         newest = self.catalogue.newest(partition)
         if partition not in self.indexes and (newest is None or self._crc_at(partition, newest.upto) != newest.frame_crc):
             return None
@@ -153,8 +153,10 @@ class IndexManager:
         return self._recent_bytes() >= self._limits.index_recent_bytes_max and self._may_write()
 
     def _is_worth_writing(self) -> bool:
-        """Return True if an idle store should flush its index now. Even a small flush is useful: if a frame is later lost, the
-        on-disk index still has the seqs and sender numbers of its messages."""
+        """Return True if an idle store should flush its index now.
+
+        Even a small flush is useful. If the journal later loses a frame, the index still has each message's seq and `n`.
+        """
         size = self._recent_bytes()
         is_due = size > 0 and self._clock() >= self._wrote_at + IDLE_FLUSH_S
         return (is_due or size >= self._limits.index_resting_bytes_max) and self._may_write()
@@ -207,8 +209,8 @@ class IndexManager:
     def note_counted(self, counted: Mapping[int, tuple[int, Watermarks]], gone_bytes: Mapping[int, int]) -> None:
         """Save the compactor's counts, unless the disk is full.
 
-        `counted` says how far each partition's trims have been counted, as (frame index, watermarks). `gone_bytes` maps each
-        journal segment to its reclaimable bytes.
+        `gone_bytes` maps each journal segment to its reclaimable bytes. `counted` maps each partition to the point up to which
+        its trims are included in those bytes, as (frame index, watermarks).
         """
         rows = [(partition, upto, self._crc_at(partition, upto) or 0, *marks) for partition, (upto, marks) in counted.items()]
         values: bytes = msgpack.packb([rows, list(gone_bytes.items())])
@@ -227,7 +229,7 @@ class IndexManager:
         for partition, upto, crc, floor, *expiries in rows:
             newest = self.catalogue.newest(partition)
             if crc == self._crc_at(partition, upto) and (newest is None or newest.upto <= upto):
-                counted[partition] = upto, Watermarks.of(floor, expiries[0] if expiries else ())  # Format 7 has no expiries.
+                counted[partition] = upto, Watermarks.of(floor, expiries[0] if expiries else ())  # Format 7 saved `floor` only.
         return counted, dict(gone_bytes)
 
     # ------------------------------------------------------------------ status

@@ -6,10 +6,10 @@ Not thread-safe. Rules:
 2. The on-disk index ends at its newest segment's `upto`. `leaving` covers the next frames, and `recent` covers the rest. Each
    frame is in exactly one of the three parts.
 3. A gap in a session's messages is never skipped: it means that the on-disk index is damaged or an invariant is violated.
-4. An index entry only says where a record should be, so every record that is read is checked against the request. The method
-   `records` does not unpack records, so it checks only their session. The client checks their numbers.
-5. Trimmed messages are no longer returned, but their numbers stay in use. A request for a trimmed message gets the session's
-   first available seq instead (see `runs` and `records`).
+4. An index entry could be wrong, so each record that is read is checked to be the requested one. The method `records` returns
+   records without unpacking them, so it checks only the session name and leaves the seqs for the client to check.
+5. Trimmed messages are no longer returned, but their seq and `n` are never reused. A request for a trimmed message gets the
+   session's first available seq instead (see `runs` and `records`).
 6. No iterator is kept between calls, because the on-disk index may change.
 7. Messages are returned with their *effective* edit applied: an erasure if there is one, otherwise the newest edit.
 """
@@ -59,7 +59,7 @@ STATE_ITEM_BYTES = 24
 """The maximum size of an item in a STATES response, excluding its name."""
 
 PIECES_AT_LEAST = 64
-"""A store searches at least this many of the requested seq ranges before it may return an empty RECORDS response."""
+"""A RECORDS request lists seq ranges. If the store finds no messages, it searches at least this many ranges before it stops."""
 
 EDITS_AT_ONCE = 256
 SEQ_END = 1 << 62
@@ -68,7 +68,7 @@ KEYS_WHOLE = 64
 """If a session has at most this many idempotency keys, a STATES response lists all of them. The writer then knows that any
 unlisted key is new."""
 
-_RUN_SHAPES = (RUN, 8), (KEYED, 9), (RUN, 9), (KEYED, 10)  # (kind, items), without and with headers
+_RUN_SHAPES = (RUN, 8), (KEYED, 9), (RUN, 9), (KEYED, 10)  # (record kind, array length), without and with headers
 
 ReadFrame = Callable[[int], bytes]
 """Reads and verifies the frame with the given index."""
@@ -173,9 +173,10 @@ class PartitionIndex:
     def _keys(
         self, segments: list[int], memory: list[RecentSession], session: str, asked: list[str]
     ) -> tuple[dict[str, list[Any]], bool]:
-        """Return (all of the session's idempotency keys, True). If it has many keys, return (the requested keys, False).
+        """Look up the idempotency keys `asked`. Return (the keys found, whether these are all of the session's keys).
 
-        Return {} if no keys are requested, because most sessions have no keys and a search costs one query per segment.
+        A session with at most `KEYS_WHOLE` keys returns all of them. If `asked` is empty, nothing is searched, because most
+        sessions have no keys and a search costs one query per segment.
         """
         if not asked:
             return {}, False
@@ -220,8 +221,10 @@ class PartitionIndex:
         return sorted(names)[:count]
 
     def names_between(self, low: str, high: str) -> Iterator[tuple[str, list[int]]]:
-        """Yield the session names from `low` up to, but excluding, `high`, in order. Each name is paired with the `segments`
-        argument to pass to `newest_part`."""
+        """Yield the session names from `low` up to, but excluding, `high`, in order.
+
+        Each name comes with a list for `newest_part`: the newest segment that has the session, or [] if it is in memory.
+        """
         segments = [one.id for one in reversed(self._disk_index.segments) if one.partition == self.partition]
         sources = [zip(one.names_between(low, high), repeat(-1)) for one in (self.leaving, self.recent) if one is not None]
         sources += (zip(self._disk_index.names_between(one, low, high), repeat(age)) for age, one in enumerate(segments))
@@ -284,7 +287,7 @@ class PartitionIndex:
             if location.frame_index <= floor:
                 return self.first_available(session)
             run = unpack_record(msgpack.unpackb(read(session, location), raw=False))
-            if isinstance(run, TrimmedRun):  # The run was lost, or trimmed after the requested frame.
+            if isinstance(run, TrimmedRun):  # The bodies are gone: lost, or removed by a trim that is not indexed yet.
                 return found or run.first_seq + run.messages
             if not isinstance(run, Run) or (run.session, run.first_seq) != (session, location.first_seq):
                 raise DiskIndexDamaged(f"another record is where seq {location.first_seq} of session {session!r} should be")
@@ -303,8 +306,8 @@ class PartitionIndex:
     def records(self, asked: Iterable[HistoryRange], may_continue: MayContinue, read: ReadRecord) -> list[Any]:
         """Build the RECORDS response: consecutive packed runs for each requested seq range.
 
-        The response has at least one run, if any exists. It ends before the first trimmed run, and then gives the first
-        available seq of that run's session.
+        The response has at least one run, if any exists. If a requested run is trimmed, the response stops there and reports
+        the first seq that is still available in that session.
         """
         found: list[bytes] = []
         size = 0
@@ -324,7 +327,7 @@ class PartitionIndex:
                 if max(location.first_seq, after + 1) < trimmed or location.frame_index <= floor:
                     return [b"".join(found), [session, self.first_available(session)]]
                 record = read(session, location)
-                if record.startswith(gone):  # The run was lost, or was trimmed after the requested frame.
+                if record.startswith(gone):  # The bodies are gone: lost, or removed by a trim that is not indexed yet.
                     return [b"".join(found), [session, location.first_seq + location.messages]]
                 if not record.startswith(heads):
                     raise DiskIndexDamaged(f"another record is where seq {location.first_seq} of session {session!r} should be")
@@ -405,7 +408,7 @@ class PartitionIndex:
         return edit if type(edit.body) is bytes else edit._replace(body=None)
 
     def _edited(self, run: Run, edits: dict[int, EditEntry], room: int, read: ReadRecord) -> tuple[list[Run], int, int]:
-        """Apply edits to the run until they exceed `room` bytes, and cut the run there. The first message is always included.
+        """Apply `edits` to the run. If they need more than `room` bytes, shorten the run, but keep at least one message.
 
         Return (the resulting runs, their message count, the size of the edits). The size exceeds `room` if the run was cut.
         """
@@ -425,7 +428,7 @@ class PartitionIndex:
         return self._edited(run, self._in_force(run.session, run.first_seq, len(run.bodies)), room, read)[0]
 
     def edits_behind(self, after: tuple[str, int], above: int = 0, last: str = ABOVE_ALL_NAMES) -> list[tuple[str, EditEntry]]:
-        """Return, in order, the next edits that sort after the (session, revision) pair `after`.
+        """Return the next page of edits in (session, revision) order, starting after the pair `after`.
 
         Edits in frames up to index `above` may be left out.
         """
@@ -450,9 +453,9 @@ class PartitionIndex:
         return [found, after if len(entries) == EDITS_AT_ONCE else None]
 
     def erased(self, item: list[Any]) -> list[int]:
-        """Return the seqs whose bodies must be removed from this record.
+        """Return the seqs of the erased messages in the record `item`, whose bodies must be removed.
 
-        These are the seqs of erased messages. The body in an edit record is also removed if the edited message is trimmed.
+        If `item` is an edit of a trimmed message, that message counts as erased too.
         """
         first, count = (item[2], 1) if item[0] == EDIT else (item[4], len(item[7]))
         if item[0] == EDIT and first < self.first_available(item[1]):
@@ -535,8 +538,8 @@ class PartitionIndex:
     def revised_since(self, frame: int) -> Callable[[str], bool]:
         """Return a predicate that tells whether a session's messages in this frame may have been removed or edited.
 
-        A trim or an edit always comes later in the log than the messages that it affects, so the predicate needs no SQL query.
-        The predicate is valid until the index changes.
+        The predicate needs no SQL query: it returns True for every session if the on-disk index may hold a trim or an edit in
+        this frame or a later one. Earlier ones cannot affect the frame. The predicate is valid until the index changes.
         """
         disk_index, (floor, expiries) = self._disk_index, self.watermarks
         revising = {*disk_index.filled("trims", self.partition), *disk_index.filled("edits", self.partition)}
@@ -553,7 +556,7 @@ class PartitionIndex:
 
     def _first_after(self, session: str, floor: int) -> int:
         """Return the session's first seq in the frames after `floor`, or its next seq if they have none."""
-        at = (floor + 1 << POSITION_BITS) - 1  # The last log location covered by the low watermark.
+        at = (floor + 1 << POSITION_BITS) - 1  # The highest log location in frame `floor`.
         segments = [one.id for one in self._disk_index.segments if one.partition == self.partition and one.upto > floor]
         for part in chain(
             self._disk_index.parts_behind(segments, session, at), (entry.part for entry in self._in_memory(session))
@@ -587,7 +590,7 @@ class PartitionIndex:
         return self._disk_index.trimmed_sessions(self.partition, after, count)
 
     def gone_records(self, session: str, first: int, before: int, count: int) -> tuple[list[tuple[int, int]], int]:
-        """Find up to `count` of the session's records that start at seq `first` or later and end below seq `before`.
+        """Find up to `count` of the session's records that were removed by trimming the seqs from `first` to `before - 1`.
 
         Return a list of their (frame index, uncompacted size), and the seq at which the next call should start. That seq is 0
         if no records remain.
@@ -609,7 +612,7 @@ class PartitionIndex:
     ) -> list[Numbered]:
         """Return the sender's records whose `n` is from `first_n` to `last_n`, stopping once their bodies reach `bytes_max`.
 
-        Headers are left out, because a retry is compared by its body.
+        The records are used to check that a retry matches the stored message. Only bodies are compared, so headers are omitted.
         """
         segments = self._disk_index.segments_with(self.partition, session)
         locations = chain(

@@ -153,7 +153,7 @@ class Recent:
     def names_between(self, low: str, high: str) -> Iterator[str]:
         """Yield the session names from `low` up to, but excluding, `high`, in order."""
         names = self._sorted_names
-        new = [*islice(reversed(self.sessions), len(self.sessions) - len(names))]  # Sessions are never removed.
+        new = [*islice(reversed(self.sessions), len(self.sessions) - len(names))]  # The dict only grows, so new names are last.
         if len(new) > INSERTED_NAMES_MAX:
             names += reversed(new)
             names.sort()
@@ -218,7 +218,7 @@ class Recent:
     def _take_keys_and_erasures(
         self, entry: RecentSession, record: Record, item: list[Any], first_seq: int, *, compacted: bool
     ) -> int:
-        """Index a record's idempotency keys and removed bodies. Return the additional memory in bytes."""
+        """Index a record's idempotency keys, and mark its bodiless messages as erased. Return the added memory in bytes."""
         size = 0
         if item[0] == KEYED or (item[0] == GONE and item[7]):
             size += entry.note_keys(first_seq, record.stored_at_us, _keyed(record, item))
@@ -232,16 +232,17 @@ class Recent:
         return EDIT_BYTES + 2 * len(session)
 
     def edit_below(self, session: str, bound: tuple[int, ...]) -> EditEntry | None:
-        """Return the session's greatest `EditEntry` that sorts below the (seq, erases, revision) tuple `bound`, or None."""
+        """Return the session's last edit that sorts before `bound` in (seq, erases, revision) order, or None."""
         entries = self.edits.get(session, [])
         return entries[at - 1] if (at := bisect_left(entries, bound)) else None
 
     def _take_unnumbered(self, record: Unnumbered, where: tuple[int, int, int], trimmed_before: TrimmedBefore) -> int:
-        """Index a record that has no sender number, given its (offset, size, CRC). Return the additional memory in bytes."""
+        """Index a record without an `n`, such as a trim. `where` is (offset, size, CRC). Return the memory added, in bytes."""
         frame_index = self.upto + 1
         if isinstance(record, Revised):
             self.properties[record.session] = record.properties
-            if self._last_trim == (frame_index, record.session, record.properties.after + 1):  # Deletion logs TRIM and REVISED.
+            # A session's deletion appears in the log as a TRIM record followed by a REVISED record in the same frame.
+            if self._last_trim == (frame_index, record.session, record.properties.after + 1):
                 self.changes.append(TrimOrEdit(frame_index, record.session, 0, record.properties.after + 1))
             return EDIT_BYTES + 2 * len(record.session)
         if isinstance(record, Edit):

@@ -4,8 +4,9 @@
    (``protocol.format.compacted_frame``); in other records, only the embedded location (segment and offset) changes.
 2. The new segment is completely written and read back before it atomically replaces the old one. Both segments have exactly the
    same frames, in the same order.
-3. Compaction also repairs a damaged or missing segment: it replaces unreadable or misplaced records with a GAP record. After a
-   gap, it also drops superseded frames. The caller must ensure that nothing dropped is still needed.
+3. Compaction also repairs a damaged or missing segment: it replaces unreadable or misplaced records with a GAP record. After
+   such a gap, it also drops each frame that the store has since replaced. The caller must ensure that nothing dropped is still
+   needed.
 4. The last segment is never compacted, because it is still growing.
 """
 
@@ -45,15 +46,15 @@ from trilogue.actors.protocol.invariants import require
 
 STEP_BYTES: Final = 256 * 1024
 RECORD_COST_BYTES: Final = 32 * 1024
-"""Each record counts as this many extra bytes towards `STEP_BYTES`. Copying even a small record takes 0.1 ms, and a step should
-take only a few ms."""
+"""A compaction step ends after `STEP_BYTES`, so that it takes only a few ms. Copying even a small record takes 0.1 ms, so each
+record counts as this many extra bytes."""
 _MAGIC_BYTES: Final = MAGIC.to_bytes(4, "little")
 
 LeftOf = Callable[[int, int, Position, bytes], bytes]
 """(partition, index, position, frame) -> the compacted frame, or the same bytes if none of its messages was trimmed."""
 
 IsHeld = Callable[[int, int, Position], bool]
-"""(partition, index, position) -> True if the store's current frame with this index is at this position."""
+"""(partition, index, position) -> True if the store still uses the frame at this position, and has not replaced it."""
 
 Record = tuple[int, Header, bytes]
 """A record's offset, header and bytes."""
@@ -107,7 +108,7 @@ class Compaction:
         """
         draft = self._draft = self._medium.draft(self.number)
         own, following = self._head_of(self.number), self._head_of(self.number + 1)
-        # If the HEAD record is lost, write a placeholder. Later segments repeat its data.
+        # If the segment's HEAD record is lost, a placeholder is enough, because later segments repeat what it held.
         head = own or HeadRecord(SEGMENT_FORMAT, self._identity.store, 1, 0, 0)
         should_end = head.end if head.original_bytes else following.previous_bytes if following is not None else 0
         first = self._encoded(head, 0)  # Reserves space for the final HEAD record, which has the same size.
@@ -207,7 +208,7 @@ class Compaction:
     def _belongs(self, offset: int, header: Header) -> bool:
         """Return True if the record belongs at `offset`.
 
-        A control record must embed this location. For a frame, this must be the position at which the store expects it.
+        A control record belongs there if it embeds that location. A frame belongs there if the store expects it at that offset.
         """
         if header.flags:
             return (header.count, header.index) == (self.number, offset)

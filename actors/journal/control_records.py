@@ -1,4 +1,4 @@
-"""The journal's *control records*. They use the frame layout, with a flag set.
+"""The journal's *control records*: the store's own bookkeeping. They have the layout of a frame, with a header flag set.
 
 1. A record without flags is a frame of a partition's log. A record with exactly one known flag is a control record.
 2. A control record embeds its own location: the header's `count` is its segment, and `index` is its offset. This detects a
@@ -8,13 +8,13 @@
    and its field `fences` gives their count.
 4. A frame that is backfilled below a partition's base does not continue the chain. It is therefore wrapped in a FILL record,
    which embeds its own location.
-5. A JOIN record names the frame at which a partition's log resumes, and the ranges of earlier frames that are kept. Both are
-   thus known even if earlier records are damaged. A JOIN also acts as a fence. Later segments start with a copy of that fence,
-   but not of the rest of the JOIN.
+5. A JOIN record says that the store joins a partition's replicas. It names the frame at which the store's copy of the log
+   resumes, and the ranges of earlier frames that the store keeps. Replay thus has these facts even if earlier records are
+   damaged. A JOIN also acts as a fence. Later segments repeat only that fence (rule 3).
 6. A compacted frame (``protocol.format.compacted_frame``) is part of its partition's chain and embeds its location. Inside a
    FILL, the embedded location is optional.
-7. The HEAD of a compacted segment records the segment's original end and its current end. The next segment's `previous_bytes`
-   is the original end (``compaction``).
+7. The HEAD of a compacted segment records the segment's end offsets before and after compaction. The next segment's
+   `previous_bytes` remains the offset before compaction (``compaction``).
 8. Every segment except the newest ends with CLOSED. So if the log ends with CLOSED, its newest segment was lost.
 9. GAP marks where a compaction dropped unreadable data.
 
@@ -93,7 +93,10 @@ class FenceRecord(NamedTuple):
 
 
 class JoinRecord(NamedTuple):
-    """A fence that also resumes the partition's log at frame `first`. `intervals` are the frame ranges kept below `first`."""
+    """Records that the store joins a partition's replicas, starting at frame `first`. It also acts as a fence (rule 5).
+
+    `intervals` are the ranges of earlier frames that the store keeps.
+    """
 
     partition: int
     epoch: int
@@ -126,7 +129,7 @@ class FrameFilled(NamedTuple):
 
 
 class FramesFilled(NamedTuple):
-    """A replayed batch of backfilled frames. Their indexes lie directly below the chain, and above all older frames."""
+    """A replayed batch of backfilled frames that directly precede the partition's chain and overlap no stored frame."""
 
     frames: FramesFound
 
@@ -157,7 +160,7 @@ class SegmentClosed(NamedTuple):
 
 
 class Gap(NamedTuple):
-    """Marks where a compaction dropped unreadable data. The store had already obtained new copies of that data."""
+    """Marks where a compaction dropped unreadable data, which the store had already backfilled."""
 
 
 class HeadRecord(NamedTuple):

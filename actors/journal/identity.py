@@ -6,7 +6,8 @@ The identity is stored in `store.json`, or on the Redis server:
 
 In every format, `crc32` covers the other fields. `incarnation` is 0 until the first segment is on disk. If it is above 0 and no
 segment exists, all data was lost, and the store is treated as new. A damaged or missing identity is rebuilt from the segments'
-HEAD records, which name their store. The latest incarnation is then unknown, so the incarnation is raised by a random amount.
+HEAD records, which name their store. The store's latest incarnation is then unknown, so a random amount is added to avoid
+reusing an earlier number.
 """
 
 from __future__ import annotations

@@ -82,8 +82,8 @@ class Journal:
     def open(cls, medium: Medium, identity: Identity, replay: Callable[[Entry], None], *, summaries: bool = False) -> Journal:
         """Open the log on `medium` and replay its entries in order. The caller must own the log (see `open_identity`).
 
-        A damaged log still opens, and its unreadable records are skipped. If the store then no longer knows what it held, the
-        last replayed entry is `IncarnationRaised`. If the backend is full, the journal opens read-only with `full` set. With
+        A damaged log still opens, and its unreadable records are skipped. If acknowledged data may have been lost, the last
+        replayed entry is `IncarnationRaised`. If the backend is full, the journal opens read-only with `full` set. With
         `summaries`, closed segments are replayed from their summaries where possible.
 
         Raises `NewerFormat` (nothing was changed), `DirectoryUnusable` (older format, or no space for a new log), `Unavailable`
@@ -95,7 +95,7 @@ class Journal:
         scanner = Scanner(medium, identity, replay, summaries)
         tail = scanner.run(numbers)
         no_room = None
-        # If the log has a higher incarnation than the identity, an old identity was restored.
+        # If the log's incarnation is higher than the identity's, someone has restored an old copy of the identity.
         if scanner.lost or lost or scanner.incarnation > identity.incarnation:
             raised = max(identity.incarnation, scanner.incarnation) + 1
             identity = replace(identity, incarnation=max(raised, lost))
@@ -208,9 +208,9 @@ class Journal:
         return buffers
 
     def _with(self, controls: Sequence[Record | IncarnationRaised | Gap]) -> tuple[dict[int, FenceRecord], dict[int, int]]:
-        """Return the fences and join numbers in effect after these control records.
+        """Return each partition's fence and latest JOIN number, as they will be once these control records are appended.
 
-        A stale fence or join violates an invariant.
+        A fence or JOIN that is older than the current one is a bug, and raises an error.
         """
         in_force, joins = dict(self._fences), dict(self._joins)
         for record in controls:
@@ -332,7 +332,7 @@ class Journal:
         if segment == self._number and not self.full and self._stopped is None and not self._owes_incarnation:
             with contextlib.suppress(JournalFull):
                 self._roll(0)
-            self.full = self._stopped is not None  # Unless writes have stopped, the current segment still accepts frames.
+            self.full = self._stopped is not None  # Even without room for a new segment, the current one accepts frames.
 
     def size_of(self, segment: int) -> int:
         """Return the size of a closed segment, in bytes."""
@@ -351,7 +351,7 @@ class Journal:
 
     @property
     def needs_polling(self) -> bool:
-        """Whether `reason_to_end` can return a reason now."""
+        """Whether the caller must poll `reason_to_end`: True if the journal is full or is on a remote server."""
         return self.full or self._medium.is_remote
 
     def reason_to_end(self) -> str:

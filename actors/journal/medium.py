@@ -98,9 +98,9 @@ class Medium(Source, Protocol):
     segment_bytes: int
     """The target size of a segment, in bytes."""
     capacity: int
-    """The capacity of the last segment, in bytes."""
+    """The space allocated for the last segment, in bytes."""
     next_incarnation: int
-    """Normally 0. If the backend may have lost acknowledged data, an incarnation number that the store has never used."""
+    """The new incarnation that the store must take because the backend may have lost acknowledged data, otherwise 0."""
     is_remote: bool
     """True if a server holds the log. The server's data and settings can change at any time, so they must be polled."""
 

@@ -1,12 +1,12 @@
-"""Collects consecutive ordinary records of a segment (a *stretch*), so that they can be replayed as a batch.
+"""Collects consecutive frames of a segment, so that they can be replayed as one batch at startup.
 
 Replaying frames one by one takes several times as long as verifying them. The speed matters because a restarted store cannot
 act as a spare until its journal is open. Rules:
 
-1. Only intact records of two kinds are collected. The first is a frame that extends its partition's chain. The second is a FILL
-   whose frame directly precedes a non-empty chain, and has a higher index than all other frames before that chain. The two
-   kinds can be replayed in either order.
-2. Any other record ends the stretch. ``scan`` replays the batch and then handles that record.
+1. Only intact records of two kinds are collected. The first is a frame that extends its partition's chain. The second is a
+   backfilled frame (a FILL record) that extends a non-empty chain backwards by one index, and overlaps no stored frame.
+   Replaying one kind before the other does not change the result.
+2. Any other record ends the batch. ``scan`` replays the batch and then handles that record.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _RECORD_BYTES_MAX = 1024 * 1024  # Limits a record's length before its CRC is ch
 
 
 class _Frames:
-    """Consecutive frames of one partition. `index`, `crc` and `epoch` describe the growing end of the sequence."""
+    """Consecutive frames of one partition. `index`, `crc` and `epoch` are used to check that the next frame connects."""
 
     __slots__ = ("committed_upto", "crc", "crcs", "epoch", "epochs", "index", "offsets", "sizes")
 

@@ -3,23 +3,23 @@
 A record is *intact* if its header CRC, payload CRC, padding and log_id are valid and it lies entirely within its segment. A
 control record must also embed its own location (``control_records``).
 
-**Damage is a hole.** Unreadable bytes are skipped, and the scan resumes after them:
+A range of unreadable bytes is called a *hole*. The scan skips each hole and resumes after it. Rules:
 
 1. After a hole, the next frame of each partition may start a new chain (`ChainBroken`). A later frame may do so too if it has a
    higher epoch. The missing frames are backfilled from other stores (``protocol.storage.partition_state``). Any other frame
    that does not continue its chain is a *stray*, the result of a misdirected write, and is skipped.
-2. The unreadable bytes may have been a fence, a join or the end of the log, so the incarnation is raised. `Scanner.lost` gives
-   the reason. Damage that precedes an INCARNATION record does not raise the incarnation again.
+2. A hole may have held a FENCE or JOIN record, or the end of the log, so the store's incarnation is raised. `Scanner.lost`
+   gives the reason. Damage that precedes an INCARNATION record does not raise the incarnation again.
 3. If the damaged record's header is intact, it identifies the record. A damaged frame stays in its chain, and only its bytes
-   are backfilled (`FrameUnreadable`). A damaged frame that was backfilled or compacted is treated as missing. In both cases,
-   the incarnation is raised only if the frame is not known to be committed. Without that, a new writer that reaches only this
-   store would wait for the frame forever.
+   are backfilled (`FrameUnreadable`). However, a damaged frame that was backfilled or compacted is treated as missing. A
+   damaged frame raises the incarnation only if the frame is not known to be committed. If the incarnation stayed the same, a
+   new writer that reaches only this store would wait for that frame forever.
 4. Damage at the end of the last segment may be a torn write, which was never acknowledged. The segment is truncated there, and
-   the incarnation is raised. The damage is not a torn write if a later record proves that the data had reached the disk:
-   - an intact header whose `committed_upto` is above the partition's last replayed index;
-   - an intact header with a higher epoch than the last replayed frame, if its `committed_upto` is above the known commit index
-     and not below the base. (In this case, the missing frames may replace the last replayed frame.)
-   - an INCARNATION record (rule 2).
+   the incarnation is raised. The damage is not a torn write if one of these follows it, and so proves that it had been synced:
+   - An intact frame header that reports a commit (`committed_upto`) beyond the partition's last replayed frame.
+   - An intact frame header from a newer epoch than the last replayed frame, if it reports a new commit at or above the chain's
+     base. A lower commit is enough here, because the newer writer's lost frames may have replaced the last replayed frame.
+   - An INCARNATION record (rule 2).
 5. The end is clean if the last record is followed only by zeros or by the end of the segment.
 
 A user's message may contain bytes that look like a record, so the scan must choose carefully where to resume. If the damaged
@@ -31,7 +31,8 @@ Data in another format is not treated as damage. A newer format raises `NewerFor
 `DirectoryUnusable`.
 
 A closed segment may be replayed from its summary (``summary``). The segment's records were verified when the summary was built,
-and later damage is detected by reads and by the scrubber. The last segment is always read in full.
+and later damage is detected by reads and by the store's background check (``store.scrubber``). The last segment is always read
+in full.
 """
 
 from __future__ import annotations
@@ -462,13 +463,13 @@ class Scanner:
         """Replay a frame of a partition's chain. `payload` is None if it is unreadable."""
         state, partition, index = self._partition(header.partition), header.partition, header.index
         if problem := state.problem(header):
-            # This is a backfilled frame whose enclosing FILL header is damaged.
+            # If the store needs this frame, it was backfilled, and the header of its enclosing FILL record is damaged.
             if payload is not None and state.wants(header):
                 self._take_fill(header, position, payload)
                 return
             may_break = self._may_break and (partition not in self._settled or header.epoch > state.last_epoch)
             if may_break and state.crc_at(index) == header.header_crc:
-                return  # The frame that superseded this one is missing.
+                return  # This frame was written twice, because a frame that is now lost had replaced the first copy.
             is_committed = state.base <= index <= min(state.committed_upto, state.last_index)
             if not may_break or is_committed or header.committed_upto >= index:
                 raise _UnreadableRecord(offset, f"{problem} of partition {partition}", header)

@@ -2,9 +2,9 @@
 
 1. A summary is built from an intact closed segment, after all of its records have been read and verified.
 2. A summary is used only if its own CRC is valid and it matches the segment. The segment's HEAD record, size and last record
-   must be the same as in the summary. The end offset must be the one that the next segment records.
+   must be the same as in the summary. The summary's end offset must also match the one in the next segment's HEAD record.
 3. A summary holds the epoch, CRC and location of each frame, so the chain is still verified at startup. Damage in an old
-   segment is detected later, by a read or by the scrubber.
+   segment is detected later, by a read or by the store's background check (``store.scrubber``).
 4. A summary may be deleted; the segment is then read instead. Summaries are in the store's directory even if the log is on
    Redis.
 

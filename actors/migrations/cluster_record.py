@@ -1,8 +1,8 @@
 """Converts the fields of `cluster.json` from an earlier format. Nothing is written here.
 
 - Formats 2 and 3 keep the locations of the stores in a second file, `places.json`. Format 2 has no `urls`.
-- In both formats, the stores themselves have store format 1. The converted record lists their directories in `unmigrated`. This
-  ensures that the stores are migrated at startup, even if the record is copied to another machine.
+- In both formats, the stores themselves have store format 1. The converted record lists their directories in `unmigrated`.
+  Because that list is part of the record, the stores are migrated at startup even if the record is copied to another machine.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ Format number 1 was used for two layouts:
 
 - The *JSON layout* has a folder `_trilogue` with `manifest.json`, one Arrow file `….ranges` for each data file, the file
   `lock`, and unfinished files `….writing`. Its data files declare the column `body` as not null.
-- The *Parquet layout* is the layout of format 2.
+- The *Parquet layout* keeps its metadata in Parquet files. It is the same as format 2.
 
 Neither layout has the column `headers`. Every field of their manifests also exists in the current manifest. A migration follows
 these rules:
@@ -12,8 +12,8 @@ these rules:
 1. The new manifest is written only after all other files are written and verified. `manifest.json` is removed once the new
    manifest has been read back. The rest of the folder `_trilogue` is removed last. An interrupted migration is run again, and
    then skips the data files that are finished.
-2. While both manifests exist, `manifest.json` takes precedence if it names more files. An earlier release must have added those
-   files after the new manifest was written.
+2. While both manifests exist, `manifest.json` takes precedence if it names more files. That happens only if an earlier release
+   continued the export after the new manifest was written.
 3. Each data file is rewritten under the same name with a nullable `body` and an empty `headers`. All files need the same
    columns, because readers take a dataset's schema from any one of its files. The copy replaces the original only after their
    rows have been compared.
@@ -110,7 +110,7 @@ def _leave_json_layout(migration: Migration, manifest: Fields) -> Fields:
     location, files = migration.location, manifest["files"]
 
     def check_alone() -> None:
-        """Raise if another export has changed or removed the manifest. This detects concurrent exports without a lock."""
+        """Raise if another export has changed or removed the manifest. This works even where there are no file locks."""
         stored = json.loads(read_file(location, JSON_MANIFEST) or "null")
         if stored is None or (stored.get("run_id", ""), len(stored.get("files", ()))) != (manifest["run_id"], len(files)):
             raise TrilogueError(f"another export writes to {location.name} now: this export stops; no data was lost")
@@ -132,7 +132,7 @@ def _leave_json_layout(migration: Migration, manifest: Fields) -> Fields:
 def _add_headers(migration: Migration, manifest: Fields) -> Fields:
     location, files = migration.location, manifest["files"]
     if (before := location.read(migration.manifest_path)) is None:
-        return manifest  # The export had the JSON layout, so the previous step has just written the current columns.
+        return manifest  # The previous step has just converted the JSON layout, and has already added `headers`.
 
     def check_alone() -> None:
         if location.read(migration.manifest_path) != before:
@@ -143,7 +143,7 @@ def _add_headers(migration: Migration, manifest: Fields) -> Fields:
         migration.progress(f"migrating the export: file {done + 1} of {len(files)}")
         _update_columns(migration, file["path"], check_alone)
         with contextlib.suppress(pa.ArrowInvalid):  # A damaged file stays damaged (rule 4).
-            if (ranges := location.read(file["ranges"])) is not None:  # A ranges file has the same columns as its data file.
+            if (ranges := location.read(file["ranges"])) is not None:  # The ranges file needs the new columns too.
                 _write_verified(location, file["ranges"], ranges)
     check_alone()
     return manifest
@@ -269,7 +269,7 @@ def _rewrite(migration: Migration, path: str, check_alone: Callable[[], None]) -
 
 
 def _same_rows(first: pa.Table, second: pa.Table) -> bool:
-    """Compare values only: equal columns may have different dictionaries."""
+    """Return whether both hold the same values, ignoring differences in Arrow's dictionary encoding."""
     plain = pa.schema(
         [(one.name, one.type.value_type if pa.types.is_dictionary(one.type) else one.type) for one in first.schema]
     )
@@ -281,7 +281,7 @@ def _remove_folder(location: Location) -> None:
     system, folder = location.system, f"{location.root}/{FOLDER}"
     if system.get_file_info(folder).type != fs.FileType.Directory:
         return
-    _sync(location, location.root)  # The new manifest's folder may have just been created.
+    _sync(location, location.root)  # Make the new manifest's folder durable before the old manifest is removed.
     listing = fs.FileSelector(folder, allow_not_found=True)
     names = [info.base_name for info in system.get_file_info(listing)]
     if "manifest.json" in names:

@@ -127,7 +127,7 @@ def _install(directory: Path) -> None:
         # Replace the identity first, so the earlier release refuses the directory instead of reading files of two formats.
         os.rename(verified / IDENTITY, directory / IDENTITY)
         sync_directory(directory)
-    # Segments are moved in ascending order, so after a crash the highest remaining number is still the segment count.
+    # The new segments are moved in ascending order. Even after a crash, `numbers[-1]` is thus the new journal's last segment.
     if numbers := segments_in(verified):
         for path in (*directory.glob("journal-*.sum"), *directory.glob("journal-*.tmp"), *directory.glob("index.db*")):
             path.unlink()

@@ -5,8 +5,9 @@ In format 1, the store's hash holds its identity, and each partition P has its o
     trilogue:{CLUSTER/NAME/STORE/P}:head    hash: `end`, the sum of the entries' sizes; `chain`, a CRC over their headers
     trilogue:{CLUSTER/NAME/STORE/P}:log     hash: offset -> a frame or a control record
 
-For a compacted entry, `end` and `chain` use the original entry's size and header. `witness.json` records an `[end, chain]` that
-each log has reached. A log that does not pass through this point was restored from a backup, so the incarnation is raised.
+For a compacted entry, `end` and `chain` use the original entry's size and header. For each log, `witness.json` records values
+of `[end, chain]` that the log once had. If no prefix of the log has those values, the log was restored from a backup, so the
+incarnation is raised.
 
 The new segments are written and verified while the old keys still exist. Replacing the identity commits the migration. If a
 crash happens before that commit, the segments are written again. The old keys are deleted last, unless some entry was
@@ -166,7 +167,7 @@ class _OldLog:
             raise ProtocolError(f"a record of log {header.log_id}")
         payload = payload_of(stored, header)
         if header.flags == FLAG_COMPACTED and payload[_FLAGS_AT] == FLAG_FILL:
-            # A backfilled frame whose size has changed is stored after the header of its original FILL.
+            # This is a compacted FILL record. Its payload is the original FILL header, followed by the backfilled frame.
             entry: _Entry = FillRecord(self._partition, bytes(payload[HEADER_BYTES:]))
         elif header.flags in (0, FLAG_COMPACTED):
             entry = stored
@@ -247,7 +248,7 @@ def migrate(store: StoreLocation, identity: Identity, progress: Progress) -> Non
         logs = [_OldLog(connections, store, identity, partition, point) for partition, point in enumerate(points)]
         copy, copied_incarnation = JournalCopy(medium, identity), 1
         total_bytes = max(1, sum(log.end for log in logs))
-        # In the current format one record raises the incarnation for all partitions, so merge the logs by incarnation.
+        # The new journal has one incarnation record for all partitions, so copy the entries in order of their incarnation.
         for count, (incarnation, entry) in enumerate(heapq.merge(*(log.entries() for log in logs), key=itemgetter(0))):
             if incarnation > copied_incarnation:
                 copied_incarnation = incarnation

@@ -11,9 +11,9 @@
    frames wait for the next iteration, and the socket is not read until then.
 7. The accepting side *holds back* a peer's wire frames while the peer does not read its responses, has too many requests in
    flight, or is over its rate limits. The connecting side never holds back wire frames, so the two sides cannot deadlock.
-8. If several requests arrive in one chunk, their responses are batched into one socket write. Concurrent requests that start in
-   one loop iteration are batched too. Any other message is written immediately, after the batched messages, so the order never
-   changes.
+8. If several requests arrive in one socket read, their responses are batched into one socket write. Concurrent requests that
+   start in one loop iteration are batched too. Any other message is written immediately, after the batched messages, so the
+   order never changes.
 """
 
 from __future__ import annotations
@@ -229,7 +229,7 @@ class Connection(asyncio.Protocol):
 
     def reply_packed(self, request_id: int, *parts: bytes) -> None:
         """Send a response whose value is already serialized, as the concatenation of `parts`."""
-        payload = b"".join((pack_item([REPLY, request_id, 0, None])[:-1], *parts))  # strip the one-byte None
+        payload = b"".join((pack_item([REPLY, request_id, 0, None])[:-1], *parts))  # [:-1] drops the None placeholder
         (self._gather if self._has_more else self.send_packed)(pack_prefix(MARK, len(payload), crc32(payload)) + payload)
 
     def refuse(self, request_id: int, code: Code, text: str) -> None:
@@ -463,7 +463,7 @@ class Connection(asyncio.Protocol):
                     raise ProtocolError(f"a frame of {length} bytes: {self._bytes_max} at most")
                 start = offset + PREFIX_BYTES
                 end = start + length
-                # After `yield_to_loop`, pause even on a partial wire frame. Otherwise uvloop would read up to 8 MB more.
+                # After `yield_to_loop`, stop reading even if this wire frame is incomplete, or uvloop reads up to 8 MB more.
                 if size < end and not self._must_yield:
                     break
                 if offset >= turn_bytes or not frames_left or self._must_yield:
@@ -530,8 +530,8 @@ class Connection(asyncio.Protocol):
     async def turn(self) -> AsyncIterator[None]:
         """Hold one of the peer's concurrency slots while reading from a store.
 
-        Each principal has a limited number of slots, and gets them only as fast as its rate limits allow. It therefore cannot
-        delay other clients. Raises `Unavailable` if the peer disconnects while it waits for a slot.
+        A principal has a limited number of slots, and gets them only as fast as its rate limits allow. This keeps one principal
+        from delaying other clients. Raises `Unavailable` if the peer disconnects while it waits for a slot.
         """
         if (principal := self.principal) is None:
             yield

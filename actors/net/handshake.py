@@ -40,8 +40,8 @@ NONCE_BYTES: Final = 32
 TLS_ONLY: Final = "this port speaks only TLS"
 WRONG_TOKEN: Final = "the token is wrong, or was retired: use the token file that `trilogue up` wrote, or ask for a new token"
 TOO_OLD: Final = "is too old for the one that it talks to"
-"""The text that identifies a rejected handshake as a version mismatch. It must not change. An error code cannot replace it,
-because released connectors accept a rejection only in the form `[1, text]`."""
+"""A connector recognizes a version mismatch by this text in the rejection, so the text must not change. An error code cannot
+be used instead, because earlier releases accept a rejection only in the form `[1, text]`."""
 _CLIENT_IS_OLDER: Final = " (the client is the older side)"
 _SERVER_IS_OLDER: Final = " (the server is the older side)"
 Send = Callable[[list[Any]], None]
@@ -138,8 +138,8 @@ class Handshake:
         """Verify a response to the challenge. Return the matching system token, the peer's rights and this side's proof."""
         match answer if len(answer) != 4 else [*answer, ""]:
             case [b"TRLG", int(), bytes(nonce), bytes(proof), str(grant)] if len(nonce) == NONCE_BYTES:
-                # Also try the token with a byte order mark. Earlier releases treat a file's mark as part of the token, even
-                # when they derive restricted tokens from it.
+                # Also try the token with a byte order mark. If the token file starts with one, earlier releases treat it as
+                # part of the system token, and derive restricted tokens from that value.
                 for token, mark in product(self._trust.tokens(), ("", "\ufeff")):
                     secret = secret_of(mark + token, grant)
                     if hmac.compare_digest(proof, _proof(secret, b"connector", self._nonce, nonce)):

@@ -1,11 +1,13 @@
 """Listens on an address and admits only authenticated peers. Rules:
 
 1. Unauthenticated connections never displace authenticated ones. If there are too many unauthenticated connections, the server
-   closes the oldest one of the host that has the most. A host whose handshakes fail repeatedly is *suspect*. Because TLS
-   handshakes are expensive, the handshakes of suspect hosts run in a thread, and only one starts every `suspect_gap_ms`. If a
-   suspect host also has authenticated peers, its new connection waits behind at most `suspects_max` others.
-2. Every message from a principal is authorized here, on every port (``protocol.rights``), and is read only as fast as its rate
-   limits allow. A quarter of all connections is reserved for the system token.
+   picks the host with the most of them and closes that host's oldest. A host whose handshakes fail repeatedly is *suspect*.
+   Because TLS handshakes are expensive, the handshakes of suspect hosts run in a thread, and only one starts every
+   `suspect_gap_ms`. The other suspect connections wait in a queue. Once `suspects_max` are waiting, a host that also has an
+   authenticated connection skips the queue.
+2. The server checks each message from a principal against the principal's rights (``protocol.rights``), on every port. It reads
+   these messages only as fast as the principal's rate limits allow. A quarter of all connections is reserved for the system
+   token.
 3. When a peer's token expires or is retired, the peer must prove that it has another token with the same rights. If it cannot,
    it is disconnected.
 """
@@ -51,7 +53,7 @@ class Server:
         self.counts = Counts()
         self._unauthenticated: dict[str, dict[Connection, None]] = {}  # unauthenticated connections by host, oldest first
         self._unauthenticated_count = 0
-        self._failed_upto_s: dict[str, float] = {}  # when each host's penalty ends; a failed handshake adds `failure_ms`
+        self._failed_upto_s: dict[str, float] = {}  # host -> end of its penalty; each failed handshake adds `failure_ms`
         self._suspects: dict[Connection, None] = {}  # connections from suspect hosts that await their handshake
         self._tls_executor = ThreadPoolExecutor(1, thread_name_prefix="trilogue-handshakes")
         self._greeting = Timer(self._greet_suspect)

@@ -3,8 +3,8 @@
 A certificate directory has the layout of a Kubernetes secret: `ca.crt` (the trusted authorities), plus `tls.crt` and `tls.key`,
 which a client needs only for mutual TLS. Rules:
 
-1. The actors' certificate names no address, as addresses change. It is issued for the name `trilogue`, unless a file called
-   `name` gives another name.
+1. The actors' certificate contains no host address, because addresses change. It is issued for the name `trilogue`, unless a
+   file called `name` gives another name.
 2. Each new connection uses the current files. If the current files are unusable, the last valid certificates stay in use.
 3. An acceptor first sends a fixed plaintext *preamble*, so that either side can report a mismatch in TLS settings. Neither side
    ever falls back to plaintext.

@@ -4,7 +4,8 @@ The caller holds the directory's lock. Files are created atomically: each is wri
 and then the directory is synced. A failed sync is never retried.
 
 New files are preallocated, not zero-filled. Preallocating 64 MiB takes 0.4 ms. Zero-filling takes at least 230 ms, and delays
-other syncs on that disk by 20 to 35 ms. It would make a 64 KiB append only 0.07 ms faster, and a small append no faster.
+other syncs on that disk by 20 to 35 ms. In return, zero-filling would save only 0.07 ms on a 64 KiB append, and nothing on a
+small one.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ class FilesMedium:
         self.directory = directory
         self.segment_bytes = segment_bytes
         self.capacity = 0
-        self.next_incarnation = 0  # Always 0, because `scan` detects the loss of synced data on a disk.
+        self.next_incarnation = 0  # This backend never reports data loss, because the startup scan detects it in the files.
         self.is_remote = False
         self._segment, self._fd, self._path = 0, -1, directory
         self._kept: dict[int, tuple[int, Path]] = {}  # segment -> (descriptor, path), in order of opening
@@ -253,7 +254,7 @@ class FileDraft:
     """A new version of a closed segment file. After a crash, either the old or the new version exists."""
 
     def __init__(self, directory: Path, segment: int, replaced: Callable[[], None]) -> None:
-        """`replaced` is called after the rename, because an open descriptor would keep the old file's data on disk."""
+        """`replaced` is called after the rename to close the old file's descriptors, so that its disk space is freed."""
         self._directory, self._replaced = directory, replaced
         self._path = segment_path(directory, segment)
         self._temporary = self._path.with_name(self._path.name + ".tmp")

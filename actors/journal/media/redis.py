@@ -14,11 +14,12 @@ A store has these keys, all in one hash slot:
 3. If a script is refused because the server is out of memory, the store still serves reads (`JournalFull`). Any other failure
    stops all writes (`JournalBroken`).
 4. The server is checked every second. The process exits if the server was flushed, restored or made less durable, or if another
-   process took ownership. The check uses every connection, so none is closed for being idle.
-5. `witness.json` in the store's directory records what the server has acknowledged (`Witness`). A server with less data than
-   that was restored from a backup, or was a lagging replica. The store may then have lost data. The same is assumed if the
-   witness file is missing. In both cases, `next_incarnation` stays set until an identity with that incarnation has been
-   written.
+   process took ownership. The check uses each of the store's connections, so that the server does not close any of them as
+   idle.
+5. `witness.json` in the store's directory records what the server has acknowledged (`Witness`). If the server has less data, it
+   was restored from a backup or was a lagging replica, so the store may have lost data. A loss is also assumed if the witness
+   file is missing. The store must then raise its incarnation: `next_incarnation` holds the new number until that number is
+   saved in the store's identity.
 """
 
 from __future__ import annotations
@@ -117,9 +118,9 @@ class Witness(NamedTuple):
     While the store is writing, the witness lags by about a second. If the process exits because of a server problem, it first
     updates and syncs the witness.
 
-    The witness states that the server had executed `changes` writes, and that the log's owner was then one of `owners`. These
-    two fields suffice to detect data loss, because an owner stops writing at its first failure. `nodes` lists the Redis
-    Cluster's nodes, which are tried if the node in the URL is gone.
+    The witness states that the server had executed `changes` writes, and that the log's owner was then one of `owners`. A
+    server with fewer writes or another owner may have lost data. This check is enough, because an owner stops writing at its
+    first failure. `nodes` lists the Redis Cluster's nodes, which are tried if the node in the URL is gone.
     """
 
     store: str
@@ -180,8 +181,8 @@ class RedisMedium:
     ) -> None:
         """Connect to the server. Raises `ServerUnusable` if it is unreachable or not configured for durability.
 
-        `owner` is a UUID for this process. `jump` is a random number. It is added to the next incarnation if the store's
-        earlier incarnations are unknown. A caller that only reads needs neither argument.
+        `owner` is a UUID for this process. `jump` is a random number that is added to the incarnation if the witness is lost,
+        to avoid reusing an earlier incarnation. A caller that only reads needs neither argument.
         """
         self.name = address.shown
         self.directory = directory
@@ -192,7 +193,7 @@ class RedisMedium:
         self._address, self._timeout_ms = address, limits.redis_timeout_ms
         self._owner, self._jump = owner, jump
         self._key = store_key(cluster, name)
-        self._identity: Identity | None = None  # Also None while a possible loss of data is not yet recorded.
+        self._identity: Identity | None = None  # After a possible data loss, None until the incarnation has been raised.
         self._segment = self._changes = 0
         self._witness = read_witness(directory)
         self._store = self._witness.store if self._witness is not None else ""  # The store's UUID.
@@ -238,8 +239,8 @@ class RedisMedium:
     def _compare(self, known: Identity, owner: str, changes: int) -> None:
         """Compare the server's state with the witness, and set `next_incarnation` if the server may have lost data.
 
-        A detected loss is recorded in the witness file. It is thus detected again after a restart, until the incarnation has
-        been raised.
+        On a mismatch, the witness file's list of owners is cleared. The comparison then fails after every restart, until the
+        store has raised its incarnation.
         """
         witness = self._witness
         if witness is None or witness.store != known.store:
@@ -453,7 +454,7 @@ class _Reads:
     """The thread-safe connection for everything except appends. If it is lost, the next request reconnects."""
 
     def __init__(self, server: CheckedRedisServer, reach: tuple[RedisAddress, Credentials, bytes, int]) -> None:
-        """`server` must be a server whose settings were just checked over another connection."""
+        """The caller must have just checked the settings of `server`, using another connection."""
         self.server = server
         self._reach = reach
         self._open = False
@@ -509,7 +510,7 @@ def _text(response: object) -> str:
 class UnusableStoreWatcher:
     """Polls the Redis data of a store that could not be opened, until an operator removes or replaces that data. Read-only.
 
-    The store must be reopened if its identity or owner changes; a restored backup has a different owner.
+    The store must be reopened once the identity or the owner on the server changes. Restoring a backup changes the owner.
     """
 
     needs_polling = True

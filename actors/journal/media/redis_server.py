@@ -6,8 +6,8 @@
 4. A server is used only if it guarantees durability (`inspect_redis_server`): acknowledged writes are on its disk and stay
    there. The server must write an append-only file, and sync it before it responds. It must not skip syncs, evict keys or be a
    replica. It must have at least as many replicas as the URL specifies. A setting that the server does not reveal counts as
-   unsafe. WAITAOF cannot replace `appendfsync always`, because with `everysec` Valkey 8.0 responds to WAITAOF before it has
-   synced.
+   unsafe. `appendfsync always` is required even if the server has the WAITAOF command. With `appendfsync everysec`, Valkey 8.0
+   responds to WAITAOF before it has synced.
 5. All keys of a store are in one hash slot. The node with that slot is looked up when the store connects. If the slot moves
    later, commands get the `RedisErrorReply` MOVED. If the node in the URL is gone or has become a replica, the other known
    cluster nodes are tried.
@@ -51,7 +51,7 @@ def _authority(ca_file: str) -> dict[str, str | None]:
 
     The option is normally the file's path. If `read_pem` had to clean up the file's text, the option is the cleaned text.
     """
-    with contextlib.suppress(OSError):  # The first connection reports a file that cannot be read.
+    with contextlib.suppress(OSError):  # An unreadable file is reported later, by the first attempt to connect.
         if ca_file and (pem := read_pem(ca_file)) != Path(ca_file).read_bytes() and b"BEGIN CERTIFICATE" in pem:
             return {"ssl_ca_data": pem.decode("ascii", "ignore")}
     return {"ssl_ca_certs": ca_file or None}
@@ -289,8 +289,8 @@ class RedisServerInfo(NamedTuple):
 def inspect_redis_server(link: RedisConnection, *, opening: bool = False) -> RedisServerInfo:
     """Check the server's settings and return its properties. Raises `ServerUnusable` with the problem found.
 
-    With `opening`, a server that lacks WAITAOF is refused while it rewrites its append-only file. The server may just have been
-    switched from `appendonly no`. In that case, no write is durable until the file is complete.
+    `opening` means that a store is being opened. A server without WAITAOF is then refused while it rewrites its append-only
+    file. The reason is that `appendonly` may have just been turned on, and then no write is durable until the rewrite ends.
     """
     place = link.place
     try:
@@ -349,7 +349,7 @@ def sync_problem(response: object) -> str:
 
 
 def _check_replicas(link: RedisConnection, credentials: Credentials, timeout_ms: int) -> None:
-    """Raise `ServerUnusable` if WAITAOF could count a replica that has not synced.
+    """Raise `ServerUnusable` if a Redis replica's settings let it confirm a write to WAITAOF before syncing it.
 
     A replica that is unreachable from here is skipped: the store's durability rests on the primary's disk.
     """

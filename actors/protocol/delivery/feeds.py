@@ -3,18 +3,18 @@
 Pure. In each group, one worker *owns* the partition. Ownership only decides which worker does the work, so two simultaneous
 owners duplicate work but cause no harm. Rules:
 
-1. Partition p is owned by the worker in slot (`place`) p modulo the number of slots. If that worker is gone, the next slot's
+1. Each worker has a numbered slot (`place`). Partition p belongs to slot `p % slots`. If that worker is gone, the next slot's
    worker takes over immediately. Workers in the same slot divide that slot's partitions among themselves.
 2. After a response, a worker must send its next request within `feed_silent_ms`, or it cannot be the owner. A worker that has
    lost ownership is always notified of the loss before it becomes the owner again, because its in-memory state is stale.
-3. A request names a frame. It gets a response once there are runs after that frame, when ownership changes, or after
-   `feed_wait_ms`.
+3. Workers use long polling. A request names a frame, and gets a response once there are runs after that frame, when ownership
+   changes, or after `feed_wait_ms`.
 4. The newest runs, up to `feed_bytes_max`, stay in memory while any worker is connected. A worker reads from the stores if a
    frame is no longer in memory, or was committed before the worker connected.
 5. Internal `$trilogue/` sessions are left out of the feed, except those that schedule handler timers (`ALARMS`).
 6. After a pattern reader's request, the feed also stays in memory for twice `feed_wait_ms`. A pattern reader must get each
-   message once, and in its current form. It therefore reads from a store if its position is inside a group of frames that were
-   committed together. It also does so if a trim, an edit or a deletion follows its position.
+   message once, and in its current form. It therefore reads from a store in two cases: its position is inside a group of frames
+   that were committed together, or a trim, an edit or a deletion was logged after its position.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from trilogue.actors.protocol.limits import Limits
 ALARMS: Final = f"{RESERVED}alarms/"
 PAGE_OVERHEAD_BYTES: Final = 128
 COMMITS_BEHIND_MAX: Final = 4096
-"""A pattern reader that is more than this many commits behind must read from a store."""
+"""A pattern reader must read from a store if it lags by more than this many batches of committed frames."""
 Record = TypeVar("Record", bound=Sequence[Any])
 
 
@@ -68,7 +68,7 @@ class FeedResponse(NamedTuple):
 class _Commit(NamedTuple):
     """The runs of the frames from `after` + 1 to `upto`.
 
-    `chunks` are built only for pattern readers, and refer to the same bytes as `pages`.
+    `pages` holds the runs in packed form. `chunks` wraps the same bytes, and is built only if there are pattern readers.
     """
 
     after: int
@@ -120,7 +120,7 @@ class Feeds:
         return self._answers(followers, now_ms)
 
     def committed(self, upto: int, runs: Iterable[Sequence[Any]], now_ms: int) -> list[FeedResponse]:
-        """Add newly committed runs from the frames up to `upto`. Call this only while `is_kept`."""
+        """Add newly committed runs from the frames up to `upto`. Call this only while the feed is in use (`is_kept`)."""
         after, self._committed = self._committed, upto
         if not (new_runs := in_feed(runs)):
             return []
@@ -152,7 +152,7 @@ class Feeds:
     def fill(self, builder: PageBuilder, committed: int, now_ms: int, *, may_serve: bool) -> bool:
         """Add the runs after a pattern reader's position to its page. Return False if they must be read from a store.
 
-        If `may_serve` is false, no runs are added. The position then advances only if no runs follow it.
+        If `may_serve` is false, the feed supplies no runs: the result is False unless the reader has no new runs to get.
         """
         self._keep(committed)
         self._followed_until_ms = now_ms + 2 * self._limits.feed_wait_ms

@@ -1,12 +1,12 @@
-"""Builds the pages of a reader that follows a pattern, from a partition's feed (``feeds``) or from a store's frames. Pure.
+"""Builds the responses (*pages*) for pattern readers, from a partition's feed (``feeds``) or from a store's frames. Pure.
 
 1. A `LogPosition` counts messages, not records or bytes. A trimmed run keeps its message count (``compacted_frame``), so
    compaction does not change what a position means. The feed and the stores use the same positions.
 2. A position counts the messages of all sessions except the internal ones, so it does not depend on the pattern or on rights.
 3. A page has only the sessions that match each of the request's filters, and never an internal session.
 4. Removed messages appear in a page as a `Gap`, in their place in the log.
-5. A page normally ends between two runs. It ends inside a run if that run's edits do not fit. Every page advances the reader's
-   position, unless the reader is at the end of the log.
+5. A page normally ends between two runs. It ends inside a run if the run's edited bodies are too large for the page. Every page
+   advances the reader's position, unless the reader is at the end of the log.
 6. The feed keeps its runs packed, in `Chunk`s. A chunk is decoded only if the page takes some of its messages but not all.
 """
 
@@ -26,13 +26,13 @@ FILTERS_MAX: Final = 2
 PATTERNS_MAX: Final = 256
 """The maximum number of patterns in one filter."""
 FILTER_CHARACTERS_MAX: Final = 8192
-"""The maximum total length of one filter's patterns, which a server compiles in one step."""
+"""The maximum total length of one filter's patterns. This limits the time that a server spends compiling them."""
 MESSAGE_OVERHEAD_BYTES: Final = 128
-"""The size that each message adds to a page, besides its body and headers. A gap adds only this amount."""
+"""The bytes that each message counts towards a page's size, besides its body and headers. A whole `Gap` counts this once."""
 RUNS_MIN: Final = 1024
 """The number of runs between checks of a page's time limit.
 
-Checks are rare, because a page that ends inside a frame makes the next page decode that frame again.
+The number is large because ending a page inside a frame is costly: the next page must decode that frame again.
 """
 CHUNK_RUNS_MAX: Final = 256
 NUMBER_END: Final = 1 << 62
@@ -42,7 +42,7 @@ Filters = Sequence[Sequence[str]]
 
 
 class LogPosition(NamedTuple):
-    """A place in a partition's log: after all frames up to `frame`, and after the `passed` messages that follow them."""
+    """A reader's position in a partition's log. It has read all frames up to `frame`, and then `passed` more messages."""
 
     frame: int = 0
     passed: int = 0
@@ -105,10 +105,9 @@ class PageQuery(NamedTuple):
 
 
 Current = Callable[[Run | TrimmedRun, int], Iterable[Run | Gap | int]]
-"""A function that takes a stored run and the number of its messages to skip.
+"""A function that applies later edits and trims to a stored run. Its second argument is how many leading messages to skip.
 
-It returns the current form of the remaining messages, or of only the first few of them. An int in the result stands for that
-many messages that the page omits.
+The result may stop before the end of the run. An int in the result is a count of messages that the page omits.
 """
 
 
@@ -190,10 +189,10 @@ class PageBuilder:
                 counted += len(item[7])
 
     def _add_runs(self, runs: Iterable[Run | TrimmedRun], counted: int, current: Current) -> int | None:
-        """Add runs to the page, and return the updated message count.
+        """Add runs to the page. If the page ends among them, set `position` and return None.
 
-        `counted` is the number of messages between `position.frame` and these runs. If the page ends, set `position` and return
-        None instead.
+        `counted` is the number of messages between frame `position.frame` and these runs. If the page does not end, return
+        `counted` plus the messages in these runs.
         """
         (frame, skip), taken = self.position, 0
         matches, entries = self._matches, self.entries

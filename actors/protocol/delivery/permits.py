@@ -28,7 +28,7 @@ CONCURRENCY_MAX: Final = 1_000_000
 
 
 class Declaration(NamedTuple):
-    """The items of a PERMITS message. `received` counts all permits of this class that arrived on the current connection."""
+    """A worker's PERMITS message for one actor class. `received` counts the permits it has got on its current connection."""
 
     name: str  # GROUP/CLASS
     worker: bytes
@@ -60,16 +60,16 @@ class _Holder:
     held: int = 0  # Includes the permits in flight.
     wanted: int = 0
     granted: int = 0  # All permits that were sent on this connection.
-    heard_ms: int = 0  # The value of `_listened_ms` at the worker's last declaration.
+    heard_ms: int = 0  # When the worker last declared, on the clock that pauses while all workers are silent (rule 3).
     ticket: int = 0  # The worker's place in the queue.
 
 
 class PermitTable:
-    """Tracks the permits of all capped classes. It needs no timer, because waiting workers keep declaring."""
+    """Tracks the permits of all capped classes. It needs no timer, because waiting workers resend their requests regularly."""
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
-        # By class and worker. The number of worker connections limits its size.
+        # {actor class: {worker: its permits}}. The size is bounded by the number of worker connections.
         self._holders: dict[str, dict[bytes, _Holder]] = {}
         self._tickets = count()
         self._grants_from_ms: int | None = None

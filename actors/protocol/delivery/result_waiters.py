@@ -3,10 +3,10 @@
 Pure. A *source* is a client's connection. Rules:
 
 1. A result is delivered only once the actor's commit is stored, so a caller never sees an effect that can be lost.
-2. A source can declare actor classes (`listen`). It then waits for the result of each call that it sends to them, starting at
-   the call's ack. No worker has seen the call at that point, so `committed` sees every commit that handles it.
-3. A call that was stored earlier may already be handled. Its waiter is called *late*. For a late waiter, a *lookup* also
-   searches the log for the result.
+2. A source can ask for the results of all its calls to certain actor classes (`listen`). The wait for each result starts when
+   the call is acked. No worker has seen the call at that point, so the commit with the result cannot be missed.
+3. A waiter is *late* if it starts to wait after the call was stored, so the call may already be handled. For a late waiter, a
+   *lookup* also searches the log for the result.
 4. If a commit has handled a call but has no result for it, the wait ends with None. For a late waiter, the lookup is repeated
    instead, because an earlier commit may have the result. A lookup is also used if the source cannot receive at the moment, so
    that its result need not be buffered.
@@ -70,7 +70,7 @@ class ResultWaiters:
             raise ProtocolError("a LISTEN message has an unknown shape, or too many classes")
 
     def acked(self, source: Hashable, acks: Iterable[Sequence[Any]]) -> list[ResultLookup]:
-        """Register a listening source as a waiter for its newly acked calls. Return lookups for the duplicates (rule 3)."""
+        """Make a source wait for the results of its newly acked calls. Return lookups for calls stored earlier (rule 3)."""
         groups, lookups = self.listeners[source], list[ResultLookup]()
         for session, _, _, count, first_seq, duplicate in acks:
             group = groups.get(session.partition("/")[0])
@@ -81,7 +81,7 @@ class ResultWaiters:
             elif self._counts[source] + count <= WAITERS_MAX:
                 self._counts[source] += count
                 actor = self._actor(group, session)
-                # Seqs can arrive out of order: acks are grouped by source, and a late waiter may name a future call.
+                # Waiters are not always added in seq order. Acks come grouped by source, and `wait_late` may add a future seq.
                 if actor.waiters and first_seq < next(reversed(actor.waiters)):
                     actor.is_sorted = False
                 for seq in range(first_seq, first_seq + count):

@@ -207,10 +207,12 @@ class Client:
         compare-and-set, read up to number k and then write number k + 1: exactly one concurrent caller succeeds. Messages from
         `send` are numbered separately, and do not take these numbers.
 
-        Raises `ConflictingRetry` if the number is taken, and `NumberTooHigh` if number n - 1 is still free. In both cases
-        nothing was stored. But if the number is taken by a message with the same body, the call succeeds, and `Ack.duplicate`
-        is true. So include a unique id in the body, to tell your write from another caller's. A trimmed message cannot be
-        compared, so it counts as a conflict, even if this call stored it and lost the response.
+        If number n - 1 is still free, the call raises `NumberTooHigh`. If number n is taken, nothing new is stored:
+
+        - If that message has the same body, the call succeeds, and `Ack.duplicate` is true. Include a unique id in the body,
+          to tell your write from another caller's.
+        - If it has another body, the call raises `ConflictingRetry`.
+        - If it was trimmed, the call also raises `ConflictingRetry`, even if the message was this call's own.
 
         The message bypasses the outbox. After `Unavailable` or a cancellation, the message may have been stored; repeat the
         call to find out. Invalid names, bodies and headers raise the same errors as in `post`.

@@ -128,7 +128,7 @@ class MemoryMedium:
     def reason_to_end(self, full: bool) -> str:
         """Return a reason to restart, or "" if there is none.
 
-        A restart is needed if ownership was lost, or if a full disk has space again.
+        A restart is needed if another process has taken over the log, or if a full disk has space again.
         """
         if self._disk.owner != self._owner:
             return f"another process has taken {self.name}"

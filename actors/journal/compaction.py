@@ -45,9 +45,9 @@ from trilogue.actors.protocol.format.frames import (
 from trilogue.actors.protocol.invariants import require
 
 STEP_BYTES: Final = 256 * 1024
+"""A compaction step ends after this many bytes, so that it takes only a few ms."""
 RECORD_COST_BYTES: Final = 32 * 1024
-"""A compaction step ends after `STEP_BYTES`, so that it takes only a few ms. Copying even a small record takes 0.1 ms, so each
-record counts as this many extra bytes."""
+"""Each record counts as this many extra bytes of a step, because copying even a small record takes 0.1 ms."""
 _MAGIC_BYTES: Final = MAGIC.to_bytes(4, "little")
 
 LeftOf = Callable[[int, int, Position, bytes], bytes]

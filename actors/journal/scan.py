@@ -521,7 +521,7 @@ class Scanner:
         self._obey(offset, header, join.fence)
         state = self._partition(join.partition)
         if join.number <= state.joins:
-            raise _UnreadableRecord(offset, f"join {join.number} of epoch {join.epoch} after join {state.joins}", header)
+            raise _UnreadableRecord(offset, f"JOIN {join.number} of epoch {join.epoch} is out of order", header)
         state.join(join.number, join.first, join.prev_crc, join.intervals)
         self.replay(join)
 

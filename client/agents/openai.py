@@ -57,7 +57,7 @@ class TrilogueSession:
         # The message number of this object's last write. A compaction's summary is assumed to cover the items up to that write.
         # If this is None, the summary is assumed to cover the items that the SDK read for the compaction.
         self._last_change_n: int | None = None
-        self._not_summarized: list[str] = []  # Items from other clients that the last compaction kept.
+        self._not_summarized: list[str] = []  # Other clients' items that were kept when the history was last summarized.
         self._compaction_read_n: int | None = None
         self._last_reads_n: deque[int] = deque(maxlen=2)
 

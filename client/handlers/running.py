@@ -40,7 +40,7 @@ class CallHost(Host, Protocol):
         """Notify the dispatcher that the session's call is still running."""
 
     async def committed(self, cell: HandledSession) -> None:
-        """Wait until the session's most recently reported call result has been written."""
+        """Wait until the commit for the last result passed to `report` has been written."""
 
     def warn(self, key: str, text: str) -> None:
         """Report a probable mistake, once for each key."""

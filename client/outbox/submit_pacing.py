@@ -29,9 +29,12 @@ FLOOD_RUNS_MAX: Final = 1_500
 class Pacer:
     """Decides when one partition's waiting messages are submitted. Without arguments it delays nothing.
 
-    `submit_at(time)` must make the client try to submit at that time. `poll(pacer)` must make the client call `is_ready` after
-    each iteration of the event loop, and submit once the result is True. The outbox sets `has_grown` when it adds messages, and
-    `is_awaited` when one of them comes from `send`.
+    The client passes two callbacks:
+
+    - `submit_at(time)` schedules an attempt to submit.
+    - `poll(pacer)` makes the client call `is_ready` after each loop iteration, and submit once that returns True.
+
+    The outbox sets `has_grown` when it adds messages. It also sets `is_awaited` if one of them comes from `send`.
     """
 
     __slots__ = (

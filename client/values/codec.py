@@ -30,7 +30,7 @@ class ValueCodec:
     def dump(self, value: Any, memory: Memory | None = None) -> bytes:
         """Serialize the value, or raise `BadValue`.
 
-        Pass the `memory` that `load` filled, to keep stored fields that the value's classes no longer have.
+        `load` saves stored fields that a class no longer defines in `memory`. Pass that object to store them again.
         """
         memory = memory or Memory()
         try:

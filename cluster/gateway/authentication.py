@@ -143,7 +143,7 @@ def check_member_may(rights: Rights, mutation: Mutation) -> None:
     """Raise `BadRequest` unless the member may apply the mutation. Raise `InvalidSession` for an invalid session name."""
     check_session(mutation.session)
     if refusal := rights.relay_refusal(mutation, rights.name):
-        raise BadRequest(403, f"{refusal.rpartition(': ask for')[0]}: ask the application for a token that may")
+        raise BadRequest(403, f"{refusal.rpartition(': ask for')[0]}: ask the application for a token with that right")
 
 
 # ---------------------------------------------------------------------- limits

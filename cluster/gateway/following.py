@@ -77,7 +77,7 @@ class PatternResponse:
 
     def __init__(self, client: Client, query: FollowQuery, rights: Rights, limits: Limits) -> None:
         if not (readable := [pattern for pattern in rights.read if not pattern.startswith(HIDDEN)]):
-            raise BadRequest(403, f"the token of {rights.name} may not read: ask the application for a token that may")
+            raise BadRequest(403, f"the token of {rights.name} may not read: ask the application for a token with that right")
         try:
             check_patterns(readable)
         except InvalidSession as error:

@@ -410,7 +410,7 @@ class Gateway:
 
     async def _retention(self, call: AdmittedRequest) -> HttpResponse:
         if not call.rights.watch:
-            return problem(403, f"the token of {call.rights.name} may not watch the system: ask for a token that may")
+            return problem(403, f"the token of {call.rights.name} may not watch the system: ask for a token with that right")
         return json_response(policy_as_json(await self._client.retention()))
 
     async def _unread(self, call: AdmittedRequest) -> HttpResponse:

@@ -87,7 +87,7 @@ class Staging:
         self._database.executemany("INSERT INTO rows VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", values)
 
     def arrange(self, on_message: Callable[[], object]) -> None:
-        """Give every row its seq and fingerprint. Conflicting seqs are reported to the findings."""
+        """Give every row its seq, and a hash of its session up to that row. Conflicting seqs are recorded as input errors."""
         database = self._database
         database.execute("CREATE INDEX in_order ON rows (session, seq)")
         rows = database.execute("SELECT rowid, * FROM rows ORDER BY session, seq, rowid")

@@ -281,7 +281,7 @@ def start_system(
         running: Desired = ray.get(supervisor.desired.remote())
         # Concurrent starts use the same actor names, so this Supervisor may belong to another start.
         if running.data != desired.data:
-            raise SettingsDiffer(f"another process has just started the system of {running.data} on this Ray: use another Ray")
+            raise SettingsDiffer(f"this Ray cluster has just started to run the system in {running.data}: use another cluster")
         on_servers = {name: handles[name] for name in store_names(desired.record) if desired.record.server_of(name)}
         _wait_for_partitions(desired, supervisor, deadline, progress, _report_unopened(on_servers))
     except BaseException as error:

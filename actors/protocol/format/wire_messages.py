@@ -52,7 +52,8 @@ class MessageType(IntEnum):
     STATUS = 4
     # [text]: the reason why this connection is being closed
     GOODBYE = 5
-    # [id, after, level, last] -> [event …]: the latest events since the time `after`, from all actors on the receiver's machine
+    # [id, after, level, last] -> [event …]: log events since the time `after`, from all actors on the receiver's machine.
+    # `level` is the minimum logging level, and `last` is the maximum number of events.
     LOGS = 6
 
     # ---------------------------------------------------------------- a SessionActor to a client

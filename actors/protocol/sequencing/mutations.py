@@ -262,8 +262,8 @@ def types_match(one: str, other: str) -> bool:
 def resolve_duplicate(mutation: Mutation, duplicate: MutationResult, originals: Sequence[Numbered]) -> MutationResult:
     """Return the response to a mutation whose number is already used, by comparing it with the logged `originals`.
 
-    A trimmed or erased original matches any body. If both the bodies and the send time match, the caller is retrying after a
-    lost response, so the outcome is DONE.
+    An original that was trimmed or erased cannot be compared, so it counts as equal. Equal bodies with the same send time mean
+    that the caller has lost the first response. The caller then gets a success, as if its mutation had just been stored.
     """
     bodies, other = mutation.bodies, duplicate._replace(outcome=MutationOutcome.OTHER_BODY)
     runs = [one for one in originals if isinstance(one, Run | TrimmedRun)]

@@ -44,7 +44,7 @@ class Column(NamedTuple):
     convert: Callable[[Any], Any] = lambda value: value
 
     def cell(self, value: Any) -> Any:
-        """Convert a value that may be None."""
+        """Convert a value to this column's Arrow type. None stays None."""
         return None if value is None else self.convert(value)
 
 

@@ -1,9 +1,10 @@
 """The deprecated `trilogue verify --repair`, which returns when the stores are intact again.
 
-A running system backfills damaged stores from their peers. So the repair starts the stopped system on a private Ray cluster,
-verifies it until the backfill is complete, and stops it again. Starting the system discards any frame that no store has, so the
-repair then requires `--accept-loss`. If no store's index lists the lost frame's contents, the module `accept_loss` writes a
-placeholder for the frame, and the system is started again.
+The repair starts the stopped system on a private Ray cluster, because a running system backfills its damaged stores. When
+verification shows that the backfill is complete, the repair stops the system again.
+
+A frame that no store has is lost. Starting the system discards such a frame, so the operator must pass `--accept-loss`. A lost
+frame may also be missing from every index. The module `accept_loss` then writes a placeholder for it, and the system restarts.
 """
 
 from __future__ import annotations

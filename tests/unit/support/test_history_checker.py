@@ -698,7 +698,7 @@ def test_an_event_of_unknown_kind_is_refused(tmp_path: Path) -> None:
         load(tmp_path)
 
 
-def test_two_messages_with_the_same_test_id_are_a_recorder_error(run: GoodRun) -> None:
+def test_checker_rejects_a_history_that_records_one_send_twice(run: GoodRun) -> None:
     run.history.handed.append(run.history.handed[0])
     with pytest.raises(ValueError, match="the same mark"):
         check_history(run.history, run.stores)

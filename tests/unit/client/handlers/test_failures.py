@@ -335,7 +335,7 @@ async def test_a_handler_that_is_never_called_is_reported(
     assert len(app.group.warnings) == count
 
 
-def test_a_wide_pattern_covers_a_narrow_one_only_if_it_matches_all_names_that_the_narrow_one_matches() -> None:
+def test_pattern_covers_another_only_if_it_matches_a_superset_of_its_names() -> None:
     names = ["".join(letters) for size in range(5) for letters in product("ab", repeat=size)]
     patterns = ["".join(parts) for size in (1, 2, 3) for parts in product(("a", "*", "?", "[!a]"), repeat=size)]
     matched = {pattern: {name for name in names if fnmatchcase(name, pattern)} for pattern in patterns}

@@ -113,7 +113,7 @@ def test_a_batch_stays_in_the_file_until_all_its_messages_are_settled() -> None:
     assert commits[1].queues == [("red", "ann", "a" * 32, 3, 0)]
 
 
-def test_settled_messages_in_a_restored_batch_are_deleted_instead_of_resent() -> None:
+def test_settled_messages_in_a_reopened_outbox_are_deleted_instead_of_resent() -> None:
     runs = [["red", sender, "a" * 32, 1, [1, 1], [b"1", b"2"]] for sender in ("ann", "bob")]
     outbox, commits = file_outbox(stored=OutboxContents("a" * 32, [("red", "ann", "a" * 32, 3, 0)], [(1, runs)]))
     bench = OutboxHarness(outbox)

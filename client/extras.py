@@ -10,7 +10,7 @@ from importlib import metadata
 def install_advice(extra: str) -> str:
     """Return a command that installs the packages of this extra into the running Python.
 
-    The command lists the extra's dependencies instead of `trilogue[extra]`. trilogue is not on a package index, so that name
+    The command lists the extra's dependencies instead of naming trilogue. trilogue is not on a package index, so that name
     could install someone else's package.
     """
     try:

@@ -67,7 +67,7 @@ class LoopThread:
         prepare()
         with contextlib.closing(self.loop):
             while not self._is_over:
-                # Keep the loop running if a task raises these exceptions. Whoever awaits the task still receives them.
+                # Keep the loop running if a task raises these exceptions. The task's waiters still receive them.
                 with contextlib.suppress(SystemExit, KeyboardInterrupt):
                     self.loop.run_forever()
 

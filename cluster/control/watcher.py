@@ -78,10 +78,10 @@ class ActorWatcher:
                         return address, await self._connect(name, address, lost), lost
                 except (TrilogueError, Refused) as error:
                     state.tokens_may_be_stale |= isinstance(error, NotAuthorized)
-                    if not search.is_unknown_to_ray:  # If Ray does not know the actor, keep the state that says so.
+                    if not search.is_unknown_to_ray:  # Otherwise keep Ray's error, which names the cause.
                         actor.state = str(error)
-                is_unlikely = search.is_unknown_to_ray and name in state.retired_stores
-                wait_ms = limits.supervisor_ask_ray_ms if is_unlikely else limits.supervisor_find_ms
+                is_retired = search.is_unknown_to_ray and name in state.retired_stores
+                wait_ms = limits.supervisor_ask_ray_ms if is_retired else limits.supervisor_find_ms
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(wait_ms / 1000):
                         await search.has_news.wait()
@@ -103,8 +103,8 @@ class ActorWatcher:
                 if name in state.actors and state.clock() - created_s > limits.supervisor_create_ms / 1000:
                     created_s = state.clock()
                     await self._create(name, actor)
-            is_patient = actor.address or name in state.retired_stores
-            wait_ms = limits.supervisor_ask_ray_ms if is_patient else limits.supervisor_look_ms
+            polls_slowly = actor.address or name in state.retired_stores
+            wait_ms = limits.supervisor_ask_ray_ms if polls_slowly else limits.supervisor_look_ms
 
     async def _connect(self, name: str, address: str, lost: asyncio.Future[str]) -> Connection:
         def on_closed(_: Connection, reason: str) -> None:

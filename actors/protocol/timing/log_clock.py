@@ -8,7 +8,7 @@ times are in µs. `boot_us` is CLOCK_BOOTTIME, which never jumps and keeps runni
    measures time with its own `boot_us`.
 3. Log time never goes backwards. While it is ahead of the stores' clocks, it runs slower by one part in `AHEAD_SLOWER`, until
    they catch up. Log time does not simply stop, because then nothing would expire.
-4. When log time leaps forward (a *clock jump*), the skipped interval does not count toward any message's age. A period without
+4. When log time jumps forward (a *clock jump*), the skipped interval does not count toward any message's age. A period without
    a writer does count, except for any jump of the stores' clocks in that period.
 5. If a log's last record is dated later than the stores' clocks, it was written while a clock was wrong. It is unknown when the
    error began, so the whole difference is treated as a clock jump.

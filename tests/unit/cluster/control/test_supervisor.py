@@ -243,11 +243,14 @@ def test_actor_that_restarts_at_the_same_address_is_found_without_waiting_for_th
             return await asyncio.Future()
 
         world.address_of = never_responds
+        world.created.clear()
         await world.lose(name)
         await is_asked.wait()
         restarted = Actor(name)
         await restarted.server.listen(address)
-        await until(lambda status: status["losses"] == {name: 1} and all_connected(status), supervisor)
+        status = await until(lambda status: status["watched"][name] == "connected", supervisor)
+        assert status["losses"] == {name: 1}
+        assert world.created == []
 
     in_world(test)
 

@@ -42,7 +42,7 @@ from trilogue.client.direct.batches import Batches, BatchHeaders, bodies_of
 from trilogue.client.direct.mutation_requests import MutationSender
 from trilogue.client.direct.read_positions import Positions
 from trilogue.client.direct.write_requests import Writes
-from trilogue.client.handlers.management.forgetting import forget
+from trilogue.client.durable.forgetting import forget
 from trilogue.client.outbox.deadlines import Deadlines, check_deadline
 from trilogue.client.outbox.outbox import Outbox, SenderQueue, Waiter, as_bytes, check_size, with_headers
 from trilogue.client.outbox.sqlite_file import OutboxOnDisk

@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from trilogue.actors.protocol.errors import TerminalError
-    from trilogue.client.handlers.calls import Context, Event
-    from trilogue.client.handlers.classes.definition import read_only, retried
-    from trilogue.client.handlers.management.rebuilding import RebuildReport
+    from trilogue.client.handlers.actor_classes import read_only, retried
+    from trilogue.client.handlers.context import Context, Event
     from trilogue.client.handlers.retries import DeadLetter, RetryPolicy
+    from trilogue.client.management.rebuilding import RebuildReport
     from trilogue.cluster.app import App, Workers
     from trilogue.cluster.export.datasets import read_sessions
     from trilogue.cluster.importing.job import ImportReport, import_messages
@@ -31,13 +31,13 @@ _HOMES = {
     "read_sessions": "cluster.export.datasets",
     "App": "cluster.app",
     "Workers": "cluster.app",
-    "Event": "client.handlers.calls",
-    "Context": "client.handlers.calls",
+    "Event": "client.handlers.context",
+    "Context": "client.handlers.context",
     "RetryPolicy": "client.handlers.retries",
     "DeadLetter": "client.handlers.retries",
-    "read_only": "client.handlers.classes.definition",
-    "retried": "client.handlers.classes.definition",
-    "RebuildReport": "client.handlers.management.rebuilding",
+    "read_only": "client.handlers.actor_classes",
+    "retried": "client.handlers.actor_classes",
+    "RebuildReport": "client.management.rebuilding",
     "TerminalError": "actors.protocol.errors",
     "import_messages": "cluster.importing.job",
     "ImportReport": "cluster.importing.job",

@@ -154,7 +154,7 @@ class Worker:
         import ray
 
         from trilogue.client import Client
-        from trilogue.client.handlers.worker import WorkerThread
+        from trilogue.client.workers.worker import WorkerThread
 
         # Make any client that a handler opens connect to the worker's own system.
         os.environ["TRILOGUE_NAME"] = name_of_system(namespace)
@@ -190,11 +190,11 @@ class Worker:
 
 async def _export_group(group: str, system: str) -> None:
     from trilogue.client import Client
-    from trilogue.client.handlers import operating
+    from trilogue.client.management import operator_commands
 
     async def status() -> dict[str, Any]:
         async with Client() as client:
-            return await operating.status(client, group)
+            return await operator_commands.status(client, group)
 
     await _export(system or NO_NAME, status, DEFAULT_LIMITS.handlers_metrics_ms)
 

@@ -15,14 +15,13 @@ from trilogue.actors.protocol.limits import WORKERS_MAX
 from trilogue.actors.protocol.messages import Ack
 from trilogue.client import Client, SyncClient
 from trilogue.client.connection.queries import SEQ_MAX, check_count
-from trilogue.client.handlers import operating
-from trilogue.client.handlers.calls import Function, Group
-from trilogue.client.handlers.classes.definition import add_actor_class
-from trilogue.client.handlers.management import listing, rebuilding
-from trilogue.client.handlers.management.rebuilding import RebuildReport
+from trilogue.client.handlers.actor_classes import add_actor_class
+from trilogue.client.handlers.context import Function, Group
 from trilogue.client.handlers.retries import DEFAULT_RETRY, RetryPolicy
-from trilogue.client.handlers.worker import WorkerThread
+from trilogue.client.management import listing, operator_commands, rebuilding
+from trilogue.client.management.rebuilding import RebuildReport
 from trilogue.client.sync import with_client
+from trilogue.client.workers.worker import WorkerThread
 from trilogue.cluster.local_workers import replace_older_code
 
 if TYPE_CHECKING:
@@ -150,7 +149,9 @@ class App:
         if isinstance(after, Ack) and after.session != session:
             raise InvalidRange(f"after= is an ack of session {after.session!r}: give an ack of {session!r}")
         seq = after.seq if isinstance(after, Ack) else check_count("after", after, 0, SEQ_MAX)
-        return _call_with(client, partial(operating.state, group=self.group, session=session, after=seq, timeout_s=timeout_s))
+        return _call_with(
+            client, partial(operator_commands.state, group=self.group, session=session, after=seq, timeout_s=timeout_s)
+        )
 
     @overload
     def ids(self, client: Client, of: type | str) -> Coroutine[Any, Any, list[str]]: ...
@@ -180,7 +181,7 @@ class App:
         committed state. The table is not a snapshot, because the rows are read one after another. Raises `UsageError` if a
         value does not fit its column.
         """
-        from trilogue.client.handlers.management import state_tables  # Imported lazily, because Arrow is slow to load.
+        from trilogue.client.management import state_tables  # Imported lazily, because Arrow is slow to load.
 
         return _call_with(client, partial(state_tables.table, selection=listing.select(self.group, of)))
 
@@ -192,7 +193,7 @@ class App:
 
     def batches(self, client: Client | SyncClient, of: type | str) -> Any:
         """Iterate over the rows of `table` in unordered batches, with bounded memory. With a `Client`, use ``async for``."""
-        from trilogue.client.handlers.management import state_tables
+        from trilogue.client.management import state_tables
 
         read = partial(state_tables.batches, selection=listing.select(self.group, of))
         return read(client) if isinstance(client, Client) else _iterate_with(client, read)

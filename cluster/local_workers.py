@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.client.handlers.calls import Group, Handler
-from trilogue.client.handlers.worker import WorkerThread
+from trilogue.client.handlers.context import Group, Handler
+from trilogue.client.workers.worker import WorkerThread
 
 logger = logging.getLogger(__name__)
 

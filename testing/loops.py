@@ -19,7 +19,7 @@ T = TypeVar("T")
 END_S: Final = 2.0
 """How long closing a loop waits for code that ignores its cancellation or blocks the loop."""
 TIMERS_UNPRUNED_MAX: Final = 1_024
-_HANDLER_MODULES: Final = "trilogue.client.handlers.steps.", "trilogue.client.handlers.classes.runner"
+_HANDLER_MODULES: Final = "trilogue.client.handlers.steps.", "trilogue.client.handlers.method_runner"
 
 
 class LoopThread:

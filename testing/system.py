@@ -20,7 +20,7 @@ from trilogue.actors.runtime.clocks import use_clock
 from trilogue.client import Client, SyncClient
 from trilogue.client.connection import discovery
 from trilogue.client.connection.queries import check_count
-from trilogue.client.handlers.calls import LATER_S_MAX
+from trilogue.client.handlers.context import LATER_S_MAX
 from trilogue.cluster.app import App
 from trilogue.testing.crashes import CrashPlan, CrashPoint, Moment, Order
 from trilogue.testing.failures import Failure, HandlerFailed, NotSettled

@@ -15,11 +15,12 @@ from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.sequencing.conditional_writes import Written
 from trilogue.client.client import Client
-from trilogue.client.handlers.access import retry_forever
-from trilogue.client.handlers.calls import Group
-from trilogue.client.handlers.commits import SPAN_US, GroupSessionNames, HandlerCommit, Parked, unpack
-from trilogue.client.handlers.dispatcher import _up_to
-from trilogue.client.handlers.effects import (
+from trilogue.client.durable.commits import SPAN_US, GroupSessionNames, HandlerCommit, Parked, unpack
+from trilogue.client.durable.partition_io import retry_forever
+from trilogue.client.handlers.context import Group
+from trilogue.client.workers.call_tasks import _stack_of
+from trilogue.client.workers.dispatcher import _up_to
+from trilogue.client.workers.effects import (
     CallHandlerEffect,
     Effect,
     HandledSession,
@@ -27,8 +28,7 @@ from trilogue.client.handlers.effects import (
     PendingRun,
     WriteRunEffect,
 )
-from trilogue.client.handlers.running import _stack_of
-from trilogue.client.handlers.worker import HandlerWorker, _PartitionWorker
+from trilogue.client.workers.worker import HandlerWorker, _PartitionWorker
 from trilogue.testing.crashes import Crashed, CrashPlan, Moment
 from trilogue.testing.loops import WorkerLoop
 

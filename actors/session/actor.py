@@ -74,8 +74,8 @@ from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.runtime.process import aligned_delay_s, guarded, settle_process, spawn
 from trilogue.actors.runtime.tasks import Timer
 from trilogue.actors.session.call_results import CallResults
-from trilogue.actors.session.finding import Finding
 from trilogue.actors.session.followers import Followers
+from trilogue.actors.session.list_and_seek import Finding
 from trilogue.actors.session.log_time import LogTime
 from trilogue.actors.session.lookups import Lookups
 from trilogue.actors.session.mutation_requests import MutationRequests

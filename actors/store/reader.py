@@ -37,9 +37,9 @@ import msgpack
 
 from trilogue.actors.index.disk_index import DiskIndexDamaged
 from trilogue.actors.index.entries import RecordLocation, sender_crc
-from trilogue.actors.index.finding import find_times, list_sessions
 from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.index.partition import SEQ_END, PartitionIndex, ReadRecord
+from trilogue.actors.index.search import find_times, list_sessions
 from trilogue.actors.journal.journal import Journal
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.delivery.pattern_pages import PageQuery

@@ -17,7 +17,7 @@ from trilogue.bench.load.subprocesses import BenchSubprocess
 from trilogue.bench.load.workload import in_rounds
 from trilogue.bench.output import plots
 from trilogue.bench.output.report import BenchOutcome, Latency, Progress, Row
-from trilogue.bench.scenarios.loads.finding import PAGE_SESSIONS, PROBES, grow, probe
+from trilogue.bench.scenarios.loads.list_and_seek import PAGE_SESSIONS, PROBES, grow, probe
 from trilogue.bench.scenarios.loads.sessions import access_cold_sessions
 
 

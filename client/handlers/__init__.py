@@ -1,8 +1,10 @@
-"""Handlers process each session's messages one at a time and in order, with durable state (docs/handlers.md).
+"""What an author writes against: durable actor classes (docs/actors.md) and handlers (docs/handlers.md).
 
-``calls`` is the handler API, and ``commits`` defines the stored records. ``dispatcher`` has the scheduling rules, and
-``effects`` defines its inputs and outputs. ``states`` and ``steps`` serialize states and step results. ``worker`` executes the
-effects, helped by ``running`` (async calls), ``recovery`` (repeated crashes) and ``notices`` (warnings). ``operating`` has the
-operator commands. All I/O goes through ``access``. ``classes`` builds durable actors on handlers. Programs use
-`trilogue.cluster.App`.
+``context`` is the API that a method or handler sees, and ``steps`` records its side effects. ``actor_classes`` makes a class a
+handler of its ``group``; ``method_runner`` then turns events into method calls, and ``scheduled_calls`` keeps its timers.
+Programs use all this through `trilogue.cluster.App`.
 """
+
+from trilogue.client.handlers.former_paths import register_former_modules
+
+register_former_modules()

@@ -13,13 +13,13 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client import Client
 from trilogue.client.calls.call_messages import CALL, SEND, pack_call, session_of
 from trilogue.client.calls.outcomes import failure_in
+from trilogue.client.catalogue.entries import CATALOGUE, Catalogue, ClassDescription, NotInCatalogue, read_catalogue
+from trilogue.client.catalogue.readable import readable, result_json
 from trilogue.client.client import caller_of
 from trilogue.client.connection.queries import SEQ_MAX, check_count
-from trilogue.client.handlers import operating
-from trilogue.client.handlers.access import PartitionAccess, partitions_of
-from trilogue.client.handlers.catalogue.entries import CATALOGUE, Catalogue, ClassDescription, NotInCatalogue, read_catalogue
-from trilogue.client.handlers.catalogue.readable import readable, result_json
-from trilogue.client.handlers.commits import GroupSessionNames, check_group, commit_of
+from trilogue.client.durable.commits import GroupSessionNames, check_group, commit_of
+from trilogue.client.durable.partition_io import PartitionAccess, partitions_of
+from trilogue.client.management import operator_commands
 from trilogue.cluster.admin.messages import default_sender
 from trilogue.cluster.locate import LocatedSystem, check_system_responds, client_of
 
@@ -73,7 +73,7 @@ async def state(system: LocatedSystem, name: str, actor_id: str | None, group: s
         elif actor_id is not None:
             groups = [(await _catalogue(client)).group_of(name)]
         else:
-            groups = await operating.groups(client)
+            groups = await operator_commands.groups(client)
         count = await partitions_of(client)
         partition = partition_of(session, count)
         names = [GroupSessionNames(one, partition, count).commits(session) for one in groups]
@@ -123,7 +123,7 @@ def _described(catalogue: Catalogue, name: str) -> ClassDescription:
 
 
 def _arguments(described: ClassDescription, wanted: CommandLineCall) -> dict[str, str]:
-    from trilogue.client.handlers.catalogue.arguments import encode_json, encode_texts  # jsonschema is slow to import.
+    from trilogue.client.catalogue.arguments import encode_json, encode_texts  # jsonschema is slow to import.
 
     words = wanted.words
     if len(words) == 1 and (isinstance(words[0], bytes) or words[0].lstrip().startswith("{")):

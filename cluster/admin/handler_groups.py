@@ -13,10 +13,9 @@ from typing import Any
 from trilogue.actors.protocol.errors import LaunchError, Unavailable, UsageError
 from trilogue.client import Client
 from trilogue.client.connection.discovery import own_namespace
-from trilogue.client.handlers import operating
-from trilogue.client.handlers.calls import Group
-from trilogue.client.handlers.management import listing, rebuilding
-from trilogue.client.handlers.management.rebuilding import RebuildReport
+from trilogue.client.handlers.context import Group
+from trilogue.client.management import listing, operator_commands, rebuilding
+from trilogue.client.management.rebuilding import RebuildReport
 from trilogue.cluster.app import App
 from trilogue.cluster.locate import LocatedSystem, client_of, stop_workers
 from trilogue.cluster.on_ray.launcher import join_system
@@ -37,7 +36,7 @@ def load_group(target: str) -> Group:
 
 
 async def _groups(client: Client, only: str | None) -> list[str]:
-    groups = await operating.groups(client)
+    groups = await operator_commands.groups(client)
     if only is not None and only not in groups:
         raise UsageError(f"there is no group {only!r}; existing groups: {', '.join(groups) or 'none'}")
     return groups if only is None else [only]
@@ -46,10 +45,10 @@ async def _groups(client: Client, only: str | None) -> list[str]:
 async def status(system: LocatedSystem, group: str | None) -> list[dict[str, Any]]:
     """Return the status of `group`, or of all groups if it is None."""
     async with client_of(system) as client:
-        return [await operating.status(client, name) for name in await _groups(client, group)]
+        return [await operator_commands.status(client, name) for name in await _groups(client, group)]
 
 
-async def order(system: LocatedSystem, group: str, sessions: Sequence[str], what: operating.Order) -> dict[str, bool]:
+async def order(system: LocatedSystem, group: str, sessions: Sequence[str], what: operator_commands.Order) -> dict[str, bool]:
     """Apply the command `what` to `sessions`, and return {session: whether it changed}.
 
     If no sessions are given, "resume" applies to all paused sessions, and other commands to all sessions parked by failures.
@@ -57,10 +56,10 @@ async def order(system: LocatedSystem, group: str, sessions: Sequence[str], what
     async with client_of(system) as client:
         await _groups(client, group)
         if not sessions:
-            parked = (await operating.status(client, group))["parked"]
+            parked = (await operator_commands.status(client, group))["parked"]
             sessions = [one["session"] for one in parked if one["paused"] == (what == "resume")]
-        done = {session: await operating.order(client, group, session, what) for session in dict.fromkeys(sessions)}
-        await operating.forget_unparked(client, group)
+        done = {session: await operator_commands.order(client, group, session, what) for session in dict.fromkeys(sessions)}
+        await operator_commands.forget_unparked(client, group)
         return done
 
 
@@ -88,7 +87,7 @@ async def remove(system: LocatedSystem, group: str) -> int:
     """Delete the states and timers of a stopped group, and return the number of its sessions."""
     async with client_of(system) as client:
         await _groups(client, group)
-        return await operating.remove(client, group)
+        return await operator_commands.remove(client, group)
 
 
 async def rebuild(system: LocatedSystem, group: Group, targets: Sequence[str]) -> RebuildReport:

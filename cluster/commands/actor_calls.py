@@ -15,7 +15,7 @@ from trilogue.cluster.locate import locate
 from trilogue.cluster.terminal import json_text, reporting_interruption, run, shell_command_line
 
 if TYPE_CHECKING:
-    from trilogue.client.handlers.catalogue.entries import ClassDescription, Schema
+    from trilogue.client.catalogue.entries import ClassDescription, Schema
 
 app = typer.Typer()
 

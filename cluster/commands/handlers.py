@@ -13,7 +13,7 @@ import typer
 
 from trilogue.actors.printable import printable_text
 from trilogue.actors.protocol.errors import UsageError, counted
-from trilogue.client.handlers import operating
+from trilogue.client.management import operator_commands
 from trilogue.cluster.admin import handler_groups
 from trilogue.cluster.app import start_workers
 from trilogue.cluster.commands.options import Address, Data, Json, named_by
@@ -27,7 +27,7 @@ app = typer.Typer(help="Run a group of handlers, show its status, and manage its
 
 GroupName = Annotated[str, typer.Argument(metavar="GROUP", help="The name of the group's App.")]
 Target = Annotated[str, typer.Argument(metavar="MODULE:APP", help="shop:app is the App named `app` in shop.py.")]
-ORDERS: Final[dict[operating.Order, tuple[str, str, str]]] = {
+ORDERS: Final[dict[operator_commands.Order, tuple[str, str, str]]] = {
     "retry": ("Retry parked or retrying sessions now.", "is being retried", "is not parked"),
     "skip": ("Skip the failed or hung event of each session, and continue.", "has resumed", "is not parked"),
     "pause": ("Stop handling these sessions until `resume`. Messages are still stored.", "is paused", "is already waiting"),
@@ -79,7 +79,7 @@ def status(
     end_with({"groups": groups}, json, lambda _: _print_groups(groups, named_by(address, data)), is_healthy)
 
 
-def _add_order(what: operating.Order) -> None:
+def _add_order(what: operator_commands.Order) -> None:
     help_text, changed, same = ORDERS[what]
 
     @app.command(what, help=help_text)

@@ -276,7 +276,7 @@ def print_line(message: Message) -> None:
 
 def _text_of(message: Message) -> str:
     if "/" in message.session and not message.body[:1].isascii():  # The message may be a call to a durable actor.
-        from trilogue.client.handlers.catalogue.readable import call_text
+        from trilogue.client.catalogue.readable import call_text
 
         if (text := call_text(message.body)) is not None:
             return printable_text(text)

@@ -39,13 +39,13 @@ from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import Client
 from trilogue.client.calls.call_messages import CALL, SEND, pack_call, session_of
 from trilogue.client.calls.outcomes import failure_in
+from trilogue.client.catalogue.arguments import encode_json, encode_texts
+from trilogue.client.catalogue.entries import Catalogue, ClassDescription, NotInCatalogue, read_catalogue
+from trilogue.client.catalogue.readable import result_json
 from trilogue.client.client import caller_of
 from trilogue.client.connection.queries import SEQ_MAX
-from trilogue.client.handlers.access import partitions_of
-from trilogue.client.handlers.catalogue.arguments import encode_json, encode_texts
-from trilogue.client.handlers.catalogue.entries import Catalogue, ClassDescription, NotInCatalogue, read_catalogue
-from trilogue.client.handlers.catalogue.readable import result_json
-from trilogue.client.handlers.commits import GroupSessionNames
+from trilogue.client.durable.commits import GroupSessionNames
+from trilogue.client.durable.partition_io import partitions_of
 from trilogue.client.values.classes import name_of
 from trilogue.cluster.gateway import openapi
 from trilogue.cluster.gateway.authentication import AdmittedRequest, check_member_may

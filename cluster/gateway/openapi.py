@@ -9,7 +9,7 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from trilogue.actors.protocol.rights import Rights
-from trilogue.client.handlers.catalogue.entries import DEFINITIONS, SCALAR, Catalogue, ClassDescription, Schema
+from trilogue.client.catalogue.entries import DEFINITIONS, SCALAR, Catalogue, ClassDescription, Schema
 from trilogue.cluster.gateway.responses import JSON
 
 _SCHEMAS: Final = "#/components/schemas/"

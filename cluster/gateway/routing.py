@@ -54,7 +54,7 @@ from trilogue.client.direct.mutation_requests import BATCHES_NEED_UPGRADE
 from trilogue.client.outbox.outbox import check_size
 from trilogue.client.reading.listing import list_sessions
 from trilogue.cluster.config.settings import LOOPBACK
-from trilogue.cluster.gateway import batches, finding, responses, streams
+from trilogue.cluster.gateway import batches, listing, responses, streams
 from trilogue.cluster.gateway.actor_calls import ActorRoutes
 from trilogue.cluster.gateway.authentication import Admission, AdmittedRequest, Members, TokenPolicy, check_member_may
 from trilogue.cluster.gateway.following import PatternResponse, follow_query_of
@@ -435,7 +435,7 @@ class Gateway:
     # ------------------------------------------------------------------ reading
 
     async def _sessions(self, call: AdmittedRequest) -> HttpResponse:
-        query, limits = finding.listing_query_of(call.request, call.rights), self._limits
+        query, limits = listing.listing_query_of(call.request, call.rights), self._limits
         try:
             async with asyncio.timeout(limits.http_answer_ms / 1000):
                 page = await list_sessions(
@@ -444,7 +444,7 @@ class Gateway:
         except TimeoutError:
             return problem(503, "the search has taken too long: give a prefix, or a pattern that starts with more text")
         self._charge(call, len(page))
-        return finding.listed(query, page)
+        return listing.listed(query, page)
 
     async def _get(self, call: AdmittedRequest) -> HttpResponse | None:
         request, session = call.request, call.request.name

@@ -44,7 +44,7 @@ from trilogue.actors.protocol.sequencing.mutations import (
     split_number,
     types_match,
 )
-from trilogue.cluster.gateway.finding import since_of
+from trilogue.cluster.gateway.listing import since_of
 from trilogue.cluster.gateway.responses import (
     JSON,
     NO_STORE,

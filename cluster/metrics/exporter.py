@@ -16,7 +16,7 @@ from prometheus_client.registry import Collector, CollectorRegistry
 from trilogue.actors.net.addresses import join_address
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.client.handlers import operating
+from trilogue.client.management import operator_commands
 from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.metrics.definitions import PREFIX, MetricSample, samples_of
 from trilogue.cluster.status import StatusPoller
@@ -68,6 +68,6 @@ class SystemCollector(Collector):
             self._groups, self._groups_s = [], monotonic()
             with contextlib.suppress(Unavailable, TimeoutError):
                 async with asyncio.timeout(2 * limits.status_ms / 1000), system.client() as client:
-                    groups = await operating.groups(client)
-                    self._groups = await asyncio.gather(*(operating.status(client, name) for name in groups))
+                    groups = await operator_commands.groups(client)
+                    self._groups = await asyncio.gather(*(operator_commands.status(client, name) for name in groups))
         return [sample for one in (*status["actors"].values(), *self._groups) for sample in samples_of(self._poller.name, one)]

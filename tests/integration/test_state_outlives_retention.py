@@ -12,8 +12,8 @@ from local_system.bare import NEW, PATIENCE_S, BareSystem
 from local_system.working import working
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client import Client, HistoryTrimmed
-from trilogue.client.handlers import operating
-from trilogue.client.handlers.access import PartitionAccess
+from trilogue.client.durable.partition_io import PartitionAccess
+from trilogue.client.management import operator_commands
 from trilogue.cluster import App, Context, Event
 from trilogue.cluster.admin.problems import retention_in_words
 
@@ -76,7 +76,7 @@ def test_retention_keeps_the_newest_handler_state_and_deletes_older_states(tmp_p
             async with client.subscribe("reminders") as reminders, working(system, app):
                 assert (await anext(reminders)).body == b"3 items"
             assert await client.heads(["audit"]) == {"audit": 3}
-            assert await operating.remove(client, "shop") == 1
+            assert await operator_commands.remove(client, "shop") == 1
             assert await app.state(client, "cart") == {}
 
     def take_over(session: str, epoch: int, limits: Limits) -> None:

@@ -19,7 +19,8 @@ from trilogue.actors.runtime import process
 from trilogue.actors.session import actor as session_actor
 from trilogue.actors.store import actor as store_actor
 from trilogue.client import Client
-from trilogue.client.handlers import operating, worker
+from trilogue.client.management import operator_commands
+from trilogue.client.workers import worker
 from trilogue.cluster import App
 from trilogue.cluster.locate import LocatedSystem
 from trilogue.testing.in_process import InProcessActors
@@ -83,7 +84,7 @@ def in_system(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
         for module in (session_actor, store_actor):
             monkeypatch.setattr(module, "settle_process", lambda: None)
         ahead_ns = time.time_ns() - monotonic_ns()
-        for module in (worker, operating):
+        for module in (worker, operator_commands):
             monkeypatch.setattr(module, "wall_us", lambda: (monotonic_ns() + ahead_ns) // 1000)
 
         async def bounded() -> None:

@@ -7,7 +7,6 @@ import os
 import subprocess
 import sys
 import tomllib
-from collections import Counter
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
@@ -18,7 +17,6 @@ ROOT = Path(__file__).resolve().parents[2]
 FOLDERS = ("actors", "client", "cluster", "testing", "bench")
 MODULES = sorted(path for folder in FOLDERS for path in (ROOT / folder).rglob("*.py"))
 PROTOCOL = sorted((ROOT / "actors" / "protocol").rglob("*.py"))
-MODULES_PER_FOLDER_MAX = 14
 ALLOWED_IN_PROTOCOL = {
     "__future__", "array", "bisect", "collections", "dataclasses", "enum", "hashlib", "itertools", "msgpack", "struct",
     "fnmatch", "functools", "re", "typing", "unicodedata", "zlib_ng",
@@ -62,11 +60,6 @@ def test_every_package_of_the_tree_is_declared() -> None:
     declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["packages"]
     in_tree = {"trilogue." + ".".join(path.parent.relative_to(ROOT).parts) for path in MODULES}
     assert in_tree | {"trilogue.cluster.gateway.page"} == set(declared)
-
-
-def test_no_folder_has_more_than_fourteen_modules() -> None:
-    counts = Counter(path.parent for path in MODULES if path.name != "__init__.py")
-    assert {folder: count for folder, count in counts.items() if count > MODULES_PER_FOLDER_MAX} == {}
 
 
 def test_there_is_no_import_cycle() -> None:

@@ -27,10 +27,10 @@ from trilogue.bench.load.driver import ClientLoad, LoadTarget, Report, disable_g
 from trilogue.bench.load.subprocesses import Parent
 from trilogue.bench.load.workload import Workload
 from trilogue.client import Client
-from trilogue.client.handlers import operating
-from trilogue.client.handlers.access import PartitionAccess
-from trilogue.client.handlers.calls import Context, Event
-from trilogue.client.handlers.commits import GroupSessionNames, commit_of, unpack
+from trilogue.client.durable.commits import GroupSessionNames, commit_of, unpack
+from trilogue.client.durable.partition_io import PartitionAccess
+from trilogue.client.handlers.context import Context, Event
+from trilogue.client.management import operator_commands
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.cluster.app import App
 
@@ -70,7 +70,7 @@ class HandledReport(Report):
 async def worker_pids(client: Client) -> list[int]:
     """Wait for both workers and return their PIDs. The active worker comes first."""
     while True:
-        workers = await operating.workers_of(PartitionAccess(client, 0), NAMES)
+        workers = await operator_commands.workers_of(PartitionAccess(client, 0), NAMES)
         if sorted(workers.values()) == [False, True]:
             return [int(name.rpartition(":")[2]) for name in sorted(workers, key=workers.__getitem__, reverse=True)]
         await asyncio.sleep(limits.POLL_S)
@@ -207,8 +207,8 @@ async def waits(parent: Parent, target: LoadTarget, probes: int) -> dict[str, li
         await asyncio.gather(*(client.post("trouble/slow", b"0.5") for _ in range(limits.SLOW_MESSAGES)))
         found["beside"] = await _timed(parent, probe, probes)
         await app.state(client, "trouble/slow", after=1)
-        await operating.order(client, NAMES.group, "trouble/parked", "skip")
-        await operating.order(client, NAMES.group, "trouble/slow", "pause")
+        await operator_commands.order(client, NAMES.group, "trouble/parked", "skip")
+        await operator_commands.order(client, NAMES.group, "trouble/slow", "pause")
         await interleaved(probes // 2)
     return found
 

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 import msgpack
 
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
-from trilogue.client.handlers.commits import pack, unpack
+from trilogue.client.durable.commits import pack, unpack
 from trilogue.client.handlers.steps.inputs import Input, Inputs, are_same
 from trilogue.client.values.value_format import SEALED, BadValue, Memory, join, pack_mark, split, unpack_mark
 

@@ -6,10 +6,10 @@ from handled.bugs import Bug
 
 from trilogue.actors.protocol.delivery.result_waiters import ResultWaiters
 from trilogue.actors.session.call_results import CallResults
-from trilogue.client.handlers.calls import HandlerCall
-from trilogue.client.handlers.classes.runner import ActorRunner
-from trilogue.client.handlers.commits import HandlerCommit
-from trilogue.client.handlers.dispatcher import Dispatcher
+from trilogue.client.durable.commits import HandlerCommit
+from trilogue.client.handlers.context import HandlerCall
+from trilogue.client.handlers.method_runner import ActorRunner
+from trilogue.client.workers.dispatcher import Dispatcher
 
 BUGS = {
     # the worker

@@ -17,8 +17,9 @@ from called.ledger import BEATS, Ledger, app
 from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, pack_call
 from trilogue.client.calls.interface import interface_of
 from trilogue.client.calls.schedules import new_schedule
-from trilogue.client.handlers import commits, operating
-from trilogue.client.handlers.calls import Group
+from trilogue.client.durable import commits
+from trilogue.client.handlers.context import Group
+from trilogue.client.management import operator_commands
 
 CALLERS = ("caller-1", "caller-2")
 FAULTS = {
@@ -139,7 +140,9 @@ class CallsRun(HandlerRun):
             return
         skips = not pauses and not commit.parked.timer and home.head(session) > commit.cursor and self.dice.random() < 0.7
         changed = (
-            operating._changed(commit, "skip" if skips else "retry", home.head(session)) if not pauses else commit.paused(0)
+            operator_commands._changed(commit, "skip" if skips else "retry", home.head(session))
+            if not pauses
+            else commit.paused(0)
         )
         if skips:
             self._skips[name, number + 1, commits.pack(changed)] = commit.cursor + 1

@@ -11,10 +11,10 @@ from typing import Any, NamedTuple
 
 from handled.seeded_run import play
 from trilogue.actors.protocol.delivery.feeds import Feeds
-from trilogue.client.handlers.access import PartitionAccess
-from trilogue.client.handlers.calls import HandlerCall
-from trilogue.client.handlers.commits import GroupSessionNames, HandlerCommit
-from trilogue.client.handlers.dispatcher import Dispatcher
+from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit
+from trilogue.client.durable.partition_io import PartitionAccess
+from trilogue.client.handlers.context import HandlerCall
+from trilogue.client.workers.dispatcher import Dispatcher
 
 SEEDS = 20_000
 

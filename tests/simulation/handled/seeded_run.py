@@ -17,8 +17,8 @@ from trilogue.actors.protocol.format.records import EXPIRY, FLOOR, RUN, Expiry, 
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.session.retention import expiry_rules
-from trilogue.client.handlers.calls import Group
-from trilogue.client.handlers.commits import AT_ONCE, SPAN_US, WRITER, Checkpoint, GroupSessionNames, commit_of, pack, unpack
+from trilogue.client.durable.commits import AT_ONCE, SPAN_US, WRITER, Checkpoint, GroupSessionNames, commit_of, pack, unpack
+from trilogue.client.handlers.context import Group
 from trilogue.client.handlers.retries import RetryPolicy
 
 GROUP = "g"

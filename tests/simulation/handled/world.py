@@ -32,12 +32,12 @@ from trilogue.actors.protocol.limits import MIB, Limits
 from trilogue.actors.protocol.sequencing import sequencer_events as submissions
 from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite, Written
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
-from trilogue.client.handlers import effects as rules
-from trilogue.client.handlers.access import PartitionAccess
-from trilogue.client.handlers.calls import Group, HandlerCall
-from trilogue.client.handlers.commits import GroupSessionNames
-from trilogue.client.handlers.dispatcher import Dispatcher
+from trilogue.client.durable.commits import GroupSessionNames
+from trilogue.client.durable.partition_io import PartitionAccess
+from trilogue.client.handlers.context import Group, HandlerCall
 from trilogue.client.reading.bulk import SeqRange
+from trilogue.client.workers import effects as rules
+from trilogue.client.workers.dispatcher import Dispatcher
 
 BEGIN_US = 1_766_000_000_000_000
 

@@ -15,7 +15,7 @@ from trilogue.actors.protocol.delivery import pattern_pages
 from trilogue.actors.protocol.format import watermarks
 from trilogue.actors.protocol.format.records import ExpiryRule, Run, part_of
 from trilogue.actors.session import retention
-from trilogue.actors.session.finding import Finding
+from trilogue.actors.session.list_and_seek import Finding
 from trilogue.actors.session.log_time import LogTime
 from trilogue.actors.store import pattern_scan
 from trilogue.client import Client

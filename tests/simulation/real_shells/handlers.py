@@ -11,10 +11,10 @@ from real_shells.world import Process
 from recording_handler import DOINGS, TARGETS, RecordingHandler, anomalies_of
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.client import Client, Limits
-from trilogue.client.handlers import operating
-from trilogue.client.handlers.calls import Group
+from trilogue.client.handlers.context import Group
 from trilogue.client.handlers.retries import RetryPolicy
-from trilogue.client.handlers.worker import HandlerWorker
+from trilogue.client.management import operator_commands
+from trilogue.client.workers.worker import HandlerWorker
 from trilogue.cluster.files import SUPERVISOR
 
 GAP_S = 0.1
@@ -62,7 +62,7 @@ class HandlerSystemRun(SystemRun):
             deadline = self.world.now + PATIENCE_S
             while True:
                 await asyncio.sleep(3)
-                states = {name: await operating.state(client, system.group, name, 0, None) for name in SESSIONS}
+                states = {name: await operator_commands.state(client, system.group, name, 0, None) for name in SESSIONS}
                 entries = {name: state.get("entries", []) for name, state in states.items()}
                 messages = {name: await client.history(name, limit=10_000) for name in (*SESSIONS, *TARGETS)}
                 self.world.covered["events handled"] = sum(map(len, entries.values()))

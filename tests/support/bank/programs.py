@@ -27,7 +27,7 @@ from bank.accounts import Account, app
 from bank.checker import records_in
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.client import Client
-from trilogue.client.handlers.worker import HandlerWorker
+from trilogue.client.workers.worker import HandlerWorker
 from trilogue.cluster import TerminalError
 
 WORKERS_MAX = 2

@@ -19,8 +19,8 @@ import uvloop
 from recording_handler import RecordingHandler
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.client import Client, Limits
-from trilogue.client.handlers.calls import Group
-from trilogue.client.handlers.worker import HandlerWorker
+from trilogue.client.handlers.context import Group
+from trilogue.client.workers.worker import HandlerWorker
 
 GROUP = "diary"
 LONGEST_S = 5.0

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 
 from local_system.bare import BareSystem
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
-from trilogue.client.handlers.worker import HandlerWorker
+from trilogue.client.workers.worker import HandlerWorker
 from trilogue.cluster import App
 
 

@@ -24,7 +24,7 @@ from trilogue.client import (
     SessionParked,
     UsageError,
 )
-from trilogue.client.handlers import operating
+from trilogue.client.management import operator_commands
 from trilogue.cluster import App, Context, DeadLetter, RetryPolicy, TerminalError, read_only, retried
 
 app = App("bank")
@@ -278,7 +278,7 @@ async def test_a_failing_one_way_call_parks_its_actor_until_it_is_skipped(system
         with pytest.raises(SessionParked, match="1 EUR are missing"):
             await app.state(system.client, "Account/ann", after=ack)
         behind = await ann.deposit.start(2)
-        await operating.order(system.client, "bank", "Account/ann", "skip")
+        await operator_commands.order(system.client, "bank", "Account/ann", "skip")
         assert await behind.result() == 2
 
 

@@ -13,8 +13,8 @@ from in_process_system import in_system
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client import InvalidRange, UsageError
-from trilogue.client.handlers.classes.permits import Permits
-from trilogue.client.handlers.commits import GroupSessionNames
+from trilogue.client.durable.commits import GroupSessionNames
+from trilogue.client.workers.permits import Permits
 from trilogue.cluster import App, RetryPolicy, read_only, retried
 
 

@@ -16,9 +16,9 @@ import pytest
 from in_process_system import PARTITIONS, System, in_system
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client import SessionParked, TerminalError, UsageError
-from trilogue.client.handlers import operating
-from trilogue.client.handlers.commits import HandlerCommit, commit_of
+from trilogue.client.durable.commits import HandlerCommit, commit_of
 from trilogue.client.handlers.patterns import covers
+from trilogue.client.management import operator_commands
 from trilogue.cluster import App, Context, DeadLetter, Event, RetryPolicy
 
 SESSIONS = [f"s{k}" for k in range(8)]
@@ -40,7 +40,7 @@ async def handled(system: System, app: App, *bodies: bytes, session: str = "s") 
 
 
 async def status(system: System) -> dict[str, Any]:
-    return await operating.status(system.client, "g")
+    return await operator_commands.status(system.client, "g")
 
 
 def now() -> float:
@@ -150,7 +150,7 @@ async def test_an_operators_retry_gives_a_parked_session_a_full_set_of_new_attem
                 await handled(system, app, b"")
             await asyncio.sleep(2)
             assert (len(attempts), (await status(system))["parked"][0]["retry_in_s"]) == (total, None)
-            assert total == 10 or await operating.order(system.client, "g", "s", "retry")
+            assert total == 10 or await operator_commands.order(system.client, "g", "s", "retry")
 
 
 @pytest.mark.parametrize(
@@ -216,7 +216,7 @@ async def test_an_operator_skips_exactly_the_message_that_hangs(system: System, 
         await asyncio.gather(*(system.client.post("s", one) for one in (b"", body, b"")))
         await asyncio.sleep(2)
         for what in orders:
-            assert await operating.order(system.client, "g", "s", what)
+            assert await operator_commands.order(system.client, "g", "s", what)
         assert await app.state(system.client, "s", after=3, timeout_s=2) == {"seen": [1, 3]}
 
 

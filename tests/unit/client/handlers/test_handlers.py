@@ -17,11 +17,11 @@ from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client import InvalidRange, SessionParked, Unavailable, UsageError
 from trilogue.client.client import tables_of
-from trilogue.client.handlers import operating
-from trilogue.client.handlers.access import PartitionAccess
-from trilogue.client.handlers.commits import GroupSessionNames
-from trilogue.client.handlers.dispatcher import Dispatcher
-from trilogue.client.handlers.states import StateCodec
+from trilogue.client.durable.commits import GroupSessionNames
+from trilogue.client.durable.partition_io import PartitionAccess
+from trilogue.client.durable.states import StateCodec
+from trilogue.client.management import operator_commands
+from trilogue.client.workers.dispatcher import Dispatcher
 from trilogue.cluster import App, Context, Event
 from trilogue.cluster.locate import stop_workers
 
@@ -140,7 +140,7 @@ async def test_a_worker_catches_up_on_thousands_of_uncached_sessions_in_a_few_re
             async with system.working(app):
                 await asyncio.sleep(2)
     assert len(reads) < 20
-    assert (await operating.status(system.client, "g"))["behind"]["messages"] == 0
+    assert (await operator_commands.status(system.client, "g"))["behind"]["messages"] == 0
     assert await app.state(system.client, sessions[-1]) == {"count": 2}
 
 
@@ -277,11 +277,11 @@ async def test_a_message_that_always_fails_parks_only_its_session_until_it_is_sk
         assert calls == [b"a", *[b"poison"] * 3]
         await handled(system, app, b"other", session="s2")
         await asyncio.sleep(2)
-    status = await operating.status(system.client, "g")
+    status = await operator_commands.status(system.client, "g")
     [parked] = status["parked"]
     assert (parked["session"], parked["seq"], parked["waiting"], status["behind"]["messages"]) == ("s", 2, 2, 2)
     assert "in note\n" in parked["reason"]
-    assert [await operating.order(system.client, "g", "s", "skip") for _ in range(2)] == [True, False]
+    assert [await operator_commands.order(system.client, "g", "s", "skip") for _ in range(2)] == [True, False]
     async with system.working(app):
         assert await app.state(system.client, "s", after=3) == {"seen": [1, 3]}
     assert await system.bodies("out") == [b"a", b"other", b"b"]
@@ -318,9 +318,9 @@ async def test_a_session_parked_by_a_handler_bug_continues_after_a_fix_and_retry
     async with system.working(app := app_of(function, state=state), limits=Limits(call_tries_max=1)):
         with pytest.raises(SessionParked):
             await handled(system, app, b"")
-    assert reason in (await operating.status(system.client, "g"))["parked"][0]["reason"]
+    assert reason in (await operator_commands.status(system.client, "g"))["parked"][0]["reason"]
     async with system.working(app := app_of()):
-        await operating.order(system.client, "g", "s", "retry")
+        await operator_commands.order(system.client, "g", "s", "retry")
         assert await app.state(system.client, "s", after=1) == {"seen": [1]}
 
 
@@ -333,7 +333,7 @@ async def test_messages_trimmed_before_they_were_handled_park_the_session(system
     async with system.working(app, limits=Limits(page_messages_max=2)):
         with pytest.raises(SessionParked, match="messages 2 to 6 were trimmed"):
             await app.state(system.client, "s", after=7)
-        await operating.order(system.client, "g", "s", "skip")
+        await operator_commands.order(system.client, "g", "s", "skip")
         assert await app.state(system.client, "s", after=7) == {"seen": [1, 7]}
 
 
@@ -344,7 +344,7 @@ async def test_a_send_whose_number_is_already_taken_parks_its_session(system: Sy
         await handled(system, app, b"a")
         with pytest.raises(SessionParked, match="'out' refuses"):
             await handled(system, app, b"b")
-        await operating.order(system.client, "g", "s", "skip")
+        await operator_commands.order(system.client, "g", "s", "skip")
         await app.state(system.client, "s", after=2)
     assert await system.bodies("out") == [b"of another past", b"b"]
 
@@ -353,12 +353,12 @@ async def test_a_send_whose_number_is_already_taken_parks_its_session(system: Sy
 async def test_a_session_in_an_endless_send_loop_can_be_paused_and_resumed(system: System) -> None:
     async with system.working(app := app_of(lambda event, ctx: ctx.send("s", b""))):
         await handled(system, app, b"")
-        assert await operating.order(system.client, "g", "s", "pause")
+        assert await operator_commands.order(system.client, "g", "s", "pause")
         await asyncio.sleep(1)
-        [paused] = (await operating.status(system.client, "g"))["parked"]
+        [paused] = (await operator_commands.status(system.client, "g"))["parked"]
         assert (paused["paused"], paused["waiting"]) == (True, 1)
         head = len(await system.bodies("s"))
-        assert await operating.order(system.client, "g", "s", "resume")
+        assert await operator_commands.order(system.client, "g", "s", "resume")
         await app.state(system.client, "s", after=head + 3)
 
 
@@ -383,7 +383,7 @@ async def test_a_slow_session_delays_worker_shutdown_but_not_other_sessions(syst
 async def test_the_partitions_of_a_killed_worker_move_to_another_worker_immediately(system: System) -> None:
     async with system.working(app := app_of(), 0, 2) as first, system.working(app, 1, 2):
         await asyncio.sleep(1)
-        assert (await operating.status(system.client, "g"))["workers"] == {"w0": [0], "w1": [1]}
+        assert (await operator_commands.status(system.client, "g"))["workers"] == {"w0": [0], "w1": [1]}
         first.cancel()
         began = now()
         await asyncio.gather(*(handled(system, app, b"", session=f"s{k}") for k in range(8)))
@@ -395,10 +395,10 @@ async def test_a_removed_group_starts_from_scratch(system: System) -> None:
     async with system.working(app := app_of()):
         await handled(system, app, b"a")
         with pytest.raises(UsageError, match="handlers stop g"):
-            await operating.remove(system.client, "g")
-    assert await operating.groups(system.client) == ["g"]
-    assert await operating.remove(system.client, "g") == 1
-    assert (await operating.groups(system.client), await app.state(system.client, "s")) == ([], {})
+            await operator_commands.remove(system.client, "g")
+    assert await operator_commands.groups(system.client) == ["g"]
+    assert await operator_commands.remove(system.client, "g") == 1
+    assert (await operator_commands.groups(system.client), await app.state(system.client, "s")) == ([], {})
     async with system.working(app):
         assert await handled(system, app, b"b") == {"seen": [1, 2]}
     assert await system.bodies("out") == [b"a", b"a", b"b"]
@@ -425,10 +425,10 @@ async def test_a_worker_stopped_during_a_slow_call_releases_its_partitions_immed
 
 @in_system
 async def test_an_operator_can_skip_the_first_message_of_a_session_without_a_commit(system: System) -> None:
-    await operating.begin_group(system.client, (app := app_of()).group)
+    await operator_commands.begin_group(system.client, (app := app_of()).group)
     await system.client.send("s", b"deadly")
-    assert (await operating.status(system.client, "g"))["behind"]["sessions"] == 1
-    assert [await operating.order(system.client, "g", "s", what) for what in ("pause", "skip")] == [True, True]
+    assert (await operator_commands.status(system.client, "g"))["behind"]["sessions"] == 1
+    assert [await operator_commands.order(system.client, "g", "s", what) for what in ("pause", "skip")] == [True, True]
     async with system.working(app):
         assert await handled(system, app, b"") == {"seen": [2]}
 

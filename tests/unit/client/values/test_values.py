@@ -26,7 +26,7 @@ from pydantic_core import to_jsonable_python
 from typing_extensions import TypedDict
 
 from trilogue.client import UsageError
-from trilogue.client.handlers.states import StateCodec, check_state_class
+from trilogue.client.durable.states import StateCodec, check_state_class
 from trilogue.client.values.codec import ValueCodec
 
 T = TypeVar("T")

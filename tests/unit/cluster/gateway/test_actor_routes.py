@@ -28,9 +28,9 @@ from in_process_system import System, in_system
 from local_system.gateway import SECRET, token_of
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.client import CallTimeout, ConflictingKey, TrilogueError, UsageError
-from trilogue.client.handlers import operating
-from trilogue.client.handlers.catalogue import publishing
-from trilogue.client.handlers.worker import HandlerWorker
+from trilogue.client.catalogue import publishing
+from trilogue.client.management import operator_commands
+from trilogue.client.workers.worker import HandlerWorker
 from trilogue.cluster import App, Context, TerminalError, read_only
 from trilogue.cluster.admin import actor_calls
 from trilogue.cluster.admin.actor_calls import CommandLineCall
@@ -397,8 +397,8 @@ async def test_a_class_name_belongs_to_one_group_until_that_group_is_removed(sys
     await deploy(system, app_with_counter(owner, class_name="Renamed"))
     with pytest.raises(UsageError, match=f"Counter belongs to the app {owner}.*handlers remove {owner}"):
         await deploy(system, app_with_counter("c"))
-    assert "c" not in await operating.groups(system.client)
-    await operating.remove(system.client, owner)
+    assert "c" not in await operator_commands.groups(system.client)
+    await operator_commands.remove(system.client, owner)
     await deploy(system, app_with_counter("c"))
     assert [(one.name, one.group) for one in await actor_calls.classes(system.known, None)] == [("Counter", "c")]
 

@@ -1,0 +1,116 @@
+"""The stored form of the catalogue: the newest message of the session `$trilogue/classes`.
+
+Its body is the msgpack map ``{class name: [group, description]}``. A description is compressed JSON with the keys `doc`,
+`methods` and `definitions`. If the group's newest code lacks the class, the description is empty, and the class name stays
+reserved. Later versions may append items and add keys.
+"""
+
+from __future__ import annotations
+
+import json
+import zlib
+from typing import Any, Final, NamedTuple
+
+from trilogue.actors.protocol.errors import UsageError
+from trilogue.actors.protocol.ids import RESERVED, partition_of
+from trilogue.client.client import Client
+from trilogue.client.durable.commits import unpack
+from trilogue.client.durable.partition_io import PartitionAccess, partitions_of
+
+CATALOGUE: Final = f"{RESERVED}classes"
+DEFINITIONS: Final = "#/$defs/"
+"""The prefix of a `$ref` that points into `ClassDescription.definitions`."""
+SCALAR: Final = "x-trilogue-scalar"
+"""A custom JSON Schema keyword that holds pydantic's own schema of a scalar.
+
+It covers the rules that JSON Schema cannot express.
+"""
+
+Schema = dict[str, Any]
+Entries = dict[str, list[Any]]
+
+
+class NotInCatalogue(UsageError):
+    """A class or a method does not exist, or cannot be called with JSON."""
+
+
+class MethodDescription(NamedTuple):
+    """A public method, with the JSON Schemas of its parameters and its result.
+
+    `problem` explains why the method cannot be called with JSON, and is "" if it can.
+    """
+
+    doc: str
+    is_read_only: bool
+    parameters: dict[str, Schema]
+    required: list[str]
+    result: Schema
+    problem: str
+
+
+class ClassDescription(NamedTuple):
+    """An actor class. `definitions` holds the shared schemas to which its methods' schemas refer."""
+
+    name: str
+    group: str
+    doc: str
+    methods: dict[str, MethodDescription]
+    definitions: dict[str, Schema]
+
+    def method(self, name: str) -> MethodDescription:
+        """Return a method that can be called with JSON. Raises `NotInCatalogue`."""
+        if (found := self.methods.get(name)) is None:
+            raise NotInCatalogue(f"{self.name} has no public method {name!r:.100}: its methods are {', '.join(self.methods)}")
+        if found.problem:
+            raise NotInCatalogue(f"{self.name}.{name} cannot be called with JSON, only from Python: {found.problem}")
+        return found
+
+    def compressed(self) -> bytes:
+        """Encode the description as it is stored in the catalogue."""
+        methods = {name: method._asdict() for name, method in self.methods.items()}
+        return zlib.compress(json.dumps({"doc": self.doc, "methods": methods, "definitions": self.definitions}).encode())
+
+
+class Catalogue:
+    """One version of the catalogue. `number` is the seq of its message, or 0 if no class was ever published."""
+
+    def __init__(self, number: int, entries: Entries) -> None:
+        self.number, self.entries = number, entries
+        self._decoded: dict[str, ClassDescription] = {}
+
+    @property
+    def names(self) -> list[str]:
+        """The names of the deployed classes, sorted."""
+        return sorted(name for name, entry in self.entries.items() if entry[1])
+
+    def group_of(self, name: str) -> str:
+        """Return the group that has or had this class. Raises `NotInCatalogue`."""
+        if name not in self.entries:
+            raise NotInCatalogue(f"there is no actor class {name!r:.100}: check the name, and start its app")
+        return str(self.entries[name][0])
+
+    def described(self, name: str) -> ClassDescription:
+        """Return a deployed class. Raises `NotInCatalogue`."""
+        if name not in self._decoded:
+            group = self.group_of(name)
+            if not (compressed := self.entries[name][1]):
+                raise NotInCatalogue(f"the newest code of the app {group} has no actor class {name}")
+            stored = json.loads(zlib.decompress(compressed))
+            fields = MethodDescription._fields
+            methods = {key: MethodDescription(*(one[field] for field in fields)) for key, one in stored["methods"].items()}
+            self._decoded[name] = ClassDescription(name, group, stored["doc"], methods, stored["definitions"])
+        return self._decoded[name]
+
+
+async def catalogue_access(client: Client) -> PartitionAccess:
+    """Return a `PartitionAccess` for the catalogue's partition."""
+    return PartitionAccess(client, partition_of(CATALOGUE, await partitions_of(client)))
+
+
+async def read_catalogue(client: Client, known: Catalogue | None = None) -> Catalogue:
+    """Return the current catalogue, reusing `known` if it is up to date. Raises `Unavailable` or `Forbidden`."""
+    access = await catalogue_access(client)
+    if known is not None and (await access.heads([CATALOGUE]))[CATALOGUE] == known.number:
+        return known
+    [(number, body)] = await access.newest([CATALOGUE])
+    return Catalogue(number, unpack(body) if body else {})

@@ -1,0 +1,90 @@
+"""Changes the catalogue when a worker starts, and when a group is removed. Rules:
+
+1. A class name belongs to one group until that group is removed. If two groups shared a name, both would run every call in
+   `CLASS/ID`.
+2. A group's class descriptions come from its most recently started worker. Nothing is written if they are unchanged.
+3. A new version of the catalogue is stored with a conditional write. So concurrent workers cannot overwrite each other's
+   entries, or reserve the same name. Older versions are trimmed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from trilogue.actors.protocol.errors import TrilogueError, UsageError
+from trilogue.actors.protocol.limits import KIB
+from trilogue.client.calls.interface import ActorInterface
+from trilogue.client.catalogue.entries import CATALOGUE, Entries, catalogue_access, read_catalogue
+from trilogue.client.client import Client
+from trilogue.client.durable.commits import pack
+from trilogue.client.handlers.context import Group
+
+logger = logging.getLogger(__name__)
+
+DESCRIPTIONS_BYTES_MAX: Final = 768 * KIB
+"""Once the catalogue has reached this size, further classes are listed without their schemas."""
+CATALOGUE_BYTES_MAX: Final = 960 * KIB
+_NO_ROOM: Final = f"the schemas of this system's classes exceed {DESCRIPTIONS_BYTES_MAX // KIB} KiB after compression"
+
+
+async def check_class_names(client: Client, group: Group) -> None:
+    """Raise `UsageError` if another group owns the name of one of this group's classes. Nothing is written."""
+    if names := [one.name for one in _interfaces(group)]:
+        _check_names((await read_catalogue(client)).entries, group.name, names)
+
+
+async def publish_classes(client: Client, group: Group) -> None:
+    """Reserve the names of the group's classes, and publish their descriptions. Raises `UsageError` if a name is taken."""
+    described = []
+    if interfaces := _interfaces(group):
+        from trilogue.client.catalogue import schemas  # This module imports pydantic, which is slow to load.
+
+        described = [(one.name, schemas.describe(one), schemas.without_schemas(one, _NO_ROOM)) for one in interfaces]
+
+    def changed(entries: Entries) -> Entries:
+        _check_names(entries, group.name, (one.name for one in interfaces))
+        entries = {name: [group.name, b""] if entry[0] == group.name else entry for name, entry in entries.items()}
+        for name, full, brief in described:
+            entries[name] = [group.name, full.compressed()]
+            if len(pack(entries)) > DESCRIPTIONS_BYTES_MAX:
+                logger.warning("%s cannot be called with JSON: %s", name, _NO_ROOM)
+                entries[name] = [group.name, brief.compressed()]
+        if len(pack(entries)) > CATALOGUE_BYTES_MAX:
+            raise UsageError(f"{group.name} cannot start, because the system has too many actor classes: remove unused groups")
+        return entries
+
+    await _change(client, changed)
+
+
+async def free_class_names(client: Client, group: str) -> None:
+    """Remove the group's classes from the catalogue."""
+    await _change(client, lambda entries: {name: entry for name, entry in entries.items() if entry[0] != group})
+
+
+def _interfaces(group: Group) -> list[ActorInterface]:
+    return [handler.runner.interface for handler in group.handlers if handler.runner is not None]
+
+
+def _check_names(entries: Entries, group: str, names: Iterable[str]) -> None:
+    for name in names:
+        if name in entries and (owner := entries[name][0]) != group:
+            raise UsageError(
+                f"{group} cannot start, because the actor class {name} belongs to the app {owner}, and both would run every "
+                f"call: give this class another name with @app.actor(name=…). To move the name instead, run `trilogue handlers "
+                f"stop {owner}` and `trilogue handlers remove {owner}`, which deletes all states of {owner}"
+            )
+
+
+async def _change(client: Client, changed: Callable[[Entries], Entries]) -> None:
+    access = await catalogue_access(client)
+    while True:
+        current = await read_catalogue(client)
+        if (entries := changed(current.entries)) == current.entries:
+            return
+        if await access.write_next(CATALOGUE, current.number + 1, pack(entries)):
+            with contextlib.suppress(TrilogueError):  # If this trim fails, the next change trims these messages too.
+                await access.history.trim(CATALOGUE, current.number + 1)
+            return

@@ -1,0 +1,266 @@
+"""The records that a handler group stores in the log. All are ordinary messages in internal sessions:
+
+    $trilogue/commits/GROUP/SESSION~K    the session's commits; the newest one holds its complete state
+    $trilogue/results/GROUP/SESSION~K    {seq: outcome}: an actor's older results, which are no longer in its newest commit
+    $trilogue/checkpoints/GROUP~K        where the partition's next worker resumes
+    $trilogue/alarms/GROUP/SPAN~K        [due_us, session]: check this session at that time. One session per ten minutes
+    $trilogue/parked/GROUP~K             sessions that were parked, for `trilogue handlers status`
+    $trilogue/takeovers/GROUP~K          how many workers in a row took the partition and did not finish its backlog
+    $trilogue/workers/GROUP~K            each worker's patterns and warnings; only in partition 0
+
+K is the lowest number that puts the internal session in the same partition as the sessions that it describes. Retention removes
+superseded commits and checkpoints. The other sessions are trimmed by the code that writes them (``actors.session.retention``).
+
+All workers write commits and checkpoints under one sender id, `WRITER`. A worker that has read message k of such a session
+writes the next one with n = k + 1. If several workers do so, only one succeeds. Later versions may append fields to these
+records.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+import msgpack
+
+from trilogue.actors.protocol.delivery.feeds import ALARMS
+from trilogue.actors.protocol.errors import UsageError
+from trilogue.actors.protocol.format.handler_sessions import COMMITS, RESULTS, Results, name_in_partition, plain_name
+from trilogue.actors.protocol.format.headers import Content, HeadedBody, joined, split
+from trilogue.actors.protocol.ids import RESERVED, sender_id_of
+from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
+from trilogue.client.durable.trails import with_skipped, with_timer
+
+CHECKPOINTS: Final = f"{RESERVED}checkpoints/"
+PARKED: Final = f"{RESERVED}parked/"
+TAKEOVERS: Final = f"{RESERVED}takeovers/"
+WORKERS: Final = f"{RESERVED}workers/"
+WRITER: Final = sender_id_of("$", SHARED_ID)
+SPAN_US: Final = 600_000_000
+AT_ONCE: Final = 0
+"""The due time of a wake-up that fires immediately. Operator commands use it to make a worker reload a session."""
+REMOVED: Final = b""
+"""The body of the checkpoint that marks a group as removed."""
+RESULTS_MAX: Final = 32
+RESULTS_BYTES_MAX: Final = 2_048
+"""When a commit's results reach this count or size, they are *archived*: moved to the results session."""
+
+FORGETTING: Final = "it is being forgotten: if that was interrupted, repeat `trilogue forget`"
+"""The `Parked.reason` of a session that is paused while it is being forgotten."""
+
+Timers = Mapping[str, Sequence[Any]]
+"""{name: [due_us, body]}"""
+Send = Sequence[Any]
+"""[target, identity, first_n, [body …]]"""
+
+pack = msgpack.Packer(use_bin_type=True, autoreset=True).pack
+
+
+def unpack(body: bytes) -> Any:
+    """Deserialize a body that `pack` produced."""
+    return msgpack.unpackb(body, strict_map_key=False)
+
+
+class Parked(NamedTuple):
+    """The reason why a session is waiting, either for a retry at `retry_us` or for an operator.
+
+    The `skip` command skips the messages up to `seq`, the timer named `timer`, and the sends in `refused`. An older worker
+    ignores `retry_us`, and leaves the session parked.
+    """
+
+    reason: str
+    since_us: int
+    seq: int
+    timer: str = ""
+    refused: Sequence[Send] = ()
+    is_paused: bool = False
+    attempts: int = 0  # Number of failed attempts.
+    retry_us: int = 0
+
+
+class Claim(NamedTuple):
+    """A mark in a commit that says which worker is running the session's handler. Other workers then wait."""
+
+    worker: str  # The name under which the worker polls the partition.
+    token: bytes  # Distinguishes workers that have the same name.
+    since_us: int  # When the handler call began.
+    deaths: int  # How many workers have died while they held a claim on this session. Progress of the session resets the count.
+    is_seized: bool = False  # True if this claim replaced an expired claim.
+
+
+class HandlerCommit(NamedTuple):
+    """The complete state of a session after its messages up to `cursor` were handled. Treat the fields as immutable."""
+
+    cursor: int
+    state: bytes = b""
+    timers: Timers = {}  # noqa: RUF012
+    alarm_us: int = 0  # When a worker is scheduled to check `timers`, or 0 if no check is scheduled.
+    steps: Mapping[str, bytes] = {}  # Stored results of the `ctx.once` steps of the unfinished event.
+    steps_timer: str = ""  # The unfinished event's timer name, or "" if that event is the next message.
+    sends: Sequence[Send] = ()  # The handler's outgoing messages, which are sent after this commit is stored.
+    identity: int = 0  # Determines the sender id of the handler's outgoing messages.
+    next_n: Mapping[str, int] = {}  # Next message number by target session. If empty, the next send gets a new sender id.
+    parked: Parked | None = None
+    claim: Claim | None = None
+    results: Results = {}  # noqa: RUF012  # The outcomes of an actor's latest awaited calls.
+    # (identity, n, is_due). `identity` and `n` give the sender id and the number of the latest message that archives results.
+    # If `is_due` is true, this commit sends that message, with `results` as its body.
+    archive: Sequence[Any] = ()
+    trail: Sequence[Any] | None = None  # A `Trail`, or None if there is no state or an earlier release wrote the state.
+    # [target, identity, first_n, [packed headers …]] for each run in `sends` or `parked.refused` that has headers. The headers
+    # are kept outside `Send`, so that a worker of an earlier release can still deliver the bodies.
+    headers: Sequence[Sequence[Any]] = ()
+
+    @property
+    def needs_operator(self) -> bool:
+        """Whether the session waits for an operator: it is paused, or parked with no retry scheduled."""
+        return self.parked is not None and not self.parked.retry_us
+
+    def sending(self, sends: Iterable[tuple[str, Content]], number: int, targets_max: int) -> HandlerCommit:
+        """Return a copy of this commit with `sends` as its outgoing messages. The copy will be stored as commit `number`.
+
+        `next_n` has an entry for each target session. To keep commits small, it is cleared when it exceeds `targets_max`
+        entries. Later sends are then numbered from 1 again, so they use a new sender id.
+        """
+        bodies: dict[str, list[Any]] = {}
+        has_headers = False
+        for target, body in sends:
+            bodies.setdefault(target, []).append(body)
+            has_headers = has_headers or type(body) is HeadedBody
+        identity = self.identity if self.next_n else number
+        runs = [(target, identity, self.next_n.get(target, 1), run) for target, run in bodies.items()]
+        next_n = {**self.next_n, **{target: n + len(run) for target, _, n, run in runs}}
+        commit = self._replace(sends=runs, identity=identity, next_n=next_n if len(next_n) <= targets_max else {})
+        return commit._with_separate_headers() if has_headers or self.headers else commit
+
+    def _with_separate_headers(self) -> HandlerCommit:
+        """Move the headers of the new `sends` to the `headers` field. Existing entries are kept only for refused sends."""
+        refused = [[*send[:3]] for send in self.parked.refused] if self.parked is not None else []
+        runs = [(send[:3], *split(send[3])) for send in self.sends]
+        kept = [one for one in self.headers if [*one[:3]] in refused]
+        new = [(*numbers, headers) for numbers, _, headers in runs if headers]
+        return self._replace(sends=[(*numbers, bodies) for numbers, bodies, _ in runs], headers=[*kept, *new])
+
+    def contents_of(self, sends: Iterable[Send]) -> list[list[Any]]:
+        """Rejoin the bodies of this commit's sends with their headers. Return a list of `Content` for each send."""
+        headers = {(target, identity, first_n): column for target, identity, first_n, column in self.headers}
+        return [joined(bodies, headers.get((target, identity, first_n), ())) for target, identity, first_n, bodies in sends]
+
+    def with_results(self, last: HandlerCommit, results: Results, number: int) -> HandlerCommit:
+        """Return a copy of this commit that holds the new `results` and the unarchived results of `last`.
+
+        The copy will be stored as commit `number`.
+        """
+        identity, n, is_archived = last.archive or (number, 0, False)
+        if not is_archived:
+            results = {**last.results, **results}
+        is_due = len(results) >= RESULTS_MAX or sum(map(len, results.values())) >= RESULTS_BYTES_MAX
+        return tuple.__new__(HandlerCommit, (*self[:-4], results, (identity, n + is_due, is_due), *self[-2:]))
+
+    def writes(self, names: GroupSessionNames, session: str) -> Sequence[Send]:
+        """Return what must be written before the next commit: the sends, and the results if this commit archives them."""
+        if not self.archive or not self.archive[2]:
+            return self.sends
+        return [*self.sends, (names.results(session), *self.archive[:2], [pack(self.results)])]
+
+    def retried(self) -> HandlerCommit:
+        """Return the commit that resumes a parked session at the failed event."""
+        assert self.parked is not None
+        return self._replace(parked=None, claim=None, alarm_us=0, sends=[*self.sends, *self.parked.refused])
+
+    def skipped(self) -> HandlerCommit:
+        """Return the commit that resumes a parked session after the failed event."""
+        parked = self.parked
+        assert parked is not None
+        timers = {name: timer for name, timer in self.timers.items() if name != parked.timer}
+        steps = self.steps if parked.refused else {}
+        trail = with_skipped(self.trail, self.cursor + 1, parked.seq)
+        if parked.timer:
+            trail = with_timer(trail, self.cursor, parked.timer, 0)
+        return self._replace(parked=None, claim=None, alarm_us=0, cursor=parked.seq, timers=timers, steps=steps, trail=trail)
+
+    def paused(self, now_us: int) -> HandlerCommit:
+        """Return the commit that pauses the session. Like all operator commits, it keeps `sends`, which may still be unsent."""
+        timer = self.parked.timer if self.parked else self.steps_timer if self.steps or self.claim else ""
+        return self._replace(parked=Parked("an operator has paused it", now_us, self.cursor, timer, is_paused=True), claim=None)
+
+
+def commit_of(body: bytes) -> HandlerCommit:
+    """Deserialize a commit, ignoring fields from later versions."""
+    items = unpack(body)[: len(HandlerCommit._fields)]
+    for at, kind in _NESTED:
+        if at < len(items) and items[at] is not None:
+            items[at] = kind(*items[at][: len(kind._fields)])
+    return HandlerCommit(*items)
+
+
+_NESTED: Final[list[tuple[int, Any]]] = [
+    (HandlerCommit._fields.index("parked"), Parked),
+    (HandlerCommit._fields.index("claim"), Claim),
+]
+
+
+class Checkpoint(NamedTuple):
+    """A group's progress in a partition.
+
+    In the sessions that match `patterns`, all messages up to `frame` are handled. All timer wake-ups before the ten-minute
+    interval `span` have fired.
+
+    The exceptions are the sessions in `busy`, which may have unfinished work. `busy` maps each of them to the seq just before
+    the first message that the worker saw there.
+    """
+
+    frame: int
+    span: int
+    busy: Mapping[str, int | None]
+    patterns: Sequence[str]
+    begin: int  # The group ignores all frames up to this number.
+
+
+def checkpoint_of(body: bytes | None, now_us: int) -> Checkpoint:
+    """Deserialize a checkpoint. If the body is missing, return a checkpoint at frame 0.
+
+    The body can be missing because retention in an earlier release deleted checkpoints along with the handled messages.
+    """
+    if not body:
+        return Checkpoint(0, now_us // SPAN_US, {}, (), 0)
+    return Checkpoint._make(unpack(body)[: len(Checkpoint._fields)])
+
+
+def check_group(group: object) -> str:
+    """Return `group` if it is a valid group name, and raise `UsageError` otherwise."""
+    if not isinstance(group, str) or not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}", group):
+        raise UsageError(f"{group!r} cannot name a group of handlers: use up to 64 letters, digits, '-', '_' and '.'")
+    return group
+
+
+class GroupSessionNames:
+    """The names of a group's internal `$trilogue/` sessions in one partition."""
+
+    def __init__(self, group: str, partition: int, partitions: int) -> None:
+        self.group, self.partition, self.partitions = group, partition, partitions
+        self.checkpoints = self._here(f"{CHECKPOINTS}{group}")
+        self.parked = self._here(f"{PARKED}{group}")
+        self.takeovers, self.workers = self._here(f"{TAKEOVERS}{group}"), self._here(f"{WORKERS}{group}")
+        self.all_commits, self.all_alarms = f"{COMMITS}{group}/", f"{ALARMS}{group}/"  # Name prefixes.
+        self.all_results = f"{RESULTS}{group}/"
+
+    def commits(self, session: str) -> str:
+        """Return the name of the session that holds the commits of `session`."""
+        return self._here(self.all_commits + plain_name(session))
+
+    def results(self, session: str) -> str:
+        """Return the name of the session that holds the archived results of `session`."""
+        return self._here(self.all_results + plain_name(session))
+
+    def alarms(self, span: int) -> str:
+        """Return the name of the session that holds the timer wake-ups of the ten-minute interval `span`."""
+        return self._here(f"{self.all_alarms}{span}")
+
+    def sender(self, session: str) -> str:
+        """Return the sender name under which the handler of `session` sends."""
+        return f"@{self.group}/{plain_name(session)}"
+
+    def _here(self, name: str) -> str:
+        return name_in_partition(name, self.partition, self.partitions)

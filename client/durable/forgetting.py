@@ -1,0 +1,116 @@
+"""Forgets a session: deletes its messages, and its commits and results in every group. No worker is needed. Rules:
+
+1. Each group's commit is first replaced by an empty, paused one, the *hold*. After the hold, no commit can build on the old
+   state. The hold also keeps workers from reading the session while its messages are deleted.
+2. Before the hold replaces a commit, that commit's sends are stored. They are committed, so they must not be lost. If the
+   commit moves results to the results session, that message is also stored first. Otherwise a slow worker could store it after
+   the deletion.
+3. Messages, results and commits are *deleted* (``protocol.sequencing.mutations``), which makes the stores erase their bodies.
+4. A last commit ends the hold. Its state is empty, and its cursor is the session's last deleted seq. Commit numbers do not
+   restart. The handler's sender id is derived from a commit number, so no sender id is reused.
+5. If anything else commits between the hold and the last commit, or a new group appears, everything is repeated.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+from trilogue.actors.net.request_strategies import retry_until
+from trilogue.actors.protocol.errors import TrilogueError, Unavailable
+from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, check_writable, partition_of, sender_id_of
+from trilogue.actors.protocol.sequencing.conditional_writes import Written
+from trilogue.actors.protocol.sequencing.mutations import ANY, DELETE, Mutation, MutationOutcome
+from trilogue.actors.runtime.clocks import wall_us
+from trilogue.client.direct.mutation_requests import MutationSender
+from trilogue.client.durable.commits import FORGETTING, GroupSessionNames, HandlerCommit, Parked, Send, commit_of, pack
+from trilogue.client.durable.partition_io import OpenClient, PartitionAccess, partitions_of
+
+
+async def forget(client: OpenClient, mutations: MutationSender, session: str) -> int:
+    """Implement `Client.forget`."""
+    check_writable(session)
+    forgetting = _Forgetting(client, mutations, session, await partitions_of(client))
+    links = forgetting.access.links
+    links.routes.trust.need_all_rights("forget a session")
+    try:
+        return await retry_until(links.deadline(), forgetting.attempt)
+    except Unavailable as error:
+        raise Unavailable(f"session {session!r} may be partly forgotten, and paused: repeat the call ({error})") from None
+
+
+class _Forgetting:
+    """The steps of forgetting one session."""
+
+    def __init__(self, client: OpenClient, mutations: MutationSender, session: str, partitions: int) -> None:
+        self._session, self._partitions, self._partition = session, partitions, partition_of(session, partitions)
+        self.access, self._mutations = PartitionAccess(client, self._partition), mutations
+
+    async def attempt(self) -> int:
+        """Run all steps, and return the last forgotten seq. Raises `Unavailable` if they must be repeated."""
+        access, session = self.access, self._session
+        # Without messages, no group can have a state. The session may still have properties to delete.
+        if not (await access.heads([session]))[session]:
+            await self._delete(session, if_head=0)
+            return 0
+        groups = await access.groups()
+        names = {group: GroupSessionNames(group, self._partition, self._partitions) for group in groups}
+        holds = {
+            group: await retry_until(access.links.deadline(), partial(self._hold, names[group]))
+            for group, exists in groups.items()
+            if exists
+        }
+        upto = await self._delete(session)
+        for group, one in names.items():
+            await self._delete(one.results(session))
+            await self._delete(one.commits(session), holds.get(group, ANY))
+        for group, number in holds.items():
+            if not await access.write_next(names[group].commits(session), number + 1, pack(HandlerCommit(upto))):
+                raise Unavailable(f"{group} changed the session concurrently")
+            await access.wake(names[group], session)
+        if await access.groups() != groups:
+            raise Unavailable("a group of handlers was started or removed concurrently")
+        return upto
+
+    async def _hold(self, names: GroupSessionNames) -> int:
+        """Write the group's hold (rules 1 and 2), and return its number."""
+        access, session, name = self.access, self._session, names.commits(self._session)
+        [(number, body)] = await access.newest([name])
+        if body is not None:
+            commit = commit_of(body)
+            sends = [*commit.writes(names, session), *(commit.parked.refused if commit.parked is not None else ())]
+            sends = [(*send[:3], contents) for send, contents in zip(sends, commit.contents_of(sends), strict=True)]
+            await asyncio.gather(*(self._send(names.sender(session), send) for send in sends))
+        head = (await access.heads([session]))[session]
+        hold = HandlerCommit(head, parked=Parked(FORGETTING, wall_us(), head, is_paused=True))
+        is_stored = await access.write_next(name, number + 1, pack(hold))
+        # The wake-up cancels a running call and delays the worker, so that our next attempt is more likely to succeed.
+        await access.wake(names, session)
+        if not is_stored:
+            raise Unavailable(f"a worker of {names.group} kept changing the session concurrently")
+        # List the session as parked, so that the group's status shows the hold if forgetting is interrupted.
+        await access.note(names.parked, session.encode())
+        return number + 1
+
+    async def _send(self, sender: str, send: Send) -> None:
+        """Store a commit's send under its recorded numbers, as a worker does. A send that its target refuses is dropped."""
+        target, identity, first_n, bodies = send
+        outcome: asyncio.Future[Written | TrilogueError] = asyncio.get_running_loop().create_future()
+        sender_id = sender_id_of(sender, f"{identity:0{OUTBOX_ID_HEX_DIGITS}x}")
+        self.access.writes.post(
+            partition_of(target, self._partitions), target, sender_id, first_n, bodies, partial(_resolve, outcome)
+        )
+        if isinstance(error := await outcome, TrilogueError):
+            raise error
+
+    async def _delete(self, session: str, if_head: int = ANY) -> int:
+        """Delete a session if its last seq is `if_head`, and return the seq up to which it is deleted."""
+        result = await self._mutations.once(Mutation(session, DELETE, if_head=if_head), "operator")
+        if result.outcome not in (MutationOutcome.DONE, MutationOutcome.MISSING):
+            raise Unavailable(f"session {session!r} was changed concurrently")
+        return result.properties.after
+
+
+def _resolve(future: asyncio.Future[Written | TrilogueError], outcome: Written | TrilogueError) -> None:
+    if not future.done():
+        future.set_result(outcome)

@@ -1,0 +1,164 @@
+"""Reads and writes of one partition for workers and operators, batched across sessions where possible.
+
+Every call raises `Unavailable` if the system does not respond before the request deadline.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import secrets
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
+from contextlib import aclosing
+from typing import Any, Protocol, TypeVar
+
+from trilogue.actors.net.request_strategies import retry_until
+from trilogue.actors.protocol.delivery.feeds import in_feed
+from trilogue.actors.protocol.errors import ConflictingRetry, NumberTooHigh, Unavailable
+from trilogue.actors.protocol.format.compacted_frame import is_compacted, payload_of_records
+from trilogue.actors.protocol.format.records import KEYED, RUN, Run, size_of, unpack_items
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.ids import sender_of
+from trilogue.client.connection.queries import History
+from trilogue.client.direct.write_requests import Writes
+from trilogue.client.durable.commits import AT_ONCE, CHECKPOINTS, REMOVED, WRITER, GroupSessionNames, pack
+from trilogue.client.reading.bulk import BulkReader, SeqRange, SessionBounds, each
+
+logger = logging.getLogger(__name__)
+T = TypeVar("T")
+
+
+async def retry_forever(once: Callable[[], Awaitable[T]]) -> T:
+    """Retry a request indefinitely until the system responds."""
+    return await retry_until(math.inf, once, lambda error: logger.info("a worker is retrying a request: %s", error))
+
+
+class OpenClient(Protocol):
+    """The parts of a `Client` that this module uses.
+
+    Importing `Client` would be circular, because `Client.forget` uses this module.
+    """
+
+    _writes: Writes
+
+    def _open_history(self) -> History: ...
+
+
+class PartitionAccess:
+    """Reads and writes one partition through an open client."""
+
+    def __init__(self, client: OpenClient, partition: int) -> None:
+        self.history, self.writes = client._open_history(), client._writes
+        self.links, self.limits = self.history.links, self.history.links.limits
+        self._bulk, self._partition = BulkReader(self.history), partition
+
+    async def heads(self, sessions: Iterable[str]) -> dict[str, int]:
+        """Return the last seq of each session."""
+        return await self.history.heads(sessions)
+
+    async def read(self, spans: Sequence[SeqRange]) -> list[list[Run]]:
+        """Return the untrimmed runs of each seq range. The ranges must be in distinct sessions.
+
+        Reading stops after `history_bytes_max`. The last returned range may then be incomplete, and later ranges are omitted.
+        """
+        found: dict[str, list[Run]] = {span.session: [] for span in spans}
+        room = self.limits.history_bytes_max
+        stores = self._bulk.stores_of(self._partition)
+        async with aclosing(self._bulk.runs(stores, each(spans), passes_over_gone=True)) as pages:
+            async for runs in pages:
+                for run in runs:
+                    found[run.session].append(run)
+                    room -= size_of(run)
+                if room <= 0:
+                    return [*found.values()][: [*found].index(runs[-1].session) + 1]
+        return [*found.values()]
+
+    async def newest(self, sessions: Sequence[str]) -> list[tuple[int, bytes | None]]:
+        """Return (last seq, body of that message) for each session. The body is None if the message does not exist."""
+        heads, bodies = await self.heads(sessions), dict[str, bytes]()
+        wanted = [session for session, head in heads.items() if head]
+        while wanted:
+            found = await self.read([SeqRange(session, heads[session] - 1, heads[session]) for session in wanted])
+            bodies |= {runs[0].session: runs[0].bodies[0] for runs in found if runs}
+            # The message may be missing because a worker has just appended a newer one and trimmed the session.
+            now = await self.heads(session for session in wanted[: len(found)] if session not in bodies)
+            wanted = [*(session for session, head in now.items() if head != heads[session]), *wanted[len(found) :]]
+            heads |= now
+        return [(heads[session], bodies.get(session)) for session in sessions]
+
+    async def whole(self, session: str, head: int) -> list[Run]:
+        """Return all untrimmed runs of a session up to seq `head`."""
+        runs, after = list[Run](), 0
+        while after < head and (more := (await self.read([SeqRange(session, after, head)]))[0]):
+            runs += more
+            after = runs[-1].first_seq + len(runs[-1].bodies) - 1
+        return runs
+
+    async def alarms(self, names: GroupSessionNames, first: int, last: int) -> tuple[int, list[Run]]:
+        """Find the first ten-minute interval in `first`..`last` that has timer wake-ups, and return (interval, wake-ups).
+
+        Return (`last`, []) if all these intervals are empty.
+        """
+        heads = await self.heads(map(names.alarms, range(first, last + 1)))
+        for span, (session, head) in enumerate(heads.items(), first):
+            if head:
+                return span, await self.whole(session, head)
+        return last, []
+
+    async def committed(self) -> int:
+        """Return the number of the last committed frame."""
+        return await self._bulk.stores_of(self._partition).committed()
+
+    async def frames(self, above: int, upto: int) -> tuple[int, list[Any]]:
+        """Read the feed's runs from a store, from frame `above` + 1 to at most `upto`. Return (last frame read, runs)."""
+
+        def read(frames: list[bytes]) -> tuple[int, list[Any]]:
+            if not frames:
+                raise Unavailable(f"a store did not return frame {above + 1}")
+            items = (item for frame in frames for item in unpack_items(payload_of_records(frame)))
+            runs = in_feed(item for item in items if item[0] in (RUN, KEYED))
+            for run in runs if any(map(is_compacted, frames)) else ():
+                run[7] = [body if type(body) is bytes else b"" for body in run[7]]  # Erased bodies become empty.
+            return above + len(frames), runs
+
+        last = min(upto, above + self.limits.page_messages_max)
+        return await self._bulk.stores_of(self._partition).ask(read, MessageType.FRAMES, above + 1, last)
+
+    async def workers(self) -> dict[str, dict[str, bool]]:
+        """Return the workers that poll this partition, as {group: {worker: whether it owns the partition}}."""
+        return await self.links.ask(self._partition, lambda status: dict(status.get("workers", {})), MessageType.STATUS)
+
+    async def write_next(self, session: str, number: int, body: bytes) -> bool:
+        """Write message `number` of an internal session, unless that number is taken. Return True on success."""
+        try:
+            await self.writes.write(session, sender_of(WRITER), number, body)
+        except (ConflictingRetry, NumberTooHigh):
+            return False
+        return True
+
+    async def note(self, session: str, body: bytes) -> int:
+        """Append a message to an internal `$trilogue/` session unconditionally, and return its seq."""
+        return (await self.writes.write(session, "operator", 1, body, secrets.token_hex(16))).seq
+
+    async def wake(self, names: GroupSessionNames, session: str) -> None:
+        """Make the partition's worker reload the session."""
+        await self.note(names.alarms(AT_ONCE), pack((AT_ONCE, session)))
+
+    async def groups(self) -> dict[str, bool]:
+        """Return {group: whether it still exists} for every group that was ever created in this partition."""
+        sessions = [one.session async for one in self.named(CHECKPOINTS)]
+        found = zip(sessions, await self.newest(sessions), strict=True)
+        return {session.removeprefix(CHECKPOINTS).rpartition("~")[0]: body != REMOVED for session, (_, body) in found}
+
+    async def named(self, prefix: str, *, reserved: bool = True) -> AsyncGenerator[SessionBounds, None]:
+        """Yield the sessions whose names are `prefix` plus a suffix. `$trilogue/` sessions are omitted unless `reserved`."""
+        async with aclosing(self._bulk.sessions(self._bulk.stores_of(self._partition), prefix, reserved=reserved)) as sessions:
+            async for bounds in sessions:
+                if not bounds.session.startswith(prefix):
+                    return
+                yield bounds
+
+
+async def partitions_of(client: OpenClient) -> int:
+    """Return the number of partitions."""
+    return await client._open_history().links.partitions()

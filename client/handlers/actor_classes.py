@@ -1,0 +1,131 @@
+"""Turns a class into a handler of its group, and defines the decorators for its methods."""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+import re
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any, Final, TypeVar
+
+from trilogue.actors.protocol.delivery.permits import CONCURRENCY_MAX
+from trilogue.actors.protocol.errors import UsageError
+from trilogue.client.calls.interface import INTERFACE, ActorInterface, MethodInterface
+from trilogue.client.connection.queries import check_count
+from trilogue.client.durable.states import check_state_class
+from trilogue.client.handlers.context import Context, Group, Handler, is_async_function
+from trilogue.client.handlers.method_runner import ActorRunner
+from trilogue.client.handlers.retries import RetryPolicy
+
+F = TypeVar("F", bound=Callable[..., Any])
+_READ_ONLY: Final = "__trilogue_read_only__"
+_RETRY: Final = "__trilogue_retry__"
+
+
+def read_only(method: F) -> F:
+    """Mark an actor's method as read-only. Its calls write nothing to the log, and see the effects of all completed calls.
+
+    The calls run on the newest committed state, without waiting for the actor's running call. Changing the state raises
+    `UsageError`, and so does any use of `ctx` other than `ctx.id` and `ctx.session`.
+    """
+    setattr(_function(method, "@read_only"), _READ_ONLY, True)
+    return method
+
+
+def retried(policy: RetryPolicy) -> Callable[[F], F]:
+    """Give an actor's method its own retry policy, which also applies to awaited calls: ``@retried(RetryPolicy(attempts=5))``.
+
+    An awaited call gets the error of its last attempt. The actor's later calls wait during the retries.
+    """
+    if not isinstance(policy, RetryPolicy):
+        raise UsageError("@retried needs a policy: write @retried(RetryPolicy(attempts=5))")
+
+    def mark(method: F) -> F:
+        setattr(_function(method, "@retried"), _RETRY, policy)
+        return method
+
+    return mark
+
+
+def add_actor_class(group: Group, cls: type, name: str | None, retry: RetryPolicy, concurrency: int | None) -> None:
+    """Implement `App.actor`."""
+    name = _check_class(cls, name, group.name)
+    if not isinstance(retry, RetryPolicy):
+        raise UsageError(f"retry={retry!r}: pass a RetryPolicy, such as RetryPolicy(attempts=5)")
+    methods = {key: _method(cls, key, function) for key, function in _public_functions(cls).items()}
+    if not methods:
+        raise UsageError(f"{cls.__name__} has no public method, so nothing could call it")
+    policies = {key: getattr(one.function, _RETRY) for key, one in methods.items() if hasattr(one.function, _RETRY)}
+    interface = ActorInterface(cls, name, group.name, methods)
+    runner = ActorRunner(interface, retry, policies, concurrency)
+    if concurrency is not None:
+        check_count("concurrency", concurrency, 1, CONCURRENCY_MAX)
+        if not runner.async_methods:
+            advice = "write the methods that call the service as `async def`"
+            raise UsageError(f"concurrency= caps only async methods, and {cls.__name__} has none: {advice}")
+    function = runner.handle_async if runner.async_methods else runner.handle
+    # The runner applies timeouts itself, because they differ between methods.
+    group.put(Handler(f"{name}/*", cls, function, bool(runner.async_methods), replace(retry, timeout_s=None), runner))
+    setattr(cls, INTERFACE, interface)
+
+
+def _function(method: Any, decorator: str) -> Any:
+    if not inspect.isfunction(method):
+        raise UsageError(f"{decorator} applies to an ordinary method, not to {method!r:.100}")
+    return method
+
+
+def _check_class(cls: Any, name: str | None, group: str) -> str:
+    """Return the name that the class has in session names, or raise `UsageError`."""
+    if not isinstance(cls, type):
+        raise UsageError(f"@app.actor applies to a class, not to {cls!r:.100}; to set its name, write @app.actor(name=…)")
+    own_fields = inspect.get_annotations(cls).keys() and "__dataclass_fields__" not in vars(cls)
+    if not hasattr(cls, "model_fields") and (not dataclasses.is_dataclass(cls) or own_fields):
+        advice = "put @dataclass below @app.actor, and declare the state as fields with defaults"
+        raise UsageError(f"{cls.__name__} must be a dataclass or a pydantic model: {advice}")
+    if (known := vars(cls).get(INTERFACE)) is not None and known.group != group:
+        raise UsageError(f"{cls.__name__} is already an actor class of the app {known.group}: a class belongs to one app")
+    name = cls.__name__ if name is None else name
+    if not isinstance(name, str) or not re.fullmatch(r"\w[\w.-]{0,63}", name):
+        raise UsageError(f"{name!r} cannot name an actor class: use up to 64 letters, digits, '-', '_' and '.'")
+    check_state_class(cls)
+    return name
+
+
+def _public_functions(cls: type) -> dict[str, Callable[..., Any]]:
+    """Return the class's own and inherited public methods. pydantic's methods and hooks are left out."""
+    members: dict[str, Any] = {}
+    for base in reversed(cls.__mro__):
+        if not base.__module__.startswith("pydantic."):
+            members |= vars(base)
+    hooks = getattr(cls, "__pydantic_decorators__", None)
+    excluded = (
+        {"model_post_init", *(key for kind in dataclasses.fields(hooks) for key in getattr(hooks, kind.name))} if hooks else ()
+    )
+    return {key: one for key, one in members.items() if inspect.isfunction(one) and key[0] != "_" and key not in excluded}
+
+
+def _method(cls: type, name: str, function: Callable[..., Any]) -> MethodInterface:
+    label, parameters = f"{cls.__name__}.{name}", [*inspect.signature(function).parameters.values()]
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise UsageError(f"{label} has a `yield`, but a call has one result: stream with ctx.send")
+    if not parameters:
+        raise UsageError(f"{label} has no `self` parameter")
+    contexts = [at for at, one in enumerate(parameters) if at and _is_context(one)]
+    if contexts not in ([], [1]) or (contexts and parameters[1].kind is inspect.Parameter.KEYWORD_ONLY):
+        raise UsageError(f"the context of {label} must be its first parameter after `self`")
+    is_read_only, policy = hasattr(function, _READ_ONLY), getattr(function, _RETRY, None)
+    if policy is not None and is_read_only:
+        raise UsageError(f"{label} is read-only, so it is never retried: remove @retried")
+    if policy is not None and policy.timeout_s is not None and not is_async_function(function):
+        raise UsageError(f"{label} cannot be interrupted at timeout_s: write it as `async def`")
+    return MethodInterface(cls, name, function, bool(contexts), is_read_only)
+
+
+def _is_context(parameter: inspect.Parameter) -> bool:
+    """Whether a parameter is declared as `Context`, or is named `ctx` and has no other type."""
+    hint = parameter.annotation
+    if isinstance(hint, str):
+        return hint.strip("'\"").rpartition(".")[2] == Context.__name__
+    return hint is Context or (parameter.name == "ctx" and hint in (inspect.Parameter.empty, Any))

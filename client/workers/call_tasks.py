@@ -1,0 +1,289 @@
+"""Runs a partition's handler calls in asyncio tasks, and manages their timeouts, cancellation, claims and leftover tasks."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import sys
+import traceback
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import Any, Final, Protocol
+
+from trilogue.actors.runtime.tasks import Tasks, Timer
+from trilogue.client.handlers.context import HandlerCall, Host
+from trilogue.client.workers.dispatcher import DEATHS_MAX
+from trilogue.client.workers.effects import CallHandlerEffect, CallResult, Claiming, HandledSession
+
+SWEEP_S: Final = 0.5
+"""A call that runs longer than this claims its session. A worker that lost the partition renews claims at this interval."""
+SUSPECTS_AT_ONCE_MAX: Final = 32
+ISOLATION_S_MAX: Final = 30.0
+STRAY_GRACE_S: Final = 0.1  # If a handler cancels a task without awaiting it, the task gets this long to finish.
+
+spawned: ContextVar[Callable[[asyncio.Task[Any], str], None] | None] = ContextVar("spawned", default=None)
+"""A callback that receives each task created in this context, and the name of the module that created it."""
+
+
+class CallHost(Host, Protocol):
+    """The services that a partition's worker provides to its running handler calls."""
+
+    @property
+    def is_owner(self) -> bool:
+        """Whether this worker owns the partition."""
+
+    def report(self, cell: HandledSession, result: CallResult | None) -> None:
+        """Report the result of a finished call to the dispatcher."""
+
+    def still_running(self, cell: HandledSession) -> None:
+        """Notify the dispatcher that the session's call is still running."""
+
+    async def committed(self, cell: HandledSession) -> None:
+        """Wait until the commit for the last result passed to `report` has been written."""
+
+    def warn(self, key: str, text: str) -> None:
+        """Report a probable mistake, once for each key."""
+
+
+class Isolation:
+    """Limits the concurrency of calls that are suspected of killing workers, so that a crash is not blamed on other sessions.
+
+    After `DEATHS_MAX - 2` worker deaths, a few such calls run at a time. After `DEATHS_MAX - 1` deaths, the call runs alone.
+    """
+
+    def __init__(self) -> None:
+        self._few, self._entrance = asyncio.Semaphore(SUSPECTS_AT_ONCE_MAX), asyncio.Lock()
+        self._inside, self._is_empty = 0, asyncio.Event()
+        self._is_empty.set()
+
+    @contextlib.asynccontextmanager
+    async def slot(self, deaths: int) -> AsyncIterator[None]:
+        """Hold a slot during the `async with` block.
+
+        The slot is released after `ISOLATION_S_MAX` at the latest, so that a hung call does not block other calls.
+        """
+        with contextlib.ExitStack() as held:
+            if deaths == DEATHS_MAX - 2:
+                await self._few.acquire()
+                held.callback(self._few.release)
+            if deaths == DEATHS_MAX - 1:
+                await self._entrance.acquire()
+                held.callback(self._entrance.release)
+                await self._is_empty.wait()
+            else:
+                async with self._entrance:
+                    self._count(1)
+                    held.callback(self._count, -1)
+            held.callback(asyncio.get_running_loop().call_later(ISOLATION_S_MAX, held.close).cancel)
+            yield
+
+    def _count(self, change: int) -> None:
+        self._inside += change
+        if self._inside:
+            self._is_empty.clear()
+        else:
+            self._is_empty.set()
+
+
+@dataclass(slots=True, eq=False)
+class _Running:
+    call: HandlerCall
+    task: asyncio.Task[None] = field(init=False)
+    began_s: float | None = None  # None while the call waits for a slot.
+    timeout: asyncio.TimerHandle | None = None
+    lacks_permit: bool = False
+
+
+class RunningCalls:
+    """Runs calls in tasks, and reports each call exactly once, even if its handler ignores a cancellation."""
+
+    def __init__(self, host: CallHost, tasks: Tasks, isolation: Isolation) -> None:
+        self._host, self._tasks, self._isolation = host, tasks, isolation
+        self._loop = asyncio.get_running_loop()
+        self._running: dict[HandledSession, _Running] = {}
+        self._slots = asyncio.Semaphore(host.limits.calls_at_once_max)
+        self._sweep_timer = Timer(self._sweep)
+
+    def start(self, effect: CallHandlerEffect, permit: contextlib.AbstractAsyncContextManager[None] | None = None) -> None:
+        """Start a call in a task. If its actor class has a concurrency cap, the call holds `permit` while it runs."""
+        one = self._running[effect.cell] = _Running(HandlerCall(effect, self._host))
+        one.lacks_permit = permit is not None
+        work = self._work(effect, one) if permit is None else self._run_permitted(effect, one, permit)
+        one.task = self._tasks.spawn(work, "trilogue-handler")
+        if not self._sweep_timer.is_set:
+            self._sweep_timer.after(SWEEP_S)
+
+    def cancel(self, cell: HandledSession) -> None:
+        """Cancel the session's call if it is still running, and discard its results."""
+        if (one := self._running.get(cell)) is not None:
+            one.call.end()
+            self._interrupt(one, None)
+
+    def drop_unpermitted(self) -> None:
+        """Cancel the calls that wait for a permit, because their partition has moved to another worker."""
+        for one in [one for one in self._running.values() if one.lacks_permit]:
+            self._interrupt(one, None)
+
+    def abandon(self) -> None:
+        """Cancel all handler calls. Commit their finished events and steps, without claiming their sessions."""
+        for one in [*self._running.values()]:
+            self._interrupt(one, None if one.began_s is None else one.call.end())
+
+    def close(self) -> None:
+        """Stop tracking all calls without reporting them."""
+        self._sweep_timer.stop()
+        for one in [*self._running.values()]:
+            self._forget(one)
+
+    def _work(self, effect: CallHandlerEffect, one: _Running) -> Coroutine[Any, Any, None]:
+        return self._run_claimed(effect, one) if effect.claiming is Claiming.FIRST else self._run(one)
+
+    async def _run_permitted(
+        self, effect: CallHandlerEffect, one: _Running, permit: contextlib.AbstractAsyncContextManager[None]
+    ) -> None:
+        """Run the call, and hold the permit until the handler ends.
+
+        While a call waits for its permit, it holds no `Isolation` slot and no claim, and its timeout has not started.
+        """
+        if not self._host.is_owner:
+            self._finish(one, None)
+            return
+        async with permit:
+            one.lacks_permit = False
+            effect.cell.called_us = self._host.now_us()  # A claim reports how long the call has run, not how long it waited.
+            await self._work(effect, one)
+
+    async def _run_claimed(self, effect: CallHandlerEffect, one: _Running) -> None:
+        async with self._isolation.slot(effect.deaths):
+            await self._run(one, claims_first=True)
+            await self._host.committed(effect.cell)
+
+    async def _run(self, one: _Running, *, claims_first: bool = False) -> None:
+        call, handler = one.call, one.call.cell.handler
+        async with self._slots:
+            if self._host.is_owner:
+                one.began_s = self._loop.time()
+                if claims_first:
+                    await call.claim()
+            if one.began_s is None or call.is_over:
+                self._finish(one, None)
+                return
+            if handler.retry.timeout_s is not None:
+                one.timeout = self._loop.call_later(handler.retry.timeout_s, self._time_out, one)
+            children = Children(self._host, call.cell)
+            spawned.set(children.add)
+            try:
+                await call.run()
+            except GeneratorExit:
+                # If an awaited task raises `GeneratorExit`, Python closes all awaiting coroutines, so `run` cannot return.
+                if call.outcome is None or not self._loop.is_running() or asyncio.current_task(self._loop) is not one.task:
+                    raise
+        if self._finish(one, call.outcome) and call.outcome is not None and call.outcome.failure is None:
+            children.check_soon()
+
+    def _time_out(self, one: _Running) -> None:
+        timeout_s = one.call.cell.handler.retry.timeout_s
+        where = "".join(_stack_of(one.task.get_coro()).format())
+        text = f"Traceback (most recent call last):\n{where}TimeoutError: the attempt took longer than {timeout_s:g} s"
+        self._interrupt(one, one.call.end(text))
+
+    def _interrupt(self, one: _Running, result: CallResult | None) -> None:
+        self._finish(one, result)
+        one.task.cancel()
+
+    def _finish(self, one: _Running, result: CallResult | None) -> bool:
+        """Report the handler call's result and return True, or return False if it was already reported."""
+        if self._running.get(one.call.cell) is not one:
+            return False
+        self._forget(one)
+        self._host.report(one.call.cell, result)
+        return True
+
+    def _forget(self, one: _Running) -> None:
+        del self._running[one.call.cell]
+        one.call.is_over = True
+        if one.timeout is not None:
+            one.timeout.cancel()
+
+    def _sweep(self) -> None:
+        """Claim the sessions of slow calls.
+
+        A claim makes other workers wait, appears in the status, and allows crashes to be counted.
+        """
+        slow_s = self._loop.time() - SWEEP_S
+        for cell, one in [*self._running.items()]:
+            if one.began_s is not None and one.began_s <= slow_s and one.call.can_claim:
+                self._tasks.spawn(one.call.claim(), "trilogue-claim")
+            else:
+                self._host.still_running(cell)
+        if self._running:
+            self._sweep_timer.after(SWEEP_S)
+
+
+def _stack_of(coroutine: Any) -> traceback.StackSummary:
+    """Return the stack of a suspended coroutine, without the worker's own stack frames."""
+    frames = []
+    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
+        if not frame.f_globals.get("__name__", "").startswith(f"{__package__}."):
+            frames.append((frame, frame.f_lineno))
+        coroutine = coroutine.cr_await
+    return traceback.StackSummary.extract(frames)
+
+
+class Children:
+    """The unfinished tasks that a handler's own code has created. Tasks that libraries create are not tracked."""
+
+    __slots__ = ("_cell", "_host", "_tasks")
+
+    def __init__(self, host: CallHost, cell: HandledSession) -> None:
+        self._host, self._cell = host, cell
+        self._tasks: set[asyncio.Task[Any]] = set()
+
+    def add(self, task: asyncio.Task[Any], module: str) -> None:
+        """Track a task that was created by code in `module`, unless that is a library."""
+        package, handler = module.partition(".")[0], self._cell.handler
+        function = handler.function if handler.runner is None else handler.state
+        handler_package = str(getattr(getattr(function, "func", function), "__module__", "")).partition(".")[0]
+        path = getattr(sys.modules.get(package), "__file__", None) or ""
+        is_library = package == "trilogue" or package in sys.stdlib_module_names or "-packages" in path
+        if package == handler_package or not is_library:
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+
+    def check_soon(self) -> None:
+        """Warn about the tasks that are still running, now that the handler has returned."""
+        for task in self._tasks:
+            if task.cancelling():
+                asyncio.get_running_loop().call_later(STRAY_GRACE_S, self._warn, task)
+            else:
+                self._warn(task)
+
+    def _warn(self, task: asyncio.Task[Any]) -> None:
+        if not task.done():
+            name = getattr(task.get_coro(), "__qualname__", task.get_name())
+            text = f"the task {name} outlives the handler of session {self._cell.session!r}, so nothing that it does is durable"
+            self._host.warn(f"task {name}", f"{text}: await it, or use ctx.send or ctx.later")
+
+
+class TaskWatcher:
+    """An event loop's task factory that passes each new task to the callback in `spawned`."""
+
+    def __init__(self, factory: Any) -> None:
+        self._factory = factory
+
+    @classmethod
+    def install(cls, loop: asyncio.AbstractEventLoop) -> None:
+        """Wrap the loop's task factory, once."""
+        if not isinstance(factory := loop.get_task_factory(), cls):
+            loop.set_task_factory(cls(factory))
+
+    def __call__(self, loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, Any] | Any, /, **options: Any) -> Any:
+        """Create the task."""
+        task = self._factory(loop, work, **options) if self._factory else asyncio.Task(work, loop=loop, **options)
+        if (receive := spawned.get()) is not None:
+            frame = sys._getframe(1)
+            while frame.f_back is not None and frame.f_globals.get("__package__") == "asyncio":
+                frame = frame.f_back
+            receive(task, frame.f_globals.get("__name__", ""))
+        return task

@@ -1,0 +1,193 @@
+"""The types that the ``dispatcher`` exchanges with its worker: in-memory session state, call results and effects."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from enum import Enum, auto
+from typing import Any, NamedTuple
+
+from trilogue.actors.protocol.format.handler_sessions import Results
+from trilogue.actors.protocol.format.headers import Content
+from trilogue.client.durable.commits import Claim, HandlerCommit, Parked, Send, Timers
+
+
+class PendingRun(NamedTuple):
+    """A run of messages that are waiting to be handled."""
+
+    first_seq: int
+    sender_id: str
+    stored_at_us: int
+    bodies: list[bytes]
+    size_bytes: int
+    headers: Sequence[bytes] = ()  # The packed headers of each message; empty if no message has headers.
+
+
+class CallResult(NamedTuple):
+    """The progress that a handler call reports to the dispatcher. It covers the work since the call's previous report.
+
+    If `waiter` is set, the call waits for a `ResumeCallEffect`.
+    """
+
+    cursor: int
+    state: bytes
+    timers: Timers
+    steps: Mapping[str, bytes]
+    steps_timer: str
+    sends: Sequence[tuple[str, Content]]
+    failure: Parked | None = None
+    waiter: Any = None
+    is_claim: bool = False  # True if the call only needs to claim the session.
+    attempts_max: int | None = None  # Set if this kind of failure allows fewer attempts than the retry policy.
+    results: Results = {}  # noqa: RUF012  # The outcomes of an actor's awaited calls among the finished events.
+    error: BaseException | None = None  # The exception behind `failure`. It is set only if a caller waits for the outcome.
+
+
+class FailureAnswer(NamedTuple):
+    """The results and sends that report an event's final failure to its caller."""
+
+    results: Results
+    sends: Sequence[tuple[str, bytes]]
+
+
+class Claiming(Enum):
+    """When a call claims its session."""
+
+    ON_DEMAND = auto()  # Before the first step, or when the call turns out to be slow.
+    FIRST = auto()  # Before the handler runs, because it may kill the worker.
+    NEVER = auto()  # An unresponsive worker holds the claim. Both workers run the call, and the first to commit wins.
+
+
+class HandledSession:
+    """A worker's in-memory state for one session; variables call it `cell`. Only the dispatcher modifies it."""
+
+    __slots__ = (
+        "awaited", "begins_after", "called_us", "commit", "commit_bytes", "dead_claim", "delay_ms", "echoes", "expired_claim",
+        "failed_us", "fired_us", "handler", "head", "is_called", "is_new", "is_stale", "must_check", "must_renew", "name",
+        "number", "refused", "results", "sender", "session", "singly_upto", "tries", "unsent", "waiting", "waiting_bytes",
+        "watched",
+    )  # fmt: skip
+
+    def __init__(self, session: str, name: str, sender: str, handler: Any) -> None:
+        self.session, self.name, self.sender, self.handler = session, name, sender, handler
+        self.number = self.commit_bytes = 0
+        # The cached commit (message `number` of session `name`), or None if not loaded.
+        self.commit: HandlerCommit | None = None
+        self.is_new = False  # True if no commit is stored, and `commit` only holds the starting cursor.
+        self.is_stale = False  # True if the commit must be reloaded, because a wake-up has fired since it was loaded.
+        self.fired_us = 0  # Due time of the latest timer wake-up that has fired.
+        self.begins_after: int | None = None  # The seq before the first message that this worker has seen.
+        self.head = 0  # The last known seq.
+        self.waiting: list[PendingRun] = []  # Messages to be handled, as consecutive runs without gaps.
+        self.waiting_bytes = 0
+        self.awaited = 0  # Number of outstanding responses; the session is blocked until it is 0.
+        self.is_called = False
+        self.results: list[CallResult] = []
+        self.unsent: Sequence[Send] = ()
+        self.refused = False  # True if one of the sends was refused.
+        self.tries = self.delay_ms = 0
+        self.called_us = self.failed_us = 0  # When the call began, and when the event first failed.
+        self.must_check = self.must_renew = False  # Whether the running call's commit must be checked, or its claim renewed.
+        # For another worker's claim: (the number of its commit, the time at which this worker first saw it).
+        self.watched: tuple[int, int] | None = None
+        # Commit numbers. The worker that claimed commit `dead_claim` has died. The claim in `expired_claim` has timed out.
+        self.dead_claim = self.expired_claim = -1
+        self.singly_upto = 0  # Messages up to this seq may have killed a worker, so they get one call each.
+        self.echoes = 0  # Number of consecutive commits whose events were all caused by the handler itself.
+
+
+class LoadCommitEffect(NamedTuple):
+    """Read the session's newest commit, and its last seq if `with_head` is set. Respond with `Dispatcher.loaded`."""
+
+    cell: HandledSession
+    with_head: bool
+
+
+class ReadMessagesEffect(NamedTuple):
+    """Read the messages with `after` < seq <= `upto`, or a prefix of them. Respond with `Dispatcher.read`."""
+
+    cell: HandledSession
+    after: int
+    upto: int
+
+
+class CallHandlerEffect(NamedTuple):
+    """Call the handler on a timer or on these messages, starting from `commit`. Respond with `Dispatcher.handled`."""
+
+    cell: HandledSession
+    commit: HandlerCommit
+    timer: str
+    runs: Sequence[PendingRun]
+    claiming: Claiming = Claiming.ON_DEMAND
+    deaths: int = 0  # Number of workers that have died during this event.
+
+
+class CancelCallEffect(NamedTuple):
+    """Cancel the session's call, whose results can no longer be committed. Respond with `Dispatcher.handled`."""
+
+    cell: HandledSession
+
+
+class CheckCommitEffect(NamedTuple):
+    """Get the newest commit's number, and whether the claim's worker is alive. Respond with `Dispatcher.checked`."""
+
+    cell: HandledSession
+    claim: Claim | None
+
+
+class WarnEffect(NamedTuple):
+    """Report a probable mistake in a handler, once per `key`. There is no response event."""
+
+    key: str
+    text: str
+
+
+class ResumeCallEffect(NamedTuple):
+    """Notify a suspended call whether its step was stored. If it was not, the call must abort."""
+
+    waiter: Any
+    is_stored: bool
+
+
+class WriteRunEffect(NamedTuple):
+    """Write a run of messages. Respond with `Dispatcher.written`. `what` tells the dispatcher which kind of write it was."""
+
+    session: str
+    sender_id: str
+    first_n: int
+    bodies: list[Any]  # Each is a `Content`.
+    cell: HandledSession | None
+    what: Any
+    waiter: Any = None
+
+
+class DelayEffect(NamedTuple):
+    """Wait for `ms` milliseconds. Respond with `Dispatcher.delay_ended`."""
+
+    cell: HandledSession
+    ms: int
+
+
+class TrimSessionEffect(NamedTuple):
+    """Trim a session on a best-effort basis. There is no response event."""
+
+    session: str
+    before: int
+
+
+class LoadCheckpointEffect(NamedTuple):
+    """Read the newest message of the checkpoint session. Respond with `Dispatcher.checkpoint_loaded`."""
+
+    session: str
+
+
+class LoadAlarmsEffect(NamedTuple):
+    """Load the alarms of the first non-empty interval from `first` to `last`. Respond with `Dispatcher.alarms_loaded`."""
+
+    first: int
+    last: int
+
+
+Effect = (
+    LoadCommitEffect | ReadMessagesEffect | CallHandlerEffect | CancelCallEffect | CheckCommitEffect | WarnEffect
+    | ResumeCallEffect | WriteRunEffect | DelayEffect | TrimSessionEffect | LoadCheckpointEffect | LoadAlarmsEffect
+)  # fmt: skip

@@ -1,0 +1,153 @@
+"""A worker's side of the caps on concurrent calls. ``protocol.delivery.permits`` describes the table that grants the permits.
+
+1. Each call of an async method waits for its own permit, in order of arrival. When the call ends, the permit is returned.
+2. A non-async method needs no permit. It waits only if an earlier call of the same actor is waiting for a permit.
+3. A running call continues even if the worker loses its connection to the table. After reconnecting, the worker reports that it
+   holds the permit.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import OrderedDict
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass, field
+from itertools import chain, islice, takewhile
+from typing import Final
+
+from trilogue.actors.net.connection import Connection
+from trilogue.actors.protocol.delivery.permits import Declaration
+from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.protocol.format.wire_messages import SINCE, MessageType
+from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.runtime.tasks import Tasks
+from trilogue.client.connection.links import PartitionLink
+from trilogue.client.handlers.context import Group, Handler
+from trilogue.client.workers.dispatcher import _up_to
+from trilogue.client.workers.effects import CallHandlerEffect
+
+PLAIN_EVENTS_MAX: Final = 256  # The most non-async method calls in one handler call, if the class has a concurrency cap.
+
+Permit = AbstractAsyncContextManager[None]
+"""Waits for a permit on entry, and returns it on exit."""
+
+
+@dataclass(slots=True, eq=False)
+class _CappedClass:
+    name: str
+    cap: int
+    held: int = 0
+    received: int = 0  # Permits granted on the current connection.
+    waiting: OrderedDict[asyncio.Future[None], None] = field(default_factory=OrderedDict)
+
+
+class Permits:
+    """One worker's permits, for all its partitions.
+
+    `link` connects to the permit table, and `token` identifies the worker there.
+    """
+
+    def __init__(
+        self, group: Group, link: PartitionLink, token: bytes, limits: Limits, tasks: Tasks, warn: Callable[[str, str], None]
+    ) -> None:
+        self._link, self._token, self._limits, self._warn = link, token, limits, warn
+        self._by_pattern = {
+            one.pattern: _CappedClass(f"{group.name}/{one.runner.interface.name}", one.runner.concurrency)
+            for one in group.handlers
+            if one.runner is not None and one.runner.concurrency is not None
+        }
+        self._by_name = {one.name: one for one in self._by_pattern.values()}
+        self._loop = asyncio.get_running_loop()
+        self._connection: Connection | None = None  # The connection to which the `received` counters apply.
+        self._changed: set[_CappedClass] = set()
+        self._is_wanted = asyncio.Event()
+        if self._by_name:
+            link.on_granted = self._granted
+            tasks.spawn(self._keep_declaring(), "trilogue-permits")
+
+    def for_body(self, handler: Handler, body: bytes) -> Permit | None:
+        """Return the permit that the call with this body needs, if any."""
+        capped = self._by_pattern.get(handler.pattern)
+        return self._permit(capped) if capped and handler.runner and handler.runner.may_wait(body) else None
+
+    def for_effect(self, effect: CallHandlerEffect) -> tuple[CallHandlerEffect, Permit | None]:
+        """Return the handler call to run, and the permit that it needs.
+
+        If the first events call non-async methods, the returned call has only those events, and needs no permit (None).
+        """
+        handler, cursor = effect.cell.handler, effect.commit.cursor
+        if (runner := handler.runner) is None or runner.concurrency is None:
+            return effect, None
+        if effect.timer:
+            return effect, self.for_body(handler, effect.commit.timers[effect.timer][1])
+        handled = cursor + 1 - effect.runs[0].first_seq
+        bodies = islice(chain.from_iterable(run.bodies for run in effect.runs), handled, handled + PLAIN_EVENTS_MAX)
+        permit = self.for_body(handler, next(bodies))
+        if permit is not None:
+            return effect, permit
+        plain = 1 + sum(1 for _ in takewhile(lambda body: not runner.may_wait(body), bodies))
+        return effect._replace(runs=_up_to(effect.runs, cursor + plain)), None
+
+    def declare_changes(self) -> None:
+        """Send the changed permit counts to the table.
+
+        Without a connection nothing is sent, because all counts are resent periodically anyway.
+        """
+        changed, self._changed = self._changed, set()
+        if (connection := self._link.connection) is None or not changed:
+            return
+        if connection.version < SINCE[MessageType.PERMITS]:
+            self._warn("permits", f"{connection.peer} is too old for concurrency=, so those calls wait: upgrade trilogue there")
+            return
+        if connection is not self._connection:
+            self._connection, changed = connection, {*self._by_name.values()}
+            for one in changed:
+                one.received = 0
+        for one in changed:
+            declaration = Declaration(one.name, self._token, one.cap, one.held, len(one.waiting), one.received)
+            connection.send([MessageType.PERMITS, *declaration])
+
+    @contextlib.asynccontextmanager
+    async def _permit(self, capped: _CappedClass) -> AsyncIterator[None]:
+        granted: asyncio.Future[None] = self._loop.create_future()
+        capped.waiting[granted] = None
+        self._is_wanted.set()
+        self._note_change(capped)
+        try:
+            await granted
+            yield
+        finally:
+            capped.waiting.pop(granted, None)
+            capped.held -= granted.done() and not granted.cancelled()
+            self._note_change(capped)
+
+    def _granted(self, name: str, permits: int) -> None:
+        capped = self._by_name[name]
+        capped.received += permits
+        while permits and capped.waiting:
+            if not (waiter := capped.waiting.popitem(last=False)[0]).done():
+                waiter.set_result(None)
+                capped.held, permits = capped.held + 1, permits - 1
+        if permits:  # The calls that requested the remaining permits were cancelled.
+            self._note_change(capped)
+
+    def _note_change(self, capped: _CappedClass) -> None:
+        if not self._changed:
+            self._loop.call_soon(self.declare_changes)
+        self._changed.add(capped)
+
+    async def _keep_declaring(self) -> None:
+        link = self._link
+        while True:
+            await self._is_wanted.wait()
+            with contextlib.suppress(Unavailable):
+                connection = await link.readable(self._loop.time() + self._limits.answer_s)
+                for one in self._by_name.values():
+                    self._note_change(one)
+                # The link detects a moved partition quickly only while it waits for a response, so send a ping.
+                await link.ask(connection, lambda _: None, MessageType.PING)
+                if not any(one.held or one.waiting for one in self._by_name.values()):
+                    self._is_wanted.clear()
+            await asyncio.sleep(self._limits.feed_tick_ms / 1000)

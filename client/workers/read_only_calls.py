@@ -1,0 +1,65 @@
+"""Serves the read-only calls that a partition's SessionActor relays to its worker."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from functools import partial
+
+from trilogue.actors.net.connection import Connection
+from trilogue.actors.protocol.errors import UsageError
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.runtime.tasks import Tasks
+from trilogue.client.calls.outcomes import describe_error
+from trilogue.client.durable.commits import GroupSessionNames, commit_of
+from trilogue.client.durable.partition_io import PartitionAccess, retry_forever
+from trilogue.client.handlers.context import Group, Handler
+from trilogue.client.workers.permits import Permits
+
+
+class ReadOnlyServer:
+    """Runs one partition's read-only calls.
+
+    `cached_state(session, number)` returns the session's state in commit `number` or a later commit, if it is in memory.
+    """
+
+    def __init__(
+        self,
+        group: Group,
+        names: GroupSessionNames,
+        access: PartitionAccess,
+        tasks: Tasks,
+        cached_state: Callable[[str, int], bytes | None],
+        permits: Permits,
+    ) -> None:
+        self._group, self._names, self._access, self._tasks, self._cached_state = group, names, access, tasks, cached_state
+        self._permits, self._slots = permits, asyncio.Semaphore(access.limits.calls_at_once_max)
+
+    def asked(self, connection: Connection, ticket: int, session: str, number: int, body: bytes) -> None:
+        """Start a read-only call that arrived in an ASKED message. The SessionActor limits how many such calls are pending."""
+        self._tasks.spawn(self._answer(connection, ticket, session, number, body), "trilogue-read-only")
+
+    async def _answer(self, connection: Connection, ticket: int, session: str, number: int, body: bytes) -> None:
+        handler = self._group.handler_of(session)
+        permit = None if handler is None else self._permits.for_body(handler, body)
+        async with permit or contextlib.nullcontext(), self._slots:
+            if not connection.closed:
+                connection.send([MessageType.ANSWER, ticket, await self._outcome(handler, session, number, body)])
+
+    async def _outcome(self, handler: Handler | None, session: str, number: int, body: bytes) -> bytes:
+        bytes_max = self._access.limits.commit_bytes_max
+        if handler is None or handler.runner is None:
+            return _refusal(f"the worker of {self._group.name} has no actor class for {session!r}: deploy the code that has it")
+        state = self._cached_state(session, number) if number else b""
+        if state is None:
+            [(_, commit)] = await retry_forever(partial(self._access.newest, [self._names.commits(session)]))
+            state = b"" if commit is None else commit_of(commit).state
+        outcome = await handler.runner.read(session, state, body)
+        if len(outcome) > bytes_max:
+            return _refusal(f"the result takes {len(outcome):,} bytes, but {bytes_max:,} are allowed: return it in parts")
+        return outcome
+
+
+def _refusal(text: str) -> bytes:
+    return describe_error(UsageError(text)).to_outcome()

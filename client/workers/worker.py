@@ -1,0 +1,545 @@
+"""The worker polls all partitions for new messages, and executes the ``dispatcher``'s effects for the partitions that it owns.
+Rules:
+
+1. Handlers run in the worker's event loop: plain functions inline, async functions as tasks.
+2. Reads are retried until the system responds. Reads of the same kind are batched across sessions.
+3. A stopping worker starts no new call. It waits up to `worker_end_ms` for running calls and their commits and sends. It then
+   abandons calls that are still running. Its partitions move to other workers immediately. Only the sessions that it has
+   claimed must wait for it.
+4. Any internal error stops the worker. The next worker resumes from the stored state.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import inspect
+import logging
+import os
+import secrets
+import socket
+import threading
+from collections import deque
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Future
+from contextvars import copy_context
+from functools import partial
+from itertools import chain
+from operator import itemgetter
+from typing import Any, Final, Generic, TypeVar
+
+from trilogue.actors.protocol.delivery.feeds import FeedOwnership, WorkerSlot
+from trilogue.actors.protocol.delivery.permits import HOST_PARTITION
+from trilogue.actors.protocol.errors import ClientClosed, HistoryTrimmed, TrilogueError, Unavailable
+from trilogue.actors.protocol.format.records import unpack_items
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.ids import partition_of
+from trilogue.actors.protocol.invariants import violated
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.protocol.messages import Message
+from trilogue.actors.protocol.sequencing.conditional_writes import Written
+from trilogue.actors.runtime.clocks import wall_us
+from trilogue.actors.runtime.tasks import Tasks, Timer
+from trilogue.client.catalogue.publishing import check_class_names, publish_classes
+from trilogue.client.client import Client
+from trilogue.client.durable.commits import WRITER, Claim, GroupSessionNames
+from trilogue.client.durable.partition_io import PartitionAccess, partitions_of, retry_forever
+from trilogue.client.handlers.context import Group, HandlerCall, may_wait
+from trilogue.client.management.operator_commands import begin_group, retention_warnings, review_parked
+from trilogue.client.reading.bulk import SeqRange
+from trilogue.client.sync import new_loop
+from trilogue.client.workers.call_tasks import Children, Isolation, RunningCalls, TaskWatcher, spawned
+from trilogue.client.workers.dispatcher import NEVER, Dispatcher
+from trilogue.client.workers.effects import (
+    CallHandlerEffect,
+    CallResult,
+    CancelCallEffect,
+    CheckCommitEffect,
+    Claiming,
+    DelayEffect,
+    Effect,
+    HandledSession,
+    LoadAlarmsEffect,
+    LoadCheckpointEffect,
+    LoadCommitEffect,
+    ReadMessagesEffect,
+    ResumeCallEffect,
+    TrimSessionEffect,
+    WarnEffect,
+    WriteRunEffect,
+)
+from trilogue.client.workers.notices import Notices
+from trilogue.client.workers.permits import Permits
+from trilogue.client.workers.read_only_calls import ReadOnlyServer
+from trilogue.client.workers.recovery import recover
+
+logger = logging.getLogger(__name__)
+T = TypeVar("T")
+
+REVIEW_FIRST_S: Final = 15.0
+REVIEW_S: Final = 600.0
+_live_tokens: set[bytes] = set()  # The claim tokens of this process's running workers.
+
+
+class HandlerWorker:
+    """One worker of a group, in the event loop of its open client."""
+
+    permits: Permits  # Set by `run`.
+
+    def __init__(self, group: Group, client: Client, slot: WorkerSlot) -> None:
+        self.group, self.client, self.slot = group, client, slot
+        self.tasks = Tasks(lambda _, error: self.stop(error))
+        self.stopped = asyncio.Event()
+        self.token, self.isolation, self.notices = secrets.token_bytes(8), Isolation(), Notices(group, slot.worker)
+        self._error: BaseException | None = None
+
+    async def run(self, on_ready: Callable[[], object] = lambda: None) -> None:
+        """Run until `stop` is called or an operator stops the group.
+
+        Every message that is stored after `on_ready` is called will be handled.
+        """
+        group = self.group
+        group.prepare()
+        await check_class_names(self.client, group)  # Check first, so that a refused worker creates no group.
+        await begin_group(self.client, group)
+        # Publish only after the group exists, because class names are freed only by removing their group.
+        await publish_classes(self.client, group)
+        for warning in await retention_warnings(self.client, group):
+            logger.warning("%s", warning)
+        count = await partitions_of(self.client)
+        names = [GroupSessionNames(group.name, number, count) for number in range(count)]
+        links = PartitionAccess(self.client, HOST_PARTITION).links
+        self.permits = Permits(group, links.link(HOST_PARTITION), self.token, links.limits, self.tasks, self.notices.warn)
+        partitions = [self._new_partition(one) for one in names]
+        TaskWatcher.install(asyncio.get_running_loop())
+        self.tasks.spawn(self.notices.publish(PartitionAccess(self.client, 0), names[0]), "trilogue-notices")
+        _live_tokens.add(self.token)
+        try:
+            on_ready()
+            await self.stopped.wait()
+            if self._error is None:
+                await asyncio.gather(*(one.finish() for one in partitions))
+        finally:
+            _live_tokens.discard(self.token)
+            for one in partitions:
+                one.end()
+            ending = asyncio.ensure_future(self.tasks.end(ClientClosed("the worker has stopped")))
+            await asyncio.wait([ending], timeout=partitions[0].limits.settle_ms / 1000)  # a handler may ignore its cancellation
+            self.permits.declare_changes()  # Return the permits now, or they stay taken until their heartbeat times out.
+        if self._error is not None:
+            raise self._error
+
+    def stop(self, error: BaseException | None = None) -> None:
+        """Make the `run` method return. If `error` is given, make `run` raise it instead."""
+        self._error = self._error or error
+        self.stopped.set()
+
+    def _new_partition(self, names: GroupSessionNames) -> _PartitionWorker:
+        """Start the work on one partition. The worker of `trilogue.testing` overrides this."""
+        return _PartitionWorker(self, names)
+
+
+class _Batcher(Generic[T]):
+    """Passes items to `work` in batches. `work` returns how many items it has processed.
+
+    Items that arrive while `work` runs form the next batch. Each batch is sorted by session, which is the fastest order for a
+    store.
+    """
+
+    def __init__(self, tasks: Tasks, work: Callable[[list[T]], Awaitable[int]], at_once_max: int) -> None:
+        self._tasks, self._work, self._at_once_max = tasks, work, at_once_max
+        self._waiting: list[tuple[str, T]] = []
+
+    def add(self, session: str, item: T) -> None:
+        if not self._waiting:
+            self._tasks.spawn(self._run(), "trilogue-reads")
+        self._waiting.append((session, item))
+
+    async def _run(self) -> None:
+        while count := len(self._waiting):
+            items = [item for _, item in sorted(self._waiting, key=itemgetter(0))]
+            while items:
+                del items[: await retry_forever(partial(self._work, items[: self._at_once_max]))]
+            del self._waiting[:count]
+
+
+class _PartitionWorker:
+    """A worker's I/O for one partition: it executes the dispatcher's effects, and is the `CallHost` of the handler calls."""
+
+    def __init__(self, worker: HandlerWorker, names: GroupSessionNames) -> None:
+        self._worker, self._names, self._tasks = worker, names, worker.tasks
+        self._access = PartitionAccess(worker.client, names.partition)
+        self.limits = limits = self._access.limits
+        group, self.warn = worker.group, worker.notices.warn
+        self._dispatcher = Dispatcher(names, group.patterns, group.handler_of, limits, worker.slot.worker, worker.token)
+        self._loop = asyncio.get_running_loop()
+        self._context = copy_context()  # No call may inherit another call's context variables.
+        self._context.run(spawned.set, self._plain_call_spawned)
+        self._plain_cell: HandledSession | None = None  # The session whose non-async handler is running.
+        self._effects: deque[Effect] = deque()
+        self._is_scheduled = self._has_ended = False
+        self._progress = asyncio.Event()  # Set whenever all effects have been executed.
+        self._timer = Timer(self._schedule)
+        self._calls = RunningCalls(self, self._tasks, worker.isolation)
+        self._owning: asyncio.Task[None] | None = None  # A task that runs while this worker owns the partition.
+        self._counted = asyncio.Event()  # Set once `recover` has incremented the partition's takeover counter.
+        self._checks = _Batcher(self._tasks, self._check, limits.records_sessions_max)
+        self._threads = asyncio.Semaphore(limits.step_threads_max)
+        self._loads = _Batcher(self._tasks, self._load, limits.records_sessions_max)
+        self._reads = _Batcher(self._tasks, self._read, limits.records_sessions_max)
+        self._trims = _Batcher(self._tasks, self._trim, limits.trims_at_once_max)
+        read_only = ReadOnlyServer(group, names, self._access, self._tasks, self._dispatcher.cached_state, worker.permits)
+        self._access.links.link(names.partition).on_asked = read_only.asked
+        self._tasks.spawn(self._follow(), f"trilogue-feed-{names.partition}")
+
+    async def finish(self) -> None:
+        """Give up the partition, and wait for the running calls."""
+        names = self._names
+        leave = partial(self._access.links.ask, names.partition, lambda _: None, MessageType.DISMISS, names.group, True)
+        self._tasks.spawn(retry_forever(leave), "trilogue-leave")
+        self._set_owner(False, 0)
+        await self._until(lambda: not self._dispatcher.busy, self.limits.worker_end_ms)
+        self._calls.abandon()
+        await self._until(lambda: not self._dispatcher.busy, self.limits.settle_ms)
+
+    def end(self) -> None:
+        """Stop executing effects."""
+        self._has_ended = True
+        self._timer.stop()
+        self._calls.close()
+
+    async def _until(self, condition: Callable[[], bool], ms: int) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(ms / 1000):
+                while not condition():
+                    self._progress.clear()
+                    await self._progress.wait()
+
+    # ------------------------------------------------------------------ the feed
+
+    async def _follow(self) -> None:
+        dispatcher, limits = self._dispatcher, self.limits
+        while True:
+            if dispatcher.is_owner and dispatcher.feed_after is None:
+                await self._until(lambda: dispatcher.feed_after is not None, limits.feed_tick_ms)
+            above = dispatcher.feed_after
+            ownership, upto, pages = await retry_forever(partial(self._poll_feed, above))
+            if ownership == FeedOwnership.END or self._worker.stopped.is_set():
+                self._worker.stop()
+                return
+            self._set_owner(ownership == FeedOwnership.ON, upto)
+            if above is None or ownership == FeedOwnership.OFF:
+                continue
+            if pages is None:
+                upto, runs = await retry_forever(partial(self._access.frames, above, upto))
+                self._now().consume_feed(above, upto, runs, are_old=True)
+            else:
+                dispatcher.consume_feed(above, upto, chain.from_iterable(map(unpack_items, pages)))
+                self._context.run(self._run_effects)
+                # Send the queued writes now, so that the stores process them while the worker handles other partitions.
+                if not self._access.writes.send(self._names.partition):
+                    await asyncio.sleep(0)  # Let async handlers commit before the next poll for messages.
+
+    def _set_owner(self, is_owner: bool, upto: int) -> None:
+        if is_owner != self._dispatcher.is_owner:
+            if self._owning is not None:
+                self._owning.cancel()
+            if is_owner:
+                self._counted.clear()
+                self._owning = self._tasks.spawn(self._own(upto), "trilogue-partition")
+            else:
+                self._counted.set()
+        self._now().set_owner(is_owner)
+        if not is_owner:
+            self._calls.drop_unpermitted()
+
+    async def _own(self, backlog_upto: int) -> None:
+        await recover(self._access, self._names, self._dispatcher, backlog_upto, self._counted)
+        await asyncio.sleep(REVIEW_FIRST_S)
+        while True:
+            with contextlib.suppress(TrilogueError):  # The next loop iteration tries again.
+                await review_parked(self._access, self._names)
+            await asyncio.sleep(REVIEW_S)
+
+    async def _poll_feed(self, above: int | None) -> Any:
+        link, slot = self._access.links.link(self._names.partition), self._worker.slot
+        if link.connection is None and (slot.place - link.partition) % slot.places and not self._dispatcher.is_owner:
+            await link.readable(self._access.links.deadline())
+            # After a failover, let the worker that owned the partition poll first.
+            await asyncio.sleep(self.limits.look_ms / 1000)
+        return await link.poll(self.limits.feed_wait_ms, MessageType.FEED, above, *slot, urgent=True)
+
+    # ------------------------------------------------------------------ effects
+
+    def _now(self) -> Dispatcher:
+        """Return the dispatcher with its clock updated, and schedule the execution of its effects."""
+        if not self._is_scheduled:
+            self._schedule()
+        return self._dispatcher
+
+    def _schedule(self) -> None:
+        self._dispatcher.now_us = self.now_us()
+        self._is_scheduled = True
+        self._loop.call_soon(self._run_effects, context=self._context)
+
+    def _run_effects(self) -> None:
+        if not self._is_scheduled or self._has_ended:
+            return
+        dispatcher, effects, clock = self._dispatcher, self._effects, self._loop.time
+        self._is_scheduled = False
+        end_s = clock() + self.limits.worker_turn_ms / 1000
+        try:
+            dispatcher.tick()
+            while effects or dispatcher.effects:
+                if len(dispatcher.effects) > 1:
+                    effects.extendleft(reversed(dispatcher.effects))
+                    dispatcher.effects.clear()
+                # Effects caused by the previous effect run first.
+                self._do(dispatcher.effects.pop() if dispatcher.effects else effects.popleft())
+                if clock() > end_s:
+                    self._schedule()
+                    return
+        except Exception as error:
+            self._worker.stop(error)
+        self._progress.set()
+        if (due_us := dispatcher.due_us) != NEVER:
+            self._timer.after(max(0, due_us - dispatcher.now_us) / 1e6 + 0.001)
+
+    def _do(self, effect: Effect) -> None:
+        if isinstance(effect, WriteRunEffect):
+            session, sender_id, first_n, bodies, _, _, _ = effect
+            partition = self._names.partition if sender_id == WRITER else partition_of(session, self._names.partitions)
+            self._access.writes.post(partition, session, sender_id, first_n, bodies, partial(self._written, effect))
+        elif isinstance(effect, CallHandlerEffect):
+            if (effect.cell.handler.is_async and may_wait(effect)) or effect.claiming is Claiming.FIRST:
+                self._calls.start(*self._worker.permits.for_effect(effect))
+            else:
+                self._call_at_once(effect)
+        elif isinstance(effect, LoadCommitEffect):
+            self._loads.add(effect.cell.session, effect)
+        elif isinstance(effect, ReadMessagesEffect):
+            self._reads.add(effect.cell.session, effect)
+        elif isinstance(effect, TrimSessionEffect):
+            self._trims.add(effect.session, effect)
+        elif isinstance(effect, ResumeCallEffect):
+            if not effect.waiter.done():
+                effect.waiter.set_result(effect.is_stored)
+        elif isinstance(effect, CancelCallEffect):
+            self._calls.cancel(effect.cell)
+        elif isinstance(effect, CheckCommitEffect):
+            self._checks.add(effect.cell.session, effect)
+        elif isinstance(effect, WarnEffect):
+            self.warn(*effect)
+        else:
+            self._tasks.spawn(self._do_async(effect), "trilogue-answer")
+
+    def _written(self, write: WriteRunEffect, outcome: Written | TrilogueError) -> None:
+        try:
+            if isinstance(outcome, TrilogueError) and not isinstance(outcome, Unavailable):
+                raise outcome
+            self._now().written(write, outcome if isinstance(outcome, Written) else None)
+        except Exception as error:
+            self._worker.stop(error)
+
+    async def _do_async(self, effect: DelayEffect | LoadCheckpointEffect | LoadAlarmsEffect) -> None:
+        if isinstance(effect, DelayEffect):
+            await asyncio.sleep(effect.ms / 1000)
+            self._now().delay_ended(effect.cell)
+        elif isinstance(effect, LoadCheckpointEffect):
+            [newest] = await retry_forever(partial(self._access.newest, [effect.session]))
+            self._now().checkpoint_loaded(effect, *newest)
+        else:
+            found = await retry_forever(partial(self._access.alarms, self._names, *effect))
+            self._now().alarms_loaded(effect, *found)
+
+    async def _load(self, loads: list[LoadCommitEffect]) -> int:
+        heads = await self._access.heads(one.cell.session for one in loads if one.with_head)
+        newest = await self._access.newest([one.cell.name for one in loads])
+        await self._counted.wait()  # No handler may run before the partition's takeover counter is incremented.
+        for (cell, _), (number, body) in zip(loads, newest, strict=True):
+            self._now().loaded(cell, number, body, heads.get(cell.session, 0))
+        return len(loads)
+
+    async def _check(self, checks: list[CheckCommitEffect]) -> int:
+        groups = await self._access.workers() if any(one.claim for one in checks) else {}
+        connected = {worker for workers in groups.values() for worker in workers}
+        heads = await self._access.heads(one.cell.name for one in checks)
+        for one in checks:
+            self._now().checked(one, heads[one.cell.name], one.claim is not None and self._is_alive(one.claim, connected))
+        return len(checks)
+
+    def _is_alive(self, claim: Claim, connected: set[str]) -> bool:
+        if claim.worker == self._worker.slot.worker:  # A restarted container has the same worker name, so compare the tokens.
+            return claim.token in _live_tokens
+        return claim.worker in connected
+
+    async def _read(self, reads: list[ReadMessagesEffect]) -> int:
+        found = await self._access.read([SeqRange(one.cell.session, one.after, one.upto) for one in reads])
+        ranges = [one if runs else await self._to_end_of_trim(one) for one, runs in zip(reads, found, strict=False)]
+        for effect, runs in zip(ranges, found, strict=True):
+            self._now().read(effect, runs)
+        return len(found)
+
+    async def _to_end_of_trim(self, read: ReadMessagesEffect) -> ReadMessagesEffect:
+        """Extend a read that found only trimmed messages to the end of the trimmed range.
+
+        This avoids skipping millions of trimmed messages one page at a time.
+        """
+        try:
+            if read.upto < read.cell.head:
+                await self._access.history.page(read.cell.session, read.upto, 1)
+        except HistoryTrimmed as trimmed:
+            return read._replace(upto=max(read.upto, min(trimmed.first_available - 1, read.cell.head)))
+        return read
+
+    async def _trim(self, trims: list[TrimSessionEffect]) -> int:
+        await asyncio.gather(*(self._access.history.trim(*one) for one in trims), return_exceptions=True)
+        return len(trims)
+
+    # ------------------------------------------------------------------ calls
+
+    @property
+    def is_owner(self) -> bool:
+        return self._dispatcher.is_owner
+
+    def report(self, cell: HandledSession, result: CallResult | None) -> None:
+        self._handled(self._now(), cell, result)
+
+    def still_running(self, cell: HandledSession) -> None:
+        self._now().still_running(cell)
+
+    async def committed(self, cell: HandledSession) -> None:
+        number = cell.number
+        await self._until(lambda: cell.number != number or not cell.awaited, self.limits.settle_ms)
+
+    def _call_at_once(self, effect: CallHandlerEffect) -> None:
+        """Run a non-async handler inline, because creating a task would cost as much as all other work for the commit."""
+        began_s, self._plain_cell = self._loop.time(), effect.cell
+        try:
+            HandlerCall(effect, self).run().send(None)
+        except StopIteration as end:
+            self._plain_cell = None
+            self._handled(self._dispatcher, effect.cell, end.value)
+        else:
+            violated("the call of a non-async handler was suspended")
+        if (took_s := self._loop.time() - began_s) > self.limits.feed_tick_ms / 1000:
+            text = f"the handler of session {effect.cell.session!r} has blocked its worker for {took_s:.1f} s"
+            self.warn("slow", f"{text}: make the handler async, and do slow work in ctx.once")
+
+    def _plain_call_spawned(self, task: asyncio.Task[Any], module: str) -> None:
+        if self._plain_cell is not None:
+            children = Children(self, self._plain_cell)
+            children.add(task, module)
+            children.check_soon()
+
+    def _handled(self, dispatcher: Dispatcher, cell: HandledSession, result: CallResult | None) -> None:
+        if result is not None and (failure := result.failure) is not None and cell.commit is not None and result.error is None:
+            what = f"timer {failure.timer!r}" if failure.timer else f"message {failure.seq}"
+            logger.warning("%s has failed at %s (see `trilogue handlers status`): %s", cell.sender, what, failure.reason)
+        dispatcher.handled(cell, result)
+
+    def now_us(self) -> int:
+        return wall_us()
+
+    async def is_newest(self, cell: HandledSession) -> bool:
+        return (await retry_forever(partial(self._access.heads, [cell.name])))[cell.name] <= cell.number
+
+    async def work(self, session: str, step: str, function: Callable[[], Any]) -> Any:
+        result = function() if inspect.iscoroutinefunction(function) else await self._in_thread(function)
+        return await result if inspect.isawaitable(result) else result
+
+    async def _in_thread(self, function: Callable[[], Any]) -> Any:
+        """Run `function` in a daemon thread.
+
+        `asyncio.to_thread` is unsuitable: a hung step would keep the process from exiting, and a `StopIteration` would be lost.
+        """
+        outcome: Future[tuple[Any, BaseException | None]] = Future()
+        outcome.set_running_or_notify_cancel()
+
+        def run() -> None:
+            try:
+                outcome.set_result((function(), None))
+            except BaseException as error:
+                outcome.set_result((None, error))
+
+        async with self._threads:
+            threading.Thread(target=copy_context().run, args=(run,), name="trilogue-step", daemon=True).start()
+            result, error = await asyncio.wrap_future(outcome)
+        if error is not None:
+            raise error
+        return result
+
+    async def keep(self, cell: HandledSession, result: CallResult) -> bool:
+        stored: asyncio.Future[bool] = self._loop.create_future()
+        if self._has_ended:
+            return False
+        self._now().handled(cell, result._replace(waiter=stored))
+        return await stored
+
+    async def history(self, session: str, after: int, upto: int) -> list[Message]:
+        return await retry_forever(partial(self._access.history.left, session, after, upto))
+
+
+class WorkerThread:
+    """A worker with its own client and thread.
+
+    The future `ready` resolves when the worker has started, and `ended` when it has exited. Both futures also report errors.
+    """
+
+    def __init__(self, group: Group, client: Client, place: int = 0, places: int = 1) -> None:
+        """Start the thread, which opens `client`."""
+        self.ready: Future[None] = Future()
+        self.ended: Future[None] = Future()
+        self._loop = new_loop()
+        self.cluster: str | None = None  # The system's id, once the worker is ready.
+        slot = WorkerSlot(group.name, f"{socket.gethostname()}:{os.getpid()}", place, places)
+        self._worker = HandlerWorker(group, client, slot)
+        threading.Thread(target=self._run, name="trilogue-worker", daemon=True).start()
+
+    def stop(self) -> None:
+        """Ask the worker to stop after its pending commits, and return immediately."""
+        with contextlib.suppress(RuntimeError):  # The loop is already closed.
+            self._loop.call_soon_threadsafe(self._worker.stop)
+
+    def retire(self, timeout_s: float) -> None:
+        """Stop the worker, and wait until it starts no more calls. Running calls finish in the background."""
+        retired = threading.Event()
+        self.ended.add_done_callback(lambda _: retired.set())
+
+        def stop() -> None:
+            self._worker.stop()
+            self._loop.call_later(DEFAULT_LIMITS.wait_look_ms / 1000, retired.set)
+
+        with contextlib.suppress(RuntimeError):  # The loop is already closed.
+            self._loop.call_soon_threadsafe(stop)
+            retired.wait(timeout_s)
+
+    def wait(self) -> None:
+        """Wait until the worker has stopped, and raise its error if it failed."""
+        self.ended.result()
+
+    def _run(self) -> None:
+        work = self._loop.create_task(self._work())
+        try:
+            with contextlib.closing(self._loop):
+                while not work.done():
+                    # asyncio stops the loop if a task raises one of these exceptions. The handler that awaits the task gets the
+                    # exception too, so just resume the loop.
+                    with contextlib.suppress(SystemExit, KeyboardInterrupt):
+                        self._loop.run_until_complete(work)
+        except BaseException as error:
+            if not self.ready.done():
+                self.ready.set_exception(error)
+            else:
+                logger.exception("a worker of %s has failed", self._worker.group.name)
+            self.ended.set_exception(error)
+        else:
+            self.ended.set_result(None)
+
+    async def _work(self) -> None:
+        async with self._worker.client:
+            await self._worker.run(self._on_ready)
+
+    def _on_ready(self) -> None:
+        self.cluster = PartitionAccess(self._worker.client, 0).links.routes.cluster
+        self.ready.set_result(None)

@@ -1,7 +1,7 @@
 """The async client: one outbox, one connection per partition, one event loop.
 
-This module has the public API and connects the components. ``outbox`` decides what to send and interprets responses, ``links``
-and ``routes`` connect to the system, and ``queries``, ``subscriptions`` and ``tables`` read.
+This module has the public API, and ``parts`` has the components behind it. ``outbox`` decides what to send and interprets
+responses, ``links`` and ``routes`` connect to the system, and ``queries``, ``subscriptions`` and ``tables`` read.
 """
 
 from __future__ import annotations
@@ -31,34 +31,28 @@ from trilogue.actors.protocol.name_filter import NameFilter
 from trilogue.actors.protocol.retention_policy import RetentionPolicy, policy_in
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client import ownership, tracing
-from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.references import ActorRef
 from trilogue.client.connection.discovery import find
 from trilogue.client.connection.links import Links
-from trilogue.client.connection.queries import SEQ_MAX, History, Since, check_count
+from trilogue.client.connection.queries import SEQ_MAX, Since, check_count
 from trilogue.client.connection.routes import Routes
 from trilogue.client.connection.state import ClientState, ClientStateTracker, States
-from trilogue.client.direct.batches import Batches, BatchHeaders, bodies_of
-from trilogue.client.direct.mutation_requests import MutationSender
-from trilogue.client.direct.read_positions import Positions
-from trilogue.client.direct.write_requests import Writes
+from trilogue.client.direct.batches import BatchHeaders, bodies_of
 from trilogue.client.durable.forgetting import forget
 from trilogue.client.outbox.deadlines import Deadlines, check_deadline
 from trilogue.client.outbox.outbox import Outbox, SenderQueue, Waiter, as_bytes, check_size, with_headers
 from trilogue.client.outbox.sqlite_file import OutboxOnDisk
 from trilogue.client.outbox.submit_pacing import Pacer
 from trilogue.client.ownership import CLOSED, NOT_OPEN, ClientOwner
+from trilogue.client.parts import ClientParts
 from trilogue.client.paths import absolute_data_path
-from trilogue.client.reading.bulk import BulkReader
 from trilogue.client.reading.following import OnTrimmed, PatternSubscription
 from trilogue.client.reading.listing import list_sessions
 from trilogue.client.reading.pattern_source import check_patterns
-from trilogue.client.reading.subscriptions import MissedMessages, OnChange, Sessions, Subscription, SubscriptionManager
+from trilogue.client.reading.subscriptions import MissedMessages, OnChange, Sessions, Subscription
 
 if TYPE_CHECKING:
     import pyarrow
-
-    from trilogue.client.reading.tables import Tables
 
 logger = logging.getLogger(__name__)
 A = TypeVar("A")
@@ -113,8 +107,7 @@ class Client:
         self._due = Timer(self._expire)  # Fires at the next message deadline.
         self._linger = Timer(self._pump)  # Fires when messages that were delayed for batching must be submitted.
         self._tracker = ClientStateTracker(lambda: self._outbox.messages, NOT_OPEN, limits)
-        self._links: Links | None = None
-        self._tables: Tables | None = None
+        self._parts: ClientParts | None = None
         self._unsent = 0  # The number of messages that were still unacked at close, until `close` has reported them.
 
     # ------------------------------------------------------------------ sending
@@ -220,7 +213,7 @@ class Client:
         self._owner.check_open()
         content = with_headers(self._outbox.check(session, body, sender), headers)
         check_size(len(content), self._limits)
-        write = partial(self._writes.write, session, self._outbox.name(sender), check_count("n", n, 1, SEQ_MAX))
+        write = partial(parts_of(self).writes.write, session, self._outbox.name(sender), check_count("n", n, 1, SEQ_MAX))
         if (spans := tracing.spans) is None:
             return await write(content)
         span, content = spans.begin_send("write", session, content, self._limits.body_bytes_max)
@@ -258,7 +251,7 @@ class Client:
         """
         self._owner.check_open()
         name = self._outbox.writer(session, sender)
-        return await self._batches.send(session, bodies_of(bodies), name, expected_seq, key, headers)
+        return await parts_of(self).batches.send(session, bodies_of(bodies), name, expected_seq, key, headers)
 
     def cancel(self, future: asyncio.Future[Ack]) -> bool:
         """Give up the message of a future from `post`, if the message has not been sent yet.
@@ -335,7 +328,7 @@ class Client:
     def trouble(self) -> str:
         """A one-line explanation of why messages cannot be sent now, or an empty string if there is no known error."""
         self._owner.check_process()
-        return self._links.trouble if self._links is not None else NOT_OPEN
+        return self._parts.links.trouble if self._parts is not None else NOT_OPEN
 
     # ------------------------------------------------------------------ durable actors
 
@@ -345,7 +338,7 @@ class Client:
         An actor exists from its first call, and a reference costs nothing. Raises `UsageError` if `cls` is not decorated with
         `App.actor`, and `InvalidSession` for an invalid id.
         """
-        return ActorRef(partial(caller_of, self), cls, id)
+        return ActorRef(lambda: parts_of(self).caller, cls, id)
 
     # ------------------------------------------------------------------ reading
 
@@ -361,7 +354,7 @@ class Client:
         Deleted and internal sessions, and those that the token may not read, are omitted. Raises `InvalidSession`,
         `InvalidRange`, or `Unavailable` if the system does not respond in time.
         """
-        return await list_sessions(self._open_history().links, NameFilter(pattern, prefix), after, limit)
+        return await list_sessions(parts_of(self).links, NameFilter(pattern, prefix), after, limit)
 
     async def history(
         self, session: str, after: int = 0, limit: int = 100, last: int | None = None, *, since: Since | None = None
@@ -378,7 +371,7 @@ class Client:
         `timedelta` to mean that long ago. `since` applies in addition to `after` or `last`. With `since` but no `after`,
         trimmed messages are omitted.
         """
-        return await self._open_history().history(session, after, limit, last, since)
+        return await parts_of(self).history.history(session, after, limit, last, since)
 
     async def table(self, session: str, after: int = 0, limit: int | None = None) -> pyarrow.Table:
         """Return up to `limit` messages after seq `after` as a `pyarrow.Table`, in order and without gaps.
@@ -387,11 +380,11 @@ class Client:
         and headers (a map). Names are dictionary-encoded. The table ends at the session's last message at the time of the call.
         It is read in pages of about 1 MiB, so it needs little memory beyond the table itself. Raises the errors of `history`.
         """
-        return await tables_of(self).table(session, after, limit)
+        return await parts_of(self).tables.table(session, after, limit)
 
     async def heads(self, sessions: Iterable[str]) -> dict[str, int]:
         """Return the last seq of each session, or 0 for an empty session. Raises the same errors as `history`."""
-        return await self._open_history().heads(sessions)
+        return await parts_of(self).history.heads(sessions)
 
     async def trim(self, session: str, *, before: int) -> int:
         """Permanently delete the session's messages below seq `before`, and return the first available seq.
@@ -403,14 +396,14 @@ class Client:
         Raises `InvalidSession`, or `InvalidRange` if `before` exceeds the last seq + 1; nothing was changed. After
         `Unavailable` the trim may still take effect. It is safe to repeat the call.
         """
-        return await self._open_history().trim(check_writable(session), before)
+        return await parts_of(self).history.trim(check_writable(session), before)
 
     async def retention(self) -> RetentionPolicy:
         """Return the system's retention rules and limits. `trilogue up --keep` changes them.
 
         Raises `Forbidden` if the token may not read the system's status (the right to watch). Also raises `Unavailable`.
         """
-        return await self._open_history().links.ask(0, policy_in, MessageType.STATUS)
+        return await parts_of(self).links.ask(0, policy_in, MessageType.STATUS)
 
     def subscribe(
         self,
@@ -437,8 +430,7 @@ class Client:
         Raises `InvalidSession`, `InvalidRange`, or `UsageError` for a cursor without an outbox file. The iteration raises
         `HistoryTrimmed` if the next message of a session was trimmed (see `Subscription`).
         """
-        self._owner.check_open()
-        return self._subscriptions.subscribe(sessions, after, cursor, on_change, since)
+        return parts_of(self).subscriptions.subscribe(sessions, after, cursor, on_change, since)
 
     def follow(
         self, pattern: str | Iterable[str], cursor: str | None = None, *, live: bool = True, on_trimmed: OnTrimmed = None
@@ -461,7 +453,7 @@ class Client:
         `InvalidRange` for another system's cursor, `VersionMismatch` if the system is too old, and `Unavailable` if a partition
         does not respond at the start. Once started, a live subscription waits through any outage.
         """
-        return PatternSubscription(follow_parts_of(self), [check_patterns(pattern)], cursor, live=live, on_trimmed=on_trimmed)
+        return PatternSubscription(parts_of(self), [check_patterns(pattern)], cursor, live=live, on_trimmed=on_trimmed)
 
     def sync(self, cursors: Mapping[str, int]) -> MissedMessages:
         """Iterate over the messages after each session's given seq, up to its last message at the time of the call.
@@ -473,8 +465,7 @@ class Client:
         If missed messages were trimmed, `HistoryTrimmed` is raised after all other sessions are delivered. ``error.gone`` maps
         each affected session to its first available seq. To read the rest, call `sync` again with that seq minus one.
         """
-        self._owner.check_open()
-        return self._subscriptions.sync(cursors)
+        return parts_of(self).subscriptions.sync(cursors)
 
     # ------------------------------------------------------------------ editing
 
@@ -512,7 +503,7 @@ class Client:
         self._owner.check_open()
         if sender is None and self._sender is None:
             sender = rights.name if (rights := self._outbox.rights()) is not None else "operator"
-        return await self._batches.delete(session, self._outbox.name(sender), expected_seq)
+        return await parts_of(self).batches.delete(session, self._outbox.name(sender), expected_seq)
 
     async def forget(self, session: str) -> int:
         """Permanently delete the session's messages, and its states, timers, results and old commits in every handler group.
@@ -523,21 +514,20 @@ class Client:
 
         After `Unavailable` or a crash, the session may be partly forgotten and paused. Repeat the call to finish.
         """
-        self._owner.check_open()
-        return await forget(self, self._mutations, session)
+        return await forget(parts_of(self), session)
 
     async def edits(self, session: str, after: int = 0) -> list[Edit]:
         """Return the session's current edits after revision `after`, in order, for readers that cache messages.
 
         Each edit has `seq`, `revision` and `body`, which is None if erased. Raises the same errors as `heads`.
         """
-        self._owner.check_open()
-        stores = self._bulk.stores_of(partition_of(check_session(session), await self._bulk.partitions()))
-        return [edit async for edit in self._bulk.all_edits(stores, (session, check_count("after", after, 0, SEQ_MAX)))]
+        bulk = parts_of(self).bulk
+        stores = bulk.stores_of(partition_of(check_session(session), await bulk.partitions()))
+        return [edit async for edit in bulk.all_edits(stores, (session, check_count("after", after, 0, SEQ_MAX)))]
 
     async def _edit(self, session: str, seq: int, body: bytes | None, sender: str | None) -> None:
         session, seq = check_writable(session), check_count("seq", seq, 1, SEQ_MAX)
-        await self._mutations.replace(session, seq, body, self._outbox.name(sender))
+        await parts_of(self).mutations.replace(session, seq, body, self._outbox.name(sender))
 
     # ------------------------------------------------------------------ read positions
 
@@ -547,8 +537,7 @@ class Client:
         A `seq` of 0 only adds the session to those that `unread` reports for the member, and None removes it from them. Raises
         `InvalidRange` if `seq` is beyond the session's last message. After `Unavailable` the position may still be recorded.
         """
-        self._owner.check_open()
-        await self._positions.read(self._outbox.name(member), {check_session(session): seq})
+        await parts_of(self).positions.read(self._outbox.name(member), {check_session(session): seq})
 
     async def unread(self, member: str | None = None) -> dict[str, int]:
         """Return the unread count of each of the member's sessions. The member's own messages and trimmed messages count too.
@@ -558,7 +547,9 @@ class Client:
         """
         self._owner.check_open()
         rights = self._outbox.rights()
-        return await self._positions.unread(self._outbox.name(member), rights.may("read") if rights is not None else None)
+        return await parts_of(self).positions.unread(
+            self._outbox.name(member), rights.may("read") if rights is not None else None
+        )
 
     # ------------------------------------------------------------------ opening and closing
 
@@ -637,16 +628,10 @@ class Client:
         self._tracker.begin()
         routes = Routes(found, self._find, limits, self._tasks)
         self._outbox.rights = lambda: routes.trust.rights
-        self._links = Links(routes, self._outbox, self._tasks, self._tracker)
-        self._history = History(self._links)
-        self._writes = Writes(self._history, self._tasks)
-        self._mutations, self._bulk = MutationSender(self._history), BulkReader(self._history)
-        self._batches = Batches(self._links, self._outbox, self._mutations)
-        self._caller = Caller(self._links, self._outbox, self._sender)
-        self._positions = Positions(self._history, self._mutations)
-        self._subscriptions = SubscriptionManager(self._history, self._tasks, self._owner, self._file)
+        links = Links(routes, self._outbox, self._tasks, self._tracker)
+        self._parts = ClientParts(links, self._outbox, self._file, sender, self._tasks, self._owner)
         await self._reach(routes)
-        self._links.begin()
+        links.begin()
 
     async def _reach(self, routes: Routes) -> None:
         """Wait until the system responds. With an outbox file, try only once, since messages can wait in the file."""
@@ -671,12 +656,8 @@ class Client:
         """Stop all tasks and connections, and return the number of pending messages."""
         self._due.stop()
         self._linger.stop()
-        if self._links is not None:
-            self._subscriptions.close(ClientClosed(CLOSED))
-            await self._tasks.end(ClientClosed(CLOSED))
-            self._links.close(ClientClosed(CLOSED))
-            self._writes.close()
-            self._caller.close()
+        if self._parts is not None:
+            await self._parts.close()
         self._tracker.end(CLOSED)
         try:
             if self._file is not None:
@@ -709,8 +690,8 @@ class Client:
             self._poll_soon(pacer)
 
     def _pump(self) -> None:
-        if self._links is not None:
-            self._links.pump()
+        if self._parts is not None:
+            self._parts.links.pump()
 
     async def _flush(self) -> None:
         flushed: asyncio.Future[None] = self._loop.create_future()
@@ -738,35 +719,12 @@ class Client:
             self._outbox.wake()
         return cancelled
 
-    def _open_history(self) -> History:
-        self._owner.check_open()
-        return self._history
 
-
-def tables_of(client: Client) -> Tables:
-    """Return the `Tables` of an open client, for programs that read whole partitions."""
+def parts_of(client: Client) -> ClientParts:
+    """Return the components of an open client. Raises as the client's own calls do if it is not open, or not in its loop."""
     client._owner.check_open()
-    if client._tables is None:
-        from trilogue.client.reading.tables import Tables  # Imported lazily, because Arrow is slow to load.
-
-        client._tables = Tables(client._history)
-    return client._tables
-
-
-def caller_of(client: Client) -> Caller:
-    """Return the `Caller` of an open client, which calls durable actors with encoded arguments."""
-    client._owner.check_open()
-    return client._caller
-
-
-def parts_of(client: Client) -> tuple[History, MutationSender, Positions, BulkReader]:
-    """Return the internal components of an open client that the HTTP gateway uses."""
-    return client._open_history(), client._mutations, client._positions, client._bulk
-
-
-def follow_parts_of(client: Client) -> tuple[Links, BulkReader, Tasks, ClientOwner]:
-    """Return the internal components of an open client that a `PatternSubscription` uses."""
-    return client._open_history().links, client._bulk, client._tasks, client._owner
+    assert client._parts is not None
+    return client._parts
 
 
 def _fresh_id() -> str:

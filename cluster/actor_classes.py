@@ -16,7 +16,7 @@ import asyncio
 import logging
 import math
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -86,13 +86,14 @@ def _start_logs_and_metrics(remote: _Remote, data: str, system: str, name: str) 
     spawn(_export(system, lambda: remote._actor.status()), "metrics")
 
 
-async def _export(system: str, status: Callable[[], Awaitable[dict[str, Any]]], poll_ms: int = 0) -> None:
+async def _export(system: str, status: Callable[[], Awaitable[Mapping[str, Any]]], poll_ms: int = 0) -> None:
     """Export metrics to Ray periodically.
 
     `status` is called at most once every `poll_ms`. Errors are logged, not raised.
     """
     export, clock = RayExport(), asyncio.get_running_loop().time
-    latest, polled_s = dict[str, Any](), -math.inf
+    latest: Mapping[str, Any] = {}
+    polled_s = -math.inf
     while True:
         await asyncio.sleep(aligned_delay_s(DEFAULT_LIMITS.metrics_ms / 1000))
         try:
@@ -190,11 +191,11 @@ class Worker:
 
 async def _export_group(group: str, system: str) -> None:
     from trilogue.client import Client
-    from trilogue.client.management import operator_commands
+    from trilogue.client.management import group_status
 
-    async def status() -> dict[str, Any]:
+    async def status() -> Mapping[str, Any]:
         async with Client() as client:
-            return await operator_commands.status(client, group)
+            return await group_status.status(client, group)
 
     await _export(system or NO_NAME, status, DEFAULT_LIMITS.handlers_metrics_ms)
 

@@ -13,9 +13,9 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.ids import RESERVED, partition_of
-from trilogue.client.client import Client
+from trilogue.client.client import Client, parts_of
 from trilogue.client.durable.commits import unpack
-from trilogue.client.durable.partition_io import PartitionAccess, partitions_of
+from trilogue.client.durable.partition_io import PartitionAccess
 
 CATALOGUE: Final = f"{RESERVED}classes"
 DEFINITIONS: Final = "#/$defs/"
@@ -104,7 +104,8 @@ class Catalogue:
 
 async def catalogue_access(client: Client) -> PartitionAccess:
     """Return a `PartitionAccess` for the catalogue's partition."""
-    return PartitionAccess(client, partition_of(CATALOGUE, await partitions_of(client)))
+    parts = parts_of(client)
+    return PartitionAccess(parts, partition_of(CATALOGUE, await parts.links.partitions()))
 
 
 async def read_catalogue(client: Client, known: Catalogue | None = None) -> Catalogue:

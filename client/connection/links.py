@@ -587,6 +587,7 @@ class Links:
         self._links: dict[int, PartitionLink] = {}
         self._callers: ResultListener | None = None
         self._loop = asyncio.get_running_loop()
+        self.unresponsive_until: dict[str, float] = {}  # Bulk reads try each of these stores last until the given time.
         self._known = asyncio.Event()  # Set once the number of partitions is known.
         self._trouble = "not connected yet"
         self._end: TrilogueError | None = None  # Set when the client is closed.

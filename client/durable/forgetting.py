@@ -22,15 +22,15 @@ from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, check_writable, p
 from trilogue.actors.protocol.sequencing.conditional_writes import Written
 from trilogue.actors.protocol.sequencing.mutations import ANY, DELETE, Mutation, MutationOutcome
 from trilogue.actors.runtime.clocks import wall_us
-from trilogue.client.direct.mutation_requests import MutationSender
 from trilogue.client.durable.commits import FORGETTING, GroupSessionNames, HandlerCommit, Parked, Send, commit_of, pack
-from trilogue.client.durable.partition_io import OpenClient, PartitionAccess, partitions_of
+from trilogue.client.durable.partition_io import PartitionAccess
+from trilogue.client.parts import ClientParts
 
 
-async def forget(client: OpenClient, mutations: MutationSender, session: str) -> int:
+async def forget(parts: ClientParts, session: str) -> int:
     """Implement `Client.forget`."""
     check_writable(session)
-    forgetting = _Forgetting(client, mutations, session, await partitions_of(client))
+    forgetting = _Forgetting(parts, session, await parts.links.partitions())
     links = forgetting.access.links
     links.routes.trust.need_all_rights("forget a session")
     try:
@@ -42,9 +42,9 @@ async def forget(client: OpenClient, mutations: MutationSender, session: str) ->
 class _Forgetting:
     """The steps of forgetting one session."""
 
-    def __init__(self, client: OpenClient, mutations: MutationSender, session: str, partitions: int) -> None:
+    def __init__(self, parts: ClientParts, session: str, partitions: int) -> None:
         self._session, self._partitions, self._partition = session, partitions, partition_of(session, partitions)
-        self.access, self._mutations = PartitionAccess(client, self._partition), mutations
+        self.access, self._mutations = PartitionAccess(parts, self._partition), parts.mutations
 
     async def attempt(self) -> int:
         """Run all steps, and return the last forgotten seq. Raises `Unavailable` if they must be repeated."""

@@ -10,7 +10,7 @@ import math
 import secrets
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing
-from typing import Any, Protocol, TypeVar
+from typing import Any, TypeVar
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.delivery.feeds import in_feed
@@ -18,13 +18,12 @@ from trilogue.actors.protocol.errors import ConflictingRetry, NumberTooHigh, Una
 from trilogue.actors.protocol.format.compacted_frame import is_compacted, payload_of_records
 from trilogue.actors.protocol.format.records import KEYED, RUN, Run, size_of, unpack_items
 from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.actors.protocol.ids import sender_of
-from trilogue.client.connection.queries import History
-from trilogue.client.direct.write_requests import Writes
-from trilogue.client.durable.commits import AT_ONCE, CHECKPOINTS, REMOVED, WRITER, GroupSessionNames, pack
-from trilogue.client.reading.bulk import BulkReader, SeqRange, SessionBounds, each
+from trilogue.actors.protocol.ids import check_session, partition_of, sender_of
+from trilogue.client.durable.commits import AT_ONCE, CHECKPOINTS, REMOVED, WRITER, GroupSessionNames, check_group, pack
+from trilogue.client.parts import ClientParts
+from trilogue.client.reading.bulk import SeqRange, SessionBounds, each
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("trilogue.client.handlers.access")  # Programs configure the handlers' loggers by name.
 T = TypeVar("T")
 
 
@@ -33,24 +32,16 @@ async def retry_forever(once: Callable[[], Awaitable[T]]) -> T:
     return await retry_until(math.inf, once, lambda error: logger.info("a worker is retrying a request: %s", error))
 
 
-class OpenClient(Protocol):
-    """The parts of a `Client` that this module uses.
-
-    Importing `Client` would be circular, because `Client.forget` uses this module.
-    """
-
-    _writes: Writes
-
-    def _open_history(self) -> History: ...
-
-
 class PartitionAccess:
     """Reads and writes one partition through an open client."""
 
-    def __init__(self, client: OpenClient, partition: int) -> None:
-        self.history, self.writes = client._open_history(), client._writes
-        self.links, self.limits = self.history.links, self.history.links.limits
-        self._bulk, self._partition = BulkReader(self.history), partition
+    def __init__(self, parts: ClientParts, partition: int) -> None:
+        self.history = parts.history
+        self.writes = parts.writes
+        self.links = parts.links
+        self.limits = parts.links.limits
+        self._bulk = parts.bulk
+        self._partition = partition
 
     async def heads(self, sessions: Iterable[str]) -> dict[str, int]:
         """Return the last seq of each session."""
@@ -117,8 +108,10 @@ class PartitionAccess:
                 raise Unavailable(f"a store did not return frame {above + 1}")
             items = (item for frame in frames for item in unpack_items(payload_of_records(frame)))
             runs = in_feed(item for item in items if item[0] in (RUN, KEYED))
-            for run in runs if any(map(is_compacted, frames)) else ():
-                run[7] = [body if type(body) is bytes else b"" for body in run[7]]  # Erased bodies become empty.
+            if any(map(is_compacted, frames)):
+                for run in runs:
+                    bodies = Run._make(run[: len(Run._fields)]).bodies
+                    bodies[:] = [body if type(body) is bytes else b"" for body in bodies]  # Erased bodies become empty.
             return above + len(frames), runs
 
         last = min(upto, above + self.limits.page_messages_max)
@@ -159,6 +152,23 @@ class PartitionAccess:
                 yield bounds
 
 
-async def partitions_of(client: OpenClient) -> int:
-    """Return the number of partitions."""
-    return await client._open_history().links.partitions()
+async def all_partitions(parts: ClientParts, group: str) -> list[tuple[PartitionAccess, GroupSessionNames]]:
+    """Return a `PartitionAccess` and the group's session names for each partition.
+
+    Raises `Forbidden` for a restricted token.
+    """
+    count = await parts.links.partitions()
+    parts.links.routes.trust.need_all_rights("run or manage handlers")
+    return [(PartitionAccess(parts, number), GroupSessionNames(check_group(group), number, count)) for number in range(count)]
+
+
+async def partition_for(parts: ClientParts, group: str, session: str) -> tuple[PartitionAccess, GroupSessionNames]:
+    """Return a `PartitionAccess` and the group's session names for the partition of `session`."""
+    count = await parts.links.partitions()
+    number = partition_of(check_session(session), count)
+    return PartitionAccess(parts, number), GroupSessionNames(check_group(group), number, count)
+
+
+async def workers_of(access: PartitionAccess, names: GroupSessionNames) -> dict[str, bool]:
+    """Return {worker: whether it owns the partition} for the group's workers that poll the partition."""
+    return (await access.workers()).get(names.group, {})

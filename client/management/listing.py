@@ -13,11 +13,10 @@ from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.ids import HIDDEN, SESSION_BYTES_MAX, check_session, partition_of
-from trilogue.client.client import Client
+from trilogue.client.client import Client, parts_of
 from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit, commit_of
-from trilogue.client.durable.partition_io import PartitionAccess
+from trilogue.client.durable.partition_io import PartitionAccess, all_partitions
 from trilogue.client.handlers.context import Group, Handler
-from trilogue.client.management.operator_commands import all_partitions
 
 PAGE_SESSIONS_MAX: Final = 512
 PAGE_SESSIONS_FIRST: Final = 32
@@ -79,7 +78,7 @@ async def ids(client: Client, selection: Selection) -> list[str]:
 async def pages(client: Client, selection: Selection) -> AsyncGenerator[Page, None]:
     """Yield the selected sessions that have a state, partition by partition and in name order within each."""
     size = PAGE_SESSIONS_FIRST
-    for access, names in await all_partitions(client, selection.group.name):
+    for access, names in await all_partitions(parts_of(client), selection.group.name):
         async with aclosing(_sessions(access, names, selection)) as sessions:
             while some := await _take(sessions, size):
                 newest = await access.newest([*map(names.commits, some)])

@@ -24,11 +24,10 @@ from trilogue.actors.protocol.format.records import ERASED, Run, part_of
 from trilogue.actors.protocol.messages import Message
 from trilogue.client.client import Client
 from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit, commit_of, pack
-from trilogue.client.durable.partition_io import PartitionAccess
+from trilogue.client.durable.partition_io import PartitionAccess, workers_of
 from trilogue.client.durable.trails import TIMERS_MAX, Trail, digest_with, trail_of
 from trilogue.client.handlers.context import Handler, HandlerCall
 from trilogue.client.management.listing import Selection, pages
-from trilogue.client.management.operator_commands import workers_of
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.client.workers.effects import CallHandlerEffect, CallResult, Claiming, HandledSession, PendingRun
 

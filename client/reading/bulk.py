@@ -189,10 +189,11 @@ def page_problem(pending: list[Window], page: RecordsPage) -> str | None:
 class PartitionStores:
     """Sends requests to the stores that hold the whole partition, preferring those on `host`."""
 
-    def __init__(self, links: Links, partition: int, host: str | None, unresponsive_until: dict[str, float]) -> None:
-        """`unresponsive_until` is shared by all reads. Each store in it is tried last until the given time."""
+    def __init__(self, links: Links, partition: int, host: str | None) -> None:
         self.serving = ""  # Address of the store that responded last.
-        self._links, self._partition, self._host, self._unresponsive_until = links, partition, host, unresponsive_until
+        self._links = links
+        self._partition = partition
+        self._host = host
         self._hedge_s, self._penalty_s = links.limits.hedge_ms / 1000, links.limits.request_timeout_ms / 1000
         self._clock = asyncio.get_running_loop().time
         self._holders: tuple[int, list[str]] | None = None
@@ -274,12 +275,12 @@ class PartitionStores:
         address, response = await first_response(requests, self._hedge_s)
         # These stores were tried earlier and have neither responded nor failed.
         for store in list(heard)[: list(heard).index(address)]:
-            self._unresponsive_until[store] = self._clock() + self._penalty_s
+            self._links.unresponsive_until[store] = self._clock() + self._penalty_s
         return address, response
 
     def _rank(self, address: str) -> tuple[bool, bool, bool]:
         is_elsewhere = self._host is not None and address.rpartition(":")[0].strip("[]") != self._host
-        return address in self._failed, self._unresponsive_until.get(address, 0.0) > self._clock(), is_elsewhere
+        return address in self._failed, self._links.unresponsive_until.get(address, 0.0) > self._clock(), is_elsewhere
 
 
 class SessionBounds(NamedTuple):
@@ -295,7 +296,6 @@ class BulkReader:
 
     def __init__(self, history: History) -> None:
         self._history, self._links = history, history.links
-        self._unresponsive_until: dict[str, float] = {}
 
     async def partitions(self) -> int:
         """Return the number of partitions."""
@@ -317,7 +317,7 @@ class BulkReader:
 
     def stores_of(self, partition: int, host: str | None = None) -> PartitionStores:
         """Return a reader of the partition's stores. It sees everything that is committed before its first request."""
-        return PartitionStores(self._links, partition, host, self._unresponsive_until)
+        return PartitionStores(self._links, partition, host)
 
     async def sessions(
         self, stores: PartitionStores, above: str = "", *, reserved: bool = False

@@ -16,7 +16,7 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from itertools import count, repeat
 from types import TracebackType
-from typing import Any
+from typing import Any, Protocol
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.delivery.pattern_pages import Filters, Gap
@@ -54,6 +54,15 @@ def steps_of(partition: int, page: MessagePage) -> list[Step]:
     return steps
 
 
+class FollowingParts(Protocol):
+    """The components of an open client that a `PatternSubscription` uses."""
+
+    links: Links
+    bulk: BulkReader
+    tasks: Tasks
+    owner: ClientOwner
+
+
 class PatternSubscription:
     """The messages of all sessions that match a pattern: an async iterator and a context manager. See `Client.follow`.
 
@@ -63,7 +72,7 @@ class PatternSubscription:
 
     def __init__(
         self,
-        parts: tuple[Links, BulkReader, Tasks, ClientOwner],
+        parts: FollowingParts,
         filters: Filters,
         cursor: str | None,
         *,
@@ -73,7 +82,10 @@ class PatternSubscription:
     ) -> None:
         if on_trimmed is not None and (not callable(on_trimmed) or asyncio.iscoroutinefunction(on_trimmed)):
             raise UsageError(f"on_trimmed={on_trimmed!r}: pass a plain function that takes a HistoryTrimmed")
-        self._links, self._bulk, self._tasks, self._owner = parts
+        self._links = parts.links
+        self._bulk = parts.bulk
+        self._tasks = parts.tasks
+        self._owner = parts.owner
         self._first_cursor = START if cursor is None else cursor
         self._start = self._first_cursor if self._first_cursor in (START, NOW) else parse_cursor(cursor)
         self._is_live, self._on_trimmed = live, on_trimmed

@@ -225,7 +225,7 @@ def _stack_of(coroutine: Any) -> traceback.StackSummary:
     """Return the stack of a suspended coroutine, without the worker's own stack frames."""
     frames = []
     while (frame := getattr(coroutine, "cr_frame", None)) is not None:
-        if not frame.f_globals.get("__name__", "").startswith(f"{__package__}."):
+        if not frame.f_globals.get("__name__", "").startswith(("trilogue.client.handlers.", "trilogue.client.workers.")):
             frames.append((frame, frame.f_lineno))
         coroutine = coroutine.cr_await
     return traceback.StackSummary.extract(frames)

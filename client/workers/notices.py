@@ -17,7 +17,7 @@ from trilogue.client.durable.commits import GroupSessionNames, pack, unpack
 from trilogue.client.durable.partition_io import PartitionAccess, retry_forever
 from trilogue.client.handlers.context import Group
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("trilogue.client.handlers.notices")  # Programs configure the handlers' loggers by name.
 
 WARNINGS_MAX: Final = 32  # Per worker.
 NOTICES_KEPT_MAX: Final = 1_024

@@ -41,11 +41,11 @@ from trilogue.actors.protocol.sequencing.conditional_writes import Written
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.catalogue.publishing import check_class_names, publish_classes
-from trilogue.client.client import Client
+from trilogue.client.client import Client, parts_of
 from trilogue.client.durable.commits import WRITER, Claim, GroupSessionNames
-from trilogue.client.durable.partition_io import PartitionAccess, partitions_of, retry_forever
+from trilogue.client.durable.parked_list import review_parked
+from trilogue.client.durable.partition_io import PartitionAccess, retry_forever
 from trilogue.client.handlers.context import Group, HandlerCall, may_wait
-from trilogue.client.management.operator_commands import begin_group, retention_warnings, review_parked
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.client.sync import new_loop
 from trilogue.client.workers.call_tasks import Children, Isolation, RunningCalls, TaskWatcher, spawned
@@ -68,12 +68,13 @@ from trilogue.client.workers.effects import (
     WarnEffect,
     WriteRunEffect,
 )
+from trilogue.client.workers.group_start import begin_group, retention_warnings
 from trilogue.client.workers.notices import Notices
 from trilogue.client.workers.permits import Permits
 from trilogue.client.workers.read_only_calls import ReadOnlyServer
 from trilogue.client.workers.recovery import recover
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("trilogue.client.handlers.worker")  # Programs configure the handlers' loggers by name.
 T = TypeVar("T")
 
 REVIEW_FIRST_S: Final = 15.0
@@ -106,13 +107,13 @@ class HandlerWorker:
         await publish_classes(self.client, group)
         for warning in await retention_warnings(self.client, group):
             logger.warning("%s", warning)
-        count = await partitions_of(self.client)
+        count = await parts_of(self.client).links.partitions()
         names = [GroupSessionNames(group.name, number, count) for number in range(count)]
-        links = PartitionAccess(self.client, HOST_PARTITION).links
+        links = parts_of(self.client).links
         self.permits = Permits(group, links.link(HOST_PARTITION), self.token, links.limits, self.tasks, self.notices.warn)
         partitions = [self._new_partition(one) for one in names]
         TaskWatcher.install(asyncio.get_running_loop())
-        self.tasks.spawn(self.notices.publish(PartitionAccess(self.client, 0), names[0]), "trilogue-notices")
+        self.tasks.spawn(self.notices.publish(PartitionAccess(parts_of(self.client), 0), names[0]), "trilogue-notices")
         _live_tokens.add(self.token)
         try:
             on_ready()
@@ -168,7 +169,7 @@ class _PartitionWorker:
 
     def __init__(self, worker: HandlerWorker, names: GroupSessionNames) -> None:
         self._worker, self._names, self._tasks = worker, names, worker.tasks
-        self._access = PartitionAccess(worker.client, names.partition)
+        self._access = PartitionAccess(parts_of(worker.client), names.partition)
         self.limits = limits = self._access.limits
         group, self.warn = worker.group, worker.notices.warn
         self._dispatcher = Dispatcher(names, group.patterns, group.handler_of, limits, worker.slot.worker, worker.token)
@@ -541,5 +542,5 @@ class WorkerThread:
             await self._worker.run(self._on_ready)
 
     def _on_ready(self) -> None:
-        self.cluster = PartitionAccess(self._worker.client, 0).links.routes.cluster
+        self.cluster = parts_of(self._worker.client).links.routes.cluster
         self.ready.set_result(None)

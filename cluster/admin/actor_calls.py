@@ -15,10 +15,10 @@ from trilogue.client.calls.call_messages import CALL, SEND, pack_call, session_o
 from trilogue.client.calls.outcomes import failure_in
 from trilogue.client.catalogue.entries import CATALOGUE, Catalogue, ClassDescription, NotInCatalogue, read_catalogue
 from trilogue.client.catalogue.readable import readable, result_json
-from trilogue.client.client import caller_of
+from trilogue.client.client import parts_of
 from trilogue.client.connection.queries import SEQ_MAX, check_count
 from trilogue.client.durable.commits import GroupSessionNames, check_group, commit_of
-from trilogue.client.durable.partition_io import PartitionAccess, partitions_of
+from trilogue.client.durable.partition_io import PartitionAccess
 from trilogue.client.management import operator_commands
 from trilogue.cluster.admin.messages import default_sender
 from trilogue.cluster.locate import LocatedSystem, check_system_responds, client_of
@@ -46,7 +46,7 @@ async def call(system: LocatedSystem, wanted: CommandLineCall, timeout_s: float)
     async with _calling(system) as client:
         described = _described(await _catalogue(client), wanted.class_name)
         body = pack_call(SEND if wanted.mode == "one-way" else CALL, wanted.method, _arguments(described, wanted), True)
-        caller, group = caller_of(client), described.group
+        caller, group = parts_of(client).caller, described.group
         if described.method(wanted.method).is_read_only:
             if wanted.mode != "wait":
                 raise UsageError(f"{wanted.method} is read-only, so its call is not stored: wait for its result")
@@ -61,7 +61,7 @@ async def result(system: LocatedSystem, class_name: str, actor_id: str, seq: int
     session, seq = session_of(class_name, actor_id), check_count("SEQ", seq, 1, SEQ_MAX)
     async with client_of(system) as client:
         group = (await _catalogue(client)).group_of(class_name)
-        return await _report(session, caller_of(client).outcome(group, session, seq, timeout_s))
+        return await _report(session, parts_of(client).caller.outcome(group, session, seq, timeout_s))
 
 
 async def state(system: LocatedSystem, name: str, actor_id: str | None, group: str | None) -> dict[str, Any]:
@@ -74,10 +74,11 @@ async def state(system: LocatedSystem, name: str, actor_id: str | None, group: s
             groups = [(await _catalogue(client)).group_of(name)]
         else:
             groups = await operator_commands.groups(client)
-        count = await partitions_of(client)
+        parts = parts_of(client)
+        count = await parts.links.partitions()
         partition = partition_of(session, count)
         names = [GroupSessionNames(one, partition, count).commits(session) for one in groups]
-        newest = await PartitionAccess(client, partition).newest(names)
+        newest = await PartitionAccess(parts, partition).newest(names)
     commits = {one: commit_of(body) for one, (_, body) in zip(groups, newest, strict=True) if body}
     found = [(one, commit) for one, commit in commits.items() if commit.state]
     if not found:

@@ -8,13 +8,12 @@ from __future__ import annotations
 import contextlib
 import importlib
 from collections.abc import Sequence
-from typing import Any
 
 from trilogue.actors.protocol.errors import LaunchError, Unavailable, UsageError
 from trilogue.client import Client
 from trilogue.client.connection.discovery import own_namespace
 from trilogue.client.handlers.context import Group
-from trilogue.client.management import listing, operator_commands, rebuilding
+from trilogue.client.management import group_status, listing, operator_commands, rebuilding
 from trilogue.client.management.rebuilding import RebuildReport
 from trilogue.cluster.app import App
 from trilogue.cluster.locate import LocatedSystem, client_of, stop_workers
@@ -42,10 +41,10 @@ async def _groups(client: Client, only: str | None) -> list[str]:
     return groups if only is None else [only]
 
 
-async def status(system: LocatedSystem, group: str | None) -> list[dict[str, Any]]:
+async def status(system: LocatedSystem, group: str | None) -> list[group_status.GroupStatus]:
     """Return the status of `group`, or of all groups if it is None."""
     async with client_of(system) as client:
-        return [await operator_commands.status(client, name) for name in await _groups(client, group)]
+        return [await group_status.status(client, name) for name in await _groups(client, group)]
 
 
 async def order(system: LocatedSystem, group: str, sessions: Sequence[str], what: operator_commands.Order) -> dict[str, bool]:
@@ -56,7 +55,7 @@ async def order(system: LocatedSystem, group: str, sessions: Sequence[str], what
     async with client_of(system) as client:
         await _groups(client, group)
         if not sessions:
-            parked = (await operator_commands.status(client, group))["parked"]
+            parked = (await group_status.status(client, group))["parked"]
             sessions = [one["session"] for one in parked if one["paused"] == (what == "resume")]
         done = {session: await operator_commands.order(client, group, session, what) for session in dict.fromkeys(sessions)}
         await operator_commands.forget_unparked(client, group)

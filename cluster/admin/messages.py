@@ -30,7 +30,7 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import Ack, Message, SessionInfo
 from trilogue.actors.protocol.name_filter import check_listing
 from trilogue.client import PatternSubscription
-from trilogue.client.client import follow_parts_of
+from trilogue.client.client import parts_of
 from trilogue.client.connection.queries import LIMIT_MAX, SEQ_MAX, Since, check_since
 from trilogue.client.reading.pattern_search import cursor_before, newest_matches
 from trilogue.client.reading.pattern_source import check_patterns
@@ -237,9 +237,11 @@ class PatternTail:
         left = sys.maxsize if limit is None else limit
         async with client_of(system) as client:
             if cursor is None and since is not None:
-                cursor = await cursor_before(*follow_parts_of(client)[:2], patterns, since_us)
+                cursor = await cursor_before(parts_of(client).links, parts_of(client).bulk, patterns, since_us)
             elif cursor is None:
-                newest, cursor = await newest_matches(*follow_parts_of(client)[:2], patterns, limit or LAST_DEFAULT)
+                newest, cursor = await newest_matches(
+                    parts_of(client).links, parts_of(client).bulk, patterns, limit or LAST_DEFAULT
+                )
                 for message in newest:
                     self._on_message(message, None)
                 self.cursor, left = cursor, left - len(newest) if follow else 0

@@ -6,7 +6,7 @@ import logging
 import os
 import sys
 import textwrap
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Annotated, Any, Final
 
 import typer
@@ -147,7 +147,7 @@ def rebuild(
     end_with({"group": group.name, **report._asdict()}, json, "\n".join(lines), not refused)
 
 
-def _print_groups(groups: list[dict[str, Any]], named: Sequence[object]) -> None:
+def _print_groups(groups: Sequence[Mapping[str, Any]], named: Sequence[object]) -> None:
     write = OutputConsole().write_line
     if not groups:
         write("no group of handlers has run here: start one with `trilogue handlers run MODULE:APP`")
@@ -169,7 +169,7 @@ def _print_groups(groups: list[dict[str, Any]], named: Sequence[object]) -> None
             write(f"  parked  {more:,} more: --json lists them; `{retry}`")
 
 
-def _behind_in_words(behind: dict[str, Any]) -> str:
+def _behind_in_words(behind: Mapping[str, Any]) -> str:
     if not behind["messages"]:
         return "nothing" if behind["exact"] else "unknown: too much was stored since the last checkpoint"
     much = f"{counted(behind['messages'], 'message')} in {counted(behind['sessions'], 'session')}"
@@ -177,7 +177,7 @@ def _behind_in_words(behind: dict[str, Any]) -> str:
     return f"{'' if behind['exact'] else 'at least '}{much}{oldest}"
 
 
-def _parked_in_words(group: str, parked: dict[str, Any], named: Sequence[object]) -> list[tuple[str, str | None]]:
+def _parked_in_words(group: str, parked: Mapping[str, Any], named: Sequence[object]) -> list[tuple[str, str | None]]:
     session = parked["session"] if printable_text(parked["session"]) == parked["session"] else repr(parked["session"])
     since = f"for {_duration(parked['for_s'])}, with {counted(parked['waiting'], 'message')} waiting"
     retry, skip, resume = (

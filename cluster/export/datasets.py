@@ -27,7 +27,7 @@ from trilogue.actors.protocol.delivery.pattern_pages import LogPosition
 from trilogue.actors.protocol.errors import HistoryTrimmed, UsageError, VersionMismatch
 from trilogue.actors.protocol.ids import check_session, partition_of
 from trilogue.client import Client
-from trilogue.client.client import tables_of
+from trilogue.client.client import parts_of
 from trilogue.client.connection.discovery import DiscoveredSystem, find
 from trilogue.client.extras import install_advice
 from trilogue.client.reading.bulk import SessionBounds
@@ -100,7 +100,7 @@ async def plan_after(
     found = await find(address, token)
     located = ",".join(found.addresses)
     async with Client(address=located, token=found.token, tls=found.tls) as client:
-        tables = tables_of(client)
+        tables = parts_of(client).tables
         count = await tables.partitions()
         positions = start.positions_in(tables.cluster, count) if isinstance(start, Cursor) else [LogPosition()] * count
         names = _by_partition(sessions, count)
@@ -153,7 +153,7 @@ def _table_of(ranges: list[SessionBounds]) -> pa.Table:
 
 async def plan(client: Client, found: DiscoveredSystem, sessions: list[str] | None) -> tuple[list[Part], dict[int, list[str]]]:
     """Return the input (`Part`) of each read task, and {partition: hosts of its stores}."""
-    tables = tables_of(client)
+    tables = parts_of(client).tables
     partitions = await tables.partitions()
 
     async def planned(partition: int) -> tuple[Part, list[str]]:

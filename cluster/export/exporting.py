@@ -35,7 +35,7 @@ from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.ids import check_session, partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Edit
-from trilogue.client.client import tables_of
+from trilogue.client.client import parts_of
 from trilogue.client.reading.bulk import PartitionStores, SeqRange
 from trilogue.client.reading.tables import SCHEMA, Columns, RowChunk, Tables
 from trilogue.cluster.export.editing import Bodies, edit_file
@@ -78,7 +78,7 @@ async def export(
     started = time.monotonic()
     target = ExportTarget.open(where)
     async with client_of(system) as client:
-        tables = tables_of(client)
+        tables = parts_of(client).tables
         partitions = await tables.partitions()
         if chosen.partition is not None and not 0 <= chosen.partition < partitions:
             raise UsageError(f"there is no partition {chosen.partition}: the partitions are 0 to {partitions - 1}")

@@ -29,7 +29,7 @@ from trilogue.actors.protocol.format.headers import joined
 from trilogue.actors.protocol.format.records import Run, part_of, size_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.client import Client
-from trilogue.client.client import follow_parts_of, tables_of
+from trilogue.client.client import parts_of
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.client.reading.pattern_source import LogSpan, PatternSource
 from trilogue.client.reading.tables import SCHEMA, Columns
@@ -101,7 +101,7 @@ def _ranges(client: Client, part: Part, is_retry: bool) -> AsyncIterator[list[Ru
         for session, first_seq, last_seq in rows_of(part.ranges):
             yield SeqRange(session, first_seq - 1, last_seq)
 
-    tables = tables_of(client)
+    tables = parts_of(client).tables
     return tables.runs(tables.stores_of(part.partition, part.host or None), spans(), passes_over_gone=not is_retry)
 
 
@@ -121,8 +121,8 @@ async def _span(client: Client, part: SpanPart, is_retry: bool) -> AsyncIterator
 
 def source_of(client: Client, partition: int, host: str | None = None) -> PatternSource:
     """Return a reader of all sessions of the partition, in log order."""
-    links, bulk, *_ = follow_parts_of(client)
-    return PatternSource(links, bulk, partition, [["*"]], links.limits.history_bytes_max, host)
+    parts = parts_of(client)
+    return PatternSource(parts.links, parts.bulk, partition, [["*"]], parts.links.limits.history_bytes_max, host)
 
 
 class Cutter:

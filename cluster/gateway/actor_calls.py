@@ -42,10 +42,9 @@ from trilogue.client.calls.outcomes import failure_in
 from trilogue.client.catalogue.arguments import encode_json, encode_texts
 from trilogue.client.catalogue.entries import Catalogue, ClassDescription, NotInCatalogue, read_catalogue
 from trilogue.client.catalogue.readable import result_json
-from trilogue.client.client import caller_of
+from trilogue.client.client import parts_of
 from trilogue.client.connection.queries import SEQ_MAX
 from trilogue.client.durable.commits import GroupSessionNames
-from trilogue.client.durable.partition_io import partitions_of
 from trilogue.client.values.classes import name_of
 from trilogue.cluster.gateway import openapi
 from trilogue.cluster.gateway.authentication import AdmittedRequest, check_member_may
@@ -89,7 +88,7 @@ class ActorRoutes:
 
     def __init__(self, client: Client, tasks: Tasks, limits: Limits, has_keys: bool) -> None:
         self._client, self._tasks, self._limits, self._has_keys = client, tasks, limits, has_keys
-        self._caller, self._clock = caller_of(client), asyncio.get_running_loop().time
+        self._caller, self._clock = parts_of(client).caller, asyncio.get_running_loop().time
         self._catalogue: Catalogue | None = None
         self._checked_s = -math.inf
 
@@ -183,7 +182,7 @@ class ActorRoutes:
         if (failure := failure_in(outcome := await waiting)) is None:
             return HttpResponse(200, [(b"content-type", JSON.encode()), NO_STORE], result_json(outcome))
         error = {"type": failure.type_name, "message": failure.message}
-        count = await partitions_of(self._client)
+        count = await parts_of(self._client).links.partitions()
         commits = GroupSessionNames(group, partition_of(session, count), count).commits(session)
         if not self._has_keys or admitted.rights.may("read")(commits):
             error["traceback"] = failure.traceback

@@ -23,7 +23,7 @@ from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.rights import Rights
 from trilogue.client import Client
-from trilogue.client.client import follow_parts_of
+from trilogue.client.client import parts_of
 from trilogue.client.reading.following import PatternSubscription
 from trilogue.client.reading.pattern_source import check_patterns
 from trilogue.cluster.gateway.live import LiveReader
@@ -84,9 +84,8 @@ class PatternResponse:
             raise BadRequest(403, f"the read rights of this token are too long to follow a pattern: {error}") from None
         self._query, self._limits = query, limits
         self.subscription = PatternSubscription(
-            follow_parts_of(client), [readable, query.patterns], query.cursor, live=query.is_live,
-            size_bytes=limits.page_bytes_max,
-        )  # fmt: skip
+            parts_of(client), [readable, query.patterns], query.cursor, live=query.is_live, size_bytes=limits.page_bytes_max
+        )
 
     async def page(self) -> HttpResponse:
         """Return the next stored messages. After `long_poll_ms`, stop searching and return the page and cursor so far."""

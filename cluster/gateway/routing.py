@@ -159,17 +159,17 @@ class Gateway:
         limits = self._limits
         self._members, self._admission = Members(self._keys, limits, self._policy), Admission(limits)
         self._client = await self._make_client(limits=replace(limits, request_timeout_ms=limits.http_answer_ms // 3)).open()
-        self._history, self._mutations, self._positions, self._bulk = parts_of(self._client)
+        self._parts = parts_of(self._client)
         try:
-            self._history.links.routes.trust.need_all_rights("be a gateway")
+            self._parts.links.routes.trust.need_all_rights("be a gateway")
         except NotAuthorized:
             await self._client.close()
             raise
         self._tasks = Tasks(lambda name, error: logger.error("%s has ended", name, exc_info=error))
-        self._live = Live(self._client, self._mutations, self._tasks, limits)
+        self._live = Live(self._client, self._parts.mutations, self._tasks, limits)
         self._actors: ActorRoutes = ActorRoutes(self._client, self._tasks, limits, self._members.has_keys)
         self._loop = self._open_in = asyncio.get_running_loop()
-        self._reporter = Reporter(self._history.links.routes, limits, partial(self._status, url))
+        self._reporter = Reporter(self._parts.links.routes, limits, partial(self._status, url))
         self._tasks.spawn(self._maintain(), "the gateway's maintenance")
         self._tasks.spawn(self._reporter.run(), "the gateway's reports")
 
@@ -340,7 +340,7 @@ class Gateway:
 
     async def _public(self, method: str, path: str) -> HttpResponse:
         if path == "/healthz":
-            links = self._history.links
+            links = self._parts.links
             for partition in range(await links.partitions()):
                 links.link(partition)
             standing = self._client.state.standing
@@ -374,11 +374,13 @@ class Gateway:
         if mutation.session.startswith(POSITIONS):
             return problem(403, "positions are changed by POST /v1/read")
         if mutation.action == CREATE:
-            created = await self._mutations.create(mutation, rights.name)
+            created = await self._parts.mutations.create(mutation, rights.name)
             if created.outcome != MutationOutcome.OVERTAKEN:
                 return streams.changed(mutation, created)
         if mutation.closes and not rights.may("trim")(mutation.session):
-            life = await self._mutations.created_life(mutation.session, rights.name) if mutation.action == APPEND else None
+            life = (
+                await self._parts.mutations.created_life(mutation.session, rights.name) if mutation.action == APPEND else None
+            )
             if life is None:
                 return problem(403, f"{rights.name} has not created this session: closing it needs the right to trim")
             mutation = mutation._replace(life=life)
@@ -393,7 +395,7 @@ class Gateway:
         return streams.MISSING if result.outcome == MutationOutcome.OTHER_LIFE else streams.changed(mutation, result)
 
     async def _submit(self, mutation: Mutation, sender: str, producer: str) -> MutationResult:
-        mutations = self._mutations
+        mutations = self._parts.mutations
         return await (mutations.of_producer(mutation, sender, producer) if producer else mutations.once(mutation, sender))
 
     async def _delay_repeated_gap(self, gap: int) -> None:
@@ -414,7 +416,7 @@ class Gateway:
         return json_response(policy_as_json(await self._client.retention()))
 
     async def _unread(self, call: AdmittedRequest) -> HttpResponse:
-        counts = await self._positions.unread(call.rights.name, call.rights.may("read"))
+        counts = await self._parts.positions.unread(call.rights.name, call.rights.may("read"))
         self._charge(call, len(counts))
         return json_response(counts)
 
@@ -429,7 +431,7 @@ class Gateway:
         for session, seq in positions.items():
             if seq is not None:
                 check_member_may(call.rights, Mutation(session))
-        await self._positions.read(call.rights.name, positions)
+        await self._parts.positions.read(call.rights.name, positions)
         return HttpResponse(204)
 
     # ------------------------------------------------------------------ reading
@@ -438,9 +440,7 @@ class Gateway:
         query, limits = listing.listing_query_of(call.request, call.rights), self._limits
         try:
             async with asyncio.timeout(limits.http_answer_ms / 1000):
-                page = await list_sessions(
-                    self._history.links, *query, partial(self._charge, call, limits.records_sessions_max)
-                )
+                page = await list_sessions(self._parts.links, *query, partial(self._charge, call, limits.records_sessions_max))
         except TimeoutError:
             return problem(503, "the search has taken too long: give a prefix, or a pattern that starts with more text")
         self._charge(call, len(page))
@@ -449,14 +449,14 @@ class Gateway:
     async def _get(self, call: AdmittedRequest) -> HttpResponse | None:
         request, session = call.request, call.request.name
         check_member_may(call.rights, Mutation(session))
-        query, state = streams.read_query_of(request, self._limits), await self._mutations.look(session)
+        query, state = streams.read_query_of(request, self._limits), await self._parts.mutations.look(session)
         if not state.exists:
             return streams.MISSING
         if request.method == "HEAD":
             return streams.described(state)
         if query.view == "edits":
-            stores = self._bulk.stores_of(partition_of(session, await self._bulk.partitions()))
-            edits, more = await self._bulk.edits(stores, (session, query.revision))
+            stores = self._parts.bulk.stores_of(partition_of(session, await self._parts.bulk.partitions()))
+            edits, more = await self._parts.bulk.edits(stores, (session, query.revision))
             return streams.edits_read(state, edits, more[1] if more else None)
         if query.after > state.head:
             return problem(400, "this offset is past the session's end: begin again with offset=-1")
@@ -473,7 +473,7 @@ class Gateway:
     async def _first_page(self, session: str, query: StreamReadQuery, state: MutationResult) -> StreamPage:
         after = {FIRST: state.properties.after, NOW: state.head}.get(query.after, query.after)
         if query.since is not None:
-            position = (await self._history.seek([session], query.since))[session]
+            position = (await self._parts.history.seek([session], query.since))[session]
             after = min(max(after, position.start(0)), state.head)
         while True:
             try:
@@ -490,7 +490,7 @@ class Gateway:
         if (limit := min(limit, state.head - after)) <= 0:
             return StreamPage(state, after)
         if followed is None or not (messages := followed.after(after, limit)):
-            read = partial(self._history.page, session, after, limit, self._limits.page_bytes_max)
+            read = partial(self._parts.history.page, session, after, limit, self._limits.page_bytes_max)
             runs, _ = await self._tasks.share(f"{after} {limit} {state.properties.revision} {session}", read)
             messages = [message for run in runs for message in messages_of(run)]
         return StreamPage(state, after + len(messages), messages)

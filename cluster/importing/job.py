@@ -160,7 +160,7 @@ def _stage(source: Source, reader: _RowReader, staging: Staging, findings: Findi
 async def _check_access(client: Client) -> None:
     """Raise if the system is unreachable or the token is restricted. This runs first, because reading the input may be slow."""
     async with client:
-        parts_of(client)[0].links.routes.trust.need_all_rights("import messages")
+        parts_of(client).links.routes.trust.need_all_rights("import messages")
 
 
 async def _load(client: Client, staging: Staging, findings: Findings, meter: _Meter, *, is_export: bool) -> Loader:

@@ -44,7 +44,7 @@ class Loader:
 
     def __init__(self, client: Client, staging: Staging, findings: Findings, *, is_export: bool) -> None:
         self._client, self._staging, self._findings, self._is_export = client, staging, findings, is_export
-        self._history = parts_of(client)[0]
+        self._history = parts_of(client).history
         self._placement_bytes = min(PLACEMENT_BYTES, self._history.links.limits.submit_bytes_max)
         self._conflicts: list[str] = []
         self._conflict_count = 0

@@ -16,7 +16,7 @@ import next_version
 import releases
 from local_system.bare import NEW, PATIENCE_S, TOKEN, BareSystem
 from trilogue.client import CallTimeout, Client, Unavailable, VersionMismatch
-from trilogue.client.client import caller_of
+from trilogue.client.client import parts_of
 from trilogue.cluster import App, read_only
 from trilogue.cluster.export.datasets import plan_after
 
@@ -77,7 +77,7 @@ async def with_a_first_call_to_an_old_writer(client: Client, system: BareSystem)
     handle = asyncio.ensure_future(client.actor(Tally, "first").add.options(timeout_s=None)())
     await anext(client.subscribe("Tally/first", after=0))
     await client.flush()
-    caller_of(client).time_out_acked()
+    parts_of(client).caller.time_out_acked()
     with pytest.raises(CallTimeout, match=r"may still run: .* too old for calls"):
         await handle
     parts, _, cursor = await plan_after(None, None, ",".join(system.addresses), TOKEN)

@@ -19,7 +19,7 @@ from local_system.system import COMMAND_TIMEOUT_S, LocalSystem
 from local_system.waiting import eventually
 from recording_handler import DOINGS, TARGETS, anomalies_of
 from trilogue.client import Client
-from trilogue.client.management import operator_commands
+from trilogue.client.management import group_status, operator_commands
 from trilogue.cluster import App
 from trilogue.cluster.locate import locate
 
@@ -118,7 +118,7 @@ async def find_anomalies(system: LocalSystem, client: Client, names: list[str]) 
     deadline = clock() + COMMAND_TIMEOUT_S
     while True:
         await asyncio.sleep(LONGEST_S)
-        status = await operator_commands.status(client, GROUP)
+        status = await group_status.status(client, GROUP)
         for parked in status["parked"]:
             assert parked["reason"].endswith("flaky"), parked["reason"]
             await operator_commands.order(client, GROUP, parked["session"], "retry")

@@ -10,7 +10,7 @@ import pytest
 
 from local_system.bare import NO_TIMEOUTS, BareSystem
 from trilogue.client import Client, Overloaded
-from trilogue.client.client import tables_of
+from trilogue.client.client import parts_of
 from trilogue.client.reading.bulk import SeqRange
 
 MESSAGES = 60_000
@@ -30,8 +30,8 @@ def test_table_is_complete_when_its_store_is_killed_during_the_read(tmp_path: Pa
         await client.flush()
         killed = set()
         for _ in range(2):
-            stores, bodies = tables_of(client).stores_of(0), list[bytes]()
-            async for runs in tables_of(client).runs(stores, all_of("big", MESSAGES)):
+            stores, bodies = parts_of(client).tables.stores_of(0), list[bytes]()
+            async for runs in parts_of(client).tables.runs(stores, all_of("big", MESSAGES)):
                 if not bodies:  # Further pages are in flight.
                     killed.add(stores.serving)
                     system.kill(name_of(system, stores.serving))
@@ -47,8 +47,8 @@ def test_table_does_not_wait_for_a_store_that_is_paused(tmp_path: Path) -> None:
     async def talk(_: Client, system: BareSystem) -> None:
         async with system.client("bob", limits=NO_TIMEOUTS) as client, system.client("carol", limits=NO_TIMEOUTS) as fresh:
             await asyncio.gather(*(client.send("small", b"%d" % number) for number in range(100)))
-            stores = tables_of(client).stores_of(0)
-            async for _ in tables_of(client).runs(stores, all_of("small", 100)):
+            stores = parts_of(client).tables.stores_of(0)
+            async for _ in parts_of(client).tables.runs(stores, all_of("small", 100)):
                 pass
             system.pause(name_of(system, stores.serving))
             for reader in (client, fresh):  # The fresh client has no connection to the store yet.

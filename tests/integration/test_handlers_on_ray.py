@@ -11,7 +11,7 @@ import pytest
 
 from local_system.waiting import eventually
 from trilogue.client import LaunchError, SyncClient
-from trilogue.client.management import operator_commands
+from trilogue.client.management import group_status
 from trilogue.client.sync import with_client
 from trilogue.cluster import App
 
@@ -36,7 +36,7 @@ def test_handler_states_survive_a_worker_kill_and_a_deployment_of_new_code(syste
     old, new, sessions = counter("old"), counter("new"), [f"on-ray-{k}" for k in range(8)]
 
     def workers() -> set[str]:
-        return set(with_client(client, lambda one: operator_commands.status(one, "on-ray"))["workers"])
+        return set(with_client(client, lambda one: group_status.status(one, "on-ray"))["workers"])
 
     def states() -> list[Any]:
         acks = [client.send(session, b"") for session in sessions]

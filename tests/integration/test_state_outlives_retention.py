@@ -12,6 +12,7 @@ from local_system.bare import NEW, PATIENCE_S, BareSystem
 from local_system.working import working
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client import Client, HistoryTrimmed
+from trilogue.client.client import parts_of
 from trilogue.client.durable.partition_io import PartitionAccess
 from trilogue.client.management import operator_commands
 from trilogue.cluster import App, Context, Event
@@ -63,7 +64,7 @@ def test_retention_keeps_the_newest_handler_state_and_deletes_older_states(tmp_p
                 for body in (b"first", b"second", b"last"):
                     await app.state(client, "cart", after=await client.send("cart", body))
             await client.read("cart", 2)
-            await PartitionAccess(client, 0).note(RESULTS, b"a result")
+            await PartitionAccess(parts_of(client), 0).note(RESULTS, b"a result")
             await asyncio.to_thread(take_over, "session-1", 1, LOOKS_OFTEN)
             await expire_everything(client)
             assert [await first_available(client, one) for one in ("cart", COMMITS, RESULTS)] == [4, 3, 1]

@@ -12,7 +12,7 @@ import pytest
 
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.client import Client, HistoryTrimmed, SyncClient, UsageError
-from trilogue.client.client import tables_of
+from trilogue.client.client import parts_of
 from trilogue.cluster import read_sessions
 from trilogue.cluster.admin.verify.export_comparison import compare
 from trilogue.cluster.export.datasets import plan_after
@@ -54,7 +54,7 @@ def test_tables_and_listings_report_the_first_available_seq_of_a_trimmed_session
                 await client.table("trimmed-table")
             assert (trimmed.value.session, trimmed.value.first_available) == ("trimmed-table", 6)
             assert (await client.table("trimmed-table", after=5))["seq"].to_pylist() == [6, 7, 8, 9, 10]
-            tables = tables_of(client)
+            tables = parts_of(client).tables
             stores = tables.stores_of(partition_of("trimmed-table", await tables.partitions()))
             assert ("trimmed-table", 6, 10) in [one async for one in tables.sessions(stores)]
 
@@ -66,7 +66,7 @@ def test_each_partition_lists_all_its_sessions_in_order(system: Any) -> None:
         names = [f"listed-{k}" for k in range(30)]
         async with Client(sender="ann") as client:
             await asyncio.gather(*(client.send(name, b"x") for name in names))
-            tables = tables_of(client)
+            tables = parts_of(client).tables
             found = {}
             for partition in range(await tables.partitions()):
                 listed = [one async for one in tables.sessions(tables.stores_of(partition))]

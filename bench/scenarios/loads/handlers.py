@@ -27,8 +27,9 @@ from trilogue.bench.load.driver import ClientLoad, LoadTarget, Report, disable_g
 from trilogue.bench.load.subprocesses import Parent
 from trilogue.bench.load.workload import Workload
 from trilogue.client import Client
+from trilogue.client.client import parts_of
 from trilogue.client.durable.commits import GroupSessionNames, commit_of, unpack
-from trilogue.client.durable.partition_io import PartitionAccess
+from trilogue.client.durable.partition_io import PartitionAccess, workers_of
 from trilogue.client.handlers.context import Context, Event
 from trilogue.client.management import operator_commands
 from trilogue.client.reading.bulk import SeqRange
@@ -70,7 +71,7 @@ class HandledReport(Report):
 async def worker_pids(client: Client) -> list[int]:
     """Wait for both workers and return their PIDs. The active worker comes first."""
     while True:
-        workers = await operator_commands.workers_of(PartitionAccess(client, 0), NAMES)
+        workers = await workers_of(PartitionAccess(parts_of(client), 0), NAMES)
         if sorted(workers.values()) == [False, True]:
             return [int(name.rpartition(":")[2]) for name in sorted(workers, key=workers.__getitem__, reverse=True)]
         await asyncio.sleep(limits.POLL_S)
@@ -123,7 +124,7 @@ async def _verify_states(parent: Parent, client: Client, workload: Workload, ver
     for session, body, _ in workload.items(0, workload.messages):
         messages, crc = wanted.get(session, (0, 0))
         wanted[session] = messages + 1, crc32(body[: limits.BODY_BYTES_MIN], crc)
-    access, left, commits, last_us = PartitionAccess(client, 0), sorted(wanted), 0, 0
+    access, left, commits, last_us = PartitionAccess(parts_of(client), 0), sorted(wanted), 0, 0
     while left:  # if a session never finishes, the progress timeout stops the benchmark
         some = {NAMES.commits(session): session for session in left[-limits.HEADS_SESSIONS :]}
         del left[-len(some) :]

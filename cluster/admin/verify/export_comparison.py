@@ -25,7 +25,7 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from trilogue.actors.protocol.errors import UsageError, WrongCluster, counted
-from trilogue.client.client import tables_of
+from trilogue.client.client import parts_of
 from trilogue.client.reading.bulk import PartitionStores, SeqRange
 from trilogue.client.reading.tables import SCHEMA, Columns, Tables, headers_column
 from trilogue.cluster.admin.verify.log_checker import Findings
@@ -58,7 +58,7 @@ async def compare(system: LocatedSystem, where: str, bars: Bars) -> dict[str, An
     if manifest is None:
         raise UsageError(f"{where} has no {MANIFEST}: it is no export, or its first run has not begun")
     async with client_of(system) as client:
-        tables = tables_of(client)
+        tables = parts_of(client).tables
         partitions = await tables.partitions()
         if (manifest.cluster, manifest.partitions) != (tables.cluster, partitions):
             raise WrongCluster(f"{where} is an export of the system {manifest.cluster}, not of {tables.cluster}")

@@ -14,7 +14,7 @@ from trilogue.actors.config import SessionConfig
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client import Client, Forbidden, Rights, new_token
-from trilogue.client.management.operator_commands import retention_warnings
+from trilogue.client.workers.group_start import retention_warnings
 from trilogue.cluster import App, Context, Event
 from trilogue.cluster.locate import connection_to
 

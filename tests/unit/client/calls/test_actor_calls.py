@@ -24,6 +24,7 @@ from trilogue.client import (
     SessionParked,
     UsageError,
 )
+from trilogue.client.client import parts_of
 from trilogue.client.management import operator_commands
 from trilogue.cluster import App, Context, DeadLetter, RetryPolicy, TerminalError, read_only, retried
 
@@ -250,7 +251,7 @@ async def test_a_caller_gets_its_result_despite_a_lost_connection_and_a_stopped_
         calls = asyncio.gather(ann.wait(3), ann.deposit(1))
         await asyncio.sleep(1)
         first.cancel()
-        for link in system.client._links._links.values():
+        for link in parts_of(system.client).links._links.values():
             link.connection.close("a test closes it")
     async with system.working(app):
         assert await calls == ["done", 2]

@@ -46,7 +46,7 @@ def outcomes(acks: list[Any]) -> list[tuple[int, bool]]:
 
 
 async def close(system: System, session: str) -> None:
-    await parts_of(system.client)[1].once(Mutation(session, APPEND, closes=True), "alice")
+    await parts_of(system.client).mutations.once(Mutation(session, APPEND, closes=True), "alice")
 
 
 @in_system

@@ -18,7 +18,7 @@ from trilogue.actors.protocol.limits import Limits
 from trilogue.client import SessionParked, TerminalError, UsageError
 from trilogue.client.durable.commits import HandlerCommit, commit_of
 from trilogue.client.handlers.patterns import covers
-from trilogue.client.management import operator_commands
+from trilogue.client.management import group_status, operator_commands
 from trilogue.cluster import App, Context, DeadLetter, Event, RetryPolicy
 
 SESSIONS = [f"s{k}" for k in range(8)]
@@ -40,7 +40,7 @@ async def handled(system: System, app: App, *bodies: bytes, session: str = "s") 
 
 
 async def status(system: System) -> dict[str, Any]:
-    return await operator_commands.status(system.client, "g")
+    return await group_status.status(system.client, "g")
 
 
 def now() -> float:

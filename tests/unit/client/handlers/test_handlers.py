@@ -16,12 +16,13 @@ from in_process_system import PARTITIONS, System, in_system
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client import InvalidRange, SessionParked, Unavailable, UsageError
-from trilogue.client.client import tables_of
+from trilogue.client.client import parts_of
 from trilogue.client.durable.commits import GroupSessionNames
 from trilogue.client.durable.partition_io import PartitionAccess
 from trilogue.client.durable.states import StateCodec
-from trilogue.client.management import operator_commands
+from trilogue.client.management import group_status, operator_commands
 from trilogue.client.workers.dispatcher import Dispatcher
+from trilogue.client.workers.group_start import begin_group
 from trilogue.cluster import App, Context, Event
 from trilogue.cluster.locate import stop_workers
 
@@ -111,7 +112,7 @@ async def test_sessions_with_unusual_names_are_handled(system: System) -> None:
     async with system.working(app := app_of(name="g" * 64)):
         for session in sessions:
             assert await handled(system, app, b"", session=session) == {"seen": [1]}
-    tables = tables_of(system.client)
+    tables = parts_of(system.client).tables
     listed = [one.session for number in range(PARTITIONS) async for one in tables.sessions(tables.stores_of(number))]
     assert sorted(listed) == sorted([*sessions, "out"])
 
@@ -140,7 +141,7 @@ async def test_a_worker_catches_up_on_thousands_of_uncached_sessions_in_a_few_re
             async with system.working(app):
                 await asyncio.sleep(2)
     assert len(reads) < 20
-    assert (await operator_commands.status(system.client, "g"))["behind"]["messages"] == 0
+    assert (await group_status.status(system.client, "g"))["behind"]["messages"] == 0
     assert await app.state(system.client, sessions[-1]) == {"count": 2}
 
 
@@ -149,9 +150,9 @@ async def test_an_idle_group_writes_nothing(system: System) -> None:
     async with system.working(app := app_of()):
         await handled(system, app, b"")
         await asyncio.sleep(3)
-        before = await PartitionAccess(system.client, 0).committed()
+        before = await PartitionAccess(parts_of(system.client), 0).committed()
         await asyncio.sleep(12)
-        assert await PartitionAccess(system.client, 0).committed() <= before + 2, "except for a periodic checkpoint"
+        assert await PartitionAccess(parts_of(system.client), 0).committed() <= before + 2, "except for a periodic checkpoint"
 
 
 @in_system
@@ -277,7 +278,7 @@ async def test_a_message_that_always_fails_parks_only_its_session_until_it_is_sk
         assert calls == [b"a", *[b"poison"] * 3]
         await handled(system, app, b"other", session="s2")
         await asyncio.sleep(2)
-    status = await operator_commands.status(system.client, "g")
+    status = await group_status.status(system.client, "g")
     [parked] = status["parked"]
     assert (parked["session"], parked["seq"], parked["waiting"], status["behind"]["messages"]) == ("s", 2, 2, 2)
     assert "in note\n" in parked["reason"]
@@ -318,7 +319,7 @@ async def test_a_session_parked_by_a_handler_bug_continues_after_a_fix_and_retry
     async with system.working(app := app_of(function, state=state), limits=Limits(call_tries_max=1)):
         with pytest.raises(SessionParked):
             await handled(system, app, b"")
-    assert reason in (await operator_commands.status(system.client, "g"))["parked"][0]["reason"]
+    assert reason in (await group_status.status(system.client, "g"))["parked"][0]["reason"]
     async with system.working(app := app_of()):
         await operator_commands.order(system.client, "g", "s", "retry")
         assert await app.state(system.client, "s", after=1) == {"seen": [1]}
@@ -339,7 +340,7 @@ async def test_messages_trimmed_before_they_were_handled_park_the_session(system
 
 @in_system
 async def test_a_send_whose_number_is_already_taken_parks_its_session(system: System) -> None:
-    await PartitionAccess(system.client, 0).writes.write("out", "@g/s", 1, b"of another past", f"{1:032x}")
+    await parts_of(system.client).writes.write("out", "@g/s", 1, b"of another past", f"{1:032x}")
     async with system.working(app := app_of()):
         await handled(system, app, b"a")
         with pytest.raises(SessionParked, match="'out' refuses"):
@@ -355,7 +356,7 @@ async def test_a_session_in_an_endless_send_loop_can_be_paused_and_resumed(syste
         await handled(system, app, b"")
         assert await operator_commands.order(system.client, "g", "s", "pause")
         await asyncio.sleep(1)
-        [paused] = (await operator_commands.status(system.client, "g"))["parked"]
+        [paused] = (await group_status.status(system.client, "g"))["parked"]
         assert (paused["paused"], paused["waiting"]) == (True, 1)
         head = len(await system.bodies("s"))
         assert await operator_commands.order(system.client, "g", "s", "resume")
@@ -383,7 +384,7 @@ async def test_a_slow_session_delays_worker_shutdown_but_not_other_sessions(syst
 async def test_the_partitions_of_a_killed_worker_move_to_another_worker_immediately(system: System) -> None:
     async with system.working(app := app_of(), 0, 2) as first, system.working(app, 1, 2):
         await asyncio.sleep(1)
-        assert (await operator_commands.status(system.client, "g"))["workers"] == {"w0": [0], "w1": [1]}
+        assert (await group_status.status(system.client, "g"))["workers"] == {"w0": [0], "w1": [1]}
         first.cancel()
         began = now()
         await asyncio.gather(*(handled(system, app, b"", session=f"s{k}") for k in range(8)))
@@ -425,9 +426,9 @@ async def test_a_worker_stopped_during_a_slow_call_releases_its_partitions_immed
 
 @in_system
 async def test_an_operator_can_skip_the_first_message_of_a_session_without_a_commit(system: System) -> None:
-    await operator_commands.begin_group(system.client, (app := app_of()).group)
+    await begin_group(system.client, (app := app_of()).group)
     await system.client.send("s", b"deadly")
-    assert (await operator_commands.status(system.client, "g"))["behind"]["sessions"] == 1
+    assert (await group_status.status(system.client, "g"))["behind"]["sessions"] == 1
     assert [await operator_commands.order(system.client, "g", "s", what) for what in ("pause", "skip")] == [True, True]
     async with system.working(app):
         assert await handled(system, app, b"") == {"seen": [2]}

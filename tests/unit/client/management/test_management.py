@@ -19,8 +19,9 @@ import pytest
 
 from in_process_system import System, in_system
 from trilogue.client import HistoryTrimmed, InvalidSession, NoResult, SessionParked, UsageError
+from trilogue.client.client import parts_of
 from trilogue.client.connection.links import Links
-from trilogue.client.management import operator_commands
+from trilogue.client.management import group_status, operator_commands
 from trilogue.cluster import App, Context, Event, RetryPolicy, TerminalError, read_only
 
 
@@ -64,7 +65,7 @@ async def test_a_forgotten_session_starts_with_an_empty_state_in_every_group(sys
         await handled(system, apps[0], b"send 2")
         assert [await app.state(system.client, "s", after=3) for app in apps] == [{"seen": ["send 2"]}] * 2
     assert await system.bodies("out") == [b"send 1", b"send 1", b"send 2", b"send 2"]
-    assert (await operator_commands.status(system.client, "g"))["parked"] == []
+    assert (await group_status.status(system.client, "g"))["parked"] == []
 
 
 @pytest.fixture
@@ -164,7 +165,7 @@ def hanging_after(client: Any, requests: int, hangs: asyncio.Event) -> Iterator[
     ask, count = Links.ask, itertools.count()
 
     async def counted(links: Links, *arguments: Any, **options: Any) -> Any:
-        if links is client._links and next(count) >= requests:
+        if links is parts_of(client).links and next(count) >= requests:
             hangs.set()
             await asyncio.Event().wait()
         return await ask(links, *arguments, **options)

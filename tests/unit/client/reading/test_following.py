@@ -31,7 +31,7 @@ from trilogue.client import (
     VersionMismatch,
     new_token,
 )
-from trilogue.client.client import follow_parts_of
+from trilogue.client.client import parts_of
 from trilogue.client.reading import pattern_source
 from trilogue.client.reading.cursors import cursor_text
 from trilogue.testing import TestSystem
@@ -174,7 +174,7 @@ async def test_a_new_reader_is_told_only_about_messages_that_expire_after_it_sta
     await fill(client, 2)
     await expire_everything(system)
     await fill(client, 5)
-    slow = PatternSubscription(follow_parts_of(client), [["chat-0"]], None, live=False, on_trimmed=errors.append, size_bytes=1)
+    slow = PatternSubscription(parts_of(client), [["chat-0"]], None, live=False, on_trimmed=errors.append, size_bytes=1)
     async with slow:
         assert (await anext(slow)).seq == 7
         await asyncio.sleep(1)
@@ -192,7 +192,7 @@ async def test_a_cursor_resumes_at_the_right_message_after_an_import_skips_seqs(
     async with client.follow("*", "now", on_trimmed=errors.append) as messages:
         await asyncio.sleep(1)
         placement = ["old", sender_id_of("import", RELAYED.ljust(32, "0")), 0, 8, placed]
-        await follow_parts_of(client)[0].ask("old", list, MessageType.PLACE, placement)
+        await parts_of(client).links.ask("old", list, MessageType.PLACE, placement)
         assert ((await anext(messages)).seq, errors[0].gone) == (8, {"old": 8})
     assert [one.seq for one in await all_of(client.follow("*", messages.cursor, live=False))] == [9]
 

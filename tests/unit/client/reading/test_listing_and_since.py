@@ -20,6 +20,7 @@ from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.session.log_time import LogTime
 from trilogue.actors.store import reader
 from trilogue.client import Client, Forbidden, HistoryTrimmed, InvalidRange, InvalidSession, Rights, VersionMismatch, new_token
+from trilogue.client.client import parts_of
 from trilogue.cluster.gateway import Gateway
 from virtual_time import monotonic_ns
 
@@ -192,7 +193,7 @@ async def test_errors_for_invalid_arguments_or_outdated_actors_name_the_cause(sy
         with pytest.raises(InvalidSession, match=next(iter(wrong))):
             await client.sessions(**wrong)
     await client.sessions()
-    for link in client._links._links.values():
+    for link in parts_of(client).links._links.values():
         link.connection.version = 5
     for call in (client.sessions(), anext(client.subscribe("s", since=EPOCH))):
         with pytest.raises(VersionMismatch, match="upgrade"):

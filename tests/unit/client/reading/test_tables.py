@@ -20,7 +20,7 @@ from trilogue.actors.protocol.format.records import RUN, SKIP, Run, Skip, messag
 from trilogue.actors.protocol.format.wire_messages import Code, HistoryRange, MessageType
 from trilogue.actors.protocol.messages import Message
 from trilogue.client import Client, InvalidRange, InvalidSession, Limits, SyncClient, Unavailable
-from trilogue.client.client import tables_of
+from trilogue.client.client import parts_of
 from trilogue.client.reading.bulk import ReadPlanner, RecordsPage, SeqRange, Window, page_problem, parse_records_page
 from trilogue.client.reading.tables import INT64_MAX, SCHEMA, Columns
 
@@ -198,7 +198,7 @@ async def test_a_partitions_sessions_are_listed_in_name_order_across_pages() -> 
         names = sorted(f"room-{k}" for k in range(20))
         actor.cluster.sessions.update({name: [("ann", 1, b"")] for name in names})
         actor.page_messages = 3
-        found = [one async for one in tables_of(client).sessions(tables_of(client).stores_of(0))]
+        found = [one async for one in parts_of(client).tables.sessions(parts_of(client).tables.stores_of(0))]
         assert found == [("room", 1, 2), *((name, 1, 1) for name in names)]
 
 

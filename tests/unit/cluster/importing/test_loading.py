@@ -17,7 +17,7 @@ from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.sequencing.placements import placement_of
 from trilogue.client import Client, Forbidden, HistoryTrimmed, ImportConflict, InvalidImport, Rights, new_token
-from trilogue.client.client import tables_of
+from trilogue.client.client import parts_of
 from trilogue.cluster import App, import_messages
 from trilogue.cluster.admin.verify.log_checker import Findings, PartitionChecker
 from trilogue.cluster.commands import cli
@@ -133,7 +133,7 @@ def test_gaps_between_imported_seqs_become_erased_messages(system, tmp_path) -> 
 def test_log_of_an_import_passes_the_checks_of_verify(tmp_path) -> None:
     async def frames() -> list[bytes]:
         async with Client() as client:
-            stores = tables_of(client).stores_of(0)
+            stores = parts_of(client).tables.stores_of(0)
             return await stores.ask(list, MessageType.FRAMES, 1, await stores.committed())
 
     with TestSystem():

@@ -1,0 +1,58 @@
+"""The components of an open client. Code inside trilogue reaches them through `parts_of` in ``client``."""
+
+from __future__ import annotations
+
+from functools import cached_property
+from typing import TYPE_CHECKING
+
+from trilogue.actors.protocol.errors import ClientClosed
+from trilogue.actors.runtime.tasks import Tasks
+from trilogue.client.calls.caller import Caller
+from trilogue.client.connection.links import Links
+from trilogue.client.connection.queries import History
+from trilogue.client.direct.batches import Batches
+from trilogue.client.direct.mutation_requests import MutationSender
+from trilogue.client.direct.read_positions import Positions
+from trilogue.client.direct.write_requests import Writes
+from trilogue.client.outbox.outbox import Outbox
+from trilogue.client.outbox.sqlite_file import OutboxOnDisk
+from trilogue.client.ownership import CLOSED, ClientOwner
+from trilogue.client.reading.bulk import BulkReader
+from trilogue.client.reading.subscriptions import SubscriptionManager
+
+if TYPE_CHECKING:
+    from trilogue.client.reading.tables import Tables
+
+
+class ClientParts:
+    """Everything that a client builds on its connections. Each component exists once per client."""
+
+    def __init__(
+        self, links: Links, outbox: Outbox, file: OutboxOnDisk | None, sender: str | None, tasks: Tasks, owner: ClientOwner
+    ) -> None:
+        self.links = links
+        self.history = History(links)
+        self.writes = Writes(self.history, tasks)
+        self.mutations = MutationSender(self.history)
+        self.bulk = BulkReader(self.history)
+        self.batches = Batches(links, outbox, self.mutations)
+        self.caller = Caller(links, outbox, sender)
+        self.positions = Positions(self.history, self.mutations)
+        self.subscriptions = SubscriptionManager(self.history, tasks, owner, file)
+        self.tasks = tasks
+        self.owner = owner
+
+    @cached_property
+    def tables(self) -> Tables:
+        """The reader of Arrow tables."""
+        from trilogue.client.reading.tables import Tables  # Imported lazily, because Arrow is slow to load.
+
+        return Tables(self.history)
+
+    async def close(self) -> None:
+        """Stop all tasks and connections, and fail the calls that wait for them."""
+        self.subscriptions.close(ClientClosed(CLOSED))
+        await self.tasks.end(ClientClosed(CLOSED))
+        self.links.close(ClientClosed(CLOSED))
+        self.writes.close()
+        self.caller.close()

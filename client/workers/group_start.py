@@ -1,0 +1,52 @@
+"""What a starting worker does for its group: create the first checkpoints, and check the retention rules."""
+
+from __future__ import annotations
+
+import asyncio
+
+from trilogue.actors.protocol.format.records import EXPIRY, KINDS_SINCE
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.pattern_relations import covers, may_overlap
+from trilogue.actors.protocol.retention_policy import policy_in
+from trilogue.actors.runtime.clocks import wall_us
+from trilogue.client.client import Client, parts_of
+from trilogue.client.durable.commits import (
+    REMOVED,
+    SPAN_US,
+    Checkpoint,
+    GroupSessionNames,
+    pack,
+)
+from trilogue.client.durable.partition_io import PartitionAccess, all_partitions
+from trilogue.client.handlers.context import Group
+
+
+async def begin_group(client: Client, group: Group) -> None:
+    """Write the group's first checkpoint in each partition that has none."""
+
+    async def begin(access: PartitionAccess, names: GroupSessionNames) -> None:
+        [(number, body)] = await access.newest([names.checkpoints])
+        if not number or body == REMOVED:
+            frame = await access.committed() if group.begins_now else 0
+            first = Checkpoint(frame, wall_us() // SPAN_US, {}, group.patterns, frame)
+            await access.write_next(names.checkpoints, number + 1, pack(first))
+
+    await asyncio.gather(*(begin(*one) for one in await all_partitions(parts_of(client), group.name)))
+
+
+async def retention_warnings(client: Client, group: Group) -> list[str]:
+    """Describe how the system's retention endangers the group's states or its unhandled messages."""
+    status = await parts_of(client).links.ask(0, dict, MessageType.STATUS)
+    rules, keep_s, keep_bytes = policy_in(status)
+    if (keep_s or keep_bytes) and status.get("version", 0) < KINDS_SINCE[EXPIRY]:
+        return [f"upgrade this system, or its retention removes the states and timers of {group.name}"]
+    return [
+        f"retention keeps only the last {rule.last} messages of {rule.pattern}, even if {group.name} has not handled the "
+        f"others: a session that falls further behind is parked, or starts late. Allow time with 1h+last:{rule.last}"
+        for k, rule in enumerate(rules)
+        if rule.last and not rule.keep_s
+        if any(
+            may_overlap(rule.pattern, one) and not any(covers(first.pattern, one) for first in rules[:k])
+            for one in group.patterns
+        )
+    ]

@@ -57,7 +57,9 @@ class ClientOwner:
 
     def begin(self) -> None:
         """Bind the client to the current process, thread and event loop."""
-        self.pid, self.thread, self._loop = pid, get_ident(), asyncio.get_running_loop()
+        self.pid = pid
+        self.thread = get_ident()
+        self._loop = asyncio.get_running_loop()
 
     def check_open(self) -> None:
         """Raise unless the client is open and the caller runs in its process and event loop."""

@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from trilogue.actors.protocol.errors import TerminalError
     from trilogue.client.handlers.actor_classes import read_only, retried
-    from trilogue.client.handlers.context import Context, Event
+    from trilogue.client.handlers.context import Context
+    from trilogue.client.handlers.event import Event
     from trilogue.client.handlers.retries import DeadLetter, RetryPolicy
     from trilogue.client.management.rebuilding import RebuildReport
     from trilogue.cluster.app import App, Workers
@@ -31,7 +32,7 @@ _HOMES = {
     "read_sessions": "cluster.export.datasets",
     "App": "cluster.app",
     "Workers": "cluster.app",
-    "Event": "client.handlers.context",
+    "Event": "client.handlers.event",
     "Context": "client.handlers.context",
     "RetryPolicy": "client.handlers.retries",
     "DeadLetter": "client.handlers.retries",

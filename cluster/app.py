@@ -16,7 +16,7 @@ from trilogue.actors.protocol.messages import Ack
 from trilogue.client import Client, SyncClient
 from trilogue.client.connection.queries import SEQ_MAX, check_count
 from trilogue.client.handlers.actor_classes import add_actor_class
-from trilogue.client.handlers.context import Function, Group
+from trilogue.client.handlers.group import Function, Group
 from trilogue.client.handlers.retries import DEFAULT_RETRY, RetryPolicy
 from trilogue.client.management import listing, operator_commands, rebuilding
 from trilogue.client.management.rebuilding import RebuildReport

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.client.handlers.context import Group, Handler
+from trilogue.client.handlers.group import Group, Handler
 from trilogue.client.workers.worker import WorkerThread
 
 logger = logging.getLogger(__name__)

@@ -17,9 +17,9 @@ from trilogue.actors.protocol.sequencing.conditional_writes import Written
 from trilogue.client.client import Client
 from trilogue.client.durable.commits import SPAN_US, GroupSessionNames, HandlerCommit, Parked, unpack
 from trilogue.client.durable.partition_io import retry_forever
-from trilogue.client.handlers.context import Group
-from trilogue.client.workers.call_tasks import _stack_of
-from trilogue.client.workers.dispatcher import _up_to
+from trilogue.client.handlers.group import Group
+from trilogue.client.handlers.tracebacks import stack_of
+from trilogue.client.workers.dispatcher import runs_up_to
 from trilogue.client.workers.effects import (
     CallHandlerEffect,
     Effect,
@@ -94,7 +94,7 @@ class ProbedPartition(_PartitionWorker):
         dispatcher = self._dispatcher
         if self._has_ended or self._is_scheduled or not dispatcher.has_seen(0) or dispatcher.due_us <= self.now_us():
             return False
-        return not any(cell.awaited for cell in dispatcher.busy.values())
+        return not any(handled.awaited for handled in dispatcher.busy.values())
 
     async def has_seen_log(self) -> bool:
         """Return whether the dispatcher has seen every committed message.
@@ -118,10 +118,11 @@ class ProbedPartition(_PartitionWorker):
 
     def describe_work(self) -> list[str]:
         """Return a line for each busy session, with the stack at which its handler waits."""
-        stacks = {cell: "".join(_stack_of(one.task.get_coro()).format()) for cell, one in [*self._calls._running.items()]}
+        stacks = {handled: stack_of(one.task.get_coro()) for handled, one in [*self._calls._running.items()]}
         return [
-            f"{self._names.group}: session {cell.session!r} " + (f"waits at\n{stacks[cell]}" if cell in stacks else "is busy")
-            for cell in [*self._dispatcher.busy.values()]
+            f"{self._names.group}: session {handled.session!r} "
+            + (f"waits at\n{stacks[handled]}" if handled in stacks else "is busy")
+            for handled in [*self._dispatcher.busy.values()]
         ]
 
     def _run_effects(self) -> None:
@@ -143,7 +144,7 @@ class ProbedPartition(_PartitionWorker):
             self._tasks.spawn(self._load_alarms(effect, span), "trilogue-answer")
             return
         if isinstance(effect, CallHandlerEffect):
-            runs = _up_to(effect.runs, effect.commit.cursor + 1) if seen.plan.is_exploring else effect.runs
+            runs = runs_up_to(effect.runs, effect.commit.cursor + 1) if seen.plan.is_exploring else effect.runs
             effect = effect._replace(runs=[self._on_virtual_clock(run) for run in runs])
         elif isinstance(effect, WriteRunEffect):
             self._pass_write(effect, "before_commit", "before_send")
@@ -173,8 +174,8 @@ class ProbedPartition(_PartitionWorker):
         if self._has_ended:
             return
         if isinstance(outcome, Written) and not outcome.code:
-            if write.cell is not None and isinstance(write.what, HandlerCommit):
-                self._note(write.cell, write.what)
+            if write.handled is not None and isinstance(write.what, HandlerCommit):
+                self._note(write.handled, write.what)
             try:
                 self._pass_write(write, "after_commit", "after_send")
             except Crashed:
@@ -186,28 +187,28 @@ class ProbedPartition(_PartitionWorker):
         # Record the loaded commits too, because some were never observed. An operator may have written them, or a worker may
         # have crashed before it got the ack.
         for load in loads:
-            if load.cell.commit is not None:
-                self._note(load.cell, load.cell.commit)
+            if load.handled.commit is not None:
+                self._note(load.handled, load.handled.commit)
         return count
 
-    def _note(self, cell: HandledSession, commit: HandlerCommit) -> None:
+    def _note(self, handled: HandledSession, commit: HandlerCommit) -> None:
         if commit.parked is None or commit.parked.is_paused:
-            self._seen.parked.pop((self._names.group, cell.session), None)
+            self._seen.parked.pop((self._names.group, handled.session), None)
         else:
-            self._seen.parked[self._names.group, cell.session] = commit.parked
+            self._seen.parked[self._names.group, handled.session] = commit.parked
             if commit.parked.retry_us:
                 self._seen.on_retry(commit.parked.retry_us)
 
     # ------------------------------------------------------------------ crash points
 
     def _pass_write(self, write: WriteRunEffect, commit: Moment, send: Moment) -> None:
-        if write.cell is None:
+        if write.handled is None:
             return
         if not isinstance(write.what, HandlerCommit):
             if not write.session.startswith(RESERVED):
-                self._pass(send, write.cell.session, write.session)
+                self._pass(send, write.handled.session, write.session)
         elif write.what.claim is None:  # A commit with a claim belongs to a call that is still running.
-            self._pass(commit, write.cell.session)
+            self._pass(commit, write.handled.session)
 
     def _pass(self, at: Moment, session: str, name: str = "") -> None:
         if not self._has_ended and self._seen.plan.crashes_at(at, self._names.group, session, name):
@@ -226,8 +227,8 @@ class ProbedPartition(_PartitionWorker):
     async def _in_thread(self, function: Callable[[], Any]) -> Any:
         return await self._job(super()._in_thread(function))
 
-    async def is_newest(self, cell: HandledSession) -> bool:
-        return await self._job(super().is_newest(cell))
+    async def is_newest(self, handled: HandledSession) -> bool:
+        return await self._job(super().is_newest(handled))
 
     async def history(self, session: str, after: int, upto: int) -> list[Message]:
         return await self._job(super().history(session, after, upto))

@@ -22,7 +22,7 @@ from typing import Final
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.client import Client
-from trilogue.client.handlers.context import Group
+from trilogue.client.handlers.group import Group
 from trilogue.testing.crashes import Crashed
 from trilogue.testing.failures import Failure, HandlerFailed, NotSettled
 from trilogue.testing.loops import WorkerLoop

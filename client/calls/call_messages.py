@@ -57,6 +57,9 @@ class CallMessage(NamedTuple):
     detail: Any = None
 
 
+_FIELDS: Final = len(CallMessage._fields)
+
+
 def pack_call(kind: int, method: str, arguments: Arguments, is_json: bool = False, detail: Any = None) -> bytes:
     """Encode a call as a message body."""
     body: bytes = _pack((kind, method, arguments, is_json, detail))
@@ -69,9 +72,10 @@ def unpack_call(body: bytes) -> CallMessage | None:
         items = msgpack.unpackb(body)
     except (ValueError, TypeError, msgpack.UnpackException):
         return None
-    if type(items) is list and len(items) >= 5 and [*map(type, items[:4])] == _TYPES and CALL <= items[0] <= UNSCHEDULE:
-        return _new(CallMessage, items[:5])
-    return None
+    if type(items) is not list or len(items) < _FIELDS or [*map(type, items[: _FIELDS - 1])] != _TYPES:
+        return None
+    call = _new(CallMessage, items[:_FIELDS])
+    return call if CALL <= call.kind <= UNSCHEDULE else None
 
 
 def pack_comparison(first: bytes, second: bytes) -> bytes:

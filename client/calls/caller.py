@@ -48,10 +48,14 @@ class _Wait:
     __slots__ = ("_caller", "began_s", "future", "group", "queue", "round", "seq", "session", "timeout_s", "wants_outcome")
 
     def __init__(self, caller: Caller, group: str, session: str, timeout_s: float | None, wants_outcome: bool) -> None:
-        self._caller, self.group, self.session, self.wants_outcome = caller, group, session, wants_outcome
+        self._caller = caller
+        self.group = group
+        self.session = session
+        self.wants_outcome = wants_outcome
         self.timeout_s = math.inf if timeout_s is None else timeout_s
         self.future: asyncio.Future[Any] = caller.loop.create_future()
-        self.began_s, self.seq = caller.loop.time(), 0
+        self.began_s = caller.loop.time()
+        self.seq = 0
         self.queue: SenderQueue | None = None  # Set if this client has sent the call.
         self.round = 0  # Identifies the group of calls in which the `Pacer` counts this call's result as outstanding.
 
@@ -80,18 +84,27 @@ class Caller:
 
     def __init__(self, links: Links, outbox: Outbox, sender: str | None) -> None:
         self.loop = asyncio.get_running_loop()
-        self._links, self._outbox, self._sender = links, outbox, sender
+        self._links = links
+        self._outbox = outbox
+        self._sender = sender
         self._groups: dict[str, str] = {}  # {actor class: group}, as declared to the SessionActors.
         self._waits: set[_Wait] = set()
         self._expected: dict[tuple[str, int], list[_Wait]] = {}  # The acked calls, by (session, seq).
         self._outdated: set[PartitionLink] = set()  # Links that were opened to a SessionActor that is too old for calls.
         self._timer = Timer(self._sweep)
-        self._sweep_at_s, self._reminded_s = math.inf, 0.0
+        self._sweep_at_s = math.inf
+        self._reminded_s = 0.0
 
     async def call(
-        self, group: str, session: str, body: bytes, key: str | None, timeout_s: float | None, sender: str | None = None,
+        self,
+        group: str,
+        session: str,
+        body: bytes,
+        key: str | None,
+        timeout_s: float | None,
+        sender: str | None = None,
         method: MethodInterface | None = None,
-    ) -> bytes:  # fmt: skip
+    ) -> bytes:
         """Store a call, and return its outcome. Also raises the errors of `Client.send`, and `NoResult`."""
         run = self._run if tracing.spans is None else self._run_traced
         try:
@@ -102,9 +115,15 @@ class Caller:
         return outcome
 
     async def store(
-        self, group: str, session: str, body: bytes, key: str | None, timeout_s: float | None, sender: str | None = None,
+        self,
+        group: str,
+        session: str,
+        body: bytes,
+        key: str | None,
+        timeout_s: float | None,
+        sender: str | None = None,
         method: MethodInterface | None = None,
-    ) -> Ack:  # fmt: skip
+    ) -> Ack:
         """Store a call without waiting for it to run. Also raises the errors of `Client.send`."""
         run = self._run if tracing.spans is None else self._run_traced
         try:

@@ -26,8 +26,12 @@ class MethodInterface:
 
     def __init__(self, cls: type, name: str, function: Callable[..., Any], takes_context: bool, is_read_only: bool) -> None:
         """Raises `UsageError` if the method has a parameter that cannot be passed by name."""
-        self.cls, self.name, self.function, self.label = cls, name, function, f"{cls.__name__}.{name}"
-        self.takes_context, self.is_read_only = takes_context, is_read_only
+        self.cls = cls
+        self.name = name
+        self.function = function
+        self.label = f"{cls.__name__}.{name}"
+        self.takes_context = takes_context
+        self.is_read_only = is_read_only
         parameters = [*inspect.signature(function).parameters.values()][1 + takes_context :]
         for one in parameters:
             if one.kind not in (_Kind.POSITIONAL_OR_KEYWORD, _Kind.KEYWORD_ONLY):
@@ -155,7 +159,10 @@ class ActorInterface:
     """An actor class: its `name` in sessions and routes, the `group` of its app, and its public methods."""
 
     def __init__(self, cls: type, name: str, group: str, methods: Mapping[str, MethodInterface]) -> None:
-        self.cls, self.name, self.group, self.methods = cls, name, group, methods
+        self.cls = cls
+        self.name = name
+        self.group = group
+        self.methods = methods
 
     def method(self, wanted: object) -> MethodInterface:
         """Look up a method by its name or by its function. Raises `UsageError` if there is no such method."""

@@ -41,7 +41,10 @@ class ActorMethod(Generic[P, R]):
     _timeout_s: float | None = DEFAULT_TIMEOUT_S
 
     def __init__(self, caller: Callable[[], Caller], group: str, session: str, method: MethodInterface) -> None:
-        self._caller, self._group, self._session, self._method = caller, group, session, method
+        self._caller = caller
+        self._group = group
+        self._session = session
+        self._method = method
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
         """Call the method, and return its result once that is committed. A read-only method stores nothing.
@@ -161,7 +164,8 @@ class SyncActorMethod(Generic[P, R]):
     """An `ActorMethod` whose calls block until they return."""
 
     def __init__(self, run: RunInClient, method: ActorMethod[P, R]) -> None:
-        self._run, self._async = run, method
+        self._run = run
+        self._async = method
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call the method and return its result, like `ActorMethod.__call__`."""
@@ -210,7 +214,8 @@ class SyncCallHandle(Generic[R]):
     """A `CallHandle` whose `result` blocks."""
 
     def __init__(self, run: RunInClient, handle: CallHandle[R]) -> None:
-        self._run, self._async = run, handle
+        self._run = run
+        self._async = handle
         self.seq = handle.seq
         """The seq of the call's message in the actor's session."""
 

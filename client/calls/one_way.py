@@ -44,7 +44,9 @@ class OneWayMethod(Generic[P]):
     _replies: tuple[ReplyTarget | None, ReplyTarget | None] | None = None
 
     def __init__(self, sender: OneWaySender, session: str, method: MethodInterface) -> None:
-        self._sender, self._session, self._method = sender, session, method
+        self._sender = sender
+        self._session = session
+        self._method = method
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> None:
         """Call the method once the current event commits. Raises `InvalidArguments`."""
@@ -62,8 +64,8 @@ class OneWayMethod(Generic[P]):
                 its method declares a retry policy, just like an awaited call.
         """
         changed = copy.copy(self)
-        before = self._replies or (None, None)
-        changed._replies = self._target(reply_to) or before[0], self._target(on_error) or before[1]
+        result_target, error_target = self._replies or (None, None)
+        changed._replies = self._target(reply_to) or result_target, self._target(on_error) or error_target
         return changed
 
     def schedule(
@@ -102,7 +104,8 @@ class OneWayMethod(Generic[P]):
         if isinstance(receiver, OneWayMethod):
             session, method = receiver._session, receiver._method
         elif (own := self._sender._own_actor()) is not None:
-            session, method = own[1], own[0].method(receiver)
+            interface, session = own
+            method = interface.method(receiver)
         else:
             raise UsageError("a plain handler has no methods that could receive a reply: pass ctx.actor(CLASS, ID).METHOD")
         first = next(iter(method.signature.parameters), "")

@@ -11,12 +11,12 @@ from __future__ import annotations
 
 import contextlib
 from functools import lru_cache
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 import msgpack
 
 from trilogue.actors.protocol.errors import CallFailed
-from trilogue.client.values.classes import class_named, name_of
+from trilogue.client.values.exceptions import bare_instance, lineage_of, loaded_classes, text_of
 from trilogue.client.values.value_format import BadValue
 
 VALUE: Final = b"\x00"
@@ -52,17 +52,13 @@ class Failure(NamedTuple):
 
 def describe_error(error: BaseException) -> Failure:
     """Describe an exception, without its traceback. Attributes that cannot be stored are left out."""
-    try:
-        message = str(error)[:MESSAGE_CHARACTERS_MAX].encode(errors="replace").decode()
-    except Exception:
-        message = ""
     attributes: dict[str, Any] = {}
     for name, value in vars(error).items():
         with contextlib.suppress(BadValue):
             if not name.startswith("_") and len(_any_codec().dump({**attributes, name: value})) <= ATTRIBUTES_BYTES_MAX:
                 attributes[name] = value
-    classes = [name_of(cls) for cls in type(error).__mro__ if issubclass(cls, Exception) and cls is not Exception]
-    return Failure(type(error).__name__, message, "", classes, _any_codec().dump(attributes) if attributes else b"")
+    packed = _any_codec().dump(attributes) if attributes else b""
+    return Failure(type(error).__name__, text_of(error, MESSAGE_CHARACTERS_MAX), "", lineage_of(error), packed)
 
 
 def failure_in(outcome: bytes) -> Failure | None:
@@ -75,14 +71,11 @@ def error_of_failure(failure: Failure) -> CallFailed:
 
     It also inherits from the original exception's class. If that class is not loaded, its nearest loaded base class is used.
     """
-    error: CallFailed = CallFailed(failure.message)
-    for name in failure.classes:
-        with contextlib.suppress(BadValue, TypeError):  # The class is not loaded, or cannot be subclassed.
-            original: Any = class_named(name)
-            if Exception in original.__mro__ and not issubclass(original, _NEVER_INHERITED):
-                builtin: Any = next(cls for cls in original.__mro__ if cls.__module__ == "builtins")
-                error = builtin.__new__(_combined(original))
-                error.args = (failure.message,)
+    error: Any = CallFailed(failure.message)
+    for original in loaded_classes(failure.classes):
+        if not issubclass(original, _NEVER_INHERITED):
+            with contextlib.suppress(TypeError):  # The class cannot be subclassed.
+                error = bare_instance(_combined(cast(Any, original)), (failure.message,))
                 break
     if failure.attributes:
         with contextlib.suppress(BadValue):
@@ -90,7 +83,7 @@ def error_of_failure(failure: Failure) -> CallFailed:
     vars(error).update(type_name=failure.type_name, message=failure.message, traceback=failure.traceback, _failure=failure)
     if failure.traceback:
         error.add_note(f"The actor's worker reported:\n{failure.traceback}")
-    return error
+    return cast(CallFailed, error)
 
 
 @lru_cache(maxsize=1_024)

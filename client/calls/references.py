@@ -54,7 +54,8 @@ class ActorRef(_Reference, Generic[A]):
     __slots__ = ("_caller",)
 
     def __init__(self, caller: Callable[[], Caller], cls: type[A], actor_id: str) -> None:
-        self._caller, self._interface = caller, interface_of(cls)
+        self._caller = caller
+        self._interface = interface_of(cls)
         self._session = session_of(self._interface.name, actor_id)
 
     def __getattr__(self, name: str) -> ActorMethod[..., Any]:
@@ -84,7 +85,10 @@ class SyncActorRef(_Reference, Generic[A]):
     __slots__ = ("_async", "_run")
 
     def __init__(self, run: RunInClient, actor: ActorRef[A]) -> None:
-        self._run, self._async, self._interface, self._session = run, actor, actor._interface, actor._session
+        self._run = run
+        self._async = actor
+        self._interface = actor._interface
+        self._session = actor._session
 
     def __getattr__(self, name: str) -> SyncActorMethod[..., Any]:
         name = self._named(name).name
@@ -113,7 +117,8 @@ class OneWayRef(_Reference, Generic[A]):
     __slots__ = ("_sender",)
 
     def __init__(self, sender: OneWaySender, cls: type[A], actor_id: str) -> None:
-        self._sender, self._interface = sender, interface_of(cls)
+        self._sender = sender
+        self._interface = interface_of(cls)
         self._session = session_of(self._interface.name, actor_id)
 
     def __getattr__(self, name: str) -> OneWayMethod[...]:

@@ -17,9 +17,14 @@ _MICROSECOND: Final = timedelta(microseconds=1)
 _TYPES: Final = [str, int, int, int, str, str]
 UNSET: Final = -1
 _CRON_NICKNAMES: Final = {  # The nicknames of crontab(5), which cronsim lacks.
-    "@hourly": "0 * * * *", "@daily": "0 0 * * *", "@midnight": "0 0 * * *", "@weekly": "0 0 * * 0", "@monthly": "0 0 1 * *",
-    "@yearly": "0 0 1 1 *", "@annually": "0 0 1 1 *",
-}  # fmt: skip
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+}
 
 Duration = float | timedelta
 """A number of seconds, or a `timedelta`."""
@@ -91,9 +96,9 @@ def schedule_of(detail: Any) -> Schedule:
 
     Raises `UsageError` if it is invalid, since anyone who may write to the session can store one.
     """
-    if type(detail) is not list or [*map(type, detail[:6])] != _TYPES:
+    if type(detail) is not list or [*map(type, detail[: len(_TYPES)])] != _TYPES:
         raise UsageError("the schedule has an unknown shape")
-    schedule = Schedule(*detail[:6])
+    schedule = Schedule(*detail[: len(_TYPES)])
     times_us = schedule.after_us, schedule.at_us, schedule.every_us
     has_time = schedule.repeats or schedule.after_us != UNSET or schedule.at_us != UNSET
     is_too_frequent = 0 < schedule.every_us < 1e6 * INTERVAL_S_MIN

@@ -32,11 +32,18 @@ from trilogue.client.catalogue.exact_json import Number, canonical, parse
 ERROR_CHARACTERS_MAX: Final = 400
 SCALARS_CACHED_MAX: Final = 1_024
 _FORMATS: Final[dict[str, Any]] = {
-    "ipv4": ipaddress.IPv4Address, "ipv4network": ipaddress.IPv4Network, "ipv4interface": ipaddress.IPv4Interface,
-    "ipv6": ipaddress.IPv6Address, "ipv6network": ipaddress.IPv6Network, "ipv6interface": ipaddress.IPv6Interface,
-    "ipvanyaddress": pydantic.IPvAnyAddress, "ipvanynetwork": pydantic.IPvAnyNetwork,
-    "ipvanyinterface": pydantic.IPvAnyInterface, "base64": pydantic.Base64Bytes, "json-string": pydantic.Json,
-}  # fmt: skip
+    "ipv4": ipaddress.IPv4Address,
+    "ipv4network": ipaddress.IPv4Network,
+    "ipv4interface": ipaddress.IPv4Interface,
+    "ipv6": ipaddress.IPv6Address,
+    "ipv6network": ipaddress.IPv6Network,
+    "ipv6interface": ipaddress.IPv6Interface,
+    "ipvanyaddress": pydantic.IPvAnyAddress,
+    "ipvanynetwork": pydantic.IPvAnyNetwork,
+    "ipvanyinterface": pydantic.IPvAnyInterface,
+    "base64": pydantic.Base64Bytes,
+    "json-string": pydantic.Json,
+}
 """The pydantic type that checks each JSON Schema `format`. These checks are Python code, which `SCALAR` cannot express."""
 _Errors = Iterator[ValidationError]
 
@@ -85,7 +92,8 @@ class _Check:
     """The validation of one argument."""
 
     def __init__(self, described: ClassDescription, method: str, name: str) -> None:
-        self._label, self._schema = f"{described.name}.{method}: {name}", described.methods[method].parameters[name]
+        self._label = f"{described.name}.{method}: {name}"
+        self._schema = described.methods[method].parameters[name]
         self._definitions = described.definitions
         self.branches: dict[tuple[int, int], Schema | ValidationError] = {}  # Cached by (id(value), id(union)); rule 4.
 
@@ -236,8 +244,14 @@ def _is_integer(_: Any, value: Any) -> bool:
 _Validator: Final = validators.extend(  # type: ignore[no-untyped-call]
     Draft202012Validator,
     {
-        "$ref": _reference, "anyOf": _union, "oneOf": _union, "format": _format, "multipleOf": _multiple, "pattern": _pattern,
-        "uniqueItems": _unique, SCALAR: _scalar,
+        "$ref": _reference,
+        "anyOf": _union,
+        "oneOf": _union,
+        "format": _format,
+        "multipleOf": _multiple,
+        "pattern": _pattern,
+        "uniqueItems": _unique,
+        SCALAR: _scalar,
     },
     type_checker=Draft202012Validator.TYPE_CHECKER.redefine("integer", _is_integer),
-)  # fmt: skip
+)

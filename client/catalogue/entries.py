@@ -71,29 +71,37 @@ class ClassDescription(NamedTuple):
         return zlib.compress(json.dumps({"doc": self.doc, "methods": methods, "definitions": self.definitions}).encode())
 
 
+def owner_of(entry: list[Any]) -> str:
+    """Return the group of a catalogue entry."""
+    group, *_ = entry
+    return str(group)
+
+
 class Catalogue:
     """One version of the catalogue. `number` is the seq of its message, or 0 if no class was ever published."""
 
     def __init__(self, number: int, entries: Entries) -> None:
-        self.number, self.entries = number, entries
+        self.number = number
+        self.entries = entries
         self._decoded: dict[str, ClassDescription] = {}
 
     @property
     def names(self) -> list[str]:
         """The names of the deployed classes, sorted."""
-        return sorted(name for name, entry in self.entries.items() if entry[1])
+        return sorted(name for name, (_, description, *_) in self.entries.items() if description)
 
     def group_of(self, name: str) -> str:
         """Return the group that has or had this class. Raises `NotInCatalogue`."""
         if name not in self.entries:
             raise NotInCatalogue(f"there is no actor class {name!r:.100}: check the name, and start its app")
-        return str(self.entries[name][0])
+        return owner_of(self.entries[name])
 
     def described(self, name: str) -> ClassDescription:
         """Return a deployed class. Raises `NotInCatalogue`."""
         if name not in self._decoded:
             group = self.group_of(name)
-            if not (compressed := self.entries[name][1]):
+            _, compressed, *_ = self.entries[name]
+            if not compressed:
                 raise NotInCatalogue(f"the newest code of the app {group} has no actor class {name}")
             stored = json.loads(zlib.decompress(compressed))
             fields = MethodDescription._fields

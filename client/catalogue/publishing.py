@@ -17,10 +17,10 @@ from typing import Final
 from trilogue.actors.protocol.errors import TrilogueError, UsageError
 from trilogue.actors.protocol.limits import KIB
 from trilogue.client.calls.interface import ActorInterface
-from trilogue.client.catalogue.entries import CATALOGUE, Entries, catalogue_access, read_catalogue
+from trilogue.client.catalogue.entries import CATALOGUE, Entries, catalogue_access, owner_of, read_catalogue
 from trilogue.client.client import Client
 from trilogue.client.durable.commits import pack
-from trilogue.client.handlers.context import Group
+from trilogue.client.handlers.group import Group
 
 logger = logging.getLogger(__name__)
 
@@ -46,7 +46,7 @@ async def publish_classes(client: Client, group: Group) -> None:
 
     def changed(entries: Entries) -> Entries:
         _check_names(entries, group.name, (one.name for one in interfaces))
-        entries = {name: [group.name, b""] if entry[0] == group.name else entry for name, entry in entries.items()}
+        entries = {name: [group.name, b""] if owner_of(entry) == group.name else entry for name, entry in entries.items()}
         for name, full, brief in described:
             entries[name] = [group.name, full.compressed()]
             if len(pack(entries)) > DESCRIPTIONS_BYTES_MAX:
@@ -61,7 +61,7 @@ async def publish_classes(client: Client, group: Group) -> None:
 
 async def free_class_names(client: Client, group: str) -> None:
     """Remove the group's classes from the catalogue."""
-    await _change(client, lambda entries: {name: entry for name, entry in entries.items() if entry[0] != group})
+    await _change(client, lambda entries: {name: entry for name, entry in entries.items() if owner_of(entry) != group})
 
 
 def _interfaces(group: Group) -> list[ActorInterface]:
@@ -70,7 +70,7 @@ def _interfaces(group: Group) -> list[ActorInterface]:
 
 def _check_names(entries: Entries, group: str, names: Iterable[str]) -> None:
     for name in names:
-        if name in entries and (owner := entries[name][0]) != group:
+        if name in entries and (owner := owner_of(entries[name])) != group:
             raise UsageError(
                 f"{group} cannot start, because the actor class {name} belongs to the app {owner}, and both would run every "
                 f"call: give this class another name with @app.actor(name=…). To move the name instead, run `trilogue handlers "

@@ -90,7 +90,10 @@ class Claim(NamedTuple):
 
 
 class HandlerCommit(NamedTuple):
-    """The complete state of a session after its messages up to `cursor` were handled. Treat the fields as immutable."""
+    """The complete state of a session after its messages up to `cursor` were handled. Treat the fields as immutable.
+
+    The order of the fields is the stored format. Append a new field with a default, and set it by name.
+    """
 
     cursor: int
     state: bytes = b""
@@ -117,6 +120,16 @@ class HandlerCommit(NamedTuple):
         """Whether the session waits for an operator: it is paused, or parked with no retry scheduled."""
         return self.parked is not None and not self.parked.retry_us
 
+    def timer_body(self, name: str) -> bytes:
+        """Return the body of a timer's event."""
+        _, body = self.timers[name]
+        return bytes(body)
+
+    def timer_due_us(self, name: str) -> int:
+        """Return the time at which a timer is due."""
+        due_us, _ = self.timers[name]
+        return int(due_us)
+
     def sending(self, sends: Iterable[tuple[str, Content]], number: int, targets_max: int) -> HandlerCommit:
         """Return a copy of this commit with `sends` as its outgoing messages. The copy will be stored as commit `number`.
 
@@ -136,11 +149,15 @@ class HandlerCommit(NamedTuple):
 
     def _with_separate_headers(self) -> HandlerCommit:
         """Move the headers of the new `sends` to the `headers` field. Existing entries are kept only for refused sends."""
-        refused = [[*send[:3]] for send in self.parked.refused] if self.parked is not None else []
-        runs = [(send[:3], *split(send[3])) for send in self.sends]
-        kept = [one for one in self.headers if [*one[:3]] in refused]
-        new = [(*numbers, headers) for numbers, _, headers in runs if headers]
-        return self._replace(sends=[(*numbers, bodies) for numbers, bodies, _ in runs], headers=[*kept, *new])
+        refused = [numbers for *numbers, _ in self.parked.refused] if self.parked is not None else []
+        headers = [(*numbers, column) for *numbers, column in self.headers if numbers in refused]
+        sends = []
+        for *numbers, contents in self.sends:
+            bodies, column = split(contents)
+            sends.append((*numbers, bodies))
+            if column:
+                headers.append((*numbers, column))
+        return self._replace(sends=sends, headers=headers)
 
     def contents_of(self, sends: Iterable[Send]) -> list[list[Any]]:
         """Rejoin the bodies of this commit's sends with their headers. Return a list of `Content` for each send."""
@@ -156,13 +173,17 @@ class HandlerCommit(NamedTuple):
         if not is_archived:
             results = {**last.results, **results}
         is_due = len(results) >= RESULTS_MAX or sum(map(len, results.values())) >= RESULTS_BYTES_MAX
-        return tuple.__new__(HandlerCommit, (*self[:-4], results, (identity, n + is_due, is_due), *self[-2:]))
+        fields: list[Any] = [*self]  # Every call passes here, and `_replace` is much slower.
+        fields[_RESULTS] = results
+        fields[_ARCHIVE] = identity, n + is_due, is_due
+        return tuple.__new__(HandlerCommit, fields)
 
     def writes(self, names: GroupSessionNames, session: str) -> Sequence[Send]:
         """Return what must be written before the next commit: the sends, and the results if this commit archives them."""
-        if not self.archive or not self.archive[2]:
+        if not self.archive:
             return self.sends
-        return [*self.sends, (names.results(session), *self.archive[:2], [pack(self.results)])]
+        identity, n, is_due = self.archive
+        return [*self.sends, (names.results(session), identity, n, [pack(self.results)])] if is_due else self.sends
 
     def retried(self) -> HandlerCommit:
         """Return the commit that resumes a parked session at the failed event."""
@@ -182,7 +203,9 @@ class HandlerCommit(NamedTuple):
 
     def paused(self, now_us: int) -> HandlerCommit:
         """Return the commit that pauses the session. Like all operator commits, it keeps `sends`, which may still be unsent."""
-        timer = self.parked.timer if self.parked else self.steps_timer if self.steps or self.claim else ""
+        timer = self.steps_timer if self.steps or self.claim else ""
+        if self.parked:
+            timer = self.parked.timer
         return self._replace(parked=Parked("an operator has paused it", now_us, self.cursor, timer, is_paused=True), claim=None)
 
 
@@ -195,6 +218,8 @@ def commit_of(body: bytes) -> HandlerCommit:
     return HandlerCommit(*items)
 
 
+_RESULTS: Final = HandlerCommit._fields.index("results")
+_ARCHIVE: Final = HandlerCommit._fields.index("archive")
 _NESTED: Final[list[tuple[int, Any]]] = [
     (HandlerCommit._fields.index("parked"), Parked),
     (HandlerCommit._fields.index("claim"), Claim),
@@ -239,11 +264,16 @@ class GroupSessionNames:
     """The names of a group's internal `$trilogue/` sessions in one partition."""
 
     def __init__(self, group: str, partition: int, partitions: int) -> None:
-        self.group, self.partition, self.partitions = group, partition, partitions
+        self.group = group
+        self.partition = partition
+        self.partitions = partitions
         self.checkpoints = self._here(f"{CHECKPOINTS}{group}")
         self.parked = self._here(f"{PARKED}{group}")
-        self.takeovers, self.workers = self._here(f"{TAKEOVERS}{group}"), self._here(f"{WORKERS}{group}")
-        self.all_commits, self.all_alarms = f"{COMMITS}{group}/", f"{ALARMS}{group}/"  # Name prefixes.
+        self.takeovers = self._here(f"{TAKEOVERS}{group}")
+        self.workers = self._here(f"{WORKERS}{group}")
+        # Name prefixes.
+        self.all_commits = f"{COMMITS}{group}/"
+        self.all_alarms = f"{ALARMS}{group}/"
         self.all_results = f"{RESULTS}{group}/"
 
     def commits(self, session: str) -> str:

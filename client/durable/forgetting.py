@@ -43,8 +43,11 @@ class _Forgetting:
     """The steps of forgetting one session."""
 
     def __init__(self, parts: ClientParts, session: str, partitions: int) -> None:
-        self._session, self._partitions, self._partition = session, partitions, partition_of(session, partitions)
-        self.access, self._mutations = PartitionAccess(parts, self._partition), parts.mutations
+        self._session = session
+        self._partitions = partitions
+        self._partition = partition_of(session, partitions)
+        self.access = PartitionAccess(parts, self._partition)
+        self._mutations = parts.mutations
 
     async def attempt(self) -> int:
         """Run all steps, and return the last forgotten seq. Raises `Unavailable` if they must be repeated."""
@@ -74,12 +77,14 @@ class _Forgetting:
 
     async def _hold(self, names: GroupSessionNames) -> int:
         """Write the group's hold (rules 1 and 2), and return its number."""
-        access, session, name = self.access, self._session, names.commits(self._session)
+        access = self.access
+        session = self._session
+        name = names.commits(self._session)
         [(number, body)] = await access.newest([name])
         if body is not None:
             commit = commit_of(body)
             sends = [*commit.writes(names, session), *(commit.parked.refused if commit.parked is not None else ())]
-            sends = [(*send[:3], contents) for send, contents in zip(sends, commit.contents_of(sends), strict=True)]
+            sends = [(*numbers, contents) for (*numbers, _), contents in zip(sends, commit.contents_of(sends), strict=True)]
             await asyncio.gather(*(self._send(names.sender(session), send) for send in sends))
         head = (await access.heads([session]))[session]
         hold = HandlerCommit(head, parked=Parked(FORGETTING, wall_us(), head, is_paused=True))

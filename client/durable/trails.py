@@ -36,8 +36,10 @@ def with_skipped(stored: Sequence[Any] | None, first: int, last: int) -> Sequenc
         return stored
     trail = trail_of(stored)
     ranges = trail.skipped
-    if ranges and ranges[-1][1] + 1 == first:
-        return trail._replace(skipped=[*ranges[:-1], (ranges[-1][0], last)])
+    if ranges:
+        previous_first, previous_last = ranges[-1]
+        if previous_last + 1 == first:
+            return trail._replace(skipped=[*ranges[:-1], (previous_first, last)])
     if len(ranges) < SKIPPED_RANGES_MAX:
         return trail._replace(skipped=[*ranges, (first, last)])
     return trail._replace(more_skipped=digest_with(trail.more_skipped, first, last))

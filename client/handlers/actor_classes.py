@@ -14,7 +14,8 @@ from trilogue.actors.protocol.errors import UsageError
 from trilogue.client.calls.interface import INTERFACE, ActorInterface, MethodInterface
 from trilogue.client.connection.queries import check_count
 from trilogue.client.durable.states import check_state_class
-from trilogue.client.handlers.context import Context, Group, Handler, is_async_function
+from trilogue.client.handlers.context import Context
+from trilogue.client.handlers.group import Group, Handler, is_async_function
 from trilogue.client.handlers.method_runner import ActorRunner
 from trilogue.client.handlers.retries import RetryPolicy
 

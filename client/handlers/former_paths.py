@@ -16,10 +16,10 @@ C = TypeVar("C", bound=type)
 _PACKAGE: Final = "trilogue.client.handlers"
 _MOVED: Final = {
     "calls": {
-        "Group": "context",
-        "Handler": "context",
-        "Event": "context",
-        "EventWithHeaders": "context",
+        "Group": "group",
+        "Handler": "group",
+        "Event": "event",
+        "EventWithHeaders": "event",
         "Context": "context",
     },
     "classes": {},

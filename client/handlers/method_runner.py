@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import Awaitable, Mapping
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NamedTuple, NoReturn
 
 from trilogue.actors.protocol.errors import InvalidSession, UsageError
 from trilogue.actors.protocol.ids import check_writable, is_handler_id
@@ -34,15 +34,25 @@ from trilogue.client.calls.outcomes import ARE_EQUAL, JSON, Failure, describe_er
 from trilogue.client.durable.commits import pack
 from trilogue.client.durable.states import StateCodec
 from trilogue.client.handlers import scheduled_calls
-from trilogue.client.handlers.context import Context, Event, is_async_function, traceback_of
+from trilogue.client.handlers.context import Context
+from trilogue.client.handlers.event import Event
 from trilogue.client.handlers.former_paths import pickled_by_former_path
+from trilogue.client.handlers.group import is_async_function
 from trilogue.client.handlers.retries import RetryPolicy
+from trilogue.client.handlers.running_call import FailureAnswer, RunningCall
+from trilogue.client.handlers.tracebacks import traceback_of
 from trilogue.client.values.value_format import PRIMITIVES
-from trilogue.client.workers.effects import FailureAnswer
 
 ONE_ATTEMPT: Final = RetryPolicy(attempts=1)
 TRACEBACK_CHARACTERS_MAX: Final = 4_000
-_NO_RECEIVERS: Final = None, None
+
+
+class _Receivers(NamedTuple):
+    reply_to: ReplyTarget | None
+    on_error: ReplyTarget | None
+
+
+_NO_RECEIVERS: Final = _Receivers(None, None)
 
 
 @pickled_by_former_path
@@ -55,7 +65,10 @@ class ActorRunner:
     def __init__(
         self, interface: ActorInterface, retry: RetryPolicy, policies: Mapping[str, RetryPolicy], concurrency: int | None
     ) -> None:
-        self.interface, self._retry, self._policies, self.concurrency = interface, retry, policies, concurrency
+        self.interface = interface
+        self._retry = retry
+        self._policies = policies
+        self.concurrency = concurrency
         self.async_methods = {name for name, one in interface.methods.items() if is_async_function(one.function)}
 
     def prepare(self) -> None:
@@ -88,7 +101,7 @@ class ActorRunner:
     def _begin(self, event: Event, context: Context) -> tuple[CallMessage, MethodInterface, dict[str, Any]] | None:
         """Decode the event. Return the call to run, or None if the event only changes schedules."""
         running, call = context._call, unpack_call(event.body)
-        running.is_answered = call is None or call.kind == CALL or _receivers(call, running.sender_id)[1] is not None
+        running.is_answered = call is None or call.kind == CALL or _receivers(call, running.sender_id).on_error is not None
         if call is None:
             raise UsageError(
                 f"message {event.seq} of {event.session!r} is not a call: use client.actor({self.interface.name}, …)"
@@ -98,7 +111,7 @@ class ActorRunner:
             return call, method, method.decode(call.arguments, call.is_json)
         if event.timer:
             running.timers = scheduled_calls.after_due(
-                running.timers, event.timer, call, event.body, event.at_us, running.host.now_us()
+                running.timers, event.timer, call, event.body, event.at_us, running.now_us()
             )
             return None
         if call.kind == SCHEDULE:
@@ -116,7 +129,7 @@ class ActorRunner:
         if call.kind == CALL:
             running.results[event.seq] = outcome = method.outcome_of(value, call.is_json)
             running.sends_bytes += len(outcome)
-        elif (receiver := _receivers(call, running.sender_id)[0]) is not None:
+        elif (receiver := _receivers(call, running.sender_id).reply_to) is not None:
             context.send(receiver.session, _reply(receiver, method.reply_of(value)))
 
     async def _within_timeout(self, method: MethodInterface, running: Awaitable[Any]) -> Any:
@@ -130,11 +143,11 @@ class ActorRunner:
                 raise TimeoutError(f"the attempt took longer than {timeout_s:g} s") from error.__cause__
             raise
 
-    def schedule_own(self, context: Context, body: bytes) -> None:
+    def schedule_own(self, running: RunningCall, body: bytes) -> None:
         """Apply a SCHEDULE or UNSCHEDULE message that the running actor sends to itself. It is part of the current event."""
-        running, call = context._call, unpack_call(body)
+        call = unpack_call(body)
         assert call is not None
-        running.timers = scheduled_calls.changed_by(running.timers, call, body, running.host.now_us(), running.event.at_us)
+        running.timers = scheduled_calls.changed_by(running.timers, call, body, running.now_us(), running.event.at_us)
 
     # ------------------------------------------------------------------ failures, for the dispatcher
 
@@ -142,7 +155,7 @@ class ActorRunner:
         """Return the retry policy of the event with this body (rules 2 to 4)."""
         if (call := unpack_call(body)) is None:
             return ONE_ATTEMPT
-        is_answered = call.kind == CALL or _receivers(call, sender_id)[1] is not None
+        is_answered = call.kind == CALL or _receivers(call, sender_id).on_error is not None
         return self._policies.get(call.method) or (ONE_ATTEMPT if is_answered else self._retry)
 
     def answer_failure(
@@ -152,7 +165,7 @@ class ActorRunner:
         call = unpack_call(body)
         if call is None or call.kind == CALL:
             return FailureAnswer({seq: _failure(error, reason).to_outcome()}, [])
-        if (receiver := _receivers(call, sender_id)[1]) is not None:
+        if (receiver := _receivers(call, sender_id).on_error) is not None:
             return FailureAnswer({}, [(receiver.session, _reply(receiver, pack(str(_failure(error, reason)))))])
         return None
 
@@ -187,7 +200,8 @@ class _ReadOnlyContext(Context):
     __slots__ = ("_session",)
 
     def __init__(self, session: str, state: Any) -> None:
-        self._session, self.state = session, state
+        self._session = session
+        self.state = state
 
     @property
     def session(self) -> str:
@@ -220,13 +234,13 @@ def _check_unchanged(method: MethodInterface, state: Any, committed: bytes) -> N
             raise UsageError(f"{method.label} is read-only, but has changed the state: remove @read_only")
 
 
-def _receivers(call: CallMessage, sender_id: str) -> tuple[ReplyTarget | None, ReplyTarget | None]:
+def _receivers(call: CallMessage, sender_id: str) -> _Receivers:
     """Return the receivers of a one-way call's result and error (rule 5)."""
     if call.detail is None or call.kind != SEND or not is_handler_id(sender_id):
         return _NO_RECEIVERS
     match call.detail:
         case [reply_to, on_error, *_]:
-            return _receiver(reply_to), _receiver(on_error)
+            return _Receivers(_receiver(reply_to), _receiver(on_error))
     return _NO_RECEIVERS
 
 

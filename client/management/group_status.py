@@ -97,7 +97,8 @@ async def _partition_status(access: PartitionAccess, names: GroupSessionNames) -
     sessions = [*dict.fromkeys([*begins_after, *await noted_as_parked(access, names)])]
     heads = await access.heads(sessions)
     found = await cursors_of(access, names, sessions)
-    cursors = {session: found[session][0] if session in found else begins_after.get(session) for session in sessions}
+    cursors = {session: begins_after.get(session) for session in sessions}
+    cursors |= {session: cursor for session, (cursor, _) in found.items()}
     waiting = {session: heads[session] - at for session, at in cursors.items() if at is not None and at < heads[session]}
     firsts = [SeqRange(session, heads[session] - count, heads[session] - count + 1) for session, count in waiting.items()]
     now_us = wall_us()

@@ -16,7 +16,7 @@ from trilogue.actors.protocol.ids import HIDDEN, SESSION_BYTES_MAX, check_sessio
 from trilogue.client.client import Client, parts_of
 from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit, commit_of
 from trilogue.client.durable.partition_io import PartitionAccess, all_partitions
-from trilogue.client.handlers.context import Group, Handler
+from trilogue.client.handlers.group import Group, Handler
 
 PAGE_SESSIONS_MAX: Final = 512
 PAGE_SESSIONS_FIRST: Final = 32

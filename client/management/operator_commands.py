@@ -26,7 +26,7 @@ from trilogue.client.durable.commits import (
 from trilogue.client.durable.parked_list import review_parked
 from trilogue.client.durable.partition_io import PartitionAccess, all_partitions, partition_for, workers_of
 from trilogue.client.durable.states import StateCodec
-from trilogue.client.handlers.context import Group
+from trilogue.client.handlers.group import Group
 from trilogue.client.management.group_status import unfinished
 
 Order = Literal["retry", "skip", "pause", "resume"]

@@ -26,10 +26,11 @@ from trilogue.client.client import Client
 from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit, commit_of, pack
 from trilogue.client.durable.partition_io import PartitionAccess, workers_of
 from trilogue.client.durable.trails import TIMERS_MAX, Trail, digest_with, trail_of
-from trilogue.client.handlers.context import Handler, HandlerCall
+from trilogue.client.handlers.group import Handler
 from trilogue.client.management.listing import Selection, pages
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.client.workers.effects import CallHandlerEffect, CallResult, Claiming, HandledSession, PendingRun
+from trilogue.client.workers.handler_call import HandlerCall
 
 SESSIONS_AT_ONCE_MAX: Final = 16
 BUSY_S_MAX: Final = 10.0
@@ -87,8 +88,9 @@ class _SessionRebuild:
     """Replaces one session's state with the result of its replay (rule 4)."""
 
     def __init__(self, access: PartitionAccess, names: GroupSessionNames, handler: Handler, session: str) -> None:
-        self._access, self._names = access, names
-        self._cell = HandledSession(session, names.commits(session), names.sender(session), handler)
+        self._access = access
+        self._names = names
+        self._handled = HandledSession(session, names.commits(session), names.sender(session), handler)
         self._replay: _Replay | None = None
 
     async def run(self) -> bool:
@@ -101,8 +103,8 @@ class _SessionRebuild:
             raise _Refusal(f"{busy}: try again later, or pause the session first") from None
 
     async def _attempt(self) -> bool:
-        access, cell = self._access, self._cell
-        [(number, body)] = await access.newest([cell.name])
+        access, handled = self._access, self._handled
+        [(number, body)] = await access.newest([handled.name])
         commit = commit_of(body) if body is not None else HandlerCommit(0)
         if not commit.state:  # The session was forgotten meanwhile.
             return False
@@ -110,7 +112,7 @@ class _SessionRebuild:
             raise _Refusal("an earlier release has handled it, which did not record its timers and skipped messages")
         trail = trail_of(commit.trail)
         if self._replay is None or self._replay.after != trail.after:
-            self._replay = _Replay(access, cell, trail.after)
+            self._replay = _Replay(access, handled, trail.after)
         state = await self._replay.advance(commit.cursor, trail, number)
         if state == commit.state:
             return False
@@ -119,8 +121,8 @@ class _SessionRebuild:
         rebuilt = pack(commit._replace(state=state))
         if len(rebuilt) > max(access.limits.commit_bytes_max, len(body or b"")):
             raise _Refusal(f"its commit would take {len(rebuilt):,} bytes with the new state, which is too many")
-        is_stored = await access.write_next(cell.name, number + 1, rebuilt)
-        await access.wake(self._names, cell.session)
+        is_stored = await access.write_next(handled.name, number + 1, rebuilt)
+        await access.wake(self._names, handled.session)
         if not is_stored:
             raise _Busy("a worker keeps committing it")
         return True
@@ -129,11 +131,16 @@ class _SessionRebuild:
 class _Replay:
     """The replay of one session from seq `after`. It is also the `Host` of its handler calls."""
 
-    def __init__(self, access: PartitionAccess, cell: HandledSession, after: int) -> None:
-        self.after, self.limits = after, access.limits
-        self._access, self._cell = access, cell
+    def __init__(self, access: PartitionAccess, handled: HandledSession, after: int) -> None:
+        self.after = after
+        self.limits = access.limits
+        self._access = access
+        self._handled = handled
         self._done = HandlerCommit(after)  # The cursor, state and timers so far.
-        self._timers_done = self._digest = self._now_us = self._number = 0
+        self._timers_done = 0
+        self._digest = 0
+        self._now_us = 0
+        self._number = 0
         self._refusal: str | None = None  # The reason is kept here, because a handler may catch `_Refusal`.
         self._needs_steps = False
         self._steps: dict[tuple[int, str, int], Mapping[str, bytes]] = {}  # By (cursor, timer, due_us).
@@ -161,12 +168,12 @@ class _Replay:
             return
         if name not in timers:
             raise _Refusal(f"its timer {name!r} fired after message {self._done.cursor}, but the replay has not set that timer")
-        self._done = self._done._replace(timers={**timers, name: (due_us, timers[name][1])})
+        self._done = self._done._replace(timers={**timers, name: (due_us, self._done.timer_body(name))})
         if (failure := await self._call(name, due_us, None)) is not None:
             raise _Refusal(f"its timer {name!r} fails now: {failure}")
 
     async def _replay_messages(self, upto: int, trail: Trail) -> None:
-        session, runs = self._cell.session, list[Run]()
+        session, runs = self._handled.session, list[Run]()
         while (seq := self._done.cursor + 1) <= upto:
             if (last := next((last for first, last in trail.skipped if first <= seq <= last), None)) is not None:
                 self._done = self._done._replace(cursor=min(last, upto))
@@ -190,10 +197,12 @@ class _Replay:
 
     async def _call(self, timer: str, at_us: int, run: PendingRun | None) -> str | None:
         """Replay one event. Return None if it took effect, or the last line of its error if it failed."""
-        self._now_us, self._refusal, self._needs_steps = at_us, None, False
+        self._now_us = at_us
+        self._refusal = None
+        self._needs_steps = False
         key = self._done.cursor, timer, at_us if timer else 0
         commit = self._done._replace(steps=self._steps.get(key, {}))
-        effect = CallHandlerEffect(self._cell, commit, timer, [run] if run else (), Claiming.NEVER)
+        effect = CallHandlerEffect(self._handled, commit, timer, [run] if run else (), Claiming.NEVER)
         result = await HandlerCall(effect, self).run()
         if (task := asyncio.current_task()) is not None and task.cancelling():  # `run` has swallowed the cancellation.
             raise asyncio.CancelledError
@@ -213,11 +222,13 @@ class _Replay:
         If several commits hold an event's steps, the last has them all.
         """
         after = self._steps_upto
-        while after < self._number and (runs := (await self._access.read([SeqRange(self._cell.name, after, self._number)]))[0]):
+        while after < self._number and (
+            runs := (await self._access.read([SeqRange(self._handled.name, after, self._number)]))[0]
+        ):
             after = runs[-1].first_seq + len(runs[-1].bodies) - 1
             for commit in (commit_of(body) for run in runs for body in run.bodies):
                 if commit.steps:
-                    due_us = commit.timers.get(commit.steps_timer, (0,))[0]
+                    due_us = commit.timer_due_us(commit.steps_timer) if commit.steps_timer in commit.timers else 0
                     self._steps[commit.cursor, commit.steps_timer, due_us] = commit.steps
         self._steps_upto = self._number
 
@@ -230,14 +241,14 @@ class _Replay:
     def now_us(self) -> int:
         return self._now_us
 
-    async def is_newest(self, cell: HandledSession) -> bool:
+    async def is_newest(self, handled: HandledSession) -> bool:
         return True
 
     async def work(self, session: str, step: str, function: Callable[[], Any]) -> Any:
         self._needs_steps = True
         self._refuse(f"needs the result of step {step!r} (`ctx.once`), which is not stored any more, or never ran")
 
-    async def keep(self, cell: HandledSession, result: CallResult) -> bool:
+    async def keep(self, handled: HandledSession, result: CallResult) -> bool:
         return True
 
     async def history(self, session: str, after: int, upto: int) -> list[Message]:

@@ -122,7 +122,8 @@ class _BatchBuilder:
             return pa.array([column.cell(getattr(state, name, None)) for _, state in rows], column.type)
         except _UNFIT as error:
             if len(rows) == 1:
-                text = f"the field {name!r} of {rows[0][0]!r} does not fit an Arrow column of type {column.type}"
+                [(key, _)] = rows
+                text = f"the field {name!r} of {key!r} does not fit an Arrow column of type {column.type}"
                 raise UsageError(f"{text} ({type(error).__name__}): read that state with `app.state`") from error
             return pa.concat_arrays([self._array(name, column, [row]) for row in rows])  # Find the row that fails.
 

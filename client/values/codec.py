@@ -25,7 +25,9 @@ class ValueCodec:
     """
 
     def __init__(self, hint: Any = Any, name: str = "value", *, msgpack_compatible: bool = False) -> None:
-        self.hint, self._name, self._msgpack_compatible = Hint(hint), name, msgpack_compatible
+        self.hint = Hint(hint)
+        self._name = name
+        self._msgpack_compatible = msgpack_compatible
 
     def dump(self, value: Any, memory: Memory | None = None) -> bytes:
         """Serialize the value, or raise `BadValue`.

@@ -163,7 +163,9 @@ class Decoder:
         return values
 
     def _mapping(self, data: Any, detail: Any, marks: Any, option: Option) -> Any:
-        key_hint, hint, members = option.part(0), option.part(1), {} if option.parts else members_of(option.source)
+        key_hint = option.part(0)
+        hint = option.part(1)
+        members = {} if option.parts else members_of(option.source)
         if detail and "pairs" in detail:
             keys, items = data
         else:
@@ -280,7 +282,7 @@ class Decoder:
         data, marks = {}, {}
         for name, one in fields.items():
             sources = [name] if untouched.get(name, MISSING) is one else [key for key in stored if key not in fields]
-            raw = next((stored[key][2] for key in sources if stored[key][0] is one and stored[key][1] == one), None)
+            raw = next((raw for given, copied, raw in map(stored.__getitem__, sources) if given is one and copied == one), None)
             data[name], mark = raw or Encoder(self._memory).encode(one, ANY)
             marks |= {} if mark is None else {name: mark}
         return data, marks

@@ -98,7 +98,9 @@ class Encoder:
     __slots__ = ("_is_careful", "_memory", "_tuples_as_lists", "is_msgpack")
 
     def __init__(self, memory: Memory, is_careful: bool = False, tuples_as_lists: bool = False) -> None:
-        self._memory, self._is_careful, self._tuples_as_lists = memory, is_careful, tuples_as_lists
+        self._memory = memory
+        self._is_careful = is_careful
+        self._tuples_as_lists = tuples_as_lists
         self.is_msgpack = True
         """Whether msgpack alone would have accepted the value."""
 
@@ -124,7 +126,9 @@ class Encoder:
         if hint.checks or hint.literals:
             check(value, hint, option)
         if cls in SCALARS:
-            (data, detail), marks, self.is_msgpack = SCALARS[cls].dump(value), None, False
+            (data, detail) = SCALARS[cls].dump(value)
+            marks = None
+            self.is_msgpack = False
         else:
             data, detail, marks = self._contents(value, cls, option)
         if hint.implied.get(type(data)) is cls and not hint.is_custom and not (hint.is_ambiguous and cls in COLLECTIONS):
@@ -220,7 +224,9 @@ class Encoder:
 
     def _mapping(self, value: dict[Any, Any], option: Option) -> tuple[Any, Any, Any]:
         """Encode a dict. Type annotations go in two tables, one for keys and one for values, both indexed by item position."""
-        key_hint, hint, members = option.part(0), option.part(1), {} if option.parts else members_of(option.source)
+        key_hint = option.part(0)
+        hint = option.part(1)
+        members = {} if option.parts else members_of(option.source)
         has_plain_keys = not self._is_careful and key_hint.exact.issuperset(map(type, value))
         if has_plain_keys and not members and hint.exact.issuperset(map(type, value.values())):
             return value, None, None
@@ -236,7 +242,9 @@ class Encoder:
         return [keys, items], {"pairs": True}, both
 
     def _fields(self, fields: dict[str, Any], hints: dict[str, Hint]) -> tuple[dict[str, Any], dict[str, Mark]]:
-        data, marks, is_careful = {}, {}, self._is_careful
+        data = {}
+        marks = {}
+        is_careful = self._is_careful
         for name, hint in hints.items():
             if name in fields:
                 data[name] = one = fields[name]

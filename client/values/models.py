@@ -26,7 +26,8 @@ class RecordSchema:
     """
 
     def __init__(self, cls: Any, source: Any, is_declared: bool) -> None:
-        self.cls, self.is_declared = cls, is_declared
+        self.cls = cls
+        self.is_declared = is_declared
         self.is_model = issubclass(cls, pydantic.BaseModel)
         self.is_root = issubclass(cls, pydantic.RootModel)
         self.has_slots = not self.is_model and any(vars(base).get("__slots__") for base in cls.__mro__)
@@ -49,9 +50,14 @@ class RecordSchema:
         """Functions that compute the attributes that are not fields. Such attributes are not stored."""
         self.stamp = crc32(repr([_code_of(one) for one in self.upgrades]).encode())
         self.is_simple = is_declared and not (
-            self.is_root or self.allows_extra or self.excluded or self.has_serializers or self.migrate
-            or self.upgrades or self.initializers
-        )  # fmt: skip
+            self.is_root
+            or self.allows_extra
+            or self.excluded
+            or self.has_serializers
+            or self.migrate
+            or self.upgrades
+            or self.initializers
+        )
 
     def _read_fields(self, variables: Any) -> None:
         cls = self.cls

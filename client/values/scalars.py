@@ -33,7 +33,10 @@ def _dump_clock(value: datetime | time) -> tuple[str, Any]:
 
     The details are the `fold` attribute, the time zone's IANA name, and the custom name of a fixed-offset zone.
     """
-    zone, fold, key, name = value.tzinfo, value.fold, None, None
+    zone = value.tzinfo
+    fold = value.fold
+    key = None
+    name = None
     if zone is UTC and not fold:
         return value.isoformat(), None
     if type(zone) is timezone:
@@ -67,10 +70,20 @@ def _text(parse: Callable[[str], Any], show: Callable[[Any], str] = str) -> Scal
 
 _read_duration = SchemaValidator(core_schema.timedelta_schema()).validate_python
 _TEXT_TYPES: Final = (
-    Decimal, UUID, Fraction, complex, type(pathlib.Path()), pathlib.PurePosixPath, pathlib.PureWindowsPath,
-    ipaddress.IPv4Address, ipaddress.IPv4Network, ipaddress.IPv4Interface,
-    ipaddress.IPv6Address, ipaddress.IPv6Network, ipaddress.IPv6Interface,
-)  # fmt: skip
+    Decimal,
+    UUID,
+    Fraction,
+    complex,
+    type(pathlib.Path()),
+    pathlib.PurePosixPath,
+    pathlib.PureWindowsPath,
+    ipaddress.IPv4Address,
+    ipaddress.IPv4Network,
+    ipaddress.IPv4Interface,
+    ipaddress.IPv6Address,
+    ipaddress.IPv6Network,
+    ipaddress.IPv6Interface,
+)
 
 SCALARS: Final[dict[type, Scalar]] = {
     **{cls: _text(cls) for cls in _TEXT_TYPES},

@@ -94,7 +94,9 @@ def _collection(option: Option, depth: int) -> Shortcut:
 
 
 def _dict(option: Option, depth: int) -> Shortcut:
-    keys, exact, items = option.part(0).exact, option.part(1).exact, shortcut_for(option.part(1), depth + 1)
+    keys = option.part(0).exact
+    exact = option.part(1).exact
+    items = shortcut_for(option.part(1), depth + 1)
 
     def converter(convert: Convert) -> Convert:
         def run(value: Any) -> Any:
@@ -115,7 +117,9 @@ def _record(option: Option, depth: int) -> Shortcut:
     if not record.is_simple:
         return _NONE
     fields = [(name, hint.exact, *shortcut_for(hint, depth + 1)) for name, hint in record.hints.items()]
-    count, build, has_slots = len(fields), record.build, record.has_slots
+    count = len(fields)
+    build = record.build
+    has_slots = record.has_slots
 
     def dump(value: Any) -> Any:
         if type(value) is not cls:

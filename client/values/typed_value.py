@@ -25,7 +25,9 @@ class TypedValue:
     """
 
     def __init__(self, hint: Any, name: str, package: str | None = None) -> None:
-        self._codec, self._name, self._package = ValueCodec(hint, name), name, package
+        self._codec = ValueCodec(hint, name)
+        self._name = name
+        self._package = package
         self.hint = self._codec.hint
         self._exact = self.hint.exact
 

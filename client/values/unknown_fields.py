@@ -58,4 +58,5 @@ def pass_on_unknown_fields(owners: dict[Path, Any], state: Any, memory: Memory) 
             before, after = _fields_of(old), _fields_of(new)
             if 2 * sum(after.get(name) == one for name, one in before.items()) < len(before):
                 continue
-        memory.unknown[id(new)] = new, memory.unknown[id(old)][1]
+        _, unknown = memory.unknown[id(old)]
+        memory.unknown[id(new)] = new, unknown

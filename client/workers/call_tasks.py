@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import inspect
 import sys
 import traceback
 from collections.abc import AsyncIterator, Callable, Coroutine
@@ -12,9 +13,10 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
 from trilogue.actors.runtime.tasks import Tasks, Timer
-from trilogue.client.handlers.context import HandlerCall, Host
+from trilogue.client.handlers.tracebacks import stack_of
 from trilogue.client.workers.dispatcher import DEATHS_MAX
 from trilogue.client.workers.effects import CallHandlerEffect, CallResult, Claiming, HandledSession
+from trilogue.client.workers.handler_call import HandlerCall, Host
 
 SWEEP_S: Final = 0.5
 """A call that runs longer than this claims its session. A worker that lost the partition renews claims at this interval."""
@@ -33,13 +35,13 @@ class CallHost(Host, Protocol):
     def is_owner(self) -> bool:
         """Whether this worker owns the partition."""
 
-    def report(self, cell: HandledSession, result: CallResult | None) -> None:
+    def report(self, handled: HandledSession, result: CallResult | None) -> None:
         """Report the result of a finished call to the dispatcher."""
 
-    def still_running(self, cell: HandledSession) -> None:
+    def still_running(self, handled: HandledSession) -> None:
         """Notify the dispatcher that the session's call is still running."""
 
-    async def committed(self, cell: HandledSession) -> None:
+    async def committed(self, handled: HandledSession) -> None:
         """Wait until the commit for the last result passed to `report` has been written."""
 
     def warn(self, key: str, text: str) -> None:
@@ -53,8 +55,10 @@ class Isolation:
     """
 
     def __init__(self) -> None:
-        self._few, self._entrance = asyncio.Semaphore(SUSPECTS_AT_ONCE_MAX), asyncio.Lock()
-        self._inside, self._is_empty = 0, asyncio.Event()
+        self._few = asyncio.Semaphore(SUSPECTS_AT_ONCE_MAX)
+        self._entrance = asyncio.Lock()
+        self._inside = 0
+        self._is_empty = asyncio.Event()
         self._is_empty.set()
 
     @contextlib.asynccontextmanager
@@ -99,7 +103,9 @@ class RunningCalls:
     """Runs calls in tasks, and reports each call exactly once, even if its handler ignores a cancellation."""
 
     def __init__(self, host: CallHost, tasks: Tasks, isolation: Isolation) -> None:
-        self._host, self._tasks, self._isolation = host, tasks, isolation
+        self._host = host
+        self._tasks = tasks
+        self._isolation = isolation
         self._loop = asyncio.get_running_loop()
         self._running: dict[HandledSession, _Running] = {}
         self._slots = asyncio.Semaphore(host.limits.calls_at_once_max)
@@ -107,16 +113,16 @@ class RunningCalls:
 
     def start(self, effect: CallHandlerEffect, permit: contextlib.AbstractAsyncContextManager[None] | None = None) -> None:
         """Start a call in a task. If its actor class has a concurrency cap, the call holds `permit` while it runs."""
-        one = self._running[effect.cell] = _Running(HandlerCall(effect, self._host))
+        one = self._running[effect.handled] = _Running(HandlerCall(effect, self._host))
         one.lacks_permit = permit is not None
         work = self._work(effect, one) if permit is None else self._run_permitted(effect, one, permit)
         one.task = self._tasks.spawn(work, "trilogue-handler")
         if not self._sweep_timer.is_set:
             self._sweep_timer.after(SWEEP_S)
 
-    def cancel(self, cell: HandledSession) -> None:
+    def cancel(self, handled: HandledSession) -> None:
         """Cancel the session's call if it is still running, and discard its results."""
-        if (one := self._running.get(cell)) is not None:
+        if (one := self._running.get(handled)) is not None:
             one.call.end()
             self._interrupt(one, None)
 
@@ -151,16 +157,16 @@ class RunningCalls:
             return
         async with permit:
             one.lacks_permit = False
-            effect.cell.called_us = self._host.now_us()  # A claim reports how long the call has run, not how long it waited.
+            effect.handled.called_us = self._host.now_us()  # A claim reports how long the call has run, not how long it waited.
             await self._work(effect, one)
 
     async def _run_claimed(self, effect: CallHandlerEffect, one: _Running) -> None:
         async with self._isolation.slot(effect.deaths):
             await self._run(one, claims_first=True)
-            await self._host.committed(effect.cell)
+            await self._host.committed(effect.handled)
 
     async def _run(self, one: _Running, *, claims_first: bool = False) -> None:
-        call, handler = one.call, one.call.cell.handler
+        call, handler = one.call, one.call.handled.handler
         async with self._slots:
             if self._host.is_owner:
                 one.began_s = self._loop.time()
@@ -171,7 +177,7 @@ class RunningCalls:
                 return
             if handler.retry.timeout_s is not None:
                 one.timeout = self._loop.call_later(handler.retry.timeout_s, self._time_out, one)
-            children = Children(self._host, call.cell)
+            children = Children(self._host, call.handled)
             spawned.set(children.add)
             try:
                 await call.run()
@@ -183,8 +189,8 @@ class RunningCalls:
             children.check_soon()
 
     def _time_out(self, one: _Running) -> None:
-        timeout_s = one.call.cell.handler.retry.timeout_s
-        where = "".join(_stack_of(one.task.get_coro()).format())
+        timeout_s = one.call.handled.handler.retry.timeout_s
+        where = stack_of(one.task.get_coro())
         text = f"Traceback (most recent call last):\n{where}TimeoutError: the attempt took longer than {timeout_s:g} s"
         self._interrupt(one, one.call.end(text))
 
@@ -194,14 +200,14 @@ class RunningCalls:
 
     def _finish(self, one: _Running, result: CallResult | None) -> bool:
         """Report the handler call's result and return True, or return False if it was already reported."""
-        if self._running.get(one.call.cell) is not one:
+        if self._running.get(one.call.handled) is not one:
             return False
         self._forget(one)
-        self._host.report(one.call.cell, result)
+        self._host.report(one.call.handled, result)
         return True
 
     def _forget(self, one: _Running) -> None:
-        del self._running[one.call.cell]
+        del self._running[one.call.handled]
         one.call.is_over = True
         if one.timeout is not None:
             one.timeout.cancel()
@@ -212,37 +218,28 @@ class RunningCalls:
         A claim makes other workers wait, appears in the status, and allows crashes to be counted.
         """
         slow_s = self._loop.time() - SWEEP_S
-        for cell, one in [*self._running.items()]:
+        for handled, one in [*self._running.items()]:
             if one.began_s is not None and one.began_s <= slow_s and one.call.can_claim:
                 self._tasks.spawn(one.call.claim(), "trilogue-claim")
             else:
-                self._host.still_running(cell)
+                self._host.still_running(handled)
         if self._running:
             self._sweep_timer.after(SWEEP_S)
-
-
-def _stack_of(coroutine: Any) -> traceback.StackSummary:
-    """Return the stack of a suspended coroutine, without the worker's own stack frames."""
-    frames = []
-    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
-        if not frame.f_globals.get("__name__", "").startswith(("trilogue.client.handlers.", "trilogue.client.workers.")):
-            frames.append((frame, frame.f_lineno))
-        coroutine = coroutine.cr_await
-    return traceback.StackSummary.extract(frames)
 
 
 class Children:
     """The unfinished tasks that a handler's own code has created. Tasks that libraries create are not tracked."""
 
-    __slots__ = ("_cell", "_host", "_tasks")
+    __slots__ = ("_handled", "_host", "_tasks")
 
-    def __init__(self, host: CallHost, cell: HandledSession) -> None:
-        self._host, self._cell = host, cell
+    def __init__(self, host: CallHost, handled: HandledSession) -> None:
+        self._host = host
+        self._handled = handled
         self._tasks: set[asyncio.Task[Any]] = set()
 
     def add(self, task: asyncio.Task[Any], module: str) -> None:
         """Track a task that was created by code in `module`, unless that is a library."""
-        package, handler = module.partition(".")[0], self._cell.handler
+        package, handler = module.partition(".")[0], self._handled.handler
         function = handler.function if handler.runner is None else handler.state
         handler_package = str(getattr(getattr(function, "func", function), "__module__", "")).partition(".")[0]
         path = getattr(sys.modules.get(package), "__file__", None) or ""
@@ -262,7 +259,9 @@ class Children:
     def _warn(self, task: asyncio.Task[Any]) -> None:
         if not task.done():
             name = getattr(task.get_coro(), "__qualname__", task.get_name())
-            text = f"the task {name} outlives the handler of session {self._cell.session!r}, so nothing that it does is durable"
+            text = (
+                f"the task {name} outlives the handler of session {self._handled.session!r}, so nothing that it does is durable"
+            )
             self._host.warn(f"task {name}", f"{text}: await it, or use ctx.send or ctx.later")
 
 
@@ -282,8 +281,13 @@ class TaskWatcher:
         """Create the task."""
         task = self._factory(loop, work, **options) if self._factory else asyncio.Task(work, loop=loop, **options)
         if (receive := spawned.get()) is not None:
-            frame = sys._getframe(1)
-            while frame.f_back is not None and frame.f_globals.get("__package__") == "asyncio":
-                frame = frame.f_back
-            receive(task, frame.f_globals.get("__name__", ""))
+            receive(task, _creating_module())
         return task
+
+
+def _creating_module() -> str:
+    """Return the name of the module that is creating a task. asyncio does not tell a task factory who called it."""
+    for frame, _ in traceback.walk_stack(inspect.currentframe()):
+        if frame.f_globals is not globals() and frame.f_globals.get("__package__") != "asyncio":
+            return str(frame.f_globals.get("__name__", ""))
+    return ""

@@ -59,11 +59,11 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from heapq import heappop, heappush
 from itertools import takewhile
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 from trilogue.actors.protocol.format.headers import HEADERS_NEED_UPGRADE, Content
-from trilogue.actors.protocol.format.records import REPLACED, headers_of
+from trilogue.actors.protocol.format.records import REPLACED, Run, headers_of
 from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.protocol.ids import HIDDEN, OUTBOX_ID_HEX_DIGITS, sender_id_of, sender_of
 from trilogue.actors.protocol.invariants import require, violated
@@ -119,8 +119,14 @@ ECHOES_MAX: Final = 100
 DUE_AT_ONCE_US: Final = 50_000
 # Trim old commits when their total size is about this large, even if there are fewer than `commits_kept_max`.
 SUPERSEDED_BYTES_MAX: Final = 512 * 1024
+_RUN_FIELDS: Final = len(Run._fields)
 _NO_COMMIT: Final = HandlerCommit(0)
 _new = tuple.__new__  # Twice as fast as a `NamedTuple`'s constructor, but it needs all fields.
+
+
+class _Alarm(NamedTuple):
+    due_us: int
+    session: str
 
 
 class Dispatcher:
@@ -141,24 +147,32 @@ class Dispatcher:
     ) -> None:
         """`handler_of` returns None for a session that has no handler. `worker` and `token` identify this worker's claims."""
         self.is_careful = False  # If true, calls claim their session first, because an earlier worker died on this backlog.
-        self._worker, self._token = worker, token
+        self._worker = worker
+        self._token = token
         self.now_us = 0
         self.effects: list[Effect] = []
         self.is_owner = False
         self.busy: dict[str, HandledSession] = {}
         self._idle: OrderedDict[str, HandledSession] = OrderedDict()  # In LRU order.
         self._idle_bytes = 0
-        self._names, self._patterns, self._handler_of, self._limits = names, patterns, handler_of, limits
+        self._names = names
+        self._patterns = patterns
+        self._handler_of = handler_of
+        self._limits = limits
         # checkpoints
         self._frame: int | None = None  # The last frame consumed from the feed, or None until a checkpoint is loaded.
         self._unseen_after = NEVER  # No worker has seen the frames after this one (rule 7).
-        self._begin = self._checkpoints = self._checkpoint_us = 0
+        self._begin = 0  # The group ignores all frames up to this one.
+        self._checkpoints = 0  # The number of the newest checkpoint.
+        self._checkpoint_us = 0
         self._has_changed = False  # True if there was progress since the last checkpoint.
         # The checkpoint load or write that is in flight. Responses to any other are ignored.
         self._checkpointing: Effect | None = None
         # timer wake-ups
-        self._alarms: list[tuple[int, str]] = []  # A heap of (due_us, session).
-        self._span, self._span_name, self._span_head = 0, "", 0
+        self._alarms: list[_Alarm] = []  # A heap.
+        self._span = 0
+        self._span_name = ""
+        self._span_head = 0
         # The load of wake-ups that is in flight. Responses to any other are ignored.
         self._loading: LoadAlarmsEffect | None = None
         self._passed: list[TrimSessionEffect] = []
@@ -190,8 +204,8 @@ class Dispatcher:
 
     def cached_state(self, session: str, number: int) -> bytes | None:
         """Return the session's state in commit `number` or a later one, or None if no such commit is in memory."""
-        cell = self.busy.get(session) or self._idle.get(session)
-        return cell.commit.state if cell is not None and cell.commit is not None and cell.number >= number else None
+        handled = self.busy.get(session) or self._idle.get(session)
+        return handled.commit.state if handled is not None and handled.commit is not None and handled.number >= number else None
 
     def has_seen(self, frame: int) -> bool:
         """Return whether the feed has been consumed up to `frame`, and no timer wake-ups are still being loaded."""
@@ -213,28 +227,29 @@ class Dispatcher:
         self._has_changed |= are_old
         is_unseen, self._unseen_after = above >= self._unseen_after and not are_old, max(self._unseen_after, upto)
         busy, touched = self.busy, dict[HandledSession, None]()
-        for run in runs:
+        for item in runs:
+            run = _run_of(item)
             self._has_changed = True
-            cell = busy.get(run[1]) or self._wake(run[1])
-            if cell is None:
-                if run[1].startswith(self._names.all_alarms):
+            handled = busy.get(run.session) or self._wake(run.session)
+            if handled is None:
+                if run.session.startswith(self._names.all_alarms):
                     self._take_alarms(run)
                 continue
-            touched[cell] = None
-            if cell.begins_after is None or run[4] <= cell.begins_after:
-                cell.begins_after = run[4] - 1
-                if run[4] == 1 and is_unseen and cell.commit is None and not (cell.awaited or cell.is_called):
-                    cell.commit, cell.is_new = _NO_COMMIT, True
-            cell.head = max(cell.head, run[4] + len(run[7]) - 1)
+            touched[handled] = None
+            if handled.begins_after is None or run.first_seq <= handled.begins_after:
+                handled.begins_after = run.first_seq - 1
+                if run.first_seq == 1 and is_unseen and handled.commit is None and not (handled.awaited or handled.is_called):
+                    handled.commit, handled.is_new = _NO_COMMIT, True
+            handled.head = max(handled.head, run.first_seq + len(run.bodies) - 1)
             if not are_old:
-                self._keep(cell, run)
-        for cell in touched:
-            self._advance(cell)
+                self._keep(handled, run, headers_of(item))
+        for handled in touched:
+            self._advance(handled)
 
     def tick(self) -> None:
         """Fire the timer wake-ups that are due, load the next ten minutes of wake-ups, and write a checkpoint if one is due."""
         alarms, span = self._alarms, self.now_us // SPAN_US
-        while self._has_room and alarms and alarms[0][0] <= self.now_us:
+        while self._has_room and alarms and alarms[0].due_us <= self.now_us:
             self._fire_alarm(*heappop(alarms))
         if not self._has_room or self._loading is not None:
             return
@@ -248,7 +263,7 @@ class Dispatcher:
         """The time at which `tick` must be called if no other event occurs."""
         if not self._has_room or self._loading is not None:
             return NEVER
-        return min(self._alarms[0][0] if self._alarms else NEVER, (self._span + 1) * SPAN_US, self._checkpoint_due_us)
+        return min(self._alarms[0].due_us if self._alarms else NEVER, (self._span + 1) * SPAN_US, self._checkpoint_due_us)
 
     # ------------------------------------------------------------------ checkpoints
 
@@ -258,15 +273,22 @@ class Dispatcher:
             return
         frame, span, busy, patterns, self._begin = checkpoint_of(body, self.now_us)
         # Delay the next checkpoint. Otherwise two competing workers would keep rewriting the same list of busy sessions.
-        self._checkpointing, self._checkpoints, self._checkpoint_us = None, number, self.now_us
+        self._checkpointing = None
+        self._checkpoints = number
+        self._checkpoint_us = self.now_us
         self._frame = frame if {*self._patterns} <= {*patterns} else self._begin
         self._load_alarms(span, span)
         for session, begins_after in busy.items():
             self._fire_alarm(NEVER, session, begins_after)
 
     def _drop_checkpoint(self) -> None:
-        self._frame = self._loading = self._checkpointing = None
-        self._alarms, self._passed, self._span_name, self._span_head = [], [], "", 0
+        self._frame = None
+        self._loading = None
+        self._checkpointing = None
+        self._alarms = []
+        self._passed = []
+        self._span_name = ""
+        self._span_head = 0
         if self.is_owner:
             self._checkpointing = LoadCheckpointEffect(self._names.checkpoints)
             self.effects.append(self._checkpointing)
@@ -279,10 +301,12 @@ class Dispatcher:
 
     def _write_checkpoint(self) -> None:
         assert self._frame is not None
-        busy = {session: cell.begins_after for session, cell in self.busy.items()}
+        busy = {session: handled.begins_after for session, handled in self.busy.items()}
         body = pack(Checkpoint(self._frame, self._span, busy, self._patterns, self._begin))
         self._checkpointing = WriteRunEffect(self._names.checkpoints, WRITER, self._checkpoints + 1, [body], None, self._passed)
-        self._has_changed, self._checkpoint_us, self._passed = False, self.now_us, []
+        self._has_changed = False
+        self._checkpoint_us = self.now_us
+        self._passed = []
         self.effects.append(self._checkpointing)
 
     def _checkpoint_written(self, write: WriteRunEffect, is_stored: bool) -> None:
@@ -302,9 +326,11 @@ class Dispatcher:
             return
         if self._span_head and span > self._span:
             self._passed.append(TrimSessionEffect(self._span_name, self._span_head + 1))
-        self._span, self._span_name, self._span_head = span, self._names.alarms(span), 0
+        self._span = span
+        self._span_name = self._names.alarms(span)
+        self._span_head = 0
         self._loading, self._has_changed = None, True
-        for run in runs:
+        for run in map(_run_of, runs):
             self._take_alarms(run)
 
     def _load_alarms(self, first: int, last: int) -> None:
@@ -313,114 +339,123 @@ class Dispatcher:
         self._loading = LoadAlarmsEffect(first, min(last, first + self._limits.subscribe_sessions_max - 1))
         self.effects.append(self._loading)
 
-    def _take_alarms(self, run: Sequence[Any]) -> None:
+    def _take_alarms(self, run: Run) -> None:
         last = self._loading.last if self._loading is not None else self._span
-        for due_us, session in map(unpack, run[7]):
-            if due_us // SPAN_US <= last:
-                heappush(self._alarms, (due_us, session))
-        if run[1] == self._span_name:
-            self._span_head = max(self._span_head, run[4] + len(run[7]) - 1)
-        elif unpack(run[7][0])[0] // SPAN_US < self._span:
-            others = (trim for trim in self._passed if trim.session != run[1])
-            self._passed = [*others, TrimSessionEffect(run[1], run[4] + len(run[7]))]
+        alarms = [_Alarm(*unpack(body)) for body in run.bodies]
+        for alarm in alarms:
+            if alarm.due_us // SPAN_US <= last:
+                heappush(self._alarms, alarm)
+        next_seq = run.first_seq + len(alarms)
+        if run.session == self._span_name:
+            self._span_head = max(self._span_head, next_seq - 1)
+        elif alarms[0].due_us // SPAN_US < self._span:
+            others = (trim for trim in self._passed if trim.session != run.session)
+            self._passed = [*others, TrimSessionEffect(run.session, next_seq)]
 
     def _fire_alarm(self, due_us: int, session: str, begins_after: int | None = None) -> None:
         # An operator's wake-up pauses a busy session briefly. Otherwise the worker's commits would always beat the operator's.
         if due_us == AT_ONCE and session in self.busy:
             self.busy[session].delay_ms = self._limits.operator_ms
             self.busy[session].must_check = True
-        cell = self.busy.get(session) or self._wake(session)
-        if cell is not None:
-            cell.is_stale, cell.fired_us = True, max(cell.fired_us, due_us)
-            cell.begins_after = min((seq for seq in (begins_after, cell.begins_after) if seq is not None), default=None)
-            self._advance(cell)
+        handled = self.busy.get(session) or self._wake(session)
+        if handled is not None:
+            handled.is_stale, handled.fired_us = True, max(handled.fired_us, due_us)
+            handled.begins_after = min((seq for seq in (begins_after, handled.begins_after) if seq is not None), default=None)
+            self._advance(handled)
 
     # ------------------------------------------------------------------ sessions in memory
 
     def _wake(self, session: str) -> HandledSession | None:
         """Mark the session busy and return its `HandledSession`, or None if it has no handler."""
-        cell = self._idle.pop(session, None)
-        if cell is not None:
-            self._idle_bytes -= cell.commit_bytes
+        handled = self._idle.pop(session, None)
+        if handled is not None:
+            self._idle_bytes -= handled.commit_bytes
         elif session.startswith(HIDDEN) or (handler := self._handler_of(session)) is None:
             return None
         else:
-            cell = HandledSession(session, self._names.commits(session), self._names.sender(session), handler)
-        self.busy[session] = cell
-        return cell
+            handled = HandledSession(session, self._names.commits(session), self._names.sender(session), handler)
+        self.busy[session] = handled
+        return handled
 
-    def _make_idle(self, cell: HandledSession) -> None:
-        del self.busy[cell.session]
+    def _make_idle(self, handled: HandledSession) -> None:
+        del self.busy[handled.session]
         self._has_changed = True
-        if self.is_owner and not cell.is_new:
-            cell.waiting, cell.waiting_bytes, cell.fired_us, cell.tries = [], 0, 0, 0
-            self._idle[cell.session] = cell
-            self._idle_bytes += cell.commit_bytes
+        if self.is_owner and not handled.is_new:
+            handled.waiting = []
+            handled.waiting_bytes = 0
+            handled.fired_us = 0
+            handled.tries = 0
+            self._idle[handled.session] = handled
+            self._idle_bytes += handled.commit_bytes
             while len(self._idle) > self._limits.idle_sessions_max or self._idle_bytes > self._limits.idle_bytes_max:
-                self._idle_bytes -= self._idle.popitem(last=False)[1].commit_bytes
+                _, evicted = self._idle.popitem(last=False)
+                self._idle_bytes -= evicted.commit_bytes
 
-    def _keep(self, cell: HandledSession, run: Sequence[Any]) -> None:
+    def _keep(self, handled: HandledSession, run: Run, headers: Sequence[bytes]) -> None:
         """Buffer the message run if it directly follows the buffered runs and the session's share of memory is not used up."""
-        waiting, bodies = cell.waiting, run[7]
+        waiting, bodies = handled.waiting, run.bodies
         if waiting:
-            follows = run[4] == waiting[-1].first_seq + len(waiting[-1].bodies)
-            if not follows or cell.waiting_bytes * len(self.busy) > self._limits.busy_bytes_max:
+            follows = run.first_seq == waiting[-1].first_seq + len(waiting[-1].bodies)
+            if not follows or handled.waiting_bytes * len(self.busy) > self._limits.busy_bytes_max:
                 return
         size = RUN_OVERHEAD_BYTES + MESSAGE_OVERHEAD_BYTES * len(bodies) + sum(map(len, bodies))
         # An edited message never counts as sent by a handler, because someone else may have written its new body.
-        sender_id = run[2] if run[0] != REPLACED else sender_id_of(sender_of(run[2]), SHARED_ID)
-        headers = headers_of(run) if len(run) > 8 else ()
+        sender_id = run.sender_id if run.kind != REPLACED else sender_id_of(sender_of(run.sender_id), SHARED_ID)
         if headers:
             size += sum(map(len, headers))
-        waiting.append(_new(PendingRun, (run[4], sender_id, run[5], bodies, size, headers)))
-        cell.waiting_bytes += size
+        waiting.append(_new(PendingRun, (run.first_seq, sender_id, run.stored_at_us, bodies, size, headers)))
+        handled.waiting_bytes += size
 
     # ------------------------------------------------------------------ what a session does next
 
-    def _advance(self, cell: HandledSession) -> None:
+    def _advance(self, handled: HandledSession) -> None:
         """Advance the session until it has to wait for a response or becomes idle."""
-        while not cell.awaited:
-            commit = cell.commit
-            if cell.delay_ms and (cell.refused or not (cell.unsent or cell.results or cell.is_called)):
-                self._await(cell, DelayEffect(cell, cell.delay_ms))
-            elif cell.unsent:
-                self._send(cell)
-            elif cell.results:
-                self._take_result(cell, cell.results.pop(0))
-            elif cell.is_called:
-                self._watch_call(cell)
+        while not handled.awaited:
+            commit = handled.commit
+            if handled.delay_ms and (handled.refused or not (handled.unsent or handled.results or handled.is_called)):
+                self._await(handled, DelayEffect(handled, handled.delay_ms))
+            elif handled.unsent:
+                self._send(handled)
+            elif handled.results:
+                self._take_result(handled, handled.results.pop(0))
+            elif handled.is_called:
+                self._watch_call(handled)
                 return
-            elif self.is_owner and (commit is None or cell.is_stale):
-                self._await(cell, LoadCommitEffect(cell, cell.is_stale))
-                cell.is_stale = False
-            elif not self.is_owner or commit is None or not self._begin_next(cell, commit):
-                self._make_idle(cell)
+            elif self.is_owner and (commit is None or handled.is_stale):
+                self._await(handled, LoadCommitEffect(handled, handled.is_stale))
+                handled.is_stale = False
+            elif not self.is_owner or commit is None or not self._begin_next(handled, commit):
+                self._make_idle(handled)
                 return
 
-    def _await(self, cell: HandledSession, effect: Effect) -> None:
-        cell.awaited += 1
+    def _await(self, handled: HandledSession, effect: Effect) -> None:
+        handled.awaited += 1
         self.effects.append(effect)
 
-    def _read_after(self, cell: HandledSession, seq: int) -> None:
-        self._await(cell, ReadMessagesEffect(cell, seq, min(cell.head, seq + self._limits.page_messages_max)))
+    def _read_after(self, handled: HandledSession, seq: int) -> None:
+        self._await(handled, ReadMessagesEffect(handled, seq, min(handled.head, seq + self._limits.page_messages_max)))
 
-    def _responded(self, cell: HandledSession) -> None:
-        cell.awaited -= 1
-        self._advance(cell)
+    def _responded(self, handled: HandledSession) -> None:
+        handled.awaited -= 1
+        self._advance(handled)
 
-    def _begin_next(self, cell: HandledSession, commit: HandlerCommit) -> bool:
+    def _begin_next(self, handled: HandledSession, commit: HandlerCommit) -> bool:
         """Start the session's next event (rules 4, 5, 6, 10 and 18). Return False if there is nothing to do."""
         parked, claim = commit.parked, commit.claim
         if parked is not None and not 0 < parked.retry_us <= self.now_us:
             if parked.retry_us and not commit.alarm_us:
-                self._commit(cell, commit._replace(claim=None))
-            return cell.awaited > 0
-        if claim is not None and claim.token != self._token and cell.number not in (cell.dead_claim, cell.expired_claim):
-            self._await(cell, CheckCommitEffect(cell, claim))
+                self._commit(handled, commit._replace(claim=None))
+            return handled.awaited > 0
+        if (
+            claim is not None
+            and claim.token != self._token
+            and handled.number not in (handled.dead_claim, handled.expired_claim)
+        ):
+            self._await(handled, CheckCommitEffect(handled, claim))
             return True
-        runs = _after(cell, commit.cursor) if cell.head > commit.cursor else []
-        if not runs and cell.head > commit.cursor:
-            self._read_after(cell, commit.cursor)
+        runs = _after(handled, commit.cursor) if handled.head > commit.cursor else []
+        if not runs and handled.head > commit.cursor:
+            self._read_after(handled, commit.cursor)
             return True
         timer = ""
         if parked is not None:
@@ -433,321 +468,342 @@ class Dispatcher:
                 runs = [*takewhile(lambda run: run.stored_at_us <= due_us, runs)]
                 timer = "" if runs else first
         if timer or runs:
-            effect = _new(CallHandlerEffect, (cell, commit, timer, () if timer else runs, Claiming.ON_DEMAND, 0))
-            if claim is not None or self.is_careful or commit.cursor < cell.singly_upto:
+            effect = _new(CallHandlerEffect, (handled, commit, timer, () if timer else runs, Claiming.ON_DEMAND, 0))
+            if claim is not None or self.is_careful or commit.cursor < handled.singly_upto:
                 effect = self._guarded(effect)
                 if effect.deaths >= DEATHS_MAX:
                     self._give_up_after_deaths(effect)
                     return True
-            cell.is_called, cell.called_us = True, self.now_us
+            handled.is_called, handled.called_us = True, self.now_us
             self.effects.append(effect)
         elif commit.timers and not commit.alarm_us:
-            self._commit(cell, commit)
+            self._commit(handled, commit)
         else:
             return False
         return True
 
-    def loaded(self, cell: HandledSession, number: int, body: bytes | None, head: int) -> None:
+    def loaded(self, handled: HandledSession, number: int, body: bytes | None, head: int) -> None:
         """Handle a loaded commit.
 
         `body` is None if the commit is absent or trimmed. `head` is the session's last seq, or 0 if the load did not request
         it.
         """
-        before = cell.commit
-        cell.number, cell.commit_bytes, cell.is_new = number, len(body or b""), body is None
+        before = handled.commit
+        handled.number = number
+        handled.commit_bytes = len(body or b"")
+        handled.is_new = body is None
         if body is not None:
             commit = commit_of(body)
-            has_fired = 0 < commit.alarm_us <= max(cell.fired_us, self.now_us)
-            cell.commit, cell.unsent = (
-                commit._replace(alarm_us=0) if has_fired else commit,
-                commit.writes(self._names, cell.session),
-            )
-            cell.head = max(cell.head, head, commit.cursor + bool(commit.steps and not commit.steps_timer))
+            has_fired = 0 < commit.alarm_us <= max(handled.fired_us, self.now_us)
+            handled.commit = commit._replace(alarm_us=0) if has_fired else commit
+            handled.unsent = commit.writes(self._names, handled.session)
+            handled.head = max(handled.head, head, commit.cursor + bool(commit.steps and not commit.steps_timer))
             if commit.parked is not None and commit.parked.retry_us:
-                cell.head = max(cell.head, commit.parked.seq)
-        elif cell.begins_after is None:  # The wake-up is for a session that was removed.
-            cell.commit, cell.head = HandlerCommit(0), 0
+                handled.head = max(handled.head, commit.parked.seq)
+        elif handled.begins_after is None:  # The wake-up is for a session that was removed.
+            handled.commit, handled.head = HandlerCommit(0), 0
         else:
-            cell.commit, cell.head = HandlerCommit(cell.begins_after if self._begin else 0), max(cell.head, head)
+            handled.commit, handled.head = HandlerCommit(handled.begins_after if self._begin else 0), max(handled.head, head)
             # The commit was trimmed. The buffered messages may have been trimmed too, so read them again from a store.
             if number:
-                cell.waiting, cell.waiting_bytes = [], 0
-        if before is None or before.cursor != cell.commit.cursor:
-            cell.tries = 0
-        cell.delay_ms = 0
-        self._responded(cell)
+                handled.waiting, handled.waiting_bytes = [], 0
+        if before is None or before.cursor != handled.commit.cursor:
+            handled.tries = 0
+        handled.delay_ms = 0
+        self._responded(handled)
 
     def read(self, effect: ReadMessagesEffect, runs: Sequence[Sequence[Any]]) -> None:
         """Handle the result of a `ReadMessagesEffect`: the first untrimmed messages of the requested seq range."""
-        cell, commit = effect.cell, effect.cell.commit
+        handled, commit = effect.handled, effect.handled.commit
         assert commit is not None
-        cell.waiting, cell.waiting_bytes = [], 0
-        for run in runs:
-            self._keep(cell, run)
-        last_gone = runs[0][4] - 1 if runs else effect.upto
-        if not runs and effect.upto < cell.head:
-            self._read_after(cell, effect.upto)
-        elif cell.is_new:
-            cell.commit = HandlerCommit(last_gone)
+        handled.waiting, handled.waiting_bytes = [], 0
+        for item in runs:
+            self._keep(handled, _run_of(item), headers_of(item))
+        last_gone = _run_of(runs[0]).first_seq - 1 if runs else effect.upto
+        if not runs and effect.upto < handled.head:
+            self._read_after(handled, effect.upto)
+        elif handled.is_new:
+            handled.commit = HandlerCommit(last_gone)
         elif last_gone > commit.cursor:
             reason = f"messages {commit.cursor + 1} to {last_gone} were trimmed before they were handled"
-            self._commit(cell, commit._replace(parked=Parked(reason, self.now_us, last_gone), claim=None))
-        self._responded(cell)
+            self._commit(handled, commit._replace(parked=Parked(reason, self.now_us, last_gone), claim=None))
+        self._responded(handled)
 
-    def delay_ended(self, cell: HandledSession) -> None:
+    def delay_ended(self, handled: HandledSession) -> None:
         """Resume the session after its delay."""
-        cell.delay_ms = 0
-        self._responded(cell)
+        handled.delay_ms = 0
+        self._responded(handled)
 
     # ------------------------------------------------------------------ claims
 
-    def still_running(self, cell: HandledSession) -> None:
+    def still_running(self, handled: HandledSession) -> None:
         """Call this regularly during a handler call.
 
         While too many sessions are busy, no alarms fire (rule 16). This method then checks for a newer commit and renews the
         call's claim.
         """
-        if cell.is_called and not self._has_room:
-            cell.must_check, cell.must_renew = True, not self.is_owner
-            self._advance(cell)
+        if handled.is_called and not self._has_room:
+            handled.must_check, handled.must_renew = True, not self.is_owner
+            self._advance(handled)
 
     def checked(self, effect: CheckCommitEffect, number: int, is_alive: bool) -> None:
         """Handle a `CheckCommitEffect` result: the newest commit's `number`, and whether the claiming worker is alive."""
-        cell = effect.cell
-        if number > cell.number:
-            cell.commit = None
+        handled = effect.handled
+        if number > handled.number:
+            handled.commit = None
         elif effect.claim is not None and not is_alive:
-            assert cell.commit is not None
-            cell.dead_claim, cell.singly_upto = cell.number, min(cell.head, cell.commit.cursor + CLAIMED_MESSAGES_MAX)
+            assert handled.commit is not None
+            handled.dead_claim, handled.singly_upto = (
+                handled.number,
+                min(handled.head, handled.commit.cursor + CLAIMED_MESSAGES_MAX),
+            )
         elif effect.claim is not None:
-            if cell.watched is None or cell.watched[0] != cell.number:
-                cell.watched = cell.number, self.now_us
-            if abs(self.now_us - cell.watched[1]) >= 1000 * self._limits.feed_silent_ms:
-                cell.expired_claim = cell.number
+            if handled.watched_claim != handled.number:
+                handled.watched_claim, handled.watched_us = handled.number, self.now_us
+            if abs(self.now_us - handled.watched_us) >= 1000 * self._limits.feed_silent_ms:
+                handled.expired_claim = handled.number
             else:
-                cell.delay_ms = CLAIM_POLL_MS
-        self._responded(cell)
+                handled.delay_ms = CLAIM_POLL_MS
+        self._responded(handled)
 
-    def _watch_call(self, cell: HandledSession) -> None:
+    def _watch_call(self, handled: HandledSession) -> None:
         """Cancel a running call, check its commit or renew its claim, as needed (rules 18 and 21).
 
         This method is used only while the call has no result that waits to be committed.
         """
-        commit = cell.commit
+        commit = handled.commit
         if commit is None or commit.needs_operator:
-            self.effects.append(CancelCallEffect(cell))
-        elif cell.must_renew and self._holds(commit):
-            self._write(cell, commit._replace(sends=()))
-        elif cell.must_check:
-            self._await(cell, CheckCommitEffect(cell, None))
-        cell.must_check = cell.must_renew = False
+            self.effects.append(CancelCallEffect(handled))
+        elif handled.must_renew and self._holds(commit):
+            self._write(handled, commit._replace(sends=()))
+        elif handled.must_check:
+            self._await(handled, CheckCommitEffect(handled, None))
+        handled.must_check = handled.must_renew = False
 
     def _holds(self, commit: HandlerCommit) -> bool:
         return commit.claim is not None and commit.claim.token == self._token
 
     def _guarded(self, effect: CallHandlerEffect) -> CallHandlerEffect:
         """Decide how a call claims its session, and limit its messages (rules 19 and 20)."""
-        cell, cursor, deaths = effect.cell, effect.commit.cursor, _deaths(effect.cell, effect.commit)
+        handled = effect.handled
+        cursor = effect.commit.cursor
+        deaths = _deaths(effect.handled, effect.commit)
         claim = effect.commit.claim
         # The worker whose claim has expired may just be slow. A claim that replaced an expired one is never replaced in turn,
         # or two slow workers could preempt each other forever.
-        if claim is not None and cell.expired_claim == cell.number and (claim.is_seized or not self.is_careful):
+        if claim is not None and handled.expired_claim == handled.number and (claim.is_seized or not self.is_careful):
             return effect._replace(claiming=Claiming.NEVER)
-        is_suspect = deaths > 0 or cursor < cell.singly_upto
+        is_suspect = deaths > 0 or cursor < handled.singly_upto
         if not is_suspect and not self.is_careful:
             return effect
-        runs = _up_to(effect.runs, cursor + (1 if is_suspect else CLAIMED_MESSAGES_MAX))
+        runs = runs_up_to(effect.runs, cursor + (1 if is_suspect else CLAIMED_MESSAGES_MAX))
         return effect._replace(runs=runs, claiming=Claiming.FIRST, deaths=deaths)
 
     # ------------------------------------------------------------------ failures
 
-    def _fail(self, cell: HandledSession, last: HandlerCommit, commit: HandlerCommit, result: CallResult) -> None:
+    def _fail(self, handled: HandledSession, last: HandlerCommit, commit: HandlerCommit, result: CallResult) -> None:
         """Retry, park or dead-letter the failed event (rule 6). `commit` has the results of the call's earlier events."""
         failure, before = result.failure, last.parked if commit.cursor == last.cursor else None
         assert failure is not None
-        policy = _policy_of(cell, commit, failure)
+        policy = _policy_of(handled, commit, failure)
         if before is not None:
-            cell.tries, cell.failed_us = before.attempts, before.since_us
-        elif not cell.tries:
-            cell.failed_us = failure.since_us
-        cell.tries += 1
-        failure = failure._replace(since_us=cell.failed_us, attempts=cell.tries)
-        if any(most is not None and cell.tries >= most for most in (policy.attempts, result.attempts_max)):
-            self._give_up(cell, commit, failure, result.sends, result.error)
+            handled.tries, handled.failed_us = before.attempts, before.since_us
+        elif not handled.tries:
+            handled.failed_us = failure.since_us
+        handled.tries += 1
+        failure = failure._replace(since_us=handled.failed_us, attempts=handled.tries)
+        if any(most is not None and handled.tries >= most for most in (policy.attempts, result.attempts_max)):
+            self._give_up(handled, commit, failure, result.sends, result.error)
             return
-        delay_s = policy.delay_s(cell.tries, crc32(f"{cell.name}{self.now_us}".encode()) / 2**32)
-        if before is not None or cell.tries >= self._limits.call_tries_max or delay_s > MEMORY_DELAY_S_MAX:
+        delay_s = policy.delay_s(handled.tries, crc32(f"{handled.name}{self.now_us}".encode()) / 2**32)
+        if before is not None or handled.tries >= self._limits.call_tries_max or delay_s > MEMORY_DELAY_S_MAX:
             failure = failure._replace(retry_us=self.now_us + round(1e6 * delay_s))
-            self._commit(cell, commit._replace(parked=failure), result.sends)
+            self._commit(handled, commit._replace(parked=failure), result.sends)
             return
-        cell.delay_ms = round(1000 * delay_s)
+        handled.delay_ms = round(1000 * delay_s)
         if commit.cursor > last.cursor or last.claim is not None or commit.steps != last.steps:
-            self._commit(cell, commit, result.sends)
+            self._commit(handled, commit, result.sends)
 
     def _give_up_after_deaths(self, effect: CallHandlerEffect) -> None:
-        cell, commit, timer = effect.cell, effect.commit, effect.timer
+        handled = effect.handled
+        commit = effect.commit
+        timer = effect.timer
         reason = f"{effect.deaths} workers have died while they handled this event: it may exhaust memory, or crash a library"
         failure = Parked(reason, self.now_us, commit.cursor + (not timer), timer, attempts=effect.deaths)
-        self._give_up(cell, commit._replace(claim=None), failure, ())
+        self._give_up(handled, commit._replace(claim=None), failure, ())
 
     def _give_up(
         self,
-        cell: HandledSession,
+        handled: HandledSession,
         commit: HandlerCommit,
         failure: Parked,
         sends: Sequence[tuple[str, Content]],
         error: BaseException | None = None,
     ) -> None:
         """Answer the event's caller, and dead-letter the event. If neither is possible, park the session."""
-        target, commit, cell.tries = _policy_of(cell, commit, failure).dead_letter, commit._replace(parked=failure), 0
-        runner, has_target = cell.handler.runner, target not in (None, cell.session)
-        answer = runner and runner.answer_failure(*_failed_event(cell, commit, failure), error, failure.reason)
+        target = _policy_of(handled, commit, failure).dead_letter
+        commit = commit._replace(parked=failure)
+        handled.tries = 0
+        runner, has_target = handled.handler.runner, target not in (None, handled.session)
+        answer = runner and runner.answer_failure(*_failed_event(handled, commit, failure), error, failure.reason)
         if answer is None and not has_target:
-            self._commit(cell, commit, sends)
+            self._commit(handled, commit, sends)
             return
-        seq, sender_id, body = _failed_event(cell, commit, failure)
+        seq, sender_id, body = _failed_event(handled, commit, failure)
         commit = commit.skipped()._replace(alarm_us=commit.alarm_us, sends=())
         if answer is not None:
-            assert cell.commit is not None
-            results = {done: outcome for done, outcome in commit.results.items() if done > cell.commit.cursor}
-            commit, sends = commit.with_results(cell.commit, results | answer.results, cell.number + 1), [*sends, *answer.sends]
+            assert handled.commit is not None
+            results = {done: outcome for done, outcome in commit.results.items() if done > handled.commit.cursor}
+            commit, sends = (
+                commit.with_results(handled.commit, results | answer.results, handled.number + 1),
+                [*sends, *answer.sends],
+            )
         if target is not None and has_target:
-            group, session, sender = self._names.group, cell.session, sender_of(sender_id)
+            group = self._names.group
+            session = handled.session
+            sender = sender_of(sender_id)
             letter = partial(DeadLetter, group, session, seq, failure.timer, sender, failure.attempts, failure.reason)
             encoded = letter(body).to_bytes()
             if len(pack((commit, sends))) + len(encoded) > self._limits.commit_bytes_max:
                 encoded = letter(None).to_bytes()
             sends = [*sends, (target, encoded)]
-        self._commit(cell, commit, sends)
+        self._commit(handled, commit, sends)
 
     # ------------------------------------------------------------------ commits and sends
 
-    def handled(self, cell: HandledSession, result: CallResult | None) -> None:
+    def call_reported(self, handled: HandledSession, result: CallResult | None) -> None:
         """Handle the result of a call that has finished or must commit a step.
 
         `result` is None if the call was cancelled or never started.
         """
-        require(cell.is_called, "only a handler that was called has a result")
-        cell.is_called = result is not None and result.waiter is not None
+        require(handled.is_called, "only a handler that was called has a result")
+        handled.is_called = result is not None and result.waiter is not None
         if result is not None:
-            cell.results.append(result)
-        self._advance(cell)
+            handled.results.append(result)
+        self._advance(handled)
 
-    def _take_result(self, cell: HandledSession, result: CallResult) -> None:
-        last = cell.commit
-        cursor, state, timers, steps, steps_timer, sends, failure, waiter, is_claim, _, results, _ = result
+    def _take_result(self, handled: HandledSession, result: CallResult) -> None:
+        last = handled.commit
+        cursor, state, timers, steps, steps_timer, sends, results, failure, waiter, is_claim, _, _ = result
         if last is None or (last.parked is not None and last.needs_operator):
             if waiter is not None:
                 self.effects.append(ResumeCallEffect(waiter, False))
             return
-        require(last.cursor <= cursor <= cell.head, "a call's cursor lies between the last cursor and the head")
+        require(last.cursor <= cursor <= handled.head, "a call's cursor lies between the last cursor and the head")
         if cursor > last.cursor or (failure is None and waiter is None):
-            cell.tries = 0
+            handled.tries = 0
         trail = last.trail if last.state else (last.cursor,)
         if steps_timer and timers is not last.timers:  # The timer's event has finished.
-            trail = with_timer(trail, cursor, steps_timer, last.timers[steps_timer][0])
-        handled = cursor, state, timers, last.alarm_us, steps, steps_timer, (), last.identity, last.next_n
-        commit = _new(HandlerCommit, (*handled, None, None, {}, (), trail, ()))
+            trail = with_timer(trail, cursor, steps_timer, last.timer_due_us(steps_timer))
+        commit = HandlerCommit(
+            cursor, state, timers, last.alarm_us, steps, steps_timer, (), last.identity, last.next_n, trail=trail
+        )
         if results or last.archive:
-            commit = commit.with_results(last, results, cell.number + 1)
+            commit = commit.with_results(last, results, handled.number + 1)
         if failure is not None:
-            self._fail(cell, last, commit, result)
+            self._fail(handled, last, commit, result)
         elif waiter is None:
             if sends or steps_timer:
-                self._count_echo(cell, last.cursor, commit, sends)
-            self._commit(cell, commit, sends)
+                self._count_echo(handled, last.cursor, commit, sends)
+            self._commit(handled, commit, sends)
         elif is_claim and cursor == last.cursor and self._holds(last):  # Concurrent steps share one claim.
             self.effects.append(ResumeCallEffect(waiter, True))
         else:
-            deaths = _deaths(cell, last) if is_claim else 0
-            claim = Claim(self._worker, self._token, cell.called_us, deaths, cell.expired_claim == cell.number)
+            deaths = _deaths(handled, last) if is_claim else 0
+            claim = Claim(self._worker, self._token, handled.called_us, deaths, handled.expired_claim == handled.number)
             parked = last.parked if cursor == last.cursor else None
-            self._commit(cell, commit._replace(parked=parked, claim=claim), sends, waiter)
+            self._commit(handled, commit._replace(parked=parked, claim=claim), sends, waiter)
 
     def _count_echo(
-        self, cell: HandledSession, after: int, commit: HandlerCommit, sends: Sequence[tuple[str, Content]]
+        self, handled: HandledSession, after: int, commit: HandlerCommit, sends: Sequence[tuple[str, Content]]
     ) -> None:
         """Warn about a handler that keeps causing its own next event, with no input from elsewhere."""
-        feeds_itself = any(target == cell.session for target, _ in sends) or any(
+        feeds_itself = any(target == handled.session for target, _ in sends) or any(
             due_us <= self.now_us + DUE_AT_ONCE_US for due_us, _ in commit.timers.values()
         )
-        new_runs = (run for run in cell.waiting if run.first_seq + len(run.bodies) > after + 1)
-        if not feeds_itself or any(sender_of(run.sender_id) != cell.sender for run in new_runs):
-            cell.echoes = 0
+        new_runs = (run for run in handled.waiting if run.first_seq + len(run.bodies) > after + 1)
+        if not feeds_itself or any(sender_of(run.sender_id) != handled.sender for run in new_runs):
+            handled.echoes = 0
             return
-        cell.echoes += 1
-        if cell.echoes == ECHOES_MAX:
-            text = f"the handler of session {cell.session!r} has fed itself {ECHOES_MAX} times in a row, by sends or timers"
+        handled.echoes += 1
+        if handled.echoes == ECHOES_MAX:
+            text = f"the handler of session {handled.session!r} has fed itself {ECHOES_MAX} times in a row, by sends or timers"
             advice = "if that is not intended, check `event.own`"
-            self.effects.append(WarnEffect(f"echo {cell.handler.pattern}", f"{text}: {advice}"))
+            self.effects.append(WarnEffect(f"echo {handled.handler.pattern}", f"{text}: {advice}"))
 
-    def _will_retry(self, cell: HandledSession) -> bool:
+    def _will_retry(self, handled: HandledSession) -> bool:
         """Count a refused send, and return whether it will be retried after a delay."""
-        cell.tries += 1
-        if cell.tries >= self._limits.call_tries_max:
+        handled.tries += 1
+        if handled.tries >= self._limits.call_tries_max:
             return False
-        cell.delay_ms = round(1000 * retry_after_s(cell.tries - 1))
+        handled.delay_ms = round(1000 * retry_after_s(handled.tries - 1))
         return True
 
     def _commit(
-        self, cell: HandledSession, commit: HandlerCommit, sends: Sequence[tuple[str, Content]] = (), waiter: Any = None
+        self, handled: HandledSession, commit: HandlerCommit, sends: Sequence[tuple[str, Content]] = (), waiter: Any = None
     ) -> None:
         """Write the next commit with `sends`. If needed, also schedule a timer wake-up or list the session as parked."""
         parked, due_us = commit.parked, None
         if parked is not None:
-            if cell.commit is None or cell.commit.parked is None or not parked.retry_us:
-                sends = [*sends, (self._names.parked, cell.session.encode())]
+            if handled.commit is None or handled.commit.parked is None or not parked.retry_us:
+                sends = [*sends, (self._names.parked, handled.session.encode())]
             due_us = parked.retry_us or None
         elif commit.timers:
             due_us = min(due_us for due_us, _ in commit.timers.values())
         elif commit.alarm_us:
             commit = commit._replace(alarm_us=0)
         if due_us is not None and not 0 < commit.alarm_us <= due_us:
-            sends = [*sends, (self._names.alarms(due_us // SPAN_US), pack((due_us, cell.session)))]
+            sends = [*sends, (self._names.alarms(due_us // SPAN_US), pack((due_us, handled.session)))]
             commit = commit._replace(alarm_us=due_us)
         if sends or commit.sends:
-            commit = commit.sending(sends, cell.number + 1, self._limits.commit_targets_max)
-        self._write(cell, commit, waiter)
+            commit = commit.sending(sends, handled.number + 1, self._limits.commit_targets_max)
+        self._write(handled, commit, waiter)
 
-    def _write(self, cell: HandledSession, commit: HandlerCommit, waiter: Any = None) -> None:
-        cell.awaited += 1
-        self.effects.append(_new(WriteRunEffect, (cell.name, WRITER, cell.number + 1, [pack(commit)], cell, commit, waiter)))
+    def _write(self, handled: HandledSession, commit: HandlerCommit, waiter: Any = None) -> None:
+        handled.awaited += 1
+        self.effects.append(
+            _new(WriteRunEffect, (handled.name, WRITER, handled.number + 1, [pack(commit)], handled, commit, waiter))
+        )
 
-    def _send(self, cell: HandledSession) -> None:
-        sends, cell.unsent, cell.refused = cell.unsent, (), False
-        contents = cell.commit.contents_of(sends) if cell.commit is not None and cell.commit.headers else None
+    def _send(self, handled: HandledSession) -> None:
+        sends = handled.unsent
+        handled.unsent = ()
+        handled.refused = False
+        contents = handled.commit.contents_of(sends) if handled.commit is not None and handled.commit.headers else None
         for k, send in enumerate(sends):
             target, identity, first_n, bodies = send
             bodies = contents[k] if contents else bodies
-            sender_id = sender_id_of(cell.sender, f"{identity:0{OUTBOX_ID_HEX_DIGITS}x}")
-            self._await(cell, WriteRunEffect(target, sender_id, first_n, bodies, cell, send))
+            sender_id = sender_id_of(handled.sender, f"{identity:0{OUTBOX_ID_HEX_DIGITS}x}")
+            self._await(handled, WriteRunEffect(target, sender_id, first_n, bodies, handled, send))
 
     def written(self, write: WriteRunEffect, outcome: Written | None) -> None:
         """Handle the outcome of a write. `outcome` is None if it is unknown whether the write was stored."""
-        cell = write.cell
-        if cell is not None and write.sender_id != WRITER:
-            self._sent(cell, write, outcome)
+        handled = write.handled
+        if handled is not None and write.sender_id != WRITER:
+            self._sent(handled, write, outcome)
             return
         is_stored = outcome is not None and not outcome.code and not outcome.duplicate
         # Trim about once per `SUPERSEDED_BYTES_MAX` of commits. `n & -n` is the largest power of two that divides n.
         is_large = (write.first_n & -write.first_n) * len(write.bodies[0]) >= SUPERSEDED_BYTES_MAX
         if is_stored and (is_large or write.first_n % self._limits.commits_kept_max == 0):
             self.effects.append(TrimSessionEffect(write.session, write.first_n))
-        if cell is None:
+        if handled is None:
             self._checkpoint_written(write, is_stored)
             return
         if is_stored:
-            if write.what.state == CLEARED and cell.commit is not None and cell.commit.state not in (CLEARED, b""):
+            if write.what.state == CLEARED and handled.commit is not None and handled.commit.state not in (CLEARED, b""):
                 self.effects.append(TrimSessionEffect(write.session, write.first_n))
-            cell.number, cell.commit, cell.unsent = write.first_n, write.what, write.what.writes(self._names, cell.session)
-            cell.commit_bytes, cell.is_new = len(write.bodies[0]), False
+            handled.number = write.first_n
+            handled.commit = write.what
+            handled.unsent = write.what.writes(self._names, handled.session)
+            handled.commit_bytes, handled.is_new = len(write.bodies[0]), False
         else:
-            cell.commit = None
+            handled.commit = None
         if write.waiter is not None:
             self.effects.append(ResumeCallEffect(write.waiter, is_stored))
-        self._responded(cell)
+        self._responded(handled)
 
-    def _sent(self, cell: HandledSession, write: WriteRunEffect, outcome: Written | None) -> None:
+    def _sent(self, handled: HandledSession, write: WriteRunEffect, outcome: Written | None) -> None:
         """Handle a send's outcome.
 
         A send is refused if the SessionActor was replaced, or if the target session was closed or restored from a backup.
@@ -755,54 +811,64 @@ class Dispatcher:
         if outcome is None:
             self.effects.append(write)
             return
-        if (commit := cell.commit) is None:
+        if (commit := handled.commit) is None:
             violated("a send was written before its commit")
         if outcome.code != Code.OK:
-            cell.unsent, cell.refused = [*cell.unsent, write.what], True
-        if cell.awaited == 1 and cell.refused and not self._will_retry(cell):
-            refused, cell.unsent, cell.refused = cell.unsent, (), False
+            handled.unsent, handled.refused = [*handled.unsent, write.what], True
+        if handled.awaited == 1 and handled.refused and not self._will_retry(handled):
+            refused = handled.unsent
+            handled.unsent = ()
+            handled.refused = False
             if not commit.needs_operator:
-                reason = f"session {refused[0][0]!r} refuses the handler's messages: is it closed, or was a backup restored?"
+                target, *_ = refused[0]
+                reason = f"session {target!r} refuses the handler's messages: is it closed, or was a backup restored?"
                 if outcome.code == Code.TOO_OLD:
                     reason = f"session {write.session!r} refuses the handler's messages: {HEADERS_NEED_UPGRADE}"
                 parked = Parked(reason, self.now_us, commit.cursor, refused=refused)
-                self._commit(cell, commit._replace(parked=parked, next_n={}, claim=None))
-        self._responded(cell)
+                self._commit(handled, commit._replace(parked=parked, next_n={}, claim=None))
+        self._responded(handled)
 
 
-def _failed_event(cell: HandledSession, commit: HandlerCommit, failure: Parked) -> tuple[int, str, bytes]:
+def _run_of(item: Sequence[Any]) -> Run:
+    """Name the fields of a run, without the keys and headers that may follow them."""
+    return _new(Run, item[:_RUN_FIELDS])
+
+
+def _failed_event(handled: HandledSession, commit: HandlerCommit, failure: Parked) -> tuple[int, str, bytes]:
     """Return the seq, the sender id and the body of the failed event, which is the next one after `commit`."""
     if failure.timer:
-        return 0, sender_id_of(cell.sender, SHARED_ID), commit.timers[failure.timer][1]
-    run = _after(cell, commit.cursor)[0]
+        return 0, sender_id_of(handled.sender, SHARED_ID), commit.timer_body(failure.timer)
+    run = _after(handled, commit.cursor)[0]
     return failure.seq, run.sender_id, run.bodies[failure.seq - run.first_seq]
 
 
-def _policy_of(cell: HandledSession, commit: HandlerCommit, failure: Parked) -> RetryPolicy:
-    runner = cell.handler.runner
-    policy: RetryPolicy = cell.handler.retry if runner is None else runner.retry_of(*_failed_event(cell, commit, failure)[1:])
+def _policy_of(handled: HandledSession, commit: HandlerCommit, failure: Parked) -> RetryPolicy:
+    policy: RetryPolicy = handled.handler.retry
+    if (runner := handled.handler.runner) is not None:
+        _, sender_id, body = _failed_event(handled, commit, failure)
+        policy = runner.retry_of(sender_id, body)
     return policy
 
 
-def _deaths(cell: HandledSession, commit: HandlerCommit) -> int:
-    """Return how many workers have died since the session last made progress. `commit` must be `cell.commit`."""
-    return 0 if commit.claim is None else commit.claim.deaths + (cell.dead_claim == cell.number)
+def _deaths(handled: HandledSession, commit: HandlerCommit) -> int:
+    """Return how many workers have died since the session last made progress. `commit` must be `handled.commit`."""
+    return 0 if commit.claim is None else commit.claim.deaths + (handled.dead_claim == handled.number)
 
 
-def _up_to(runs: Sequence[PendingRun], seq: int) -> list[PendingRun]:
+def runs_up_to(runs: Sequence[PendingRun], seq: int) -> list[PendingRun]:
     return [run._replace(bodies=run.bodies[: seq + 1 - run.first_seq]) for run in runs if run.first_seq <= seq]
 
 
-def _after(cell: HandledSession, cursor: int) -> list[PendingRun]:
+def _after(handled: HandledSession, cursor: int) -> list[PendingRun]:
     """Drop the buffered message runs up to seq `cursor`.
 
     Return the remaining runs, or [] if they do not continue at `cursor` + 1.
     """
-    waiting, done = cell.waiting, 0
+    waiting, done = handled.waiting, 0
     for run in waiting:
         if run.first_seq + len(run.bodies) > cursor + 1:
             break
         done += 1
-        cell.waiting_bytes -= run.size_bytes
+        handled.waiting_bytes -= run.size_bytes
     del waiting[:done]
     return waiting[:] if waiting and waiting[0].first_seq <= cursor + 1 else []

@@ -34,19 +34,12 @@ class CallResult(NamedTuple):
     steps: Mapping[str, bytes]
     steps_timer: str
     sends: Sequence[tuple[str, Content]]
+    results: Results  # The outcomes of an actor's awaited calls among the finished events.
     failure: Parked | None = None
     waiter: Any = None
     is_claim: bool = False  # True if the call only needs to claim the session.
     attempts_max: int | None = None  # Set if this kind of failure allows fewer attempts than the retry policy.
-    results: Results = {}  # noqa: RUF012  # The outcomes of an actor's awaited calls among the finished events.
     error: BaseException | None = None  # The exception behind `failure`. It is set only if a caller waits for the outcome.
-
-
-class FailureAnswer(NamedTuple):
-    """The results and sends that report an event's final failure to its caller."""
-
-    results: Results
-    sends: Sequence[tuple[str, bytes]]
 
 
 class Claiming(Enum):
@@ -58,17 +51,13 @@ class Claiming(Enum):
 
 
 class HandledSession:
-    """A worker's in-memory state for one session; variables call it `cell`. Only the dispatcher modifies it."""
-
-    __slots__ = (
-        "awaited", "begins_after", "called_us", "commit", "commit_bytes", "dead_claim", "delay_ms", "echoes", "expired_claim",
-        "failed_us", "fired_us", "handler", "head", "is_called", "is_new", "is_stale", "must_check", "must_renew", "name",
-        "number", "refused", "results", "sender", "session", "singly_upto", "tries", "unsent", "waiting", "waiting_bytes",
-        "watched",
-    )  # fmt: skip
+    """A worker's in-memory state for one session. Only the dispatcher modifies it."""
 
     def __init__(self, session: str, name: str, sender: str, handler: Any) -> None:
-        self.session, self.name, self.sender, self.handler = session, name, sender, handler
+        self.session = session
+        self.name = name  # The session that holds the commits.
+        self.sender = sender  # The sender name of the handler's messages.
+        self.handler = handler
         self.number = self.commit_bytes = 0
         # The cached commit (message `number` of session `name`), or None if not loaded.
         self.commit: HandlerCommit | None = None
@@ -87,8 +76,9 @@ class HandledSession:
         self.tries = self.delay_ms = 0
         self.called_us = self.failed_us = 0  # When the call began, and when the event first failed.
         self.must_check = self.must_renew = False  # Whether the running call's commit must be checked, or its claim renewed.
-        # For another worker's claim: (the number of its commit, the time at which this worker first saw it).
-        self.watched: tuple[int, int] | None = None
+        # For another worker's claim: the number of its commit, and the time at which this worker first saw it.
+        self.watched_claim = -1
+        self.watched_us = 0
         # Commit numbers. The worker that claimed commit `dead_claim` has died. The claim in `expired_claim` has timed out.
         self.dead_claim = self.expired_claim = -1
         self.singly_upto = 0  # Messages up to this seq may have killed a worker, so they get one call each.
@@ -98,39 +88,44 @@ class HandledSession:
 class LoadCommitEffect(NamedTuple):
     """Read the session's newest commit, and its last seq if `with_head` is set. Respond with `Dispatcher.loaded`."""
 
-    cell: HandledSession
+    handled: HandledSession
     with_head: bool
 
 
 class ReadMessagesEffect(NamedTuple):
     """Read the messages with `after` < seq <= `upto`, or a prefix of them. Respond with `Dispatcher.read`."""
 
-    cell: HandledSession
+    handled: HandledSession
     after: int
     upto: int
 
 
 class CallHandlerEffect(NamedTuple):
-    """Call the handler on a timer or on these messages, starting from `commit`. Respond with `Dispatcher.handled`."""
+    """Call the handler on a timer or on these messages, starting from `commit`. Respond with `Dispatcher.call_reported`."""
 
-    cell: HandledSession
+    handled: HandledSession
     commit: HandlerCommit
     timer: str
     runs: Sequence[PendingRun]
     claiming: Claiming = Claiming.ON_DEMAND
     deaths: int = 0  # Number of workers that have died during this event.
 
+    @property
+    def timer_body(self) -> bytes:
+        """The body of the timer's event."""
+        return self.commit.timer_body(self.timer)
+
 
 class CancelCallEffect(NamedTuple):
-    """Cancel the session's call, whose results can no longer be committed. Respond with `Dispatcher.handled`."""
+    """Cancel the session's call, whose results can no longer be committed. Respond with `Dispatcher.call_reported`."""
 
-    cell: HandledSession
+    handled: HandledSession
 
 
 class CheckCommitEffect(NamedTuple):
     """Get the newest commit's number, and whether the claim's worker is alive. Respond with `Dispatcher.checked`."""
 
-    cell: HandledSession
+    handled: HandledSession
     claim: Claim | None
 
 
@@ -155,7 +150,7 @@ class WriteRunEffect(NamedTuple):
     sender_id: str
     first_n: int
     bodies: list[Any]  # Each is a `Content`.
-    cell: HandledSession | None
+    handled: HandledSession | None
     what: Any
     waiter: Any = None
 
@@ -163,7 +158,7 @@ class WriteRunEffect(NamedTuple):
 class DelayEffect(NamedTuple):
     """Wait for `ms` milliseconds. Respond with `Dispatcher.delay_ended`."""
 
-    cell: HandledSession
+    handled: HandledSession
     ms: int
 
 
@@ -188,6 +183,16 @@ class LoadAlarmsEffect(NamedTuple):
 
 
 Effect = (
-    LoadCommitEffect | ReadMessagesEffect | CallHandlerEffect | CancelCallEffect | CheckCommitEffect | WarnEffect
-    | ResumeCallEffect | WriteRunEffect | DelayEffect | TrimSessionEffect | LoadCheckpointEffect | LoadAlarmsEffect
-)  # fmt: skip
+    LoadCommitEffect
+    | ReadMessagesEffect
+    | CallHandlerEffect
+    | CancelCallEffect
+    | CheckCommitEffect
+    | WarnEffect
+    | ResumeCallEffect
+    | WriteRunEffect
+    | DelayEffect
+    | TrimSessionEffect
+    | LoadCheckpointEffect
+    | LoadAlarmsEffect
+)

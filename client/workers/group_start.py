@@ -18,7 +18,7 @@ from trilogue.client.durable.commits import (
     pack,
 )
 from trilogue.client.durable.partition_io import PartitionAccess, all_partitions
-from trilogue.client.handlers.context import Group
+from trilogue.client.handlers.group import Group
 
 
 async def begin_group(client: Client, group: Group) -> None:

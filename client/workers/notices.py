@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.client.durable.commits import GroupSessionNames, pack, unpack
 from trilogue.client.durable.partition_io import PartitionAccess, retry_forever
-from trilogue.client.handlers.context import Group
+from trilogue.client.handlers.group import Group
 
 logger = logging.getLogger("trilogue.client.handlers.notices")  # Programs configure the handlers' loggers by name.
 
@@ -56,7 +56,8 @@ class Notices:
     """The warnings of one worker."""
 
     def __init__(self, group: Group, worker: str) -> None:
-        self._group, self._worker = group, worker
+        self._group = group
+        self._worker = worker
         self._warnings = {text: text for text in group.warnings[:WARNINGS_MAX]}
         self._changed = asyncio.Event()
 

@@ -24,8 +24,8 @@ from trilogue.actors.protocol.format.wire_messages import SINCE, MessageType
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.connection.links import PartitionLink
-from trilogue.client.handlers.context import Group, Handler
-from trilogue.client.workers.dispatcher import _up_to
+from trilogue.client.handlers.group import Group, Handler
+from trilogue.client.workers.dispatcher import runs_up_to
 from trilogue.client.workers.effects import CallHandlerEffect
 
 PLAIN_EVENTS_MAX: Final = 256  # The most non-async method calls in one handler call, if the class has a concurrency cap.
@@ -52,7 +52,10 @@ class Permits:
     def __init__(
         self, group: Group, link: PartitionLink, token: bytes, limits: Limits, tasks: Tasks, warn: Callable[[str, str], None]
     ) -> None:
-        self._link, self._token, self._limits, self._warn = link, token, limits, warn
+        self._link = link
+        self._token = token
+        self._limits = limits
+        self._warn = warn
         self._by_pattern = {
             one.pattern: _CappedClass(f"{group.name}/{one.runner.interface.name}", one.runner.concurrency)
             for one in group.handlers
@@ -77,18 +80,18 @@ class Permits:
 
         If the first events call non-async methods, the returned call has only those events, and needs no permit (None).
         """
-        handler, cursor = effect.cell.handler, effect.commit.cursor
+        handler, cursor = effect.handled.handler, effect.commit.cursor
         if (runner := handler.runner) is None or runner.concurrency is None:
             return effect, None
         if effect.timer:
-            return effect, self.for_body(handler, effect.commit.timers[effect.timer][1])
-        handled = cursor + 1 - effect.runs[0].first_seq
-        bodies = islice(chain.from_iterable(run.bodies for run in effect.runs), handled, handled + PLAIN_EVENTS_MAX)
+            return effect, self.for_body(handler, effect.timer_body)
+        done = cursor + 1 - effect.runs[0].first_seq
+        bodies = islice(chain.from_iterable(run.bodies for run in effect.runs), done, done + PLAIN_EVENTS_MAX)
         permit = self.for_body(handler, next(bodies))
         if permit is not None:
             return effect, permit
         plain = 1 + sum(1 for _ in takewhile(lambda body: not runner.may_wait(body), bodies))
-        return effect._replace(runs=_up_to(effect.runs, cursor + plain)), None
+        return effect._replace(runs=runs_up_to(effect.runs, cursor + plain)), None
 
     def declare_changes(self) -> None:
         """Send the changed permit counts to the table.

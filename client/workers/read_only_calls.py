@@ -14,7 +14,7 @@ from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.calls.outcomes import describe_error
 from trilogue.client.durable.commits import GroupSessionNames, commit_of
 from trilogue.client.durable.partition_io import PartitionAccess, retry_forever
-from trilogue.client.handlers.context import Group, Handler
+from trilogue.client.handlers.group import Group, Handler
 from trilogue.client.workers.permits import Permits
 
 
@@ -33,8 +33,13 @@ class ReadOnlyServer:
         cached_state: Callable[[str, int], bytes | None],
         permits: Permits,
     ) -> None:
-        self._group, self._names, self._access, self._tasks, self._cached_state = group, names, access, tasks, cached_state
-        self._permits, self._slots = permits, asyncio.Semaphore(access.limits.calls_at_once_max)
+        self._group = group
+        self._names = names
+        self._access = access
+        self._tasks = tasks
+        self._cached_state = cached_state
+        self._permits = permits
+        self._slots = asyncio.Semaphore(access.limits.calls_at_once_max)
 
     def asked(self, connection: Connection, ticket: int, session: str, number: int, body: bytes) -> None:
         """Start a read-only call that arrived in an ASKED message. The SessionActor limits how many such calls are pending."""

@@ -34,8 +34,8 @@ async def recover(
     await asyncio.sleep(POLL_S)
     while not dispatcher.has_seen(backlog_upto):  # noqa: ASYNC110  # polling avoids a check for each message
         await asyncio.sleep(POLL_S)
-    backlog = [(cell, cell.head) for cell in dispatcher.busy.values()]
-    while backlog := [(cell, head) for cell, head in backlog if _may_kill_unnoticed(dispatcher, cell, head)]:  # noqa: ASYNC110
+    backlog = [(handled, handled.head) for handled in dispatcher.busy.values()]
+    while backlog := [(handled, head) for handled, head in backlog if _may_kill_unnoticed(dispatcher, handled, head)]:  # noqa: ASYNC110
         await asyncio.sleep(POLL_S)
     dispatcher.is_careful = False
     if await retry_forever(partial(access.write_next, names.takeovers, number + 2, pack([0]))):
@@ -43,9 +43,9 @@ async def recover(
             await access.history.trim(names.takeovers, number + 2)
 
 
-def _may_kill_unnoticed(dispatcher: Dispatcher, cell: HandledSession, head: int) -> bool:
-    commit = cell.commit
-    if dispatcher.busy.get(cell.session) is not cell:
+def _may_kill_unnoticed(dispatcher: Dispatcher, handled: HandledSession, head: int) -> bool:
+    commit = handled.commit
+    if dispatcher.busy.get(handled.session) is not handled:
         return False
     if commit is None:
         return True

@@ -45,7 +45,7 @@ from trilogue.client.client import Client, parts_of
 from trilogue.client.durable.commits import WRITER, Claim, GroupSessionNames
 from trilogue.client.durable.parked_list import review_parked
 from trilogue.client.durable.partition_io import PartitionAccess, retry_forever
-from trilogue.client.handlers.context import Group, HandlerCall, may_wait
+from trilogue.client.handlers.group import Group
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.client.sync import new_loop
 from trilogue.client.workers.call_tasks import Children, Isolation, RunningCalls, TaskWatcher, spawned
@@ -69,6 +69,7 @@ from trilogue.client.workers.effects import (
     WriteRunEffect,
 )
 from trilogue.client.workers.group_start import begin_group, retention_warnings
+from trilogue.client.workers.handler_call import HandlerCall, may_wait
 from trilogue.client.workers.notices import Notices
 from trilogue.client.workers.permits import Permits
 from trilogue.client.workers.read_only_calls import ReadOnlyServer
@@ -88,10 +89,14 @@ class HandlerWorker:
     permits: Permits  # Set by `run`.
 
     def __init__(self, group: Group, client: Client, slot: WorkerSlot) -> None:
-        self.group, self.client, self.slot = group, client, slot
+        self.group = group
+        self.client = client
+        self.slot = slot
         self.tasks = Tasks(lambda _, error: self.stop(error))
         self.stopped = asyncio.Event()
-        self.token, self.isolation, self.notices = secrets.token_bytes(8), Isolation(), Notices(group, slot.worker)
+        self.token = secrets.token_bytes(8)
+        self.isolation = Isolation()
+        self.notices = Notices(group, slot.worker)
         self._error: BaseException | None = None
 
     async def run(self, on_ready: Callable[[], object] = lambda: None) -> None:
@@ -148,7 +153,9 @@ class _Batcher(Generic[T]):
     """
 
     def __init__(self, tasks: Tasks, work: Callable[[list[T]], Awaitable[int]], at_once_max: int) -> None:
-        self._tasks, self._work, self._at_once_max = tasks, work, at_once_max
+        self._tasks = tasks
+        self._work = work
+        self._at_once_max = at_once_max
         self._waiting: list[tuple[str, T]] = []
 
     def add(self, session: str, item: T) -> None:
@@ -168,15 +175,18 @@ class _PartitionWorker:
     """A worker's I/O for one partition: it executes the dispatcher's effects, and is the `CallHost` of the handler calls."""
 
     def __init__(self, worker: HandlerWorker, names: GroupSessionNames) -> None:
-        self._worker, self._names, self._tasks = worker, names, worker.tasks
+        self._worker = worker
+        self._names = names
+        self._tasks = worker.tasks
         self._access = PartitionAccess(parts_of(worker.client), names.partition)
         self.limits = limits = self._access.limits
-        group, self.warn = worker.group, worker.notices.warn
+        group = worker.group
+        self.warn = worker.notices.warn
         self._dispatcher = Dispatcher(names, group.patterns, group.handler_of, limits, worker.slot.worker, worker.token)
         self._loop = asyncio.get_running_loop()
         self._context = copy_context()  # No call may inherit another call's context variables.
         self._context.run(spawned.set, self._plain_call_spawned)
-        self._plain_cell: HandledSession | None = None  # The session whose non-async handler is running.
+        self._plain_handled: HandledSession | None = None  # The session whose non-async handler is running.
         self._effects: deque[Effect] = deque()
         self._is_scheduled = self._has_ended = False
         self._progress = asyncio.Event()  # Set whenever all effects have been executed.
@@ -286,7 +296,9 @@ class _PartitionWorker:
     def _run_effects(self) -> None:
         if not self._is_scheduled or self._has_ended:
             return
-        dispatcher, effects, clock = self._dispatcher, self._effects, self._loop.time
+        dispatcher = self._dispatcher
+        effects = self._effects
+        clock = self._loop.time
         self._is_scheduled = False
         end_s = clock() + self.limits.worker_turn_ms / 1000
         try:
@@ -312,23 +324,23 @@ class _PartitionWorker:
             partition = self._names.partition if sender_id == WRITER else partition_of(session, self._names.partitions)
             self._access.writes.post(partition, session, sender_id, first_n, bodies, partial(self._written, effect))
         elif isinstance(effect, CallHandlerEffect):
-            if (effect.cell.handler.is_async and may_wait(effect)) or effect.claiming is Claiming.FIRST:
+            if (effect.handled.handler.is_async and may_wait(effect)) or effect.claiming is Claiming.FIRST:
                 self._calls.start(*self._worker.permits.for_effect(effect))
             else:
                 self._call_at_once(effect)
         elif isinstance(effect, LoadCommitEffect):
-            self._loads.add(effect.cell.session, effect)
+            self._loads.add(effect.handled.session, effect)
         elif isinstance(effect, ReadMessagesEffect):
-            self._reads.add(effect.cell.session, effect)
+            self._reads.add(effect.handled.session, effect)
         elif isinstance(effect, TrimSessionEffect):
             self._trims.add(effect.session, effect)
         elif isinstance(effect, ResumeCallEffect):
             if not effect.waiter.done():
                 effect.waiter.set_result(effect.is_stored)
         elif isinstance(effect, CancelCallEffect):
-            self._calls.cancel(effect.cell)
+            self._calls.cancel(effect.handled)
         elif isinstance(effect, CheckCommitEffect):
-            self._checks.add(effect.cell.session, effect)
+            self._checks.add(effect.handled.session, effect)
         elif isinstance(effect, WarnEffect):
             self.warn(*effect)
         else:
@@ -345,7 +357,7 @@ class _PartitionWorker:
     async def _do_async(self, effect: DelayEffect | LoadCheckpointEffect | LoadAlarmsEffect) -> None:
         if isinstance(effect, DelayEffect):
             await asyncio.sleep(effect.ms / 1000)
-            self._now().delay_ended(effect.cell)
+            self._now().delay_ended(effect.handled)
         elif isinstance(effect, LoadCheckpointEffect):
             [newest] = await retry_forever(partial(self._access.newest, [effect.session]))
             self._now().checkpoint_loaded(effect, *newest)
@@ -354,19 +366,19 @@ class _PartitionWorker:
             self._now().alarms_loaded(effect, *found)
 
     async def _load(self, loads: list[LoadCommitEffect]) -> int:
-        heads = await self._access.heads(one.cell.session for one in loads if one.with_head)
-        newest = await self._access.newest([one.cell.name for one in loads])
+        heads = await self._access.heads(one.handled.session for one in loads if one.with_head)
+        newest = await self._access.newest([one.handled.name for one in loads])
         await self._counted.wait()  # No handler may run before the partition's takeover counter is incremented.
-        for (cell, _), (number, body) in zip(loads, newest, strict=True):
-            self._now().loaded(cell, number, body, heads.get(cell.session, 0))
+        for (handled, _), (number, body) in zip(loads, newest, strict=True):
+            self._now().loaded(handled, number, body, heads.get(handled.session, 0))
         return len(loads)
 
     async def _check(self, checks: list[CheckCommitEffect]) -> int:
         groups = await self._access.workers() if any(one.claim for one in checks) else {}
         connected = {worker for workers in groups.values() for worker in workers}
-        heads = await self._access.heads(one.cell.name for one in checks)
+        heads = await self._access.heads(one.handled.name for one in checks)
         for one in checks:
-            self._now().checked(one, heads[one.cell.name], one.claim is not None and self._is_alive(one.claim, connected))
+            self._now().checked(one, heads[one.handled.name], one.claim is not None and self._is_alive(one.claim, connected))
         return len(checks)
 
     def _is_alive(self, claim: Claim, connected: set[str]) -> bool:
@@ -375,7 +387,7 @@ class _PartitionWorker:
         return claim.worker in connected
 
     async def _read(self, reads: list[ReadMessagesEffect]) -> int:
-        found = await self._access.read([SeqRange(one.cell.session, one.after, one.upto) for one in reads])
+        found = await self._access.read([SeqRange(one.handled.session, one.after, one.upto) for one in reads])
         ranges = [one if runs else await self._to_end_of_trim(one) for one, runs in zip(reads, found, strict=False)]
         for effect, runs in zip(ranges, found, strict=True):
             self._now().read(effect, runs)
@@ -387,10 +399,10 @@ class _PartitionWorker:
         This avoids skipping millions of trimmed messages one page at a time.
         """
         try:
-            if read.upto < read.cell.head:
-                await self._access.history.page(read.cell.session, read.upto, 1)
+            if read.upto < read.handled.head:
+                await self._access.history.page(read.handled.session, read.upto, 1)
         except HistoryTrimmed as trimmed:
-            return read._replace(upto=max(read.upto, min(trimmed.first_available - 1, read.cell.head)))
+            return read._replace(upto=max(read.upto, min(trimmed.first_available - 1, read.handled.head)))
         return read
 
     async def _trim(self, trims: list[TrimSessionEffect]) -> int:
@@ -403,47 +415,52 @@ class _PartitionWorker:
     def is_owner(self) -> bool:
         return self._dispatcher.is_owner
 
-    def report(self, cell: HandledSession, result: CallResult | None) -> None:
-        self._handled(self._now(), cell, result)
+    def report(self, handled: HandledSession, result: CallResult | None) -> None:
+        self._report(self._now(), handled, result)
 
-    def still_running(self, cell: HandledSession) -> None:
-        self._now().still_running(cell)
+    def still_running(self, handled: HandledSession) -> None:
+        self._now().still_running(handled)
 
-    async def committed(self, cell: HandledSession) -> None:
-        number = cell.number
-        await self._until(lambda: cell.number != number or not cell.awaited, self.limits.settle_ms)
+    async def committed(self, handled: HandledSession) -> None:
+        number = handled.number
+        await self._until(lambda: handled.number != number or not handled.awaited, self.limits.settle_ms)
 
     def _call_at_once(self, effect: CallHandlerEffect) -> None:
         """Run a non-async handler inline, because creating a task would cost as much as all other work for the commit."""
-        began_s, self._plain_cell = self._loop.time(), effect.cell
+        began_s, self._plain_handled = self._loop.time(), effect.handled
         try:
             HandlerCall(effect, self).run().send(None)
         except StopIteration as end:
-            self._plain_cell = None
-            self._handled(self._dispatcher, effect.cell, end.value)
+            self._plain_handled = None
+            self._report(self._dispatcher, effect.handled, end.value)
         else:
             violated("the call of a non-async handler was suspended")
         if (took_s := self._loop.time() - began_s) > self.limits.feed_tick_ms / 1000:
-            text = f"the handler of session {effect.cell.session!r} has blocked its worker for {took_s:.1f} s"
+            text = f"the handler of session {effect.handled.session!r} has blocked its worker for {took_s:.1f} s"
             self.warn("slow", f"{text}: make the handler async, and do slow work in ctx.once")
 
     def _plain_call_spawned(self, task: asyncio.Task[Any], module: str) -> None:
-        if self._plain_cell is not None:
-            children = Children(self, self._plain_cell)
+        if self._plain_handled is not None:
+            children = Children(self, self._plain_handled)
             children.add(task, module)
             children.check_soon()
 
-    def _handled(self, dispatcher: Dispatcher, cell: HandledSession, result: CallResult | None) -> None:
-        if result is not None and (failure := result.failure) is not None and cell.commit is not None and result.error is None:
+    def _report(self, dispatcher: Dispatcher, handled: HandledSession, result: CallResult | None) -> None:
+        if (
+            result is not None
+            and (failure := result.failure) is not None
+            and handled.commit is not None
+            and result.error is None
+        ):
             what = f"timer {failure.timer!r}" if failure.timer else f"message {failure.seq}"
-            logger.warning("%s has failed at %s (see `trilogue handlers status`): %s", cell.sender, what, failure.reason)
-        dispatcher.handled(cell, result)
+            logger.warning("%s has failed at %s (see `trilogue handlers status`): %s", handled.sender, what, failure.reason)
+        dispatcher.call_reported(handled, result)
 
     def now_us(self) -> int:
         return wall_us()
 
-    async def is_newest(self, cell: HandledSession) -> bool:
-        return (await retry_forever(partial(self._access.heads, [cell.name])))[cell.name] <= cell.number
+    async def is_newest(self, handled: HandledSession) -> bool:
+        return (await retry_forever(partial(self._access.heads, [handled.name])))[handled.name] <= handled.number
 
     async def work(self, session: str, step: str, function: Callable[[], Any]) -> Any:
         result = function() if inspect.iscoroutinefunction(function) else await self._in_thread(function)
@@ -470,11 +487,11 @@ class _PartitionWorker:
             raise error
         return result
 
-    async def keep(self, cell: HandledSession, result: CallResult) -> bool:
+    async def keep(self, handled: HandledSession, result: CallResult) -> bool:
         stored: asyncio.Future[bool] = self._loop.create_future()
         if self._has_ended:
             return False
-        self._now().handled(cell, result._replace(waiter=stored))
+        self._now().call_reported(handled, result._replace(waiter=stored))
         return await stored
 
     async def history(self, session: str, after: int, upto: int) -> list[Message]:

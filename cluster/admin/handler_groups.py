@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from trilogue.actors.protocol.errors import LaunchError, Unavailable, UsageError
 from trilogue.client import Client
 from trilogue.client.connection.discovery import own_namespace
-from trilogue.client.handlers.context import Group
+from trilogue.client.handlers.group import Group
 from trilogue.client.management import group_status, listing, operator_commands, rebuilding
 from trilogue.client.management.rebuilding import RebuildReport
 from trilogue.cluster.app import App

@@ -25,7 +25,7 @@ import ray
 from trilogue.actors.protocol.errors import LaunchError, UsageError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client.connection.discovery import SUPERVISORS, own_namespace
-from trilogue.client.handlers.context import Group
+from trilogue.client.handlers.group import Group
 from trilogue.cluster.actor_classes import Worker
 from trilogue.cluster.control.ray_deployment import ACTOR_OPTIONS
 from trilogue.cluster.files import GATEWAYS

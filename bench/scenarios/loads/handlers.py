@@ -30,7 +30,8 @@ from trilogue.client import Client
 from trilogue.client.client import parts_of
 from trilogue.client.durable.commits import GroupSessionNames, commit_of, unpack
 from trilogue.client.durable.partition_io import PartitionAccess, workers_of
-from trilogue.client.handlers.context import Context, Event
+from trilogue.client.handlers.context import Context
+from trilogue.client.handlers.event import Event
 from trilogue.client.management import operator_commands
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.cluster.app import App

@@ -92,11 +92,13 @@ class StepLog:
     """The steps of one attempt. `stored` has the records of earlier attempts at the same event."""
 
     def __init__(self, host: StepHost, event: object, stored: Mapping[str, bytes]) -> None:
-        self._host, self._event = host, event
+        self._host = host
+        self._event = event
         self._records = self._committed = stored
         self._uses: dict[str, _Use] = {}
         self._unrecorded: list[_Failure] = []
-        self._inputs, self._memory = Inputs(), Memory()
+        self._inputs = Inputs()
+        self._memory = Memory()
         self._mistake: UsageError | None = None
 
     def run(
@@ -189,7 +191,8 @@ class StepLog:
             reason = packed[len(_UNSTORABLE) :].decode(errors="replace") or "the commit is full"
             raise self._fail(f"step {name!r} succeeded and will not run again, but its result cannot be stored: {reason}")
         try:
-            mark = unpack_mark(self._notes()[0].get(name))
+            marks, _ = self._notes()
+            mark = unpack_mark(marks.get(name))
             codec, memory = _results(), self._memory
             return codec.load(packed, memory) if mark is None else codec.decode(unpack(packed), mark, memory)
         except BadValue as error:
@@ -204,8 +207,9 @@ class StepLog:
         new = [one for one in caught if one in self._unrecorded]
         for one in new:
             runs = failures.setdefault(one.name, [])
-            if runs and runs[-1][1] == one.record:
-                runs[-1][0] += 1
+            count, record = runs[-1] if runs else (0, None)
+            if count and record == one.record:
+                runs[-1] = [count + 1, record]
             else:
                 runs.append([1, one.record])
         if new:
@@ -222,7 +226,8 @@ class StepLog:
         if self._records.get(_NOTES) != self._committed.get(_NOTES):
             await self._commit()
         position = 0
-        for count, record in () if use.has_returned else self._notes()[1].get(name, ()):
+        _, failures = self._notes()
+        for count, record in () if use.has_returned else failures.get(name, ()):
             position += count
             if use.failures_seen < position:
                 use.failures_seen += 1

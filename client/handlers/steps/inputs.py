@@ -97,7 +97,8 @@ def _snapshot(value: Any, seen: dict[int, tuple[Any, Any]], depth: int = 0) -> A
     if id(value) not in seen:
         seen[id(value)] = value, "cycle"
         seen[id(value)] = value, _Opaque(value) if depth > _DEPTH_MAX else _contents(value, seen, depth + 1)
-    return seen[id(value)][1]
+    _, snapshot = seen[id(value)]
+    return snapshot
 
 
 def _contents(value: Any, seen: dict[int, tuple[Any, Any]], depth: int) -> Any:
@@ -108,9 +109,9 @@ def _contents(value: Any, seen: dict[int, tuple[Any, Any]], depth: int) -> Any:
         except ValueError:  # the variable is not bound yet
             return CellType
     if cls is CodeType:
-        return value.co_code, value.co_names, repr([one for one in value.co_consts if type(one) is not CodeType]), [
-            copy(one) for one in value.co_consts if type(one) is CodeType
-        ]  # fmt: skip
+        constants = repr([one for one in value.co_consts if type(one) is not CodeType])
+        nested_code = [copy(one) for one in value.co_consts if type(one) is CodeType]
+        return value.co_code, value.co_names, constants, nested_code
     if isinstance(value, partial | MethodType | BuiltinMethodType | FunctionType):
         return "function", [*map(copy, _parts(value))]
     if isinstance(value, dict):

@@ -7,9 +7,9 @@ from handled.bugs import Bug
 from trilogue.actors.protocol.delivery.result_waiters import ResultWaiters
 from trilogue.actors.session.call_results import CallResults
 from trilogue.client.durable.commits import HandlerCommit
-from trilogue.client.handlers.context import HandlerCall
 from trilogue.client.handlers.method_runner import ActorRunner
 from trilogue.client.workers.dispatcher import Dispatcher
+from trilogue.client.workers.handler_call import HandlerCall
 
 BUGS = {
     # the worker
@@ -18,7 +18,7 @@ BUGS = {
     "results are dropped before they are archived": Bug(0, HandlerCommit, "with_results", "if not is_archived:", "if False:"),
     "archived results reuse a number": Bug(2, HandlerCommit, "with_results", "n + is_due", "1"),
     "a loaded commit is not archived": Bug(
-        10, Dispatcher, "loaded", "commit.writes(self._names, cell.session)", "commit.sends"
+        10, Dispatcher, "loaded", "commit.writes(self._names, handled.session)", "commit.sends"
     ),
     "an operator drops the results": Bug(2, HandlerCommit, "skipped", "_replace(", "_replace(results={}, "),
     "a call that fails after it returned keeps its value": Bug(
@@ -32,7 +32,7 @@ BUGS = {
     "an error is not a result": Bug(1, Dispatcher, "_give_up", "results | answer.results", "results"),
     "an error drops the results before it": Bug(15, Dispatcher, "_give_up", "results | answer.results", "answer.results"),
     "an error is not sent to on_error": Bug(2, Dispatcher, "_give_up", "[*sends, *answer.sends]", "sends"),
-    "a result is not sent to reply_to": Bug(3, ActorRunner, "_finish", "running.sender_id)[0]", "'')[0]"),
+    "a result is not sent to reply_to": Bug(3, ActorRunner, "_finish", "running.sender_id).reply_to", "'').reply_to"),
     "an actor's own schedule is lost": Bug(2, ActorRunner, "schedule_own", "running.timers = ", ""),
     # the SessionActor
     "a repeated call gets no lookup": Bug(10, ResultWaiters, "acked", "if duplicate:", "if False:"),

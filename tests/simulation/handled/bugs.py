@@ -13,8 +13,8 @@ from handled.seeded_run import play
 from trilogue.actors.protocol.delivery.feeds import Feeds
 from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit
 from trilogue.client.durable.partition_io import PartitionAccess
-from trilogue.client.handlers.context import HandlerCall
 from trilogue.client.workers.dispatcher import Dispatcher
+from trilogue.client.workers.handler_call import HandlerCall
 
 SEEDS = 20_000
 
@@ -33,26 +33,31 @@ class Bug(NamedTuple):
 BUGS = {
     "a conflict counts as success": Bug(18, Dispatcher, "written", "not outcome.code and ", ""),
     "a duplicate counts as success": Bug(13, Dispatcher, "written", " and not outcome.duplicate", ""),
-    "a conflict retries with the next number": Bug(0, Dispatcher, "written", "cell.commit = None", "cell.number += 1"),
+    "a conflict retries with the next number": Bug(0, Dispatcher, "written", "handled.commit = None", "handled.number += 1"),
     "the newest commit is trimmed": Bug(
-        0, Dispatcher, "written", "write.first_n))\n    if cell is None", "write.first_n + 1))\n    if cell is None"
+        0, Dispatcher, "written", "write.first_n))\n    if handled is None", "write.first_n + 1))\n    if handled is None"
     ),
     "sends leave before their commit": Bug(
-        2, Dispatcher, "_commit", "self._write(", "cell.unsent = commit.sends; self._send(cell); self._write("
+        2, Dispatcher, "_commit", "self._write(", "handled.unsent = commit.sends; self._send(handled); self._write("
     ),
     "the next commit does not wait for sends": Bug(
-        1, Dispatcher, "_advance", "elif cell.unsent:", "elif cell.unsent and commit and cell.head <= commit.cursor:"
+        1, Dispatcher, "_advance", "elif handled.unsent:", "elif handled.unsent and commit and handled.head <= commit.cursor:"
     ),
-    "a loaded commit is not sent again": Bug(2, Dispatcher, "loaded", "commit.writes(self._names, cell.session)", "()"),
-    "a send without a response is dropped": Bug(18, Dispatcher, "_sent", "self.effects.append(write)", "self._responded(cell)"),
+    "a loaded commit is not sent again": Bug(2, Dispatcher, "loaded", "commit.writes(self._names, handled.session)", "()"),
+    "a send without a response is dropped": Bug(
+        18, Dispatcher, "_sent", "self.effects.append(write)", "self._responded(handled)"
+    ),
     "a send is numbered when it leaves": Bug(1, Dispatcher, "_send", "= send\n", "= send[0], self.now_us, 1, send[3]\n"),
     "forgotten numbers begin at 1 again": Bug(7, HandlerCommit, "sending", "else number", "else 1"),
     "an operator drops the sends": Bug(246, HandlerCommit, "paused", "_replace(", "_replace(sends=(), "),
     "no second alarm is set": Bug(86, Dispatcher, "_begin_next", "commit.timers and not commit.alarm_us", "False"),
     "a trimmed commit is not looked up again": Bug(262, PartitionAccess, "newest", "if head != heads[session]", "if False"),
     "commits are stored in another partition": Bug(
-        10, GroupSessionNames, "commits", "self._here(",
-        "GroupSessionNames('g', (self.partition + 1) % self.partitions, self.partitions)._here("
+        10,
+        GroupSessionNames,
+        "commits",
+        "self._here(",
+        "GroupSessionNames('g', (self.partition + 1) % self.partitions, self.partitions)._here(",
     ),
     "expired messages are handled again": Bug(1763, Dispatcher, "loaded", "if number:", "if False:"),
     "feed batches with a gap are kept": Bug(58, Dispatcher, "_keep", "not follows or ", ""),
@@ -60,30 +65,35 @@ BUGS = {
     "a checkpoint omits busy sessions": Bug(79, Dispatcher, "_write_checkpoint", "self._span, busy,", "self._span, {},"),
     "a checkpoint forgets where to begin": Bug(86, Dispatcher, "checkpoint_loaded", "session, begins_after)", "session)"),
     "a new pattern ignores old messages": Bug(9, Dispatcher, "checkpoint_loaded", "else self._begin", "else frame"),
-    "a parked session leaves no note": Bug(11, Dispatcher, "_commit", "(self._names.parked, cell.session.encode())", ""),
-    "an alarm trusts the commit in memory": Bug(1, Dispatcher, "_fire_alarm", "= True,", "= cell.commit is None,"),
+    "a parked session leaves no note": Bug(11, Dispatcher, "_commit", "(self._names.parked, handled.session.encode())", ""),
+    "an alarm trusts the commit in memory": Bug(1, Dispatcher, "_fire_alarm", "= True,", "= handled.commit is None,"),
     "alarm spans are skipped": Bug(2, Dispatcher, "tick", "min(span, self._span + 1)", "span"),
     "alarms that come during a read are dropped": Bug(1, Dispatcher, "_take_alarms", "self._loading.last", "self._span"),
     "alarms are trimmed when they are read": Bug(
-        221, Dispatcher, "alarms_loaded", "self._take_alarms(run)",
-        "self._take_alarms(run); self.effects.append(TrimSessionEffect(run[1], run[4] + 1))",
+        221,
+        Dispatcher,
+        "alarms_loaded",
+        "self._take_alarms(run)",
+        "self._take_alarms(run); self.effects.append(TrimSessionEffect(run.session, run.first_seq + 1))",
     ),
     "a timer is kept after it fires": Bug(2, HandlerCall, "run", "self.drop_timer(self._effect.timer)", "pass"),
     "a timer comes before a message with steps": Bug(
         2413, Dispatcher, "_begin_next", "commit.steps or (claim is not None and commit.steps_timer)", "False"
     ),
-    "a step is not stored": Bug(77, HandlerCall, "keep", "not await self.host.keep(self.cell, self._result())", "False"),
+    "a step is not stored": Bug(77, HandlerCall, "keep", "not await self.host.keep(self.handled, self._result())", "False"),
     "sends of a failed event leave": Bug(1, HandlerCall, "_result", "self.sends[: self._done_sends]", "self.sends"),
     "the feed forgets what it has dropped": Bug(25, Feeds, "_above", "max(one.came_at, self._dropped)", "one.came_at"),
     "a claim is ignored": Bug(44, Dispatcher, "_begin_next", "claim.token != self._token", "False"),
     "a step begins without a claim": Bug(44, HandlerCall, "check_newest", "if self.can_claim:", "if False:"),
     "a stored step ends the claim": Bug(44, Dispatcher, "_take_result", "claim=claim)", "claim=claim if is_claim else None)"),
-    "a claim never expires": Bug(13, Dispatcher, "checked", "cell.expired_claim = cell.number", "pass"),
-    "a changed commit is not loaded": Bug(10, Dispatcher, "checked", "cell.commit = None", "pass"),
-    "deaths are not counted": Bug(77, Dispatcher, "_take_result", "_deaths(cell, last) if is_claim else 0", "0"),
+    "a claim never expires": Bug(13, Dispatcher, "checked", "handled.expired_claim = handled.number", "pass"),
+    "a changed commit is not loaded": Bug(10, Dispatcher, "checked", "handled.commit = None", "pass"),
+    "deaths are not counted": Bug(77, Dispatcher, "_take_result", "_deaths(handled, last) if is_claim else 0", "0"),
     "suspect messages share a call": Bug(293, Dispatcher, "_guarded", "1 if is_suspect else ", ""),
     "a careful worker does not claim": Bug(13, Dispatcher, "_guarded", "is_suspect and not self.is_careful", "is_suspect"),
-    "a hung call is not cancelled": Bug(10, Dispatcher, "_watch_call", "self.effects.append(CancelCallEffect(cell))", "pass"),
+    "a hung call is not cancelled": Bug(
+        10, Dispatcher, "_watch_call", "self.effects.append(CancelCallEffect(handled))", "pass"
+    ),
     "an operator's alarm checks no call": Bug(10, Dispatcher, "_fire_alarm", "must_check = True", "must_check = False"),
     "a full worker checks no call": Bug(61, Dispatcher, "still_running", "not self._has_room", "not self.is_owner"),
     "a retry never becomes due": Bug(1, Dispatcher, "_begin_next", "not 0 < parked.retry_us <= self.now_us", "True"),
@@ -91,7 +101,7 @@ BUGS = {
     "a dead letter is not sent": Bug(1, Dispatcher, "_give_up", "[*sends, (target, encoded)]", "sends"),
     "a dead letter's event is not skipped": Bug(1, Dispatcher, "_give_up", "skipped()", "retried()"),
     "an unresponsive worker keeps its partition": Bug(222, Feeds, "_first", "one.since_ms <= silent_ms", "False"),
-}  # fmt: skip
+}
 
 
 @contextmanager

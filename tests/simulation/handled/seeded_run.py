@@ -18,7 +18,7 @@ from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.session.retention import expiry_rules
 from trilogue.client.durable.commits import AT_ONCE, SPAN_US, WRITER, Checkpoint, GroupSessionNames, commit_of, pack, unpack
-from trilogue.client.handlers.context import Group
+from trilogue.client.handlers.group import Group
 from trilogue.client.handlers.retries import RetryPolicy
 
 GROUP = "g"
@@ -247,7 +247,7 @@ class HandlerRun:
 
     def _pause_hung_calls(self) -> bool:
         workers = [worker for worker in self._workers if worker.held is None]
-        hung = sorted({cell.session for worker in workers for shell in worker.shells for cell in shell.calls})
+        hung = sorted({handled.session for worker in workers for shell in worker.shells for handled in shell.calls})
         for session in hung:
             self.world.spawn(self._operate(session, pauses=True))
         self._drain()

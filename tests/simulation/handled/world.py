@@ -34,10 +34,11 @@ from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite,
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.client.durable.commits import GroupSessionNames
 from trilogue.client.durable.partition_io import PartitionAccess
-from trilogue.client.handlers.context import Group, HandlerCall
+from trilogue.client.handlers.group import Group
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.client.workers import effects as rules
 from trilogue.client.workers.dispatcher import Dispatcher
+from trilogue.client.workers.handler_call import HandlerCall
 
 BEGIN_US = 1_766_000_000_000_000
 
@@ -250,9 +251,11 @@ class Shell:
         for effect in dispatcher.effects:
             self._world.covered[type(effect).__name__] += 1
             if isinstance(effect, rules.CallHandlerEffect):
-                self.calls[effect.cell] = HandlerCall(effect, self)
+                self.calls[effect.handled] = HandlerCall(effect, self)
             call = (
-                self.calls.get(effect.cell) if isinstance(effect, (rules.CallHandlerEffect, rules.CancelCallEffect)) else None
+                self.calls.get(effect.handled)
+                if isinstance(effect, (rules.CallHandlerEffect, rules.CancelCallEffect))
+                else None
             )
             self._world.spawn(self._do(effect, call), self._worker)
         dispatcher.effects.clear()
@@ -281,25 +284,25 @@ class Shell:
                 self.happen(dispatcher.consume_feed, above, fed.upto, [run for page in fed.pages for run in unpack_items(page)])
 
     def _end(self, call: HandlerCall | None, result: rules.CallResult | None) -> None:
-        if call is not None and self.calls.get(call.cell) is call:
-            del self.calls[call.cell]
+        if call is not None and self.calls.get(call.handled) is call:
+            del self.calls[call.handled]
             call.is_over = True
-            self.happen(self.dispatcher.handled, call.cell, result)
+            self.happen(self.dispatcher.call_reported, call.handled, result)
 
     def sweep(self) -> None:
         """Run the periodic sweep: slow calls claim their sessions, and a worker that lost the partition renews its claims."""
-        for cell, call in [*self.calls.items()]:
+        for handled, call in [*self.calls.items()]:
             if call.can_claim:
                 self._world.spawn(call.claim(), self._worker)
             else:
-                self.happen(self.dispatcher.still_running, cell)
+                self.happen(self.dispatcher.still_running, handled)
 
     async def _check(self, effect: rules.CheckCommitEffect) -> None:
         holder = self._world.alive.get(effect.claim.worker) if effect.claim else None
         if holder is not None:  # Polling takes time, and much more if nothing else can end the wait.
             calls = holder.shells[self._names.partition].calls if holder.held is None else ()
-            self._world.now_us += 10_000 if any(cell.session == effect.cell.session for cell in calls) else 200_000
-        head = (await self._home.heads([effect.cell.name]))[effect.cell.name]
+            self._world.now_us += 10_000 if any(handled.session == effect.handled.session for handled in calls) else 200_000
+        head = (await self._home.heads([effect.handled.name]))[effect.handled.name]
         self.happen(self.dispatcher.checked, effect, head, holder is not None)
 
     async def _do(self, effect: rules.Effect, call: HandlerCall | None) -> None:
@@ -315,15 +318,17 @@ class Shell:
                 self._end(call, None)
             case rules.CheckCommitEffect():
                 await self._check(effect)
-            case rules.LoadCommitEffect(cell, with_head):
-                head = (await home.heads([cell.session]))[cell.session] if with_head else 0
-                self.happen(dispatcher.loaded, cell, *(await self._world.home_of(cell.name).newest([cell.name]))[0], head)
-            case rules.ReadMessagesEffect(cell, after, upto):
-                self.happen(dispatcher.read, effect, *await home.read([SeqRange(cell.session, after, upto)]))
+            case rules.LoadCommitEffect(handled, with_head):
+                head = (await home.heads([handled.session]))[handled.session] if with_head else 0
+                self.happen(
+                    dispatcher.loaded, handled, *(await self._world.home_of(handled.name).newest([handled.name]))[0], head
+                )
+            case rules.ReadMessagesEffect(handled, after, upto):
+                self.happen(dispatcher.read, effect, *await home.read([SeqRange(handled.session, after, upto)]))
             case rules.ResumeCallEffect(waiter, is_stored):
                 waiter.set(is_stored)
-            case rules.DelayEffect(cell, _):
-                self.happen(dispatcher.delay_ended, cell)
+            case rules.DelayEffect(handled, _):
+                self.happen(dispatcher.delay_ended, handled)
             case rules.TrimSessionEffect(session, before):
                 await self._world.home_of(session).note(TrimRecord(TRIM, session, before, 0))
             case rules.LoadCheckpointEffect(session):
@@ -337,14 +342,14 @@ class Shell:
     def now_us(self) -> int:
         return self._world.now_us + self._worker.wrong_us
 
-    async def is_newest(self, cell: rules.HandledSession) -> bool:
-        return (await self._home.heads([cell.name]))[cell.name] <= cell.number
+    async def is_newest(self, handled: rules.HandledSession) -> bool:
+        return (await self._home.heads([handled.name]))[handled.name] <= handled.number
 
     async def work(self, session: str, step: str, function: Callable[[], Any]) -> Any:
         for _ in range(self._world.dice.choice((0, 3, 10))):
             await Answer(None)
         return await Answer(await function())
 
-    async def keep(self, cell: rules.HandledSession, result: rules.CallResult) -> bool:
-        self.happen(self.dispatcher.handled, cell, result._replace(waiter=(stored := Answer())))
+    async def keep(self, handled: rules.HandledSession, result: rules.CallResult) -> bool:
+        self.happen(self.dispatcher.call_reported, handled, result._replace(waiter=(stored := Answer())))
         return await stored

@@ -19,7 +19,7 @@ import uvloop
 from recording_handler import RecordingHandler
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.client import Client, Limits
-from trilogue.client.handlers.context import Group
+from trilogue.client.handlers.group import Group
 from trilogue.client.workers.worker import HandlerWorker
 
 GROUP = "diary"

@@ -13,7 +13,7 @@ import pytest
 
 from trilogue.actors.config import Credentials, SessionConfig, StoreConfig, made_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.client.handlers.context import Handler
+from trilogue.client.handlers.group import Handler
 from trilogue.client.handlers.retries import RetryPolicy
 from trilogue.cluster.actor_classes import Place
 from trilogue.cluster.files import ClusterRecord, Desired, Places, RayRun, RunFile, fields_of, record_of

@@ -15,9 +15,9 @@ import pytest
 
 from in_process_system import PARTITIONS, System, in_system
 from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.pattern_relations import covers
 from trilogue.client import SessionParked, TerminalError, UsageError
 from trilogue.client.durable.commits import HandlerCommit, commit_of
-from trilogue.client.handlers.patterns import covers
 from trilogue.client.management import group_status, operator_commands
 from trilogue.cluster import App, Context, DeadLetter, Event, RetryPolicy
 

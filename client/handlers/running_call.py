@@ -1,0 +1,78 @@
+"""The interfaces between the code of this package and the worker that runs it (``workers.handler_call``)."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Sequence
+from typing import NamedTuple, Protocol
+
+from trilogue.actors.protocol.format.handler_sessions import Results
+from trilogue.actors.protocol.format.headers import Content
+from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.messages import Message
+from trilogue.client.calls.interface import ActorInterface
+from trilogue.client.durable.commits import Timers
+from trilogue.client.handlers.event import Event
+from trilogue.client.handlers.retries import RetryPolicy
+from trilogue.client.handlers.steps.attempt import StepLog
+
+
+class FailureAnswer(NamedTuple):
+    """The results and sends that report an event's final failure to its caller."""
+
+    results: Results
+    sends: Sequence[tuple[str, bytes]]
+
+
+class MethodRunner(Protocol):
+    """The extra operations that a worker needs for an actor class. ``method_runner`` implements and documents them."""
+
+    interface: ActorInterface
+    concurrency: int | None
+
+    def prepare(self) -> None: ...
+    def may_wait(self, body: bytes) -> bool: ...
+    def schedule_own(self, running: RunningCall, body: bytes) -> None: ...
+    def retry_of(self, sender_id: str, body: bytes) -> RetryPolicy: ...
+    def answer_failure(
+        self, seq: int, sender_id: str, body: bytes, error: BaseException | None, reason: str
+    ) -> FailureAnswer | None: ...
+    async def read(self, session: str, state: bytes, body: bytes) -> bytes: ...
+
+
+class RunningCall(Protocol):
+    """One call of a handler, as its `Context` and an actor's `MethodRunner` see it."""
+
+    session: str
+    own_sender: str  # The sender name of the handler's messages.
+    runner: MethodRunner | None  # None for a plain handler.
+    is_async: bool
+    limits: Limits
+    event: Event  # The current event.
+    sender_id: str  # The current event's sender id, if the event is a message.
+    cursor: int  # The last handled seq.
+    is_answered: bool  # True if a failure of the current event is reported to its caller.
+    is_over: bool
+    # What the next commit will contain. These include the current event's changes.
+    timers: Timers
+    sends: list[tuple[str, Content]]
+    results: dict[int, bytes]  # The outcomes of an actor's awaited calls.
+    sends_bytes: int  # The size of `sends` and `results`.
+
+    @property
+    def committed_state(self) -> bytes:
+        """The serialized state before the current event."""
+
+    def now_us(self) -> int:
+        """Return the Unix time in microseconds."""
+
+    def has_newer(self) -> bool:
+        """Return whether the worker knows of a message after the current event, other than the handler's own."""
+
+    def drop_timer(self, name: str) -> bool:
+        """Remove a timer, and return whether it existed."""
+
+    def step_log(self) -> StepLog:
+        """Return the current event's `StepLog`."""
+
+    def history(self, last: int) -> Awaitable[list[Message]]:
+        """Return the session's `last` untrimmed messages up to the current event."""

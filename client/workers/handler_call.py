@@ -1,0 +1,284 @@
+"""Runs a handler on its events, and builds the result for the ``dispatcher``.
+
+A *call* runs a handler on one timer, or on the pending messages in order. It does all I/O through its `Host`. Rules:
+
+1. The state is serialized and deserialized after each event. So a crash between two events does not change what the handler
+   sees. If a state cannot be stored, the event that produced it fails.
+2. If an event fails, only its steps are committed. The events before it are committed in full.
+3. A step's result is stored before the handler sees it, in the same commit as the results of all earlier events.
+4. The first step claims the session. No step begins if another worker has written a newer commit, because that worker may
+   already have run the step.
+5. A call takes no further message once it has run for `call_ms`, has run a step, or has half filled its commit.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import nullcontext
+from itertools import islice
+from typing import Any, Final, Protocol
+
+from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
+from trilogue.actors.protocol.format.headers import Content
+from trilogue.actors.protocol.ids import sender_of
+from trilogue.actors.protocol.invariants import InvariantBroken, require
+from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.messages import Message
+from trilogue.client import tracing
+from trilogue.client.durable.commits import Parked, Timers, pack
+from trilogue.client.durable.states import StateCodec
+from trilogue.client.handlers.context import Context
+from trilogue.client.handlers.event import Event, EventWithHeaders
+from trilogue.client.handlers.retries import attempts_allowed_by
+from trilogue.client.handlers.running_call import MethodRunner
+from trilogue.client.handlers.steps.attempt import StepLog
+from trilogue.client.handlers.tracebacks import traceback_of
+from trilogue.client.workers.effects import CallHandlerEffect, CallResult, Claiming, HandledSession
+
+# A call with more messages than this always gets an asyncio task. That is cheaper than checking each for an async method.
+BODIES_CHECKED_MAX: Final = 16
+_new = tuple.__new__
+
+
+class Superseded(BaseException):
+    """Another worker has taken over the session, so this call's results are discarded. Handlers must not catch this."""
+
+
+class Host(Protocol):
+    """The worker services that a handler call uses."""
+
+    limits: Limits
+
+    def now_us(self) -> int:
+        """Return the Unix time in microseconds."""
+
+    async def is_newest(self, handled: HandledSession) -> bool:
+        """Return whether the commit that this worker has cached is the session's newest."""
+
+    async def work(self, session: str, step: str, function: Callable[[], Any]) -> Any:
+        """Call a step's function without blocking other sessions."""
+
+    async def keep(self, handled: HandledSession, result: CallResult) -> bool:
+        """Commit what the handler call has produced so far, and return whether the commit succeeded."""
+
+    async def history(self, session: str, after: int, upto: int) -> list[Message]:
+        """Return the untrimmed messages with `after` < seq <= `upto`, retrying until the system responds."""
+
+
+class HandlerCall:
+    """One call of a handler. `RunningCall` documents the public attributes."""
+
+    event: Event
+
+    def __init__(self, effect: CallHandlerEffect, host: Host) -> None:
+        commit = effect.commit
+        self.handled = handled = effect.handled
+        self.host = host
+        self.limits = host.limits
+        self.session = handled.session
+        self.own_sender = handled.sender
+        self.runner: MethodRunner | None = handled.handler.runner
+        self.is_async: bool = handled.handler.is_async
+        self.cursor = commit.cursor
+        self.timers: Timers = commit.timers
+        self.sends: list[tuple[str, Content]] = []
+        self.results: dict[int, bytes] = {}
+        self.sends_bytes = 0
+        self.sender_id = ""
+        self.is_answered = False
+        self.is_over = False
+        self.outcome: CallResult | None = None  # The return value of `run`.
+        self._effect = effect
+        # What the finished events have produced.
+        self._done_state = commit.state
+        self._done_timers = commit.timers
+        self._done_sends = 0
+        self._steps: Mapping[str, bytes] = commit.steps
+        self._log: StepLog | None = None
+        self._claimed_at = -1  # The last handled seq when this call last claimed the session.
+
+    async def run(self) -> CallResult:
+        """Handle the events, capturing any handler exception in the result. Never suspends unless the handler is async."""
+        handler = self.handled.handler
+        limits = self.limits
+        now_us = self.host.now_us
+        function = handler.function
+        context = Context(self)
+        codec = StateCodec(handler.state)
+        if tracing.spans is not None:
+            function = tracing.spans.around(function, handler.pattern, is_async=handler.is_async)
+        end_us = now_us() + 1000 * limits.call_ms
+        try:
+            context.state = codec.load(self._done_state)
+            if self._effect.timer:
+                self.drop_timer(self._effect.timer)
+            for event in self._events():
+                self.event = event
+                returned = function(event, context)
+                if handler.is_async:
+                    await returned
+                elif returned is not None and inspect.isawaitable(returned):
+                    raise UsageError("the handler returned an awaitable: write it as `async def`")
+                if self._log is not None:
+                    self._log.finish()
+                state, context.state = codec.save(context.state)
+                size = len(state) + self.sends_bytes + (len(pack(self.timers)) if self.timers else 0)
+                is_full = 2 * size > limits.commit_bytes_max or 2 * len(self.sends) > limits.commit_sends_max
+                if is_full:
+                    self._check_room(size)
+                self.cursor = event.seq or self.cursor
+                self._done_state = state
+                self._done_timers = self.timers
+                self._done_sends = len(self.sends)
+                if is_full or self._steps or self._log is not None or now_us() > end_us:
+                    break
+            self._steps = {}
+        except InvariantBroken:
+            raise
+        except BaseException as error:  # Also catches `sys.exit`, `GeneratorExit`, and awaiting a cancelled task.
+            self.outcome = self.end(traceback_of(error), attempts_allowed_by(error))
+            if self.is_answered:
+                self.outcome = self.outcome._replace(error=error)
+        else:
+            self.is_over = True
+            self.outcome = self._result()
+        return self.outcome
+
+    def end(self, reason: str | None = None, attempts_max: int | None = None) -> CallResult:
+        """Abort the current event and return the results to commit. With a `reason`, the event counts as failed."""
+        self.is_over = True
+        if reason is None:
+            return self._result()
+        timer, text = self._effect.timer, reason[-self.host.limits.parked_text_max :]
+        failure = Parked(text, self.host.now_us(), self.cursor + (not timer), timer)
+        return self._result(failure)._replace(attempts_max=attempts_max)
+
+    @property
+    def committed_state(self) -> bytes:
+        """The serialized state before the current event."""
+        return self._done_state
+
+    def now_us(self) -> int:
+        """See `RunningCall`."""
+        return self.host.now_us()
+
+    def has_newer(self) -> bool:
+        """See `RunningCall`."""
+        seq = self.event.seq or self.cursor
+        later = (run for run in reversed(self.handled.waiting) if run.first_seq + len(run.bodies) - 1 > seq)
+        return any(sender_of(run.sender_id) != self.own_sender for run in later)
+
+    def history(self, last: int) -> Awaitable[list[Message]]:
+        """See `RunningCall`."""
+        upto = self.event.seq or self.cursor
+        return self.host.history(self.session, max(0, upto - last), upto)
+
+    def drop_timer(self, name: str) -> bool:
+        """Remove a timer, and return whether it existed."""
+        timers, self.timers = self.timers, {other: timer for other, timer in self.timers.items() if other != name}
+        return name in timers
+
+    @property
+    def can_claim(self) -> bool:
+        """Whether the call is running, is allowed to claim the session, and has not yet claimed it for this event."""
+        return not self.is_over and self._claimed_at != self.cursor and self._effect.claiming is not Claiming.NEVER
+
+    async def claim(self) -> None:
+        """Commit the finished events with a claim on the session. If that commit fails, the call is over."""
+        if not self.can_claim:
+            return
+        result = self._result()._replace(is_claim=True)
+        if await self.host.keep(self.handled, result):
+            self._claimed_at = result.cursor
+        else:
+            self.is_over = True
+
+    def step_log(self) -> StepLog:
+        """Return the current event's `StepLog`.
+
+        A call needs only one log, because the call ends after any event that has a step.
+        """
+        if self._log is None:
+            self._log = StepLog(self, self.event, self._steps)
+        return self._log
+
+    async def check_newest(self, event: Event) -> None:
+        """See `StepHost`."""
+        self.check_current(event)
+        if self.can_claim:
+            await self.claim()
+            self.check_current(event)
+        elif not await self.host.is_newest(self.handled):
+            await self.keep(event)  # This commit will conflict, so the dispatcher will reload the session.
+
+    async def work(self, name: str, function: Callable[[], Any]) -> Any:
+        """See `StepHost`."""
+        with nullcontext() if tracing.spans is None else tracing.spans.step(name):
+            return await self.host.work(self.session, name, function)
+
+    def record_steps(self, records: Mapping[str, bytes]) -> None:
+        """See `StepHost`."""
+        self._check_room(len(self._done_state) + self.sends_bytes + len(pack((self._done_timers, records))))
+        self._steps = records
+
+    async def keep(self, event: Event) -> None:
+        """See `StepHost`."""
+        self.check_current(event)
+        if not await self.host.keep(self.handled, self._result()):
+            self.is_over = True
+        self.check_current(event)
+
+    def check_current(self, event: Event) -> None:
+        """Raise `Superseded` unless `event` is the current event.
+
+        This keeps a leftover task from recording steps for another event.
+        """
+        if self.is_over or event is not self.event:
+            raise Superseded
+
+    def _result(self, failure: Parked | None = None) -> CallResult:
+        sends = self.sends[: self._done_sends]
+        self.sends = self.sends[self._done_sends :]
+        self._done_sends = 0
+        results, self.results = self.results, {}
+        results.pop(self.cursor + 1, None)  # The event may have failed after its method returned.
+        return CallResult(
+            self.cursor, self._done_state, self._done_timers, self._steps, self._effect.timer, sends, results, failure
+        )
+
+    def _events(self) -> Iterator[Event]:
+        handled, commit, timer, runs, _, _ = self._effect
+        if timer:
+            due_us, body = commit.timers[timer]
+            yield Event(handled.session, 0, handled.sender, body, False, timer, due_us)
+        for first_seq, sender_id, stored_at_us, bodies, _, headers in runs:
+            sender, seq = sender_of(sender_id), self.cursor + 1
+            own, self.sender_id = sender == handled.sender, sender_id
+            require(first_seq <= seq < first_seq + len(bodies), "a call's messages follow each other")
+            for body in bodies[seq - first_seq :]:
+                fields = handled.session, seq, sender, body, own, "", stored_at_us
+                packed = headers[seq - first_seq] if headers else b""
+                yield EventWithHeaders.of(fields, packed) if packed else _new(Event, fields)
+                seq += 1
+
+    def _check_room(self, size_bytes: int) -> None:
+        limits = self.limits
+        if size_bytes > limits.commit_bytes_max:
+            text = f"state, timers, steps, sends and results take {size_bytes:,} bytes"
+            raise MessageTooLarge(
+                f"{text}, but a commit holds {limits.commit_bytes_max:,}: keep large things in a session, or elsewhere"
+            )
+        if len(self.sends) > limits.commit_sends_max:
+            text = f"{len(self.sends):,} sends exceed the limit of {limits.commit_sends_max:,} per commit"
+            raise MessageTooLarge(f"{text}: send the others from a timer")
+
+
+def may_wait(effect: CallHandlerEffect) -> bool:
+    """Return whether this call of an async handler can suspend. It cannot if it runs only non-async methods of an actor."""
+    if (runner := effect.handled.handler.runner) is None:
+        return True
+    if effect.timer:
+        return bool(runner.may_wait(effect.timer_body))
+    bodies = [*islice((body for run in effect.runs for body in run.bodies), BODIES_CHECKED_MAX + 1)]
+    return len(bodies) > BODIES_CHECKED_MAX or any(map(runner.may_wait, bodies))

@@ -1,4 +1,4 @@
-"""Set-up shared by all test levels: Hypothesis profiles, `--guarantee`, and a guard that keeps Ray out of the fast levels.
+"""Set-up shared by all test levels: Hypothesis profiles, options that select tests, and a guard against Ray.
 
 A test in `unit` or `simulation` that imports Ray fails immediately, with a message that names the right level. This module must
 not import Ray either, because that takes a second.
@@ -9,6 +9,7 @@ from __future__ import annotations
 import gc
 import signal
 import sys
+import time
 from collections.abc import Generator
 from pathlib import Path
 from typing import Any, NoReturn
@@ -18,6 +19,7 @@ from hypothesis import HealthCheck, settings
 
 from guarantees import GUARANTEES
 from redis_server import new_server, redis_binary  # noqa: F401  (fixtures for all test levels)
+from selection import is_selected
 from sizes import CI_EXAMPLES, FULL_EXAMPLES
 
 # Machines are shared, so a slow example is not a failure. Runs are derandomised and use no database, so results are the same in
@@ -29,6 +31,7 @@ settings.register_profile(
 settings.register_profile("trilogue", settings.get_profile("full"), max_examples=CI_EXAMPLES)
 settings.load_profile("trilogue")
 
+BEGAN_S = time.monotonic()
 WITHOUT_RAY = [Path(__file__).parent / level for level in ("unit", "model", "simulation")]
 WHERE = "Ray is not allowed on this test level: move the test to tests/integration (see tests/README.md)"
 
@@ -47,6 +50,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--guarantee", action="append", choices=GUARANTEES, help="run only the tests of this guarantee; may be repeated"
     )
+    parser.addoption("--share", metavar="K/N", help="run only every Nth of the selected tests, beginning with the Kth")
+    parser.addoption("--start-within", type=float, metavar="SECONDS", help="skip the tests that would start after this time")
 
 
 def pytest_configure() -> None:
@@ -76,16 +81,28 @@ def guarantees_of(item: pytest.Item) -> set[str]:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Generator[None, None, None]:
-    """Apply `--guarantee`, and group and order the tests for `--dist loadgroup`."""
+    """Mark the `quick` tests, apply `--guarantee` and `--share`, and group and order the tests for `--dist loadgroup`."""
     if wanted := set(config.getoption("guarantee") or ()):
         config.hook.pytest_deselected(items=[item for item in items if not wanted & guarantees_of(item)])
         items[:] = [item for item in items if wanted & guarantees_of(item)]
     for item in items:
         item.add_marker(pytest.mark.xdist_group(group_of(item)))
+        if is_selected(item.nodeid) and not item.get_closest_marker("long"):
+            item.add_marker(pytest.mark.quick)
     yield
+    if share := config.getoption("share"):
+        number, shares = map(int, share.split("/"))
+        config.hook.pytest_deselected(items=[item for k, item in enumerate(items) if k % shares != number - 1])
+        items[:] = items[number - 1 :: shares]
     if config.getoption("loadgroup", False):  # xdist sets this in its workers.
         ranks = {group: rank for rank, group in enumerate(SLOWEST_GROUPS)}
         items.sort(key=lambda item: ranks.get(group_of(item), len(ranks)))
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    limit_s = item.config.getoption("start_within")
+    if limit_s is not None and time.monotonic() - BEGAN_S > limit_s:
+        pytest.skip(f"the {limit_s:g} s of --start-within are over")
 
 
 class RayIsRefused:

@@ -28,6 +28,7 @@ from local_system.campaign import seed_of_this_run
 from local_system.gateway import LocalGateway
 from local_system.system import COMMAND_TIMEOUT_S, LocalSystem
 from local_system.waiting import eventually
+from sizes import full_size
 from trilogue.client import Client
 from trilogue.cluster.locate import locate
 
@@ -48,10 +49,10 @@ def test_a_small_bank_survives_a_kill_of_each_kind_of_process(tmp_path: Path) ->
 
 
 @pytest.mark.long
-def test_a_bank_of_a_thousand_accounts_survives_a_hundred_kills() -> None:
-    """`TRILOGUE_BANK_KILLS` sets another number of kills."""
+@pytest.mark.parametrize("kills", [12, full_size(100)])
+def test_a_bank_of_a_thousand_accounts_survives_kills(kills: int) -> None:
     with LocalSystem(2) as system, Bank(system, locate(None, system.data).addresses, 1_000, callers=4, gateways=2) as bank:
-        bank.survive(int(os.environ.get("TRILOGUE_BANK_KILLS", "100")), partial(ray_actor_killer, system))
+        bank.survive(kills, partial(ray_actor_killer, system))
 
 
 def bare_actor_killer(system: BareSystem, role: str, dice: Random) -> Callable[[], None]:

@@ -15,6 +15,7 @@ from batch_load import KINDS, BatchLoad
 from local_system.bare import PATIENCE_S, BareSystem, serving
 from local_system.campaign import seed_of_this_run
 from local_system.waiting import eventually
+from sizes import full_size
 from trilogue.actors.protocol.limits import MIB
 
 VICTIMS = ("writer", "store", "writer", "writer and store", "writer", "store", "everything")
@@ -38,7 +39,7 @@ def kill(system: BareSystem, victims: str, writer: str, rng: Random) -> str:
     return writer
 
 
-@pytest.mark.parametrize("kills", [1, pytest.param(50, marks=pytest.mark.long)])
+@pytest.mark.parametrize("kills", [1, full_size(50)])
 @pytest.mark.guarantee("G19")
 def test_no_batch_is_partly_visible_or_stored_twice_while_processes_are_killed(tmp_path: Path, kills: int) -> None:
     seed, is_over = seed_of_this_run(), Event()

@@ -15,6 +15,7 @@ from features.load import FeatureLoad
 from local_system.bare import NEW, PATIENCE_S, TOKEN, BareSystem
 from local_system.campaign import seed_of_this_run
 from local_system.waiting import eventually
+from sizes import full_size
 from trilogue.client import Limits, RetentionRule
 
 from .test_batches_under_kills import VICTIMS, kill
@@ -24,7 +25,7 @@ RULES = (RetentionRule("order-*"), RetentionRule("log-*", last=5), RetentionRule
 
 @pytest.mark.long
 @pytest.mark.guarantee("G15", "G17", "G18", "G19", "G20")
-@pytest.mark.parametrize("kills", [7, 50])
+@pytest.mark.parametrize("kills", [7, full_size(50)])
 def test_all_features_used_at_once_keep_their_guarantees_while_processes_are_killed(tmp_path: Path, kills: int) -> None:
     seed, is_over = seed_of_this_run(), Event()
     print(f"TRILOGUE_FAULT_SEED={seed}")

@@ -1,6 +1,6 @@
 """A client sends steadily over a link that is repeatedly up for 2 s and down for 5 s (G4, G5, G10).
 
-Every message must be stored once and in order, and reconnects must back off. The short test runs in `make test`; the long one
+Every message must be stored once and in order, and reconnects must back off. The short test runs in each CI run; the long one
 takes five minutes. Both use real processes without Ray, and a proxy in front of the client that counts connection attempts.
 """
 

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from local_system.bare import BareSystem, serving
+from sizes import full_size
 
 pytestmark = pytest.mark.guarantee("G17")
 SESSIONS, BURSTS = 50, 20
@@ -49,7 +50,7 @@ async def follow_through_kills(system: BareSystem, rounds: int) -> None:
     assert received == sent
 
 
-@pytest.mark.parametrize("rounds", [1, pytest.param(20, marks=pytest.mark.long)])
+@pytest.mark.parametrize("rounds", [1, full_size(20)])
 def test_a_pattern_reader_gets_each_message_once_while_processes_are_killed(tmp_path: Path, rounds: int) -> None:
     with serving(tmp_path) as system:
         asyncio.run(follow_through_kills(system, rounds))

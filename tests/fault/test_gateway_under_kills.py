@@ -26,6 +26,7 @@ from local_system.gateway import LocalGateway
 from local_system.system import COMMAND_TIMEOUT_S, LocalSystem
 from local_system.waiting import eventually
 from redis_server import missing
+from sizes import full_size
 from trilogue.client import SyncClient
 
 SOURCES, INSTALLED = Path(__file__).parents[1] / "support/durable_streams", Path(sys.prefix, "durable_streams")
@@ -136,7 +137,7 @@ def request_until_served(http: httpx.Client, method: str, path: str, **more: Any
     return eventually(once, COMMAND_TIMEOUT_S, f"{method} {path} is answered")
 
 
-@pytest.mark.parametrize(("sessions", "kills"), [(300, 4), pytest.param(10_000, 20, marks=pytest.mark.long)])
+@pytest.mark.parametrize(("sessions", "kills"), [(300, 4), full_size(10_000, 20)])
 @pytest.mark.guarantee("G2", "G5")
 def test_unread_counts_are_exact_while_writers_stores_and_the_gateway_are_killed(
     system: LocalSystem, gateway: LocalGateway, sessions: int, kills: int

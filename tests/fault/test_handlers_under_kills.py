@@ -18,6 +18,7 @@ from local_system.recording_worker import GROUP, LONGEST_S
 from local_system.system import COMMAND_TIMEOUT_S, LocalSystem
 from local_system.waiting import eventually
 from recording_handler import DOINGS, TARGETS, anomalies_of
+from sizes import full_size
 from trilogue.client import Client
 from trilogue.client.management import group_status, operator_commands
 from trilogue.cluster import App
@@ -61,7 +62,7 @@ class RestartingWorker:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("sessions", "kills", "stops", "actors"), [(100, 10, 2, 1), (3_000, 200, 40, 20)])
+@pytest.mark.parametrize(("sessions", "kills", "stops", "actors"), [(100, 10, 2, 1), full_size(3_000, 200, 40, 20)])
 @pytest.mark.guarantee("G5")
 def test_handler_effects_are_stored_exactly_once_while_processes_are_killed(
     sessions: int, kills: int, stops: int, actors: int

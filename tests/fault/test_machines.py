@@ -14,6 +14,7 @@ from local_system.machines import Machines, Sender, copies_are_apart, until_apar
 from local_system.system import COMMAND_TIMEOUT_S, UP_TIMEOUT_S
 from local_system.waiting import eventually
 from redis_server import missing
+from sizes import full_size
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.bench.harness.redis_process import find_server
 
@@ -315,7 +316,7 @@ def test_a_ray_job_finds_the_system_that_runs_on_its_ray_cluster() -> None:
 
 
 @pytest.mark.timeout(1800 * ROUNDS)
-@pytest.mark.parametrize("nodes", [3, 4])
+@pytest.mark.parametrize("nodes", [3, full_size(4)])
 @pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5", "G11")
 def test_a_cluster_survives_a_simulated_year_of_failures_and_maintenance(nodes: int) -> None:
     """The Ray head and the sender have their own machines. TRILOGUE_ROUNDS=10 simulates ten years."""

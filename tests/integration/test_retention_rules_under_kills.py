@@ -10,6 +10,7 @@ import pytest
 import releases
 from local_system.bare import NEW, PATIENCE_S, BareSystem
 from retention_model import RetentionModel, first_available
+from sizes import full_size
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client import RetentionRule
 
@@ -17,7 +18,7 @@ LOOKS_OFTEN = Limits(retention_look_ms=50, member_grace_ms=500)
 
 
 @pytest.mark.guarantee("G18")
-@pytest.mark.parametrize("kills", [1, pytest.param(10, marks=pytest.mark.long)])
+@pytest.mark.parametrize("kills", [1, full_size(10)])
 def test_each_new_writer_deletes_only_what_its_rules_allow(tmp_path: Path, kills: int) -> None:
     model = RetentionModel(kills)
     model.rules, model.keep_bytes = [["order-*", 0, 0], ["log-*", 0, 2]], 1

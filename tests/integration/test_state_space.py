@@ -15,6 +15,7 @@ import pytest
 
 from local_system.bare import NEW, BareSystem
 from local_system.working import working
+from sizes import full_size
 from trilogue.client import Client
 from trilogue.cluster import App
 
@@ -54,7 +55,7 @@ def settled_sizes(store: Path) -> dict[str, int]:
 
 @pytest.mark.long
 @pytest.mark.timeout(7200)
-@pytest.mark.parametrize("calls", [100_000, 1_000_000])
+@pytest.mark.parametrize("calls", [100_000, full_size(1_000_000)])
 def test_many_calls_with_large_states_use_under_500_mb_after_compaction(tmp_path: Path, calls: int) -> None:
     async def work() -> None:
         async with system.client("caller") as client, working(system, app):

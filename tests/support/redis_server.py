@@ -7,7 +7,7 @@
         server.kill()
         server.restart()
 
-A test that uses `new_server` runs once per installed server in `SERVERS`: the first in `make test`, the others in `make fault`.
+A test that uses `new_server` runs once per installed server in `SERVERS`: the first in each CI run, the others as `long` tests.
 A test that needs a specific server parametrises `redis_binary` with `indirect=True`. The set-up fetches both servers
 (`tests/support/fetch_servers.sh`, `make servers`). REDIS_SERVER and VALKEY_SERVER override their paths.
 """

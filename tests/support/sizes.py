@@ -9,9 +9,14 @@ FULL_EXAMPLES, CI_EXAMPLES = 100, 30
 """The default number of examples of a property test, in the Hypothesis profiles `full` and `trilogue`."""
 
 
+def full_size(*values: object) -> object:
+    """Mark the parameters of a test's largest case, which only `make fault` runs."""
+    return pytest.param(*values, marks=[pytest.mark.long, pytest.mark.full_size])
+
+
 def sizes(argument: str, *, ci: int, long: int) -> pytest.MarkDecorator:
-    """Parametrise a test's `argument`, such as its number of seeds. The second case is marked `long`."""
-    return pytest.mark.parametrize(argument, [ci, pytest.param(long, marks=pytest.mark.long)])
+    """Parametrise a test's `argument`, such as its number of seeds. The second case is the full size."""
+    return pytest.mark.parametrize(argument, [ci, full_size(long)])
 
 
 def examples(full: int) -> int:

@@ -16,6 +16,7 @@ from typing import NamedTuple
 import pytest
 
 from guarantees import GUARANTEES
+from selection import is_selected
 
 ROOT = Path(__file__).parents[2]
 TESTS = ROOT / "tests"
@@ -68,6 +69,11 @@ def test_ci_tests_each_guarantee_on_at_least_two_test_levels(marked: list[tuple[
     in_ci = [(path.parts[0], test.guarantees) for path, test in marked if test.runs_in_ci]
     levels = {name: {level for level, names in in_ci if name in names} for name in GUARANTEES}
     assert {name: found for name, found in levels.items() if len(found) < 2} == {}
+
+
+def test_make_test_checks_each_guarantee(marked: list[tuple[Path, MarkedTest]]) -> None:
+    selected = [test for path, test in marked if test.runs_in_ci and is_selected(f"{path}::{test.name}")]
+    assert {name for test in selected for name in test.guarantees} == {*GUARANTEES}
 
 
 @pytest.mark.parametrize(

@@ -75,7 +75,7 @@ class _Remote:
             logs = ""
         return Place(address, os.getpid(), this_host(), logs)
 
-    async def status(self) -> dict[str, Any]:
+    async def status(self) -> Mapping[str, Any]:
         return await self._actor.status()
 
 

@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from random import Random
-from typing import Any, Final
+from typing import Final
 
 from trilogue.actors.journal.identity import encode_identity
 from trilogue.actors.journal.media.memory_draft import MemoryDraft
 from trilogue.actors.journal.medium import Buffer, Identity, JournalBroken, JournalFull
 from trilogue.actors.protocol.errors import Corrupt
+from trilogue.actors.status import MediumStatus
 
 SEGMENT_BYTES: Final = 1024 * 1024
 SECTOR_BYTES: Final = 512
@@ -135,7 +136,7 @@ class MemoryMedium:
         has_room = self._disk.bytes_free is None or self._disk.bytes_free >= 2 * self.segment_bytes
         return f"{self.name} has room again: the journal is reopened" if full and has_room else ""
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> MediumStatus:
         """Return the free space."""
         return {"bytes_free": self._disk.bytes_free}
 

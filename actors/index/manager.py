@@ -22,7 +22,6 @@ import sqlite3
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from time import monotonic
-from typing import Any
 
 import msgpack
 
@@ -30,6 +29,7 @@ from trilogue.actors.index.disk_index import FILE, DiskIndex, DiskIndexDamaged, 
 from trilogue.actors.index.partition import PartitionIndex, ReadFrame
 from trilogue.actors.protocol.format.watermarks import Watermarks
 from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.status import IndexStatus
 
 logger = logging.getLogger(__name__)
 
@@ -234,7 +234,7 @@ class IndexManager:
 
     # ------------------------------------------------------------------ status
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> IndexStatus:
         """Return the state of the indexes for status output. Thread-safe."""
         return {
             "indexed_upto": {partition: index.upto for partition, index in sorted(self.indexes.copy().items())},

@@ -46,6 +46,7 @@ from trilogue.actors.protocol.errors import ProtocolError, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import encode_at_location, header_of, is_compacted
 from trilogue.actors.protocol.format.frames import ALIGNMENT, HEADER_BYTES
 from trilogue.actors.protocol.invariants import require, violated
+from trilogue.actors.status import JournalStatus
 
 _new = tuple.__new__
 
@@ -358,7 +359,7 @@ class Journal:
         """Return the reason why the process must restart and reopen the journal, or "" if none. Blocking and thread-safe."""
         return self._medium.reason_to_end(self.full)
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> JournalStatus:
         """Return the journal's state for status output."""
         return {
             "directory": str(self.directory),

@@ -15,10 +15,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Protocol
 
 from trilogue.actors.protocol.errors import Corrupt
 from trilogue.actors.protocol.invariants import InvariantBroken
+from trilogue.actors.status import MediumStatus
 
 Buffer = bytes | memoryview
 BLOCK_BYTES = 1024 * 1024
@@ -131,7 +132,7 @@ class Medium(Source, Protocol):
     def reason_to_end(self, full: bool) -> str:
         """Implement `Journal.reason_to_end`. `full` is True if the last append ran out of space."""
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> MediumStatus:
         """Return the backend's state for status output. `bytes_free` is None if space is unlimited."""
 
     def close(self) -> None:

@@ -32,6 +32,7 @@ from trilogue.actors.runtime.counters import Counts
 from trilogue.actors.runtime.event_log import read_own_logs
 from trilogue.actors.runtime.process import aligned_delay_s, spawn
 from trilogue.actors.runtime.tasks import Timer
+from trilogue.actors.status import ServerStatus, TlsMode
 
 logger = logging.getLogger(__name__)
 
@@ -89,11 +90,19 @@ class Server:
         for connection in [*self.connections, *(one for some in self._unauthenticated.values() for one in some)]:
             connection.close("this actor is shutting down")
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> ServerStatus:
         """Return the fields that this server adds to the actor's status."""
-        tls = "mutual" if self._trust.tls and self._trust.mutual else "on" if self._trust.tls else "off"
-        guard = {"tls": tls, "tokens": len(self._trust.tokens()), "strangers": self._unauthenticated_count}
-        return {"address": self.address, "connections": len(self.connections), **guard, "counts": self.counts.status()}
+        tls: TlsMode = "off"
+        if self._trust.tls:
+            tls = "mutual" if self._trust.mutual else "on"
+        return {
+            "address": self.address,
+            "connections": len(self.connections),
+            "tls": tls,
+            "tokens": len(self._trust.tokens()),
+            "strangers": self._unauthenticated_count,
+            "counts": self.counts.status(),
+        }
 
     # ------------------------------------------------------------------ called by its connections (`ConnectionAcceptor`)
 

@@ -7,8 +7,10 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import Counter
-from dataclasses import dataclass, field, fields
-from typing import Any, Final
+from dataclasses import dataclass, field
+from typing import Final
+
+from trilogue.actors.status import CountsStatus
 
 BUCKETS_S: Final = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0)
 
@@ -40,9 +42,20 @@ class Counts:
         self.waits[bisect_left(BUCKETS_S, seconds)] += times
         self.waited_s += seconds * times
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> CountsStatus:
         """Return a serializable copy of the counters."""
-        return {one.name: getattr(self, one.name) for one in fields(self)} | {
+        return {
+            "bytes_in": self.bytes_in,
+            "bytes_out": self.bytes_out,
+            "turned_away": self.turned_away,
+            "held_back": self.held_back,
+            "messages_in": self.messages_in,
+            "messages_out": self.messages_out,
+            "frames": self.frames,
+            "retries": self.retries,
+            "lookups": self.lookups,
+            "cold_lookups": self.cold_lookups,
             "refusals": {**self.refusals},
             "waits": [*self.waits],
+            "waited_s": self.waited_s,
         }

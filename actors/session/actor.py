@@ -83,6 +83,7 @@ from trilogue.actors.session.read_only_calls import ReadOnlyCalls
 from trilogue.actors.session.readers import Readers
 from trilogue.actors.session.reads import Reads
 from trilogue.actors.session.retention import Retention
+from trilogue.actors.status import SessionActorStatus
 
 logger = logging.getLogger(__name__)
 
@@ -164,7 +165,7 @@ class SessionActor:
         await asyncio.shield(self._listening)
         return self._server.address
 
-    async def status(self) -> dict[str, Any]:
+    async def status(self) -> SessionActorStatus:
         """Return the actor's state for `trilogue status`."""
         return {
             "role": "session",

@@ -56,6 +56,7 @@ from trilogue.actors.protocol.register.votes import (
 from trilogue.actors.runtime.platforms import platform_problem
 from trilogue.actors.runtime.process import spawn
 from trilogue.actors.runtime.sqlite import FileKind, OlderFormat, OtherFile, open_sqlite
+from trilogue.actors.status import AcceptorStatus
 
 VOTES: Final = frozenset(
     (int(MessageType.VOTER_SET), int(MessageType.FOUND), int(MessageType.PREPARE), int(MessageType.ACCEPT))
@@ -134,7 +135,7 @@ class Acceptor:
         """The reason why this acceptor must be replaced, or "" while its file is intact."""
         return str(self._over) if isinstance(self._over, Corrupt) else ""
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> AcceptorStatus:
         """Return the acceptor's state for status output."""
         newest = self._voter_sets.newest
         return {

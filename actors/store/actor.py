@@ -64,6 +64,7 @@ from trilogue.actors.protocol.timing.failure_detector import FailureDetector
 from trilogue.actors.protocol.timing.log_clock import SteadyClock
 from trilogue.actors.runtime.clocks import boot_us, wall_us
 from trilogue.actors.runtime.process import aligned_delay_s, end_process, guarded, settle_process, spawn
+from trilogue.actors.status import StoreStatus
 from trilogue.actors.store.acceptor import VOTES, Acceptor, set_aside
 from trilogue.actors.store.contents import StoreContents
 from trilogue.actors.store.opening import Watched, check_identity, lock_when_free, open_journal, watch_unusable_store
@@ -126,9 +127,10 @@ class StoreActor:
             raise self._problem
         return self._server.address
 
-    async def status(self) -> dict[str, Any]:
+    async def status(self) -> StoreStatus:
         """Return the store's state for `trilogue status`."""
         journal = self._journal
+        damage = journal.damage[:BAD_REPORTED_MAX] if journal is not None else []
         return {
             "role": "store",
             "name": self._config.name,
@@ -148,7 +150,7 @@ class StoreActor:
             "segments_to_erase": len(self._reader.compactor.to_erase()) if self._reader is not None else 0,
             "frames_filled": self._held.frames_filled,
             "frames_bad": self._held.bad_frames()[:BAD_REPORTED_MAX],
-            "damage": [damage._asdict() for damage in journal.damage[:BAD_REPORTED_MAX]] if journal is not None else [],
+            "damage": [{"segment": one.segment, "start": one.start, "end": one.end, "what": one.what} for one in damage],
             "clock_jump_s": round(self._clock.jump_us / 1_000_000, 1),
             "disk_bytes_free": journal.status()["bytes_free"] if journal is not None else None,
             "partitions": {

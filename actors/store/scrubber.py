@@ -18,6 +18,7 @@ from trilogue.actors.journal.journal import Journal
 from trilogue.actors.protocol.errors import Corrupt
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.storage.partition_state import PartitionState
+from trilogue.actors.status import ScrubberStatus
 from trilogue.actors.store.frame_positions import FramePositions
 
 FRAME_COST_BYTES = 48 * 1024
@@ -155,7 +156,7 @@ class Scrubber:
                 self._found_bad(target.key.partition, target.key.frame_index, problem)
         self.frames_read += len(batch)
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> ScrubberStatus:
         """Return the scrubber's progress for status output."""
         return {"rounds": self._round.finished, "frames_read": self.frames_read}
 

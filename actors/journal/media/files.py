@@ -20,13 +20,14 @@ import threading
 from collections.abc import Callable, Sequence
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from trilogue.actors.journal.identity import encode_identity, unusable
 from trilogue.actors.journal.medium import Buffer, Identity, JournalBroken, JournalFull
 from trilogue.actors.protocol.errors import Corrupt
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.platforms import check_platform
+from trilogue.actors.status import MediumStatus
 
 IDENTITY: Final = "store.json"
 IOVECS_MAX = 1024  # Linux's IOV_MAX
@@ -237,7 +238,7 @@ class FilesMedium:
             return "the disk has room again: the journal is reopened"
         return ""
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> MediumStatus:
         return {"bytes_free": shutil.disk_usage(self.directory).free}
 
     def close(self) -> None:

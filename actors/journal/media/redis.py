@@ -53,6 +53,7 @@ from trilogue.actors.journal.media.redis_server import (
 from trilogue.actors.journal.medium import Buffer, Identity, JournalBroken, JournalFull
 from trilogue.actors.protocol.errors import Corrupt, ServerUnusable, Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
+from trilogue.actors.status import MediumStatus
 
 logger = logging.getLogger(__name__)
 
@@ -435,7 +436,7 @@ class RedisMedium:
                 self._server.link.ask("PING")
             self._changes_seen = self._changes
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> MediumStatus:
         """Return the server's state as of the last check."""
         promise = self._reads.server.promise
         return {

@@ -1,0 +1,179 @@
+"""The status of a store and of a SessionActor: their responses to `STATUS`.
+
+`trilogue status --json` prints these maps, so their keys are stable. A key is `NotRequired` if it can be absent, for example
+because an earlier release that can still connect omits it. Tuples become lists on the wire, so they are declared as sequences.
+"""
+
+from collections.abc import Sequence
+from typing import Any, Literal, NotRequired, TypedDict
+
+TlsMode = Literal["off", "on", "mutual"]
+
+
+class CountsStatus(TypedDict):
+    """An actor's totals since its process started (`Counts`)."""
+
+    bytes_in: int
+    bytes_out: int
+    turned_away: int
+    held_back: int
+    messages_in: int
+    messages_out: int
+    frames: int
+    retries: int
+    lookups: int
+    cold_lookups: int
+    refusals: dict[str, int]  # by the name of the `Code`
+    waits: list[int]
+    waited_s: float
+
+
+class ServerStatus(TypedDict):
+    """The keys that describe an actor's port. The Supervisor's status has them too."""
+
+    address: str
+    connections: int
+    tls: TlsMode
+    tokens: int
+    strangers: int  # connections that have not authenticated yet
+    counts: CountsStatus
+
+
+class ProcessStatus(ServerStatus):
+    """The keys that stores and SessionActors have in common."""
+
+    name: str
+    version: int  # the newest wire version that the actor speaks
+    pid: int
+    niceness: int
+    state: str
+
+
+class SessionActorStatus(ProcessStatus):
+    """The status of a SessionActor."""
+
+    role: Literal["session"]
+    gave_up: str  # why the last takeover failed
+    partition: int | None  # None for a spare
+    epoch: int
+    copies: int
+    members: list[str]  # the replicas
+    spares: list[str]  # the stores that could replace a replica
+    ranges: Sequence[Sequence[Any]]  # each is (first frame, names of its replicas)
+    troubles: dict[str, str]  # by store
+    took_ms: dict[str, float]  # by step of the takeover
+    committed: int
+    hot_sessions: int
+    copies_wanted: int
+    whole_copies: int
+    frames_under_way: int
+    is_paused: bool
+    readers_lag: int
+    subscriptions: int
+    workers: dict[str, dict[str, bool]]  # {group: {worker: whether it owns the partition}}
+    waiting_bytes: int
+    floor: int
+    retention_waits_for: NotRequired[list[str]]  # the stores that must be upgraded first
+    clock_ahead_s: float
+    min_copies: int
+    keep_s: int
+    keep_bytes: int
+    keep_rules: NotRequired[Sequence[Sequence[Any]]]  # each has the fields of a `RetentionRule`
+
+
+class MediumStatus(TypedDict):
+    """The keys that a journal's backend adds to the journal's status. Only Redis has the first three."""
+
+    url: NotRequired[str]
+    server: NotRequired[str]  # the server's version
+    waits_for: NotRequired[str]  # what makes a write durable
+    bytes_free: int | None  # None if space is unlimited
+
+
+class JournalStatus(MediumStatus):
+    """The status of a store's journal."""
+
+    directory: str
+    store: str
+    incarnation: int
+    files: int
+    bytes: int
+    freed_bytes: int
+    bytes_written: int
+    fdatasyncs: int
+    full: bool
+
+
+class AcceptorStatus(TypedDict):
+    """A store's part in the register."""
+
+    acceptor: str
+    charter: int  # the number of the newest voter set that the store knows, or 0
+    acceptors: list[str]  # the stores in that voter set
+    member: bool  # whether this acceptor is one of its voters
+
+
+class IndexStatus(TypedDict):
+    """The status of a store's indexes."""
+
+    indexed_upto: dict[int, int]  # by partition
+    memory_bytes: int
+    catalogue_bytes: int  # the size of the disk index
+    segments: int
+    rebuilds: int
+    trouble: str
+
+
+class ScrubberStatus(TypedDict):
+    """The progress of a store's scrubber. ``cluster.status`` adds the last three keys."""
+
+    rounds: int
+    frames_read: int
+    frames_mended: NotRequired[int]
+    frames_bad: NotRequired[int]
+    bad: NotRequired[list[dict[str, Any]]]
+
+
+class DamageStatus(TypedDict):
+    """An unreadable byte range of a journal segment (`Damage`)."""
+
+    segment: int
+    start: int
+    end: int
+    what: str
+
+
+class StoredPartitionStatus(TypedDict):
+    """What a store holds of one partition's log."""
+
+    epoch: int
+    writer: str  # the writer's address
+    base: int
+    last_index: int
+    committed_upto: int
+    certain: bool
+
+
+class StoreStatus(ProcessStatus):
+    """The status of a store. The values that can be None are None until the journal is open."""
+
+    role: Literal["store"]
+    directory: str
+    url: str  # the journal's Redis server, or ""
+    store: str | None  # the store's UUID
+    incarnation: int | None
+    journal: JournalStatus | None
+    register: AcceptorStatus | str  # a text says why the acceptor is not open
+    index: IndexStatus | None
+    scrubber: ScrubberStatus | None
+    segments_to_erase: int
+    frames_filled: int
+    frames_bad: Sequence[Sequence[int]]  # each is (partition, frame)
+    damage: list[DamageStatus]
+    clock_jump_s: float
+    disk_bytes_free: int | None  # also None if space is unlimited
+    partitions: dict[int, StoredPartitionStatus]
+
+
+ActorStatus = SessionActorStatus | StoreStatus
+"""Either status. Comparing its `role` narrows the type."""

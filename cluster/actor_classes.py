@@ -16,7 +16,7 @@ import asyncio
 import logging
 import math
 import os
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -33,7 +33,8 @@ from trilogue.cluster.config.settings import ANY_HOST, LOOPBACK
 from trilogue.cluster.control.ray_deployment import RayDeployment
 from trilogue.cluster.files import NO_NAME, Desired
 from trilogue.cluster.machines import this_host
-from trilogue.cluster.metrics.definitions import RayExport, samples_of
+from trilogue.cluster.metrics.definitions import MetricSample, RayExport, samples_of, samples_of_group
+from trilogue.cluster.status_types import AnyActorStatus
 
 if TYPE_CHECKING:
     from trilogue.actors.session import actor as session_actor
@@ -75,7 +76,7 @@ class _Remote:
             logs = ""
         return Place(address, os.getpid(), this_host(), logs)
 
-    async def status(self) -> Mapping[str, Any]:
+    async def status(self) -> AnyActorStatus:
         return await self._actor.status()
 
 
@@ -83,24 +84,28 @@ def _start_logs_and_metrics(remote: _Remote, data: str, system: str, name: str) 
     """Start this process's logging and metrics. `data` is empty if an older version created the actor."""
     if data:
         begin_logs(data, system, name)
-    spawn(_export(system, lambda: remote._actor.status()), "metrics")
+
+    async def sample() -> list[MetricSample]:
+        return list(samples_of(system, await remote._actor.status()))
+
+    spawn(_export(sample), "metrics")
 
 
-async def _export(system: str, status: Callable[[], Awaitable[Mapping[str, Any]]], poll_ms: int = 0) -> None:
+async def _export(sample: Callable[[], Awaitable[list[MetricSample]]], poll_ms: int = 0) -> None:
     """Export metrics to Ray periodically.
 
-    `status` is called at most once every `poll_ms`. Errors are logged, not raised.
+    `sample` is called at most once every `poll_ms`. Errors are logged, not raised.
     """
     export, clock = RayExport(), asyncio.get_running_loop().time
-    latest: Mapping[str, Any] = {}
+    latest: list[MetricSample] = []
     polled_s = -math.inf
     while True:
         await asyncio.sleep(aligned_delay_s(DEFAULT_LIMITS.metrics_ms / 1000))
         try:
             if clock() - polled_s >= poll_ms / 1000:
-                latest, polled_s = {}, clock()
-                latest = await status()
-            export.put(samples_of(system, latest))
+                latest, polled_s = [], clock()
+                latest = await sample()
+            export.put(latest)
         except Exception as error:
             logger.warning("metrics are left out: %r", error)
 
@@ -193,11 +198,11 @@ async def _export_group(group: str, system: str) -> None:
     from trilogue.client import Client
     from trilogue.client.management import group_status
 
-    async def status() -> Mapping[str, Any]:
+    async def sample() -> list[MetricSample]:
         async with Client() as client:
-            return await group_status.status(client, group)
+            return list(samples_of_group(system or NO_NAME, await group_status.status(client, group)))
 
-    await _export(system or NO_NAME, status, DEFAULT_LIMITS.handlers_metrics_ms)
+    await _export(sample, DEFAULT_LIMITS.handlers_metrics_ms)
 
 
 class Gateway:

@@ -43,6 +43,7 @@ from trilogue.actors.text_files import TextFileError, read_text
 from trilogue.client.connection.discovery import SUPERVISORS, namespace_of
 from trilogue.client.connection.discovery import run_file as user_run_file
 from trilogue.client.paths import absolute_data_path, users_directory
+from trilogue.cluster.status_types import RayStatus, RunFacts
 
 GATEWAYS: Final = "gateway/"  # prefix of a gateway's actor name; the Ray node id follows
 SUPERVISOR, STANDBY = SUPERVISORS
@@ -321,12 +322,12 @@ class RunFile:
         return list(self.actors.values())
 
     @property
-    def facts(self) -> dict[str, Any]:
+    def facts(self) -> RunFacts:
         """The fields of `trilogue status` that say where the system runs.
 
         A Supervisor adds a field that says whether Ray's head responds.
         """
-        ray = {"address": self.ray.address, "temp_dir": self.ray.temp_dir, "answers": None}
+        ray = RayStatus(address=self.ray.address, temp_dir=self.ray.temp_dir, answers=None)
         return {"data": self.data, "started_by": self.started_by, "ray": ray, "logs": self.logs}
 
     def write(self, path: Path) -> None:

@@ -25,6 +25,7 @@ from trilogue.client import Client
 from trilogue.client.addresses import split_addresses
 from trilogue.client.paths import absolute_data_path
 from trilogue.cluster.files import RunFile, data_home, find_run_file
+from trilogue.cluster.status_types import RunFacts
 from trilogue.cluster.terminal import shell_command_line
 
 _LIMITS = replace(DEFAULT_LIMITS, handshake_timeout_ms=DEFAULT_LIMITS.ask_timeout_ms)
@@ -67,11 +68,15 @@ class LocatedSystem(NamedTuple):
         return Unavailable(f"no trilogue answers at {', '.join(self.addresses)}: {why}")
 
 
-def restart_command(facts: Mapping[str, Any]) -> str:
-    """Return the command that restarts the system described by `facts` (a `RunFile.facts`)."""
+def restart_command(facts: RunFacts) -> str:
+    """Return the command that restarts the system described by `facts`."""
     data, ray = facts["data"], facts["ray"]
-    joined = ray is not None and not ray["temp_dir"]
-    return shell_command_line("up", *(("--ray-address", ray["address"]) if joined else ()), *(("--data", data) if data else ()))
+    options = []
+    if ray is not None and not ray["temp_dir"]:
+        options += ["--ray-address", ray["address"]]
+    if data:
+        options += ["--data", data]
+    return shell_command_line("up", *options)
 
 
 def locate(address: str | None, data: Path | None) -> LocatedSystem:

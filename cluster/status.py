@@ -17,9 +17,9 @@ unknown, or if acks or the quorum have already stopped. The numbers follow from 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.wire_messages import MessageType
@@ -27,18 +27,32 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.register.voter_set import FOUNDERS
 from trilogue.actors.protocol.retention_policy import policy_as_json, policy_in
 from trilogue.actors.replication.store_queries import newest
+from trilogue.actors.status import SessionActorStatus, StoreStatus
 from trilogue.client.connection.discovery import SUPERVISORS
 from trilogue.cluster.config.descriptions import protection
-from trilogue.cluster.files import find_run_file, record_of, session_name
+from trilogue.cluster.files import SUPERVISOR, ClusterRecord, find_run_file, record_of, session_name
 from trilogue.cluster.locate import LocatedSystem, ask_all, is_response
+from trilogue.cluster.status_types import (
+    AnyActorStatus,
+    AssignmentStatus,
+    IndexSummary,
+    Margin,
+    Margins,
+    PartitionSummary,
+    RegisterStatus,
+    RetentionStatus,
+    RunFacts,
+    StoreSummary,
+    SupervisorStatus,
+    SystemStatus,
+    VoterSetStatus,
+)
 
 FORMAT: Final = 1
 ADDRESS_HOPS_MAX: Final = 4
-FACTS: Final = ("data", "started_by", "ray", "logs")
-"""The keys of `RunFile.facts`."""
 
 
-async def gather(system: LocatedSystem) -> dict[str, Any]:
+async def gather(system: LocatedSystem) -> SystemStatus:
     """Request every actor's status. The result does not depend on the caller's machine or on the address that it starts from.
     Raises `Unavailable` if no actor responds, and `NotAuthorized` for a wrong token."""
     responses: dict[str, Any] = {}
@@ -64,25 +78,28 @@ async def gather(system: LocatedSystem) -> dict[str, Any]:
     return _summarize(system, dict(sorted(actors.items())), newest(routes) if routes else {})
 
 
-def _with_scrubber_counts(actor: dict[str, Any]) -> dict[str, Any]:
+def _with_scrubber_counts(actor: AnyActorStatus) -> AnyActorStatus:
     """Copy a store's counts of damaged and backfilled frames to the key `scrubber`.
 
     Scripts that were written for the first release read the counts there.
     """
-    if not actor.get("scrubber"):
+    if actor["role"] != "store" or not (scrubber := actor.get("scrubber")):
         return actor
     bad = [{"partition": partition, "frame": index, "problem": "it cannot be read"} for partition, index in actor["frames_bad"]]
-    counts = {"frames_mended": actor["frames_filled"], "frames_bad": len(bad), "bad": bad}
-    return actor | {"scrubber": actor["scrubber"] | counts}
+    store = actor.copy()
+    store["scrubber"] = {**scrubber, "frames_mended": actor["frames_filled"], "frames_bad": len(bad), "bad": bad}
+    return store
 
 
 class StatusPoller:
     """Polls the status, and follows the actors when their addresses change. `name` is the system's label."""
 
     def __init__(self, system: LocatedSystem) -> None:
-        self.system, self.name, self._first = system, "", system.addresses
+        self.system = system
+        self.name = ""
+        self._first = system.addresses
 
-    async def status(self) -> dict[str, Any]:
+    async def status(self) -> SystemStatus:
         """Return the current status, like `gather`."""
         try:
             status = await gather(self.system)
@@ -92,26 +109,50 @@ class StatusPoller:
             self.system = self.system._replace(addresses=[*dict.fromkeys(addresses)])
             raise
         self.system = self.system._replace(addresses=status["addresses"])
-        record = record_of(leading(status["actors"]).get("record", {}))
+        record = record_in(status)
         self.name = record.label if record is not None else self.name
         return status
 
 
-def leading(actors: Mapping[str, dict[str, Any]]) -> dict[str, Any]:
-    """Return the leading Supervisor's status from `actors`, else any Supervisor's, else an empty dict."""
-    supervisors = [actors[name] for name in SUPERVISORS if name in actors]
-    return next((one for one in supervisors if one.get("leads")), supervisors[0] if supervisors else {})
+def leading(actors: Mapping[str, AnyActorStatus]) -> SupervisorStatus | None:
+    """Return the leading Supervisor's status from `actors`, else any Supervisor's, else None."""
+    responding = (actors[name] for name in SUPERVISORS if name in actors)
+    supervisors = [one for one in responding if one["role"] == "supervisor"]
+    return next((one for one in supervisors if one.get("leads")), supervisors[0] if supervisors else None)
 
 
-def healthy(status: dict[str, Any]) -> bool:
+def stores_in(actors: Mapping[str, AnyActorStatus]) -> dict[str, StoreStatus]:
+    """Return the stores among `actors`."""
+    return {name: one for name, one in actors.items() if one["role"] == "store"}
+
+
+def session_actors_in(actors: Mapping[str, AnyActorStatus]) -> dict[str, SessionActorStatus]:
+    """Return the SessionActors among `actors`."""
+    return {name: one for name, one in actors.items() if one["role"] == "session"}
+
+
+def writer_of(partition: PartitionSummary, actors: Mapping[str, AnyActorStatus]) -> SessionActorStatus | None:
+    """Return the status of the partition's writer, or None if it did not respond."""
+    writer = actors.get(partition["actor"] or "")
+    return writer if writer is not None and writer["role"] == "session" else None
+
+
+def record_in(status: SystemStatus) -> ClusterRecord | None:
+    """Return the leading Supervisor's record of the system, or None if no Supervisor reports a valid one."""
+    supervisor = leading(status["actors"])
+    return record_of(supervisor.get("record", {})) if supervisor is not None else None
+
+
+def healthy(status: SystemStatus) -> bool:
     """Return true if every partition and store is open, and every actor and Ray's head respond."""
-    is_headless = (status.get("ray") or {}).get("answers") is False
-    are_open = all(one["state"] == "open" for one in (*status["partitions"], *status["stores"]))
-    return are_open and not status["missing"] and not is_headless
+    ray = status.get("ray")
+    is_headless = ray is not None and ray.get("answers") is False
+    states = [one["state"] for one in status["partitions"]] + [one["state"] for one in status["stores"]]
+    return all(state == "open" for state in states) and not status["missing"] and not is_headless
 
 
 def is_change_complete(
-    status: dict[str, Any], new_stores: Collection[str], copies: int = 0, spares: Sequence[int] = (0, 0)
+    status: SystemStatus, new_stores: Collection[str], copies: int = 0, spares: Sequence[int] = (0, 0)
 ) -> bool:
     """Return true if a change of the settings is complete.
 
@@ -129,122 +170,173 @@ def is_change_complete(
     return set(new_stores) <= open_names and is_open
 
 
-def _summarize(system: LocatedSystem, actors: dict[str, dict[str, Any]], route: dict[str, Any]) -> dict[str, Any]:
-    stores = {name: one for name, one in actors.items() if one.get("role") == "store"}
-    sessions = [one for one in actors.values() if one.get("role") == "session"]
+def _summarize(system: LocatedSystem, actors: dict[str, AnyActorStatus], route: dict[str, Any]) -> SystemStatus:
+    stores = stores_in(actors)
+    sessions = session_actors_in(actors).values()
     supervisor = leading(actors)
-    views = supervisor.get("partitions", {})
+    views = supervisor.get("partitions", {}) if supervisor else {}
+    gateways = supervisor.get("gateways", []) if supervisor else []
     # If two SessionActors claim a partition, the one with the higher epoch owns it; the other exits on its own.
-    serving = sorted((one for one in sessions if one["partition"] is not None), key=lambda one: int(one["epoch"]))
-    owners = {int(one["partition"]): one for one in serving}
+    serving = sorted((one for one in sessions if one["partition"] is not None), key=lambda one: one["epoch"])
+    owners = {one["partition"]: one for one in serving if one["partition"] is not None}
     count = int(route.get("partitions") or len(views) or max(owners, default=-1) + 1)
     partitions = [_partition(number, owners.get(number), views.get(number), route) for number in range(count)]
-    expected = {name for one in owners.values() for name in (*one["members"], *one["spares"])}
-    expected |= set(supervisor.get("watched") or (SUPERVISORS[0], *route.get("actors", ())))
-    retired = {*supervisor.get("drained", ()), *supervisor.get("gone", ())}
-    expected -= {name for name, host in supervisor.get("machines", {}).items() if host in retired}
-    register = register_of(stores) | {"gone": supervisor.get("register", {}).get("gone", {})}
+    gone = supervisor["register"]["gone"] if supervisor and "register" in supervisor else {}
+    register: RegisterStatus = {**register_of(stores), "gone": gone}
     open_stores = sum(one["state"] == "open" for one in stores.values())
-
-    def setting(name: str) -> int | None:
-        """Return a setting from the Supervisor or a SessionActor, or None if none of them responded."""
-        return next((int(one[name]) for one in (supervisor, *serving[::-1]) if name in one), None)
-
+    # The settings come from the first of these actors that reports them.
+    informed = [one for one in (supervisor, *reversed(serving)) if one is not None]
+    min_copies = next((one["min_copies"] for one in informed if "min_copies" in one), None)
     return {
         "format": FORMAT,
         "cluster": str(route.get("cluster", "")),
-        "addresses": [str(one["address"]) for one in actors.values()],
-        **(supervisor.get("run") or (system.run.facts if system.run is not None else dict.fromkeys(FACTS))),
+        "addresses": [one["address"] for one in actors.values()],
+        **_run_facts(system, supervisor),
         "partitions": partitions,
-        "spare_sessions": sorted(str(one["name"]) for one in sessions if one["partition"] is None),
-        "failovers": supervisor.get("failovers"),
+        "spare_sessions": sorted(one["name"] for one in sessions if one["partition"] is None),
+        "failovers": supervisor.get("failovers") if supervisor else None,
         "stores": [_store(one) for one in stores.values()],
-        "gateways": [one for one in supervisor.get("gateways", ()) if one["state"] != "stopped"],
-        "missing": sorted(expected - set(actors)),
-        "retention": _retention([supervisor, *serving[::-1]]),
+        "gateways": [one for one in gateways if one["state"] != "stopped"],
+        "missing": sorted(_expected_actors(owners.values(), supervisor, route) - set(actors)),
+        "retention": _retention(informed),
         "register": register,
-        "may_lose": margins(partitions, register, open_stores, setting("min_copies")),
+        "may_lose": margins(partitions, register, open_stores, min_copies),
         "protects_against": _protection(stores, partitions),
         "actors": actors,
     }
 
 
-def _retention(actors: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    """Return the retention settings of the first actor that reports them. `rules` is present only if there are any."""
+def _run_facts(system: LocatedSystem, supervisor: SupervisorStatus | None) -> RunFacts:
+    if supervisor and (facts := supervisor.get("run")):
+        return facts
+    if system.run is not None:
+        return system.run.facts
+    return RunFacts(data=None, started_by=None, ray=None, logs=None)
+
+
+def _expected_actors(
+    owners: Iterable[SessionActorStatus], supervisor: SupervisorStatus | None, route: dict[str, Any]
+) -> set[str]:
+    """Return the names of the actors that should respond."""
+    expected = {name for one in owners for name in (*one["members"], *one["spares"])}
+    routed = {SUPERVISOR, *route.get("actors", ())}
+    if supervisor is None:
+        return expected | routed
+    expected.update(supervisor.get("watched") or routed)
+    retired = {*supervisor.get("drained", ()), *supervisor.get("gone", ())}
+    return expected - {name for name, host in supervisor.get("machines", {}).items() if host in retired}
+
+
+def _retention(actors: Sequence[SupervisorStatus | SessionActorStatus]) -> RetentionStatus:
+    """Return the retention settings of the first actor that reports them."""
     known = next((one for one in actors if "keep_s" in one), None)
     if known is None:
         return {"keep_s": None, "keep_bytes": None}
-    return {name: value for name, value in policy_as_json(policy_in(known)).items() if value != []}
+    policy = policy_in(known)
+    if not policy.rules:
+        return {"keep_s": policy.keep_s, "keep_bytes": policy.keep_bytes}
+    return cast(RetentionStatus, policy_as_json(policy))
 
 
 def _partition(
-    partition: int, one: dict[str, Any] | None, view: dict[str, Any] | None, route: dict[str, Any]
-) -> dict[str, Any]:
-    """Build a partition's status from its writer's status (`one`) and the Supervisor's view (`view`). If the writer did not
-    respond, its epoch and address come from the routing table `route`.
-
-    In the result, `stores` are the current replicas, and `spares` are the stores that could replace a replica now. All messages
-    in frames up to `floor` were deleted. The log's timestamps are `clock_ahead_s` seconds ahead of the stores' clocks.
-    """
-    about = {key: view.get(key) if view is not None else None for key in ("since", "failovers")}
-    if one is None:
+    partition: int, writer: SessionActorStatus | None, view: AssignmentStatus | None, route: dict[str, Any]
+) -> PartitionSummary:
+    """Build a partition's status from its writer's status and the Supervisor's view. If the writer did not respond, its epoch
+    and address come from the routing table `route`."""
+    since = view.get("since") if view is not None else None
+    failovers = view.get("failovers") if view is not None else None
+    if writer is None:
         epoch, address = route.get("writers", {}).get(partition, (0, ""))
         state = f"its SessionActor does not answer at {address or 'any system address'}"
         if view is not None and view["actor"] is None:
-            state = str(view["state"])
-        return {"partition": partition, "state": state, "actor": None, "epoch": epoch, "copies": 0, "stores": [], "spares": [],
-                "address": address, "committed": 0, "floor": 0, "hot_sessions": 0, "clock_ahead_s": 0.0, **about}  # fmt: skip
-    if view is not None and view["actor"] != one["name"]:
-        about["since"] = None
-    same = (
-        "partition", "state", "epoch", "copies", "spares", "address", "committed", "floor", "hot_sessions", "clock_ahead_s",
-    )  # fmt: skip
-    return {**{key: one.get(key) for key in same}, "actor": one["name"], "stores": one["members"], **about}
-
-
-def _store(one: dict[str, Any]) -> dict[str, Any]:
-    journal, index, partitions = (one.get(key) or {} for key in ("journal", "index", "partitions"))
-    # Compute how much of the committed log is indexed. The index lags behind during a rebuild or under load.
-    whole = {number: about["committed_upto"] for number, about in partitions.items() if about["base"] == 1}
-    indexed = sum(min(upto, index.get("indexed_upto", {}).get(number, 0)) for number, upto in whole.items())
+            state = view["state"]
+        return {
+            "partition": partition,
+            "state": state,
+            "actor": None,
+            "epoch": epoch,
+            "copies": 0,
+            "stores": [],
+            "spares": [],
+            "address": address,
+            "committed": 0,
+            "floor": 0,
+            "hot_sessions": 0,
+            "clock_ahead_s": 0.0,
+            "since": since,
+            "failovers": failovers,
+        }
+    if view is not None and view["actor"] != writer["name"]:
+        since = None
     return {
-        **{key: one[key] for key in ("name", "state", "address", "directory")},
-        "url": one.get("url", ""),
-        "store": one.get("store"),
-        "incarnation": one.get("incarnation"),
-        "bytes": journal.get("bytes", 0),
-        "files": journal.get("files", 0),
-        "full": bool(journal.get("full", False)),
-        "disk_bytes_free": one.get("disk_bytes_free"),
-        "clock_jump_s": one.get("clock_jump_s", 0.0),
-        "partitions": len(partitions),
-        "index": {
-            "percent": 100 * indexed // max(1, sum(whole.values())) if any(whole.values()) else 100,
-            "bytes": index.get("catalogue_bytes", 0),
-            "trouble": index.get("trouble", ""),
-        },
+        "partition": partition,
+        "state": writer["state"],
+        "epoch": writer["epoch"],
+        "copies": writer["copies"],
+        "spares": writer["spares"],
+        "address": writer["address"],
+        "committed": writer["committed"],
+        "floor": writer["floor"],
+        "hot_sessions": writer["hot_sessions"],
+        "clock_ahead_s": writer.get("clock_ahead_s"),
+        "actor": writer["name"],
+        "stores": writer["members"],
+        "since": since,
+        "failovers": failovers,
     }
 
 
-def _protection(stores: dict[str, dict[str, Any]], partitions: Sequence[dict[str, Any]]) -> str:
+def _store(one: StoreStatus) -> StoreSummary:
+    journal = one.get("journal")
+    return {
+        "name": one["name"],
+        "state": one["state"],
+        "address": one["address"],
+        "directory": one["directory"],
+        "url": one.get("url", ""),
+        "store": one.get("store"),
+        "incarnation": one.get("incarnation"),
+        "bytes": journal.get("bytes", 0) if journal else 0,
+        "files": journal.get("files", 0) if journal else 0,
+        "full": journal.get("full", False) if journal else False,
+        "disk_bytes_free": one.get("disk_bytes_free"),
+        "clock_jump_s": one.get("clock_jump_s", 0.0),
+        "partitions": len(one["partitions"]),
+        "index": _index(one),
+    }
+
+
+def _index(store: StoreStatus) -> IndexSummary:
+    """Compute how much of the committed log is indexed. The index lags behind during a rebuild or under load."""
+    index = store.get("index")
+    indexed_upto = index.get("indexed_upto", {}) if index else {}
+    whole = {number: about["committed_upto"] for number, about in store["partitions"].items() if about["base"] == 1}
+    indexed = sum(min(upto, indexed_upto.get(number, 0)) for number, upto in whole.items())
+    return {
+        "percent": 100 * indexed // max(1, sum(whole.values())) if any(whole.values()) else 100,
+        "bytes": index.get("catalogue_bytes", 0) if index else 0,
+        "trouble": index.get("trouble", "") if index else "",
+    }
+
+
+def _protection(stores: Mapping[str, StoreStatus], partitions: Sequence[PartitionSummary]) -> str:
     """Describe which failures the data survives, based on the partition whose copies are on the fewest machines."""
-    at = {name: str(one["address"]).rpartition(":")[0] for name, one in stores.items()}
+    at = {name: one["address"].rpartition(":")[0] for name, one in stores.items()}
     served = [[name for name in one["stores"] if name in at] for one in partitions]
     if not all(served) or not served:
         return "unknown: not every partition is served"
     worst = min(served, key=lambda members: (len({at[name] for name in members}), len(members)))
-    servers = {name: str(stores[name]["url"]) for name in worst if stores[name].get("url")}
+    servers = {name: stores[name]["url"] for name in worst if stores[name].get("url")}
     return protection({name: at[name] for name in worst}, len(worst), servers)
 
 
-def register_of(stores: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
+def register_of(stores: Mapping[str, StoreStatus]) -> VoterSetStatus:
     """Summarize the metadata quorum from the responding stores: the newest voter set, and which of its voters can vote.
 
-    `may_lose` is how many voters can be lost at once. It is negative if there is no majority, and None if no voter set exists
-    yet.
+    `may_lose` is how many voters can be lost at once.
     """
-    states = {name: one["register"] for name, one in stores.items() if isinstance(one.get("register"), dict)}
-    number = max((int(one["charter"]) for one in states.values()), default=0)
+    states = {name: state for name, one in stores.items() if isinstance(state := one.get("register"), dict)}
+    number = max((one["charter"] for one in states.values()), default=0)
     voters = next((sorted(one["acceptors"]) for one in states.values() if one["charter"] == number), [])
     # A store cannot vote if it has lost its metadata quorum state or does not know the newest voter set yet.
     voting = [name for name in voters if name in states and states[name]["member"] and states[name]["charter"] == number]
@@ -253,14 +345,14 @@ def register_of(stores: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
 
 
 def margins(
-    partitions: Sequence[Mapping[str, Any]], register: Mapping[str, Any], open_stores: int, min_copies: int | None
-) -> dict[str, dict[str, int | None]]:
+    partitions: Sequence[PartitionSummary], register: VoterSetStatus, open_stores: int, min_copies: int | None
+) -> Margins:
     """Return how many more stores can be lost (the status field `may_lose`). `open_stores` is the number of open stores."""
     of_register = _of_register(register, open_stores)
     return {"acks": _of_acks(partitions, of_register, min_copies), "register": of_register}
 
 
-def _of_register(register: Mapping[str, Any], open_stores: int) -> dict[str, int | None]:
+def _of_register(register: VoterSetStatus, open_stores: int) -> Margin:
     at_once = register["may_lose"]
     if at_once is None or at_once < 0:
         return {"at_once": None, "in_turn": None}
@@ -268,9 +360,7 @@ def _of_register(register: Mapping[str, Any], open_stores: int) -> dict[str, int
     return {"at_once": at_once, "in_turn": max(at_once, open_stores - (size // 2 + 1))}
 
 
-def _of_acks(
-    partitions: Sequence[Mapping[str, Any]], of_register: Mapping[str, int | None], min_copies: int | None
-) -> dict[str, int | None]:
+def _of_acks(partitions: Sequence[PartitionSummary], of_register: Margin, min_copies: int | None) -> Margin:
     if min_copies is None or not partitions or any(one["state"] != "open" for one in partitions):
         return {"at_once": None, "in_turn": None}
     at_once, in_turn = of_register["at_once"], of_register["in_turn"]

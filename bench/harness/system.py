@@ -16,10 +16,10 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Final, cast
 
 import psutil
 
@@ -45,9 +45,9 @@ from trilogue.cluster.on_ray.head import (
 )
 from trilogue.cluster.on_ray.startup import clean
 from trilogue.cluster.status import gather, healthy
+from trilogue.cluster.status_types import AnyActorStatus, SystemStatus
 from trilogue.cluster.terminal import run
 
-Status = Mapping[str, Any]
 MEMORY_FILE_SYSTEMS: Final = frozenset({"tmpfs", "ramfs", "devtmpfs", "rootfs"})
 LOOPBACK: Final = ("127.", "localhost", "[::1]")
 ROLES: Final = ("session", "store")
@@ -77,7 +77,7 @@ class MeasuredSystem:
     partitions: int
     nodes: int
     scratch: Path
-    status: Callable[[], Status]
+    status: Callable[[], SystemStatus]
     prefix: str = ""
     on_redis: tuple[str, ...] = ()  # the stores on Redis, which must remain replicas of every partition
 
@@ -95,13 +95,13 @@ class MeasuredSystem:
                 raise Unavailable(f"{names} was replaced by a spare store during the run, so the result is invalid")
 
 
-def is_local(actor: Mapping[str, Any]) -> bool:
+def is_local(actor: AnyActorStatus) -> bool:
     """Return whether the actor appears to run on this machine."""
     pid, address = actor.get("pid"), str(actor.get("address", ""))
     return isinstance(pid, int) and address.startswith(LOOPBACK) and psutil.pid_exists(pid)
 
 
-def pids_by_role(status: Status) -> dict[str, list[int]]:
+def pids_by_role(status: SystemStatus) -> dict[str, list[int]]:
     """Return the PIDs of the local SessionActors and stores, by role."""
     actors = status["actors"].values()
     return {role: [one["pid"] for one in actors if one.get("role") == role and is_local(one)] for role in ROLES}
@@ -124,13 +124,14 @@ def running_system(options: SystemOptions, progress: Progress) -> Iterator[Measu
             _removed_from_redis(options.stores, data),
             launch(partitions=options.partitions, copies=limits.COPIES, stores=urls, data=data) as cluster,
         ):
-            status = cluster.status()
+            fetch_status = cast(Callable[[], SystemStatus], cluster.status)
+            status = fetch_status()
             yield MeasuredSystem(
                 target=LoadTarget(cluster.address, cluster.token, limits.COPIES, pids_by_role(status)),
                 partitions=options.partitions,
                 nodes=options.nodes,
                 scratch=directory,
-                status=cluster.status,
+                status=fetch_status,
                 on_redis=tuple(one["name"] for one in status["stores"] if one["url"]),
             )
             progress.phase("stopping the system")
@@ -292,7 +293,7 @@ class RestartableSystem:
         while time.monotonic() < deadline:
             with contextlib.suppress(Unavailable):
                 status = self._status()
-                if healthy(dict(status)):
+                if healthy(status):
                     known = self._known()
                     target = LoadTarget(known.addresses[0], known.token, limits.COPIES, pids_by_role(status))
                     return MeasuredSystem(target, self._partitions, 1, self._directory, self._status)
@@ -325,7 +326,7 @@ class RestartableSystem:
     def _known(self) -> LocatedSystem:
         return locate(None, self._data)
 
-    def _status(self) -> Status:
+    def _status(self) -> SystemStatus:
         return run(gather(self._known()))
 
 

@@ -25,7 +25,7 @@ def _deploy(directory: Path, configuration: str, progress: Progress) -> Iterator
             """
             status = system.status()
             partition = status["partitions"][0]
-            return [status["actors"][name]["pid"] for name in (partition["actor"], partition["stores"][0])]
+            return [status["actors"][name]["pid"] for name in (partition["actor"] or "", partition["stores"][0])]
 
         yield PeerDeployment(trilogue_endpoint(system.target), RELEASE, system.target.pids, leader)
 

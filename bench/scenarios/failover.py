@@ -30,13 +30,14 @@ import psutil
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable, UsageError, counted
 from trilogue.bench import limits
 from trilogue.bench.harness.measure import Bench, show_progress
-from trilogue.bench.harness.system import LOOPBACK, MeasuredSystem, Status, is_local
+from trilogue.bench.harness.system import LOOPBACK, MeasuredSystem, is_local
 from trilogue.bench.limits import BODY_BYTES
 from trilogue.bench.load.driver import SteadyReport, send_steadily
 from trilogue.bench.load.subprocesses import BenchSubprocess
 from trilogue.bench.load.workload import Ints, over_partitions
 from trilogue.bench.output import plots
 from trilogue.bench.output.report import BenchOutcome, Progress, spread
+from trilogue.cluster.status_types import SystemStatus
 
 VICTIMS = {"session": "the partition's SessionActor", "store": "a store of the partition", "supervisor": "the Supervisor"}
 MS: Final = 1_000_000
@@ -120,7 +121,7 @@ def failover(bench: Bench, *, kills: int, kill: str, pause: bool) -> BenchOutcom
     )
 
 
-def choose(status: Status, kind: str, index: int) -> FaultTarget:
+def choose(status: SystemStatus, kind: str, index: int) -> FaultTarget:
     """Return the victim of fault number `index`, cycling through all writers or all replicas.
 
     Raises `Unavailable` if no actor of this kind exists now, and `UsageError` if the victim runs on another machine.
@@ -129,7 +130,7 @@ def choose(status: Status, kind: str, index: int) -> FaultTarget:
     serves: dict[str, list[int]] = {}
     if kind == "session":
         one = partitions[index % len(partitions)]
-        serves = {one["actor"]: [one["partition"]]} if one["state"] == "open" else {}
+        serves = {one["actor"]: [one["partition"]]} if one["state"] == "open" and one["actor"] else {}
     elif kind == "store":
         for one in partitions:
             for name in set(one["stores"]) & set(actors):
@@ -144,10 +145,10 @@ def choose(status: Status, kind: str, index: int) -> FaultTarget:
         raise UsageError(f"{name} does not run on this machine: failover sends signals, and can only send them here")
     if not is_local(actor):
         raise Unavailable(f"{name}, process {actor.get('pid')}, has exited, or runs in another container")
-    return FaultTarget(name, actor["pid"], serves[name], int(actor.get("epoch") or 0) if kind == "session" else 0)
+    return FaultTarget(name, actor["pid"], serves[name], actor["epoch"] if actor["role"] == "session" else 0)
 
 
-def recovery_problem(status: Status, before: Status, copies: int, killed_pid: int = 0) -> str:
+def recovery_problem(status: SystemStatus, before: SystemStatus, copies: int, killed_pid: int = 0) -> str:
     """Describe the first thing in `status` that has not recovered, or return "". `before` is the status before the fault."""
     actors = status["actors"].values()
     if missing := sorted(set(status["missing"]) - set(before["missing"])):
@@ -163,9 +164,9 @@ def recovery_problem(status: Status, before: Status, copies: int, killed_pid: in
             return f"partition {one['partition']} is {one['state']}, with {one['copies']} of {copies} copies"
     if len([one for one in actors if one.get("role") == "session" and one["state"] == "open"]) > len(status["partitions"]):
         return "two SessionActors serve the same partition"
-    for one in actors:
-        if one.get("role") in ("session", "store") and not str(one["state"]).startswith(("open", "spare")):
-            return f"{one['name']} is {one['state']}"
+    for actor in actors:
+        if actor["role"] in ("session", "store") and not actor["state"].startswith(("open", "spare")):
+            return f"{actor['name']} is {actor['state']}"
     return ""
 
 
@@ -242,7 +243,9 @@ class Faults:
                     raise
         raise AssertionError("the last poll returns or raises")
 
-    def _until_recovered(self, worker: BenchSubprocess, before: Status, what: str, since_ns: int, killed_pid: int = 0) -> None:
+    def _until_recovered(
+        self, worker: BenchSubprocess, before: SystemStatus, what: str, since_ns: int, killed_pid: int = 0
+    ) -> None:
         for is_last in self._polls(worker):
             try:
                 why = recovery_problem(self._system.status(), before, self._system.target.copies, killed_pid)

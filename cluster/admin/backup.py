@@ -36,13 +36,13 @@ from trilogue.cluster.files import (
     MEMORY_DEFAULT,
     ClusterRecord,
     make_directory,
-    record_of,
     store_name,
     write_record,
     write_whole,
 )
 from trilogue.cluster.locate import LocatedSystem, ask, connection_to
-from trilogue.cluster.status import gather, leading
+from trilogue.cluster.status import gather, record_in
+from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import Bars
 
 BACKUP_STORE, VACANT_STORE = store_name(1), store_name(2)
@@ -55,7 +55,7 @@ async def write_backup(system: LocatedSystem, to: Path, bars: Bars) -> dict[str,
     if any(to.iterdir()):
         raise DirectoryInUse(f"{to} is not empty: a backup needs a directory of its own")
     status = await gather(system)
-    record = record_of(leading(status["actors"]).get("record", {}))
+    record = record_in(status)
     if record is None:
         raise Unavailable("no Supervisor responds, and a backup needs its record of the system: try again shortly")
     directory = to / BACKUP_STORE
@@ -80,7 +80,7 @@ async def write_backup(system: LocatedSystem, to: Path, bars: Bars) -> dict[str,
     return {"to": str(to), "partitions": copied, "bytes": journal.bytes_written}
 
 
-async def _frames(system: LocatedSystem, status: dict[str, Any], partition: int) -> AsyncIterator[tuple[list[bytes], int]]:
+async def _frames(system: LocatedSystem, status: SystemStatus, partition: int) -> AsyncIterator[tuple[list[bytes], int]]:
     """Yield (page of committed frames, total frame count) for the partition. If a store fails, continue from another store."""
     owner = status["partitions"][partition]["address"]
     upto, holders = await ask(owner, system.trust, MessageType.HOLDERS, partition)
@@ -105,7 +105,7 @@ async def _frames(system: LocatedSystem, status: dict[str, Any], partition: int)
     raise Unavailable(f"partition {partition} was copied up to frame {index - 1} of {upto}: {problem}")
 
 
-async def _create_register(directory: Path, record: ClusterRecord, status: dict[str, Any], replica: Replica) -> None:
+async def _create_register(directory: Path, record: ClusterRecord, status: SystemStatus, replica: Replica) -> None:
     """Create the backup's metadata quorum and write the partition records to it (rules 2 and 3)."""
     name = uuid.uuid4().hex
     acceptor = Acceptor.open(directory, cluster=record.cluster, fresh_acceptor=name, limits=DEFAULT_LIMITS)
@@ -116,7 +116,7 @@ async def _create_register(directory: Path, record: ClusterRecord, status: dict[
         replicas = (replica, vacant) if record.min_copies > 1 else (replica,)
         for partition in range(record.partitions):
             # Add a margin, so that the epoch also exceeds those of writers that started during the backup.
-            epoch = int(status["partitions"][partition]["epoch"]) + EPOCH_STEP
+            epoch = status["partitions"][partition]["epoch"] + EPOCH_STEP
             written = encode_record(PartitionRecord(epoch, f"backup {name}", "", (Range(1, replicas),)))
             await _vote(acceptor, voter_set, record_key(partition), written)
     finally:

@@ -30,6 +30,7 @@ from trilogue.cluster.files import read_record
 from trilogue.cluster.locate import LocatedSystem, connection_to, data_unless_running, locate
 from trilogue.cluster.on_ray.head import HEAD_PORTS
 from trilogue.cluster.status import gather, leading
+from trilogue.cluster.status_types import AnyActorStatus
 from trilogue.cluster.terminal import size
 
 SYNC_SLOW_S, SYNC_TOO_FAST_S = 0.02, 0.000_01
@@ -162,16 +163,16 @@ def _of_certificate(where: str, pem: bytes) -> Finding:
     return Finding("certificate", where, f"it expires on {end:%F}", advice * (days_left < CERTIFICATE_DAYS_MIN))
 
 
-def of_actors(actors: Mapping[str, dict[str, Any]]) -> Iterator[Finding]:
+def of_actors(actors: Mapping[str, AnyActorStatus]) -> Iterator[Finding]:
     """Evaluate Ray's settings, the actors' ports, TLS and the tokens."""
     niceness, _, advice = niceness_in_words(actors).partition("; ")
     yield Finding("Ray", "", niceness or "the actors run at niceness 0", advice)
     addresses = {name: split_address(one["address"]) for name, one in actors.items()}
     is_open, leader = any(host not in LOOPBACK for host, _ in addresses.values()), leading(actors)
-    if leader.get("ray_has_token") is False:
+    if leader is not None and leader.get("ray_has_token") is False:
         advice = "anyone who can reach Ray can read trilogue's token: start Ray 2.52 or newer with RAY_AUTH_MODE=token"
         yield Finding("Ray", "", "it runs without a token", advice)
-    wanted = leader["record"]["places"]["ports"] if leader else {}
+    wanted = leader["record"]["places"]["ports"] if leader is not None else {}
     moved = [
         f"{name} has {port}, not {wanted[name]}"
         for name, (_, port) in addresses.items()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from typing import Any
+from typing import Any, TypedDict
 
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.net.request_strategies import retry_until
@@ -13,27 +13,45 @@ from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cluster.config.placement import machine_name, machine_of
 from trilogue.cluster.locate import LocatedSystem, check_system_responds, connection_to
-from trilogue.cluster.status import gather, leading
+from trilogue.cluster.status import gather, leading, session_actors_in
+from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import Progress
 
 
-def machines_of(status: dict[str, Any]) -> list[dict[str, Any]]:
-    """List what each machine hosts, from the system's status. `copies` counts the partitions with a replica on the machine."""
+class MachineStatus(TypedDict):
+    """One machine in `trilogue nodes --json`."""
+
+    machine: str
+    state: str
+    actors: list[str]
+    missing: list[str]
+    partitions: list[int]  # the partitions whose writer runs on the machine
+    copies: int  # the number of partitions with a replica on the machine
+    votes: int
+
+
+def machines_of(status: SystemStatus) -> list[MachineStatus]:
+    """List what each machine hosts, from the system's status."""
     actors, supervisor = status["actors"], leading(status["actors"])
     at = {name: machine_of(one["address"]) for name, one in actors.items()}
+    served: dict[str, int] = {}
     needed = defaultdict[int, set[str]](set)
-    for one in actors.values():
-        if one.get("role") == "session" and one["partition"] is not None:
+    for actor, one in session_actors_in(actors).items():
+        if one["partition"] is not None:
+            served[actor] = one["partition"]
             needed[one["partition"]] |= {name for _, stores in one["ranges"] for name in stores}
-    assigned, drained = supervisor.get("machines", {}), supervisor.get("drained", [])
-    found = []
+    assigned = supervisor.get("machines", {}) if supervisor else {}
+    drained = supervisor.get("drained", []) if supervisor else []
+    gone = supervisor.get("gone", []) if supervisor else []
+    record = supervisor.get("record", {}) if supervisor else {}
+    found: list[MachineStatus] = []
     # List every machine that runs an actor, is assigned an actor, or is drained.
-    for machine in sorted({*at.values(), *assigned.values(), *supervisor.get("record", {}).get("drained", [])}):
+    for machine in sorted({*at.values(), *assigned.values(), *record.get("drained", [])}):
         here = sorted(name for name, host in at.items() if host == machine)
         missing = [name for name, host in assigned.items() if host == machine and name not in at]
         votes = sum(name in here for name in status["register"]["stores"])
         copies = sum(any(at.get(name, assigned.get(name)) == machine for name in stores) for stores in needed.values())
-        state = "in use" if here else "gone" if machine in supervisor.get("gone", ()) else "away"
+        state = "in use" if here else "gone" if machine in gone else "away"
         if machine in drained:
             state = "being emptied" if here or copies else "empty"
         found.append({
@@ -41,7 +59,7 @@ def machines_of(status: dict[str, Any]) -> list[dict[str, Any]]:
             "state": state,
             "actors": here,
             "missing": missing if state not in ("empty", "gone") else [],
-            "partitions": sorted(actors[name]["partition"] for name in here if actors[name].get("partition") is not None),
+            "partitions": sorted(served[name] for name in here if name in served),
             "copies": copies,
             "votes": votes,
         })  # fmt: skip
@@ -58,7 +76,7 @@ async def request_supervisor(system: LocatedSystem, message_type: MessageType, *
 
     async def once() -> Any:
         supervisor = leading((await gather(system))["actors"])
-        if not supervisor:
+        if supervisor is None:
             raise Unavailable("no Supervisor responds, and only a Supervisor can make this change: try again shortly")
         async with connection_to(supervisor["address"], system.trust) as connection:
             return await connection.request(message_type, *items, timeout_ms=wait_ms)
@@ -72,7 +90,7 @@ async def request_supervisor(system: LocatedSystem, message_type: MessageType, *
 
 async def drain_machine(
     system: LocatedSystem, machine: str, *, undo: bool, timeout_s: float, progress: Progress
-) -> dict[str, Any]:
+) -> MachineStatus:
     """Drain the machine and wait until it is empty. With `undo`, put it back into service instead.
 
     Return the machine's entry in `machines_of`.

@@ -3,57 +3,74 @@
 from __future__ import annotations
 
 import datetime
-from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final
 
 from trilogue.actors.protocol.retention_policy import RULES_SINCE
+from trilogue.actors.status import SessionActorStatus
 from trilogue.cluster.locate import restart_command
 from trilogue.cluster.metrics.definitions import backfilling_replicas
-from trilogue.cluster.status import leading
+from trilogue.cluster.status import leading, session_actors_in
+from trilogue.cluster.status_types import AnyActorStatus, Margin, Margins, RegisterStatus, RunFacts, SystemStatus
 from trilogue.cluster.terminal import shell_command_line
 
 CLOCK_SHOWN_S: Final = 5
 
 
-def warnings_in_words(found: dict[str, Any]) -> list[str]:
+def warnings_in_words(found: SystemStatus) -> list[str]:
     """Return the warnings that `trilogue status` prints below its tables."""
     warnings = [*clocks_in_words(found), niceness_in_words(found["actors"]), head_in_words(found), missing_in_words(found)]
     return [*filter(None, [*warnings, retention_in_words(found["actors"])])]
 
 
-def problems_in_words(found: dict[str, Any]) -> list[str]:
+def problems_in_words(found: SystemStatus) -> list[str]:
     """Describe all current problems, the most severe first."""
     register, problems = found["register"], list[str]()
     if (register["may_lose"] or 0) < 0:
         problems.append(f"the metadata quorum is {register_in_words(register, found['missing'])}")
     problems += (f"partition {one['partition']}: {one['state']}" for one in found["partitions"] if one["state"] != "open")
     problems += (f"{one['name']}: {one['state']}" for one in found["stores"] if one["state"] != "open")
-    problems += filter(None, [head_in_words(found), found["missing"] and f"not responding: {', '.join(found['missing'])}"])
-    for name, one in found["actors"].items():
-        if one["state"] == "open" and one.get("whole_copies", 0) < one.get("copies_wanted", 0):
-            filling = f"; {', '.join(backfilling_replicas(one))} is being backfilled" * bool(backfilling_replicas(one))
-            problems.append(f"partition {one['partition']} has {one['whole_copies']} of {one['copies_wanted']} copies{filling}")
-        if one.get("is_paused"):
-            problems.append(f"partition {one['partition']} is throttling its clients: the stores cannot keep up")
-        if one.get("frames_bad"):
+    if head := head_in_words(found):
+        problems.append(head)
+    if found["missing"]:
+        problems.append(f"not responding: {', '.join(found['missing'])}")
+    for name, actor in found["actors"].items():
+        if actor["role"] == "session":
+            problems += _problems_of_writer(actor)
+        elif actor["role"] == "store" and actor.get("frames_bad"):
             problems.append(f"{name} has damaged frames, which are being restored from other stores")
     return [*problems, *filter(None, [retention_in_words(found["actors"])]), *clocks_in_words(found)]
 
 
-def retention_in_words(actors: Mapping[str, Mapping[str, Any]]) -> str:
+def _problems_of_writer(one: SessionActorStatus) -> Iterator[str]:
+    if one["state"] == "open" and one.get("whole_copies", 0) < one.get("copies_wanted", 0):
+        replicas = backfilling_replicas(one)
+        filling = f"; {', '.join(replicas)} is being backfilled" if replicas else ""
+        yield f"partition {one['partition']} has {one['whole_copies']} of {one['copies_wanted']} copies{filling}"
+    if one.get("is_paused"):
+        yield f"partition {one['partition']} is throttling its clients: the stores cannot keep up"
+
+
+def retention_in_words(actors: Mapping[str, AnyActorStatus]) -> str:
     """Return advice if retention is paused until some actors are upgraded, and an empty string otherwise."""
-    old = {name for one in actors.values() for name in one.get("retention_waits_for", ())}
+    old = {name for one in session_actors_in(actors).values() for name in one.get("retention_waits_for", ())}
     at_risk = "states and read positions"
-    if any(one.get("keep_rules") or "keep_rules" in one.get("record", ()) for one in actors.values()):
+    if any(map(_knows_of_rules, actors.values())):
         old |= {name for name, one in actors.items() if one.get("version", 0) < RULES_SINCE}
         at_risk = "messages that the rules keep"
     return f"retention is paused, because it would delete {at_risk}: upgrade {', '.join(sorted(old))}" if old else ""
 
 
-def head_in_words(found: Mapping[str, Any]) -> str:
+def _knows_of_rules(actor: AnyActorStatus) -> bool:
+    if actor["role"] == "supervisor":  # A Supervisor of an earlier release passes the rules on in its record.
+        return bool(actor.get("keep_rules")) or "keep_rules" in actor.get("record", ())
+    return actor["role"] == "session" and bool(actor.get("keep_rules"))
+
+
+def head_in_words(found: RunFacts) -> str:
     """Return advice if the Ray head node does not respond, and an empty string otherwise."""
-    ray = found["ray"] or {}
-    if ray.get("answers") is not False:
+    ray = found["ray"]
+    if ray is None or ray.get("answers") is not False:
         return ""
     first = "" if ray["temp_dir"] else "start it again, then "
     return (
@@ -62,17 +79,17 @@ def head_in_words(found: Mapping[str, Any]) -> str:
     )
 
 
-def missing_in_words(found: Mapping[str, Any]) -> str:
+def missing_in_words(found: SystemStatus) -> str:
     """Describe which actors do not respond, why, and what to do. Return an empty string if all respond."""
     missing, supervisor = found["missing"], leading(found["actors"])
     if not missing:
         return ""
-    if not supervisor:
+    if supervisor is None:
         return (
             f"not responding: {', '.join(missing)}. Ray restarts a Supervisor within seconds, which restarts the other actors; "
             f"if that does not happen, Ray's head is down: `{restart_command(found)}`"
         )
-    states = {name: str(supervisor["watched"].get(name, "")).partition(";")[0] for name in missing}
+    states = {name: supervisor["watched"].get(name, "").partition(";")[0] for name in missing}
     hanging = [str(supervisor["processes"].get(name, "PID")) for name, state in states.items() if state == "connected"]
     text = f"not responding: {', '.join(f'{name} ({state})' if state else name for name, state in states.items())}"
     if hanging:
@@ -81,7 +98,7 @@ def missing_in_words(found: Mapping[str, Any]) -> str:
     return f"{text}. Ray restarts an actor within a few seconds if its machine is up"
 
 
-def register_in_words(register: dict[str, Any], missing: Sequence[str] = (), named: Sequence[object] = ()) -> str | None:
+def register_in_words(register: RegisterStatus, missing: Sequence[str] = (), named: Sequence[object] = ()) -> str | None:
     """Describe the metadata quorum: its voters, the missing ones, and what to do if it has lost its majority.
 
     `named` is the `--data` or `--address` option to repeat in the suggested command.
@@ -91,17 +108,17 @@ def register_in_words(register: dict[str, Any], missing: Sequence[str] = (), nam
     gone, voting = register["gone"], register["answering"]
     absent = [f"{name} ({gone[name]})" if name in gone else name for name in register["stores"] if name not in voting]
     text = f"formed by {', '.join(register['stores'])}" + (f"; missing: {', '.join(absent)}" if absent else "")
-    if register["may_lose"] < 0:
+    if (register["may_lose"] or 0) < 0:
         unresponsive = {*register["stores"], *(name for name in missing if name.startswith("store-"))} - {*voting}
         rescue = shell_command_line("rescue", *named, *(word for name in sorted(unresponsive) for word in ("--lost", name)))
         text += f": UNAVAILABLE until a majority returns with its data; if the stores are permanently lost: `{rescue}`"
     return text
 
 
-def margins_in_words(found: Mapping[str, Mapping[str, int | None]]) -> str:
+def margins_in_words(found: Margins) -> str:
     """Describe in one line how many more stores can be lost."""
 
-    def describe(one: Mapping[str, int | None]) -> str:
+    def describe(one: Margin) -> str:
         if one["in_turn"] is None:
             return "already stopped"
         return f"{one['in_turn']} one after another, {one['at_once']} at once" if one["in_turn"] else "none"
@@ -109,28 +126,30 @@ def margins_in_words(found: Mapping[str, Mapping[str, int | None]]) -> str:
     return f"before acks stop: {describe(found['acks'])}; before the metadata quorum stops: {describe(found['register'])}"
 
 
-def clocks_in_words(found: dict[str, Any]) -> list[str]:
+def clocks_in_words(found: SystemStatus) -> list[str]:
     """Return a warning for each clock that is off by `CLOCK_SHOWN_S` or more."""
-    ahead = [one for one in found["partitions"] if (one.get("clock_ahead_s") or 0) >= CLOCK_SHOWN_S]
-    jumped = [one for one in found["stores"] if abs(one["clock_jump_s"]) >= CLOCK_SHOWN_S]
-    return [
-        f"partition {one['partition']}: new messages get timestamps {_span(one['clock_ahead_s'])} ahead of the stores' clocks; "
+    ahead = [
+        f"partition {one['partition']}: new messages get timestamps {_span(ahead_s)} ahead of the stores' clocks; "
         "message ages are still computed correctly"
-        for one in ahead
-    ] + [
+        for one in found["partitions"]
+        if (ahead_s := one.get("clock_ahead_s") or 0) >= CLOCK_SHOWN_S
+    ]
+    jumped = [
         f"{one['name']}: its machine's clock has jumped {'ahead' if one['clock_jump_s'] > 0 else 'back'} by "
         f"{_span(abs(one['clock_jump_s']))}; the new time is accepted after ten minutes. Check that it is correct"
-        for one in jumped
+        for one in found["stores"]
+        if abs(one["clock_jump_s"]) >= CLOCK_SHOWN_S
     ]
+    return ahead + jumped
 
 
 def _span(seconds: float) -> str:
     return str(datetime.timedelta(seconds=round(seconds)))
 
 
-def niceness_in_words(actors: Mapping[str, Mapping[str, Any]]) -> str:
+def niceness_in_words(actors: Mapping[str, AnyActorStatus]) -> str:
     """Return a warning if stores or SessionActors run with a positive `nice` value, and an empty string otherwise."""
-    niceness = max((int(one.get("niceness") or 0) for one in actors.values()), default=0)
+    niceness = max((one.get("niceness", 0) for one in actors.values() if one["role"] != "supervisor"), default=0)
     if niceness <= 0:
         return ""
     return (

@@ -39,9 +39,11 @@ from trilogue.actors.protocol.replication.partition_record import (
     record_key,
 )
 from trilogue.actors.replication.register_client import RegisterClient
+from trilogue.actors.status import StoreStatus
 from trilogue.cluster.admin.rescue_plan import VACANT, Recovery, SurvivingLog, least_ensemble, recover
 from trilogue.cluster.locate import LocatedSystem, connection_to
 from trilogue.cluster.status import gather, leading
+from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import Progress
 
 EPOCH_STEP: Final = 1 << 20
@@ -94,7 +96,8 @@ async def rescue(
     layout = _layout(status)
     if unknown := sorted(set(lost) - set(layout.stores)):
         raise UsageError(f"no store is named {' or '.join(unknown)}; the stores are {', '.join(layout.stores)}")
-    watched = leading(status["actors"]).get("watched", {})
+    supervisor = leading(status["actors"])
+    watched = supervisor.get("watched", {}) if supervisor else {}
     if alive := [name for name in lost if name in status["missing"] and watched.get(name) == "connected"]:
         raise Unavailable(
             f"nothing was changed: the Supervisor is still connected to {' and '.join(alive)}, which may not be lost; if the "
@@ -103,7 +106,7 @@ async def rescue(
     async with AsyncExitStack() as stack:
         connections: dict[str, Connection] = {}
         for name in layout.stores:
-            if address := status["actors"].get(name, {}).get("address"):
+            if name in status["actors"] and (address := status["actors"][name]["address"]):
                 connections[name] = await stack.enter_async_context(connection_to(address, system.trust))
         work = Rescue(layout, connections, tuple(dict.fromkeys(lost)))
         facts = await work.look()
@@ -123,13 +126,13 @@ def describe_possible_loss(facts: RescueFacts) -> str:
     return text + (f" ({', '.join(truncated)} truncated a damaged log tail, whose contents are unknown)" if truncated else "")
 
 
-def _layout(status: dict[str, Any]) -> Layout:
+def _layout(status: SystemStatus) -> Layout:
     """Get the `Layout` from the Supervisor.
 
     Raises `Unavailable` if the Supervisor's settings are out of date, because they might omit a store.
     """
     supervisor = leading(status["actors"])
-    if not supervisor.get("is_current"):
+    if supervisor is None or not supervisor.get("is_current"):
         raise Unavailable("only a Supervisor knows which stores there are, and no up-to-date one responds: try again shortly")
     stores, partitions = tuple(supervisor["stores"]), len(supervisor["partitions"])
     return Layout(stores, partitions, supervisor["copies"], supervisor["min_copies"])
@@ -263,7 +266,7 @@ class Rescue:
         """Record the highest known epochs, and return the stores that may have lost frames that they once held."""
         uncertain: set[str] = set()
         for name in self._survivors:
-            status = await self._connections[name].request(MessageType.STATUS)
+            status: StoreStatus = await self._connections[name].request(MessageType.STATUS)
             for number, one in status["partitions"].items():
                 if not one["certain"]:
                     uncertain.add(name)

@@ -137,7 +137,7 @@ def _join(settings: Settings, ray_address: str | None, progress: Progress) -> Ru
 
 
 def _current_addresses(run_file: RunFile) -> dict[str, str]:
-    return {name: str(one["address"]) for name, one in run(gather(LocatedSystem.of(run_file)))["actors"].items()}
+    return {name: one["address"] for name, one in run(gather(LocatedSystem.of(run_file)))["actors"].items()}
 
 
 def _record_addresses_on_machines(run_file: RunFile) -> RunFile:
@@ -153,8 +153,10 @@ def _change(settings: Settings, run_file: RunFile, timeout_s: float, progress: P
     """Send any new settings to the Supervisor, and wait until all partitions are open. Return {setting: (before, now)}."""
     requested = changes(settings)
     system = LocatedSystem.of(run_file)
-    if "keep_rules" in requested and leading(run(gather(system))["actors"]).get("version", RULES_SINCE) < RULES_SINCE:
-        raise SettingsDiffer("--keep needs a newer release on every actor: upgrade the running system first")
+    if "keep_rules" in requested:
+        supervisor = leading(run(gather(system))["actors"])
+        if supervisor is not None and supervisor.get("version", RULES_SINCE) < RULES_SINCE:
+            raise SettingsDiffer("--keep needs a newer release on every actor: upgrade the running system first")
     changed = run(request_supervisor(system, MessageType.CHANGE, requested)) if requested else {}
     was, now = changed.get("stores", (0, 0))
     new = [store_name(number) for number in range(was + 1, now + 1)]

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
 from trilogue.actors.protocol.errors import counted
-from trilogue.cluster.admin.nodes import drain_machine, machines_of
+from trilogue.cluster.admin.nodes import MachineStatus, drain_machine, machines_of
 from trilogue.cluster.commands.options import (
     Address,
     Data,
@@ -53,7 +53,7 @@ def nodes(address: Address = None, data: Data = None, json: Json = False) -> Non
     end_with({"machines": machines}, json, lambda _: print_table(headers, map(_machine_row, machines)))
 
 
-def _machine_row(one: dict[str, Any]) -> tuple[bool, Sequence[object]]:
+def _machine_row(one: MachineStatus) -> tuple[bool, Sequence[object]]:
     counts = (len(one["partitions"]), "partition"), (one["copies"], "partition"), (one["votes"], "vote")
     actors = " ".join(one["actors"]) + (f"; missing: {' '.join(one['missing'])}" if one["missing"] else "")
     cells = [counted(count, noun) if count else "" for count, noun in counts]

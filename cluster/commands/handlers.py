@@ -6,14 +6,15 @@ import logging
 import os
 import sys
 import textwrap
-from collections.abc import Mapping, Sequence
-from typing import Annotated, Any, Final
+from collections.abc import Sequence
+from typing import Annotated, Final
 
 import typer
 
 from trilogue.actors.printable import printable_text
 from trilogue.actors.protocol.errors import UsageError, counted
 from trilogue.client.management import operator_commands
+from trilogue.client.management.group_status import Backlog, GroupStatus, ParkedSession
 from trilogue.cluster.admin import handler_groups
 from trilogue.cluster.app import start_workers
 from trilogue.cluster.commands.options import Address, Data, Json, named_by
@@ -147,7 +148,7 @@ def rebuild(
     end_with({"group": group.name, **report._asdict()}, json, "\n".join(lines), not refused)
 
 
-def _print_groups(groups: Sequence[Mapping[str, Any]], named: Sequence[object]) -> None:
+def _print_groups(groups: Sequence[GroupStatus], named: Sequence[object]) -> None:
     write = OutputConsole().write_line
     if not groups:
         write("no group of handlers has run here: start one with `trilogue handlers run MODULE:APP`")
@@ -169,7 +170,7 @@ def _print_groups(groups: Sequence[Mapping[str, Any]], named: Sequence[object]) 
             write(f"  parked  {more:,} more: --json lists them; `{retry}`")
 
 
-def _behind_in_words(behind: Mapping[str, Any]) -> str:
+def _behind_in_words(behind: Backlog) -> str:
     if not behind["messages"]:
         return "nothing" if behind["exact"] else "unknown: too much was stored since the last checkpoint"
     much = f"{counted(behind['messages'], 'message')} in {counted(behind['sessions'], 'session')}"
@@ -177,7 +178,7 @@ def _behind_in_words(behind: Mapping[str, Any]) -> str:
     return f"{'' if behind['exact'] else 'at least '}{much}{oldest}"
 
 
-def _parked_in_words(group: str, parked: Mapping[str, Any], named: Sequence[object]) -> list[tuple[str, str | None]]:
+def _parked_in_words(group: str, parked: ParkedSession, named: Sequence[object]) -> list[tuple[str, str | None]]:
     session = parked["session"] if printable_text(parked["session"]) == parked["session"] else repr(parked["session"])
     since = f"for {_duration(parked['for_s'])}, with {counted(parked['waiting'], 'message')} waiting"
     retry, skip, resume = (

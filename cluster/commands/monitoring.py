@@ -22,6 +22,7 @@ from trilogue.cluster.config.descriptions import describe_policy
 from trilogue.cluster.config.settings import split_listen
 from trilogue.cluster.locate import locate
 from trilogue.cluster.status import gather, healthy
+from trilogue.cluster.status_types import GatewayStatus, PartitionSummary, RetentionStatus, StoreSummary, SystemStatus
 from trilogue.cluster.terminal import json_text, reporting_interruption, run, size
 
 app = typer.Typer()
@@ -34,11 +35,8 @@ def status(address: Address = None, data: Data = None, json: Json = False) -> No
     end_with(found, json, lambda _: _print_status(found, named_by(address, data)), healthy(found))
 
 
-def _print_status(found: dict[str, Any], named: Sequence[object]) -> None:
-    ray, retention = found["ray"], found["retention"]
-    rules = tuple(RetentionRule(**rule) for rule in retention.get("rules", ()))
-    policy = RetentionPolicy(rules, retention["keep_s"], retention["keep_bytes"])
-    kept = [] if None in retention.values() else describe_policy(policy)
+def _print_status(found: SystemStatus, named: Sequence[object]) -> None:
+    ray, kept = found["ray"], _retention_lines(found["retention"])
     facts = (
         ("cluster", found["cluster"]),
         ("data", found["data"]),
@@ -59,17 +57,32 @@ def _print_status(found: dict[str, Any], named: Sequence[object]) -> None:
     print_lines("")
     print_table(("store", "state", "on disk", "free", "partitions", "index", "where"), map(_store_row, found["stores"]))
     if gateways := found.get("gateways"):
-        keys = "state", "readers", "sessions", "requests", "delayed", "refused", "failed", "url"
         print_lines("")
-        print_table(("gateway", *keys), ((one["state"] == "open", [one[key] for key in ("name", *keys)]) for one in gateways))
+        print_table(
+            ("gateway", "state", "readers", "sessions", "requests", "delayed", "refused", "failed", "url"),
+            map(_gateway_row, gateways),
+        )
     console().print(f"\nspare SessionActors: {', '.join(found['spare_sessions']) or 'none'}", markup=False)
     for text in warnings_in_words(found):
         console().print(f"\n{text}", style="yellow", markup=False)
 
 
-def _partition_row(one: dict[str, Any]) -> tuple[bool, Sequence[object]]:
+def _retention_lines(retention: RetentionStatus) -> list[str]:
+    keep_s, keep_bytes = retention["keep_s"], retention["keep_bytes"]
+    if keep_s is None or keep_bytes is None:
+        return []
+    rules = tuple(RetentionRule(**rule) for rule in retention.get("rules", ()))
+    return describe_policy(RetentionPolicy(rules, keep_s, keep_bytes))
+
+
+def _gateway_row(one: GatewayStatus) -> tuple[bool, Sequence[object]]:
+    counts = one["readers"], one["sessions"], one["requests"], one["delayed"], one["refused"], one["failed"]
+    return one["state"] == "open", (one["name"], one["state"], *counts, one["url"])
+
+
+def _partition_row(one: PartitionSummary) -> tuple[bool, Sequence[object]]:
     since = (one["since"] or "").replace("T", " ").removesuffix("Z")
-    stores, spares = (" ".join(name.removeprefix("store-") for name in one[key]) for key in ("stores", "spares"))
+    stores, spares = (" ".join(name.removeprefix("store-") for name in names) for names in (one["stores"], one["spares"]))
     # Show the number of committed frames. If retention has trimmed some, also show the first frame that still has messages.
     frames = f"{one['committed']}, from {one['floor'] + 1}" if one["floor"] else one["committed"]
     return one["state"] == "open", (
@@ -78,7 +91,7 @@ def _partition_row(one: dict[str, Any]) -> tuple[bool, Sequence[object]]:
     )  # fmt: skip
 
 
-def _store_row(one: dict[str, Any]) -> tuple[bool, Sequence[object]]:
+def _store_row(one: StoreSummary) -> tuple[bool, Sequence[object]]:
     sizes, index = (size(one["bytes"]), size(one["disk_bytes_free"])), one["index"]["trouble"] or f"{one['index']['percent']} %"
     return one["state"] == "open", (one["name"], one["state"], *sizes, one["partitions"], index, one["url"] or one["directory"])
 

@@ -8,9 +8,9 @@ so that `trilogue send` starts quickly.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 
 import typer
 
@@ -21,9 +21,10 @@ if TYPE_CHECKING:
 
 SUCCESS, FAILURE, USAGE_ERROR = 0, 1, 2
 PROBLEMS_SHOWN: Final = 20
+Report = TypeVar("Report", bound=Mapping[str, object])
 
 
-def end_with(report: dict[str, Any], json: bool, show: str | Callable[[dict[str, Any]], None], ok: bool = True) -> NoReturn:
+def end_with(report: Report, json: bool, show: str | Callable[[Report], None], ok: bool = True) -> NoReturn:
     """Print the report, then exit with 0 if `ok` is true, and with 1 if not.
 
     With `json`, print the report as JSON. Without it, `show` is either the text to print or a function to call with the report.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence
-from typing import Any, Final
+from typing import Final
 
 from rich import box
 from rich.console import Console, ConsoleOptions, RenderResult
@@ -20,7 +20,8 @@ from trilogue.cluster.admin.problems import problems_in_words
 from trilogue.cluster.console import OutputConsole
 from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.metrics.activity import ActorActivity, activity_between
-from trilogue.cluster.status import StatusPoller
+from trilogue.cluster.status import StatusPoller, writer_of
+from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import size
 
 BARS: Final = "▁▂▃▄▅▆▇█"
@@ -31,17 +32,18 @@ WIDTH_WITHOUT_GRAPHS: Final = 68
 class Top:
     """The screen of `top`, as a Rich renderable. Pass each new status to `update`."""
 
-    def __init__(self, name: str, status: dict[str, Any], now_s: float) -> None:
+    def __init__(self, name: str, status: SystemStatus, now_s: float) -> None:
         self.error = ""  # the error from the last poll, if it failed
         self._name, self._status, self._at_s = name, status, now_s
         # Keyed by partition number or store name.
         self._history = defaultdict[object, deque[ActorActivity]](lambda: deque([ActorActivity()], POLLS_KEPT_MAX))
 
-    def update(self, status: dict[str, Any], now_s: float) -> None:
+    def update(self, status: SystemStatus, now_s: float) -> None:
         before, now = self._status["actors"], status["actors"]
-        actors = {one["partition"]: one["actor"] for one in status["partitions"]} | {name: name for name in _stores(status)}
+        actors: dict[int | str, str] = {one["partition"]: one["actor"] or "" for one in status["partitions"]}
+        actors.update({name: name for name in _stores(status)})
         for row, name in actors.items():
-            self._history[row].append(activity_between(before.get(name, {}), now.get(name, {}), now_s - self._at_s))
+            self._history[row].append(activity_between(before.get(name), now.get(name), now_s - self._at_s))
         self._status, self._at_s, self.error = status, now_s, ""
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
@@ -65,11 +67,12 @@ class Top:
             {"partition": 11, "stores": 9, ">stored/s": 9, "": width, ">ack p50": 9, ">p99": 7, " ": width, ">lag": 9}
         )
         for one in self._status["partitions"]:
-            history, writer = self._history[one["partition"]], self._status["actors"].get(one["actor"], {})
+            history, writer = self._history[one["partition"]], writer_of(one, self._status["actors"])
+            lag = writer.get("readers_lag", 0) if writer else 0
             table.add_row(
                 f"{one['partition']} [dim]{one['actor'] or 'none'}",
                 " ".join(name.removeprefix("store-") for name in one["stores"]),
-                f"{history[-1].in_per_s:,.0f}", *_graphs(history, width), f"{writer.get('readers_lag', 0):,}",
+                f"{history[-1].in_per_s:,.0f}", *_graphs(history, width), f"{lag:,}",
                 style=None if one["state"] == "open" else "yellow",
             )  # fmt: skip
         return table
@@ -78,10 +81,10 @@ class Top:
         table = _table({"store": 11, "on disk": 9, ">in/s": 9, "": width, ">fsync p50": 9, ">p99": 7, " ": width, ">free": 9})
         by_name = {one["name"]: one for one in self._status["stores"]}
         for name in _stores(self._status):
-            history, one = self._history[name], by_name.get(name, {})
+            history, one = self._history[name], by_name.get(name)
             table.add_row(
-                name, size(one.get("bytes")), size(round(history[-1].in_per_s)), *_graphs(history, width),
-                size(one.get("disk_bytes_free")), style=None if one.get("state") == "open" else "yellow",
+                name, size(one["bytes"] if one else None), size(round(history[-1].in_per_s)), *_graphs(history, width),
+                size(one["disk_bytes_free"] if one else None), style=None if one and one["state"] == "open" else "yellow",
             )  # fmt: skip
         return table
 
@@ -94,7 +97,7 @@ class Top:
         return table
 
 
-def _stores(status: dict[str, Any]) -> list[str]:
+def _stores(status: SystemStatus) -> list[str]:
     names = (name for name in (*status["actors"], *status["missing"]) if name.startswith("store-"))
     return sorted(names, key=lambda name: (len(name), name))
 

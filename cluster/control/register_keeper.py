@@ -24,7 +24,7 @@ import contextlib
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import MappingProxyType
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
@@ -33,6 +33,7 @@ from trilogue.actors.protocol.register.voter_set import FOUNDERS, VoterSet, foun
 from trilogue.actors.protocol.timing.failure_detector import AwakeTime
 from trilogue.actors.replication.register_client import RegisterClient
 from trilogue.actors.runtime.process import aligned_delay_s, spawn
+from trilogue.cluster.status_types import RegisterKeeperStatus
 
 logger = logging.getLogger(__name__)
 
@@ -166,7 +167,7 @@ class RegisterKeeper:
         """Poll without waiting for the interval, because a store has just connected."""
         self._wake_up.set()
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> RegisterKeeperStatus:
         """Return the metadata quorum's section of `trilogue status`. `VoterSetHealth` defines `may_lose` and `lost`."""
         health = self._watch.health
         return {

@@ -15,6 +15,7 @@ from trilogue.cluster.control.reconfiguration import Reconfigurer
 from trilogue.cluster.control.state import SupervisorState
 from trilogue.cluster.files import SUPERVISOR, record_of
 from trilogue.cluster.metrics.gateway_reports import GatewayList
+from trilogue.cluster.status_types import SupervisorStatus
 
 
 @dataclass
@@ -23,7 +24,7 @@ class SupervisorRequests:
     leadership: Leadership
     reconfigurer: Reconfigurer
     gateways: GatewayList
-    status: Callable[[], Awaitable[dict[str, Any]]]
+    status: Callable[[], Awaitable[SupervisorStatus]]
 
     def on_message(self, connection: Connection, message: list[Any]) -> None:
         state, leadership, reconfigurer = self.state, self.leadership, self.reconfigurer

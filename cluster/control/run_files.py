@@ -12,6 +12,7 @@ from trilogue.actors.runtime.process import aligned_delay_s
 from trilogue.cluster.control.leadership import Leadership
 from trilogue.cluster.control.state import SupervisorState
 from trilogue.cluster.files import actor_names, find_run_file, read_run_file
+from trilogue.cluster.status_types import RayStatus, RunFacts
 
 
 class RunFileUpdater:
@@ -19,7 +20,7 @@ class RunFileUpdater:
         self._state, self._leadership = state, leadership
         self._addresses: dict[str, str] = {}
         self.processes: dict[str, int] = {}
-        self.facts: dict[str, Any] | None = None
+        self.facts: RunFacts | None = None
 
     async def poll_facts(self) -> None:
         """Periodically read the run file, and check that Ray's head node responds.
@@ -31,7 +32,9 @@ class RunFileUpdater:
             with contextlib.suppress(TrilogueError):
                 run = await asyncio.to_thread(find_run_file, Path(self._state.desired.data))
                 if run is not None and run.cluster == self._state.desired.record.cluster:
-                    self.facts = run.facts | {"ray": {**run.facts["ray"], "answers": await self._is_listening(run.ray.address)}}
+                    answers = await self._is_listening(run.ray.address)
+                    ray = RayStatus(address=run.ray.address, temp_dir=run.ray.temp_dir, answers=answers)
+                    self.facts = {**run.facts, "ray": ray}
             await asyncio.sleep(aligned_delay_s(self._state.limits.machines_look_ms / 1000))
 
     async def _is_listening(self, address: str) -> bool:

@@ -29,6 +29,7 @@ from trilogue.cluster.control.watcher import ActorWatcher
 from trilogue.cluster.files import SUPERVISOR, Desired, fields_of
 from trilogue.cluster.metrics.gateway_reports import GatewayList
 from trilogue.cluster.ray_auth import ray_has_token
+from trilogue.cluster.status_types import SupervisorStatus
 
 logger = logging.getLogger(__name__)
 
@@ -108,11 +109,11 @@ class Supervisor:
     async def desired(self) -> Desired:
         return self._state.desired
 
-    async def status(self) -> dict[str, Any]:
+    async def status(self) -> SupervisorStatus:
         """Return the state of the watched actors and each partition's owner. `trilogue status` and startup call this."""
         state, record, serving = self._state, self._state.desired.record, self._coordinator.assignment.serving()
         return {
-            "role": SUPERVISOR,
+            "role": "supervisor",
             "name": state.name,
             "version": VERSION,
             "leads": self._leadership.leads,
@@ -126,7 +127,10 @@ class Supervisor:
             "processes": self._run_files.processes,
             "losses": {name: actor.losses for name, actor in state.watched.items() if actor.losses},
             "record": fields_of(record),
-            **{name: getattr(record, name) for name in ("copies", "min_copies", "keep_s", "keep_bytes")},
+            "copies": record.copies,
+            "min_copies": record.min_copies,
+            "keep_s": record.keep_s,
+            "keep_bytes": record.keep_bytes,
             "keep_rules": [*map(list, record.keep_rules)],
             "stores": list(state.stores),
             "machines": state.desired.places.hosts,

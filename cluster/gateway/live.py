@@ -124,9 +124,14 @@ class Live:
         self._next_batch = cycle(self._batches)
 
     @property
-    def counts(self) -> dict[str, int]:
-        """The numbers of live readers and followed sessions, for status reports."""
-        return {"readers": sum(map(len, self._batches)), "sessions": len(self._sessions)}
+    def reader_count(self) -> int:
+        """The number of live readers."""
+        return sum(map(len, self._batches))
+
+    @property
+    def session_count(self) -> int:
+        """The number of followed sessions."""
+        return len(self._sessions)
 
     @contextlib.contextmanager
     def reading(self, session: str, state: MutationResult, reader: LiveReader) -> Iterator[FollowedSession]:

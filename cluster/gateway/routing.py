@@ -25,7 +25,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 from urllib.parse import parse_qsl, quote
 
 from trilogue.actors.protocol.errors import (
@@ -73,6 +73,7 @@ from trilogue.cluster.gateway.responses import (
 )
 from trilogue.cluster.gateway.streams import FIRST, NOW, StreamPage, StreamReadQuery
 from trilogue.cluster.metrics.gateway_reports import STOPPED, Reporter
+from trilogue.cluster.status_types import GatewayReport
 
 logger = logging.getLogger(__name__)
 
@@ -230,10 +231,19 @@ class Gateway:
             self._admission.drop_idle_accounts()
             self._gaps.clear()
 
-    def _status(self, url: str) -> dict[str, Any]:
+    def _status(self, url: str) -> GatewayReport:
         place = url.partition("://")[2] or f"pid-{os.getpid()}"
         name = f"{socket.gethostname()}/{place}"
-        return {"name": name, "url": url, **self._live.counts, **self._counts, "delayed": self._admission.delayed}
+        return {
+            "name": name,
+            "url": url,
+            "readers": self._live.reader_count,
+            "sessions": self._live.session_count,
+            "requests": self._counts["requests"],
+            "delayed": self._admission.delayed,
+            "refused": self._counts["refused"],
+            "failed": self._counts["failed"],
+        }
 
     # ------------------------------------------------------------------ dispatch
 
@@ -344,7 +354,8 @@ class Gateway:
             for partition in range(await links.partitions()):
                 links.link(partition)
             standing = self._client.state.standing
-            return json_response({"system": standing, **self._live.counts}, 503 if standing == "offline" else 200)
+            health = {"system": standing, "readers": self._live.reader_count, "sessions": self._live.session_count}
+            return json_response(health, 503 if standing == "offline" else 200)
         found = _page_files().get("/index.html" if path == "/" else path) if method in ("GET", "HEAD") else None
         return found or problem(404, "nothing is here: use /v1/stream/SESSION or /v1/actor/CLASS/ID/METHOD")
 

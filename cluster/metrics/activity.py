@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import accumulate
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from trilogue.actors.runtime.counters import BUCKETS_S
+from trilogue.cluster.status_types import AnyActorStatus
 
 
 class ActorActivity(NamedTuple):
@@ -27,12 +28,18 @@ def quantile_s(waits: Sequence[int], share: float) -> float:
     return BUCKETS_S[-1] if rank else 0.0
 
 
-def activity_between(before: dict[str, Any], now: dict[str, Any], seconds: float) -> ActorActivity:
+def activity_between(before: AnyActorStatus | None, now: AnyActorStatus | None, seconds: float) -> ActorActivity:
     """Compute an actor's activity between two statuses. A restarted process shows no activity until it is polled twice."""
-    if "counts" not in now or before.get("pid") != now["pid"] or now["counts"]["bytes_in"] < before["counts"]["bytes_in"]:
+    if before is None or now is None or "counts" not in now or before["pid"] != now["pid"]:
         return ActorActivity()
     old, new = before["counts"], now["counts"]
+    if new["bytes_in"] < old["bytes_in"]:
+        return ActorActivity()
     waits = [later - earlier for earlier, later in zip(old["waits"], new["waits"], strict=True)]
-    names = ("bytes_in", "bytes_out") if now["role"] == "store" else ("messages_in", "messages_out")
-    in_per_s, out_per_s = ((new[name] - old[name]) / seconds for name in names)
-    return ActorActivity(in_per_s, out_per_s, quantile_s(waits, 0.5), quantile_s(waits, 0.99))
+    if now["role"] == "store":
+        received = new["bytes_in"] - old["bytes_in"]
+        sent = new["bytes_out"] - old["bytes_out"]
+    else:
+        received = new["messages_in"] - old["messages_in"]
+        sent = new["messages_out"] - old["messages_out"]
+    return ActorActivity(received / seconds, sent / seconds, quantile_s(waits, 0.5), quantile_s(waits, 0.99))

@@ -9,19 +9,36 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from itertools import accumulate
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, Generic, Literal, NamedTuple, TypeVar
 
 from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.runtime.counters import BUCKETS_S
+from trilogue.actors.status import ServerStatus, SessionActorStatus, StoreStatus
+from trilogue.cluster.status_types import AnyActorStatus, AssignmentStatus, GatewayStatus, SupervisorStatus
+
+if TYPE_CHECKING:  # Every actor imports this module, and only workers need the client.
+    from trilogue.client.management.group_status import GroupStatus
 
 PREFIX: Final = "ray_trilogue_"
-Status = Mapping[str, Any]
 USUAL_REFUSALS: Final = dict.fromkeys((Code.FORBIDDEN.name, Code.UNAVAILABLE.name, Code.OUT_OF_ORDER.name), 0)
+Status = TypeVar("Status", contravariant=True)
+_CountName = Literal[
+    "bytes_in",
+    "bytes_out",
+    "turned_away",
+    "held_back",
+    "messages_in",
+    "messages_out",
+    "frames",
+    "retries",
+    "lookups",
+    "cold_lookups",
+]
 
 
-class Metric(NamedTuple):
+class Metric(NamedTuple, Generic[Status]):
     """A metric definition. The function `value` maps a status to a number, or to None if the metric has no value now.
 
     If the metric has a `label`, the function returns one number per label value. A histogram has the label "le", and its
@@ -39,19 +56,19 @@ class Metric(NamedTuple):
         return "histogram" if self.label == "le" else "counter" if self.name.endswith("_total") else "gauge"
 
 
-def _count(name: str) -> Callable[[Status], Any]:
+def _count(name: _CountName) -> Callable[[ServerStatus], int]:
     return lambda s: s["counts"][name]
 
 
-def _journal(name: str) -> Callable[[Status], Any]:
-    return lambda s: (s["journal"] or {}).get(name)
+def _journal(name: Literal["bytes", "bytes_written"]) -> Callable[[StoreStatus], int | None]:
+    return lambda s: s["journal"].get(name) if s["journal"] else None
 
 
-def _each_partition(value: Callable[[Status], Any]) -> Callable[[Status], Any]:
+def _each_partition(value: Callable[[AssignmentStatus], int]) -> Callable[[SupervisorStatus], dict[int, int]]:
     return lambda s: {number: value(one) for number, one in s["partitions"].items()}
 
 
-OF_ACTORS: Final = (
+OF_ACTORS: Final[tuple[Metric[ServerStatus], ...]] = (
     Metric("received_bytes_total", "Bytes received on the actor's port", _count("bytes_in")),
     Metric("sent_bytes_total", "Bytes sent from the actor's port", _count("bytes_out")),
     Metric("connections", "Open authenticated connections", lambda s: s["connections"]),
@@ -59,7 +76,7 @@ OF_ACTORS: Final = (
     Metric("held_back_requests_total", "Requests delayed by a rate limit or by a slow-reading client", _count("held_back")),
     Metric("refusals_total", "Refused requests and runs", lambda s: USUAL_REFUSALS | s["counts"]["refusals"], "reason"),
 )
-OF_WRITERS: Final = (
+OF_WRITERS: Final[tuple[Metric[SessionActorStatus], ...]] = (
     Metric("stored_messages_total", "Messages that were committed", _count("messages_in")),
     Metric("delivered_messages_total", "Messages delivered to subscriptions and history reads", _count("messages_out")),
     Metric("retried_messages_total", "Retried messages that were deduplicated", _count("retries")),
@@ -78,7 +95,7 @@ OF_WRITERS: Final = (
     Metric("takeover_seconds", "Duration of the writer's takeover", lambda s: s["took_ms"]["open"] / 1000),
     Metric("log_time_ahead_seconds", "How far the log's time is ahead of the stores' clocks", lambda s: s["clock_ahead_s"]),
 )
-OF_STORES: Final = (
+OF_STORES: Final[tuple[Metric[StoreStatus], ...]] = (
     Metric("store_open", "1 while the store accepts frames", lambda s: s["state"] == "open"),
     Metric("fsync_seconds", "Duration of one write and fdatasync, or of the Redis equivalent", lambda s: s["counts"], "le"),
     Metric("written_bytes_total", "Bytes appended to the store's log", _journal("bytes_written")),
@@ -88,20 +105,20 @@ OF_STORES: Final = (
     Metric("filled_frames_total", "Frames backfilled from other stores", lambda s: s["frames_filled"]),
     Metric("clock_jump_seconds", "Size of the clock jump on the store's machine", lambda s: s["clock_jump_s"]),
 )
-OF_THE_LEADER: Final = (
+OF_THE_LEADER: Final[tuple[Metric[SupervisorStatus], ...]] = (
     Metric("partition_open", "1 if accepting messages", _each_partition(lambda one: one["state"] == "open"), "partition"),
     Metric("failovers_total", "Changes of the partition's writer", _each_partition(lambda one: one["failovers"]), "partition"),
     Metric("spare_session_actors", "SessionActors without a partition", lambda s: len(s["spare_sessions"])),
     Metric("register_spare_votes", "Voters beyond a majority; negative without a quorum", lambda s: s["register"]["may_lose"]),
 )
-OF_GROUPS: Final = (
+OF_GROUPS: Final[tuple[Metric[GroupStatus], ...]] = (
     Metric("handler_workers", "Workers of the group", lambda s: len(s["workers"])),
     Metric("handler_behind_sessions", "Sessions with unhandled messages", lambda s: s["behind"]["sessions"]),
     Metric("handler_behind_messages", "Unhandled messages", lambda s: s["behind"]["messages"]),
     Metric("handler_oldest_seconds", "Age of the oldest unhandled message", lambda s: s["behind"]["oldest_s"]),
     Metric("handler_parked_sessions", "Sessions whose handler has failed", lambda s: sum(not p["paused"] for p in s["parked"])),
 )
-OF_GATEWAYS: Final = (
+OF_GATEWAYS: Final[tuple[Metric[GatewayStatus], ...]] = (
     Metric("gateway_up", "1 while the gateway reports to the Supervisor", lambda s: s["state"] == "open"),
     Metric("gateway_readers", "Open event streams and long polls", lambda s: s["readers"]),
     Metric("gateway_sessions", "Sessions that the gateway follows for its readers", lambda s: s["sessions"]),
@@ -110,10 +127,10 @@ OF_GATEWAYS: Final = (
     Metric("gateway_refused_requests_total", "Responses with a status from 400 to 499", lambda s: s["refused"]),
     Metric("gateway_failed_requests_total", "Responses with a status of 500 or above", lambda s: s["failed"]),
 )
-METRICS: Final = (*OF_ACTORS, *OF_WRITERS, *OF_STORES, *OF_THE_LEADER, *OF_GROUPS, *OF_GATEWAYS)
+METRICS: Final[tuple[Metric[Any], ...]] = (*OF_ACTORS, *OF_WRITERS, *OF_STORES, *OF_THE_LEADER, *OF_GROUPS, *OF_GATEWAYS)
 
 
-def backfilling_replicas(writer: Status) -> list[str]:
+def backfilling_replicas(writer: SessionActorStatus) -> list[str]:
     """Return the partition's replicas that still lack older frames."""
     return [name for name in writer["members"] if any(name not in stores for _, stores in writer["ranges"])]
 
@@ -121,30 +138,35 @@ def backfilling_replicas(writer: Status) -> list[str]:
 class MetricSample(NamedTuple):
     """The current value of one Prometheus time series."""
 
-    metric: Metric
+    metric: Metric[Any]
     name: str
     labels: dict[str, str]
     value: float
 
 
-def samples_of(system: str, status: Status) -> Iterator[MetricSample]:
-    """Yield a sample for each time series in one status. Yield nothing if the actor runs an older release."""
-    if "group" in status:
-        yield from _samples(OF_GROUPS, status, {"system": system, "group": status["group"]})
-    elif "counts" in status:
-        labels = {"system": system, "actor": status["name"]}
-        yield from _samples(OF_ACTORS, status, labels)
-        if status["role"] == "store":
-            yield from _samples(OF_STORES, status, labels)
-        elif status.get("leads"):
-            yield from _samples(OF_THE_LEADER, status, labels)
-            for gateway in status.get("gateways", ()):
-                yield from _samples(OF_GATEWAYS, gateway, {**labels, "gateway": gateway["name"]})
-        elif "open" in status.get("took_ms", ()):
+def samples_of(system: str, status: AnyActorStatus) -> Iterator[MetricSample]:
+    """Yield a sample for each time series in an actor's status. Yield nothing if the actor runs an older release."""
+    if "counts" not in status:
+        return
+    labels = {"system": system, "actor": status["name"]}
+    yield from _samples(OF_ACTORS, status, labels)
+    if status["role"] == "store":
+        yield from _samples(OF_STORES, status, labels)
+    elif status["role"] == "session":
+        if "open" in status.get("took_ms", ()):
             yield from _samples(OF_WRITERS, status, {**labels, "partition": str(status["partition"])})
+    elif status.get("leads"):
+        yield from _samples(OF_THE_LEADER, status, labels)
+        for gateway in status.get("gateways", ()):
+            yield from _samples(OF_GATEWAYS, gateway, {**labels, "gateway": gateway["name"]})
 
 
-def _samples(metrics: Iterable[Metric], status: Status, labels: dict[str, str]) -> Iterator[MetricSample]:
+def samples_of_group(system: str, status: GroupStatus) -> Iterator[MetricSample]:
+    """Yield a sample for each time series in a handler group's status."""
+    return _samples(OF_GROUPS, status, {"system": system, "group": status["group"]})
+
+
+def _samples(metrics: Iterable[Metric[Status]], status: Status, labels: dict[str, str]) -> Iterator[MetricSample]:
     for metric in metrics:
         name, value = PREFIX + metric.name, metric.value(status)
         if metric.kind == "histogram":

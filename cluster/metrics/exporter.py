@@ -6,9 +6,8 @@ import asyncio
 import contextlib
 import math
 import threading
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from time import monotonic
-from typing import Any
 
 import prometheus_client
 from prometheus_client.registry import Collector, CollectorRegistry
@@ -18,7 +17,7 @@ from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client.management import group_status, operator_commands
 from trilogue.cluster.locate import LocatedSystem
-from trilogue.cluster.metrics.definitions import PREFIX, MetricSample, samples_of
+from trilogue.cluster.metrics.definitions import PREFIX, MetricSample, samples_of, samples_of_group
 from trilogue.cluster.status import StatusPoller
 
 
@@ -31,7 +30,7 @@ class SystemCollector(Collector):
     def __init__(self, system: LocatedSystem) -> None:
         """Take the first sample. Raises `Unavailable` or `NotAuthorized` if the system cannot be queried."""
         self._poller, self._lock = StatusPoller(system), threading.Lock()
-        self._groups: list[Mapping[str, Any]] = []
+        self._groups: list[group_status.GroupStatus] = []
         self._groups_s = -math.inf
         self._samples, self._samples_s = asyncio.run(self._sample()), monotonic()
         self._registry = CollectorRegistry()
@@ -70,4 +69,6 @@ class SystemCollector(Collector):
                 async with asyncio.timeout(2 * limits.status_ms / 1000), system.client() as client:
                     groups = await operator_commands.groups(client)
                     self._groups = await asyncio.gather(*(group_status.status(client, name) for name in groups))
-        return [sample for one in (*status["actors"].values(), *self._groups) for sample in samples_of(self._poller.name, one)]
+        name = self._poller.name
+        of_actors = [sample for one in status["actors"].values() for sample in samples_of(name, one)]
+        return of_actors + [sample for one in self._groups for sample in samples_of_group(name, one)]

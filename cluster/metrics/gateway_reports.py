@@ -17,13 +17,13 @@ from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client.connection.discovery import SUPERVISORS
 from trilogue.client.connection.routes import Routes
+from trilogue.cluster.status_types import GatewayReport, GatewayState, GatewayStatus
 
-OPEN, SILENT, STOPPED = "open", "silent", "stopped"
+OPEN: Final = "open"
+SILENT: Final = "silent"
+STOPPED: Final = "stopped"
 MISSED_REPORTS_MAX: Final = 3
 TEXT_CHARACTERS_MAX: Final = 300
-_TEXTS: Final = ("name", "url")
-_GAUGES: Final = ("readers", "sessions")
-_COUNTERS: Final = ("requests", "delayed", "refused", "failed")
 
 
 class GatewayList:
@@ -31,34 +31,51 @@ class GatewayList:
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
-        self._reports: dict[str, tuple[float, dict[str, Any]]] = {}  # keyed by name, oldest first
+        self._reports: dict[str, tuple[float, GatewayStatus]] = {}  # keyed by name, oldest first
 
     def add(self, report: Mapping[Any, Any], now_s: float) -> None:
         """Record a report. Unknown keys are ignored, and missing numbers are 0."""
-        entry: dict[str, Any] = {key: str(report.get(key, ""))[:TEXT_CHARACTERS_MAX] for key in _TEXTS}
-        entry["state"] = STOPPED if report.get("state") == STOPPED else OPEN
-        entry |= {key: value if type(value := report.get(key)) is int else 0 for key in (*_GAUGES, *_COUNTERS)}
+
+        def text(key: str) -> str:
+            return str(report.get(key, ""))[:TEXT_CHARACTERS_MAX]
+
+        def number(key: str) -> int:
+            value = report.get(key)
+            return value if type(value) is int else 0
+
+        entry = GatewayStatus(
+            name=text("name"),
+            url=text("url"),
+            state=STOPPED if report.get("state") == STOPPED else OPEN,
+            readers=number("readers"),
+            sessions=number("sessions"),
+            requests=number("requests"),
+            delayed=number("delayed"),
+            refused=number("refused"),
+            failed=number("failed"),
+        )
         self._reports.pop(entry["name"], None)
         self._reports[entry["name"]] = now_s, entry
         if len(self._reports) > self._limits.gateways_listed_max:
             del self._reports[next(iter(self._reports))]
 
-    def status(self, now_s: float) -> list[dict[str, Any]]:
+    def status(self, now_s: float) -> list[GatewayStatus]:
         """Return the gateways sorted by name. A stopped or unresponsive gateway stays listed for `gateway_listed_ms`."""
-        limits, listed = self._limits, []
+        limits = self._limits
+        listed: list[GatewayStatus] = []
         for _, (reported_s, report) in sorted(self._reports.items()):
             age_ms = 1000 * (now_s - reported_s)
             is_overdue = report["state"] == OPEN and age_ms > MISSED_REPORTS_MAX * limits.gateway_report_ms
             if age_ms <= limits.gateway_listed_ms:
                 state = SILENT if is_overdue else report["state"]
-                listed.append(report if state == OPEN else report | {"state": state, **dict.fromkeys(_GAUGES, 0)})
+                listed.append(report if state == OPEN else {**report, "state": state, "readers": 0, "sessions": 0})
         return listed
 
 
 class Reporter:
     """Sends one gateway's `status()` to the Supervisors. Failures are ignored: the next report follows soon."""
 
-    def __init__(self, routes: Routes, limits: Limits, status: Callable[[], dict[str, Any]]) -> None:
+    def __init__(self, routes: Routes, limits: Limits, status: Callable[[], GatewayReport]) -> None:
         self._routes, self._limits, self._status = routes, limits, status
         self._supervisors: list[str] = []
 
@@ -69,9 +86,9 @@ class Reporter:
             await self.report(OPEN)
             await asyncio.sleep(self._limits.gateway_report_ms / 1000)
 
-    async def report(self, state: str) -> None:
+    async def report(self, state: GatewayState) -> None:
         """Send one report. This takes at most `ask_timeout_ms`."""
-        report = self._status() | {"state": state}
+        report = {**self._status(), "state": state}
         await asyncio.gather(*(self._request(address, MessageType.GATEWAY, report) for address in self._supervisors))
 
     async def _find_supervisors(self) -> None:

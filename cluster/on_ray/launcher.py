@@ -76,7 +76,7 @@ class Cluster:
         from trilogue.cluster.status import gather
 
         known = _run_file_of(self._desired) or self._known
-        return run(gather(LocatedSystem(known.addresses, self.token, known, tls=known.tls)))
+        return dict(run(gather(LocatedSystem(known.addresses, self.token, known, tls=known.tls))))
 
     def shutdown(self) -> None:
         """Stop the system's actors, and Ray if `launch` started it. The data is kept.

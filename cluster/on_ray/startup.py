@@ -32,6 +32,7 @@ from trilogue.actors.protocol.errors import (
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.locks import DirectoryLock
 from trilogue.actors.runtime.platforms import check_platform
+from trilogue.actors.status import StoreStatus
 from trilogue.cluster import files
 from trilogue.cluster.config.placement import check_on, fitting, own_directory, plan
 from trilogue.cluster.config.ports import check_host, choose_ports, listening
@@ -40,6 +41,7 @@ from trilogue.cluster.files import STANDBY, SUPERVISOR, ClusterRecord, Desired, 
 from trilogue.cluster.locate import LocatedSystem, first_responding_address, stop_workers, wait_for
 from trilogue.cluster.machines import System, check_tls, find_stores, keep, living_nodes, note, on_each, others
 from trilogue.cluster.on_ray.head import AUTO, alive, boot_mark, end_head, keep_logs, members, name_of, wait_for_actors
+from trilogue.cluster.status_types import RegisterStatus, SupervisorStatus
 from trilogue.cluster.terminal import Progress, one_line, run, shell_command_line
 
 
@@ -358,8 +360,11 @@ def _report_unopened(stores: dict[str, Any]) -> list[str]:
     """
     lines = []
     for name, handle in stores.items():
-        if handle is not None and (found := call_actor(handle, "status")) and found[0]["journal"] is None:
-            lines.append(f"{name}: {found[0]['state']}")
+        if handle is None or not (results := call_actor(handle, "status")):
+            continue
+        status: StoreStatus = results[0]
+        if status["journal"] is None:
+            lines.append(f"{name}: {status['state']}")
             print(f"trilogue: {lines[-1]}", file=sys.stderr, flush=True)
     return lines
 
@@ -376,7 +381,8 @@ def _wait_for_partitions(desired: Desired, supervisor: Any, deadline: float, pro
         results = call_actor(supervisor, "status")
         if results is None:
             return False
-        partitions, register = results[0]["partitions"], results[0]["register"]
+        status: SupervisorStatus = results[0]
+        partitions, register = status["partitions"], status["register"]
         waiting = {int(number): str(one["state"]) for number, one in partitions.items() if one["state"] != "open"}
         progress(f"{len(partitions) - len(waiting)} of {len(partitions)} partitions are open")
         if waiting and register["lost"]:
@@ -388,7 +394,7 @@ def _wait_for_partitions(desired: Desired, supervisor: Any, deadline: float, pro
         raise LaunchError("; ".join([f"partition {number} does not open: {state}", *unopened[:1]]))
 
 
-def _needs_rescue(data: str, register: dict[str, Any]) -> NeedsRescue:
+def _needs_rescue(data: str, register: RegisterStatus) -> NeedsRescue:
     gone = register["gone"]
     what = ", ".join(f"{name} ({why})" for name, why in gone.items())
     lost = (word for name in gone for word in ("--lost", name))

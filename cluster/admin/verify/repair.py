@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from trilogue.actors.protocol.errors import LaunchError
+from trilogue.actors.status import StoreStatus
 from trilogue.cluster.admin.verify.accept_loss import replace_lost_frames
 from trilogue.cluster.admin.verify.running_system import verify
 from trilogue.cluster.admin.verify.stopped_system import verify_down
@@ -26,7 +27,8 @@ from trilogue.cluster.locate import LocatedSystem, data_unless_running, locate
 from trilogue.cluster.on_ray.launcher import start_isolated
 from trilogue.cluster.on_ray.migration import migrate_data
 from trilogue.cluster.on_ray.startup import start_lock
-from trilogue.cluster.status import gather
+from trilogue.cluster.status import gather, stores_in, writer_of
+from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import Bars, run, shell_command_line
 
 START_TIMEOUT_S: Final = 180
@@ -73,12 +75,12 @@ def repair_stores(address: str | None, data: Path | None, bars: Bars, *, accept_
     return after | {"ok": count == 0, "problem_count": count, "problems": [*after["problems"], *discarded]}
 
 
-def _backfill(data: Path, timeout_s: float, bars: Bars) -> dict[str, Any]:
+def _backfill(data: Path, timeout_s: float, bars: Bars) -> dict[str, StoreStatus]:
     """Run the system until its stores are intact or the backfill stalls, and return the stores' status."""
     with start_isolated(settings_of(data=data, allow_tmpfs=True), timeout_s) as cluster:
         system = LocatedSystem.of(cluster.run_file)
         _verify_until_intact(system, bars)
-        return _stores(run(gather(system)))
+        return stores_in(run(gather(system))["actors"])
 
 
 def _losses(report: dict[str, Any]) -> list[dict[str, str]]:
@@ -106,7 +108,7 @@ def _keep_copies(data: Path, store: str, files: list[str]) -> Path:
     return kept
 
 
-def _summary(store: dict[str, Any], kept: Path) -> dict[str, Any]:
+def _summary(store: StoreStatus, kept: Path) -> dict[str, Any]:
     return {
         "store": store["name"],
         "frames": sum(partition["last_index"] for partition in store["partitions"].values()),
@@ -116,16 +118,12 @@ def _summary(store: dict[str, Any], kept: Path) -> dict[str, Any]:
     }
 
 
-def _stores(status: dict[str, Any]) -> dict[str, Any]:
-    return {name: actor for name, actor in status["actors"].items() if actor["role"] == "store"}
-
-
 def _verify_until_intact(system: LocatedSystem, bars: Bars) -> dict[str, Any]:
     """Repeat `verify` until the system is intact or the backfill stalls. Reading a damaged frame triggers its backfill."""
     filled, deadline = -1, 0.0
     while True:
         report, status = run(verify(system, bars)), run(gather(system))
-        previous, filled = filled, sum(store["frames_filled"] for store in _stores(status).values())
+        previous, filled = filled, sum(store["frames_filled"] for store in stores_in(status["actors"]).values())
         if filled != previous:
             deadline = time.monotonic() + STALL_TIMEOUT_S
         if not (_is_damaged(report) or _is_backfilling(status)) or time.monotonic() > deadline:
@@ -137,6 +135,6 @@ def _is_damaged(report: dict[str, Any]) -> bool:
     return any(problem["kind"] in ("damaged", "missing", "unreachable") for problem in report["problems"])
 
 
-def _is_backfilling(status: dict[str, Any]) -> bool:
-    owners = [status["actors"].get(partition["actor"]) for partition in status["partitions"]]
+def _is_backfilling(status: SystemStatus) -> bool:
+    owners = [writer_of(partition, status["actors"]) for partition in status["partitions"]]
     return any(owner is None or len(owner["ranges"]) > 1 for owner in owners)

@@ -17,10 +17,12 @@ from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.status import StoreStatus
 from trilogue.cluster.admin.verify.log_checker import Findings, PartitionChecker
 from trilogue.cluster.files import read_record
 from trilogue.cluster.locate import LocatedSystem, connection_to
-from trilogue.cluster.status import gather
+from trilogue.cluster.status import gather, stores_in
+from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import Bars
 
 
@@ -40,12 +42,13 @@ async def verify(system: LocatedSystem, bars: Bars) -> dict[str, Any]:
     """
     started = time.monotonic()
     status = await gather(system)
+    responding = stores_in(status["actors"])
     findings, partitions, log_id = Findings(), len(status["partitions"]), _log_id(system)
     async with AsyncExitStack() as stack:
         connections: dict[str, Connection] = {}
         holders: dict[int, list[str]] = {}
         for store in _expected_stores(status):
-            one = status["actors"].get(store)
+            one = responding.get(store)
             try:
                 if one is None:
                     raise Unavailable("it does not respond")
@@ -60,8 +63,8 @@ async def verify(system: LocatedSystem, bars: Bars) -> dict[str, Any]:
             if beyond := [partition for partition in held if partition >= partitions]:
                 findings.add("misplaced", store, f"it holds frames of partitions {beyond}, which do not exist")
         for partition, about in enumerate(status["partitions"]):
-            stores = [name for name in about["stores"] or holders.get(partition, ()) if name in connections]
-            firsts = {name: _first_index(status["actors"][name], partition) for name in stores}
+            stores = [name for name in about["stores"] or holders.get(partition, []) if name in connections]
+            firsts = {name: _first_index(responding[name], partition) for name in stores}
             checker = PartitionChecker(partition, partitions, firsts, log_id, DEFAULT_LIMITS.frame_bytes_max, findings)
             try:
                 await _read_partition(checker, firsts, connections, int(about["committed"] or 0), bars)
@@ -153,12 +156,13 @@ async def _read_frames(copy: StoreCopy, partition: int, first: int, last: int) -
         return refusal
 
 
-def _first_index(store: dict[str, Any], partition: int) -> int:
+def _first_index(store: StoreStatus, partition: int) -> int:
     """Return the index of the store's first frame of the partition: 1, unless it is still being backfilled."""
-    return int(store["partitions"].get(partition, {}).get("base", 1))
+    held = store["partitions"].get(partition)
+    return held["base"] if held is not None else 1
 
 
-def _expected_stores(status: dict[str, Any]) -> list[str]:
+def _expected_stores(status: SystemStatus) -> list[str]:
     names = {name for one in status["partitions"] for name in one["stores"]}
     names |= {one["name"] for one in status["stores"]}
     names |= {name for name in status["missing"] if name.startswith("store-")}

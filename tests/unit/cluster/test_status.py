@@ -103,8 +103,9 @@ def test_status_warns_of_clock_jumps_and_of_a_log_time_that_is_far_ahead() -> No
 
 
 def test_status_names_the_setting_to_change_when_actors_run_at_low_cpu_priority() -> None:
-    assert "RAY_worker_niceness=0" in niceness_in_words({"store-1": {"niceness": 15}, "supervisor": {}})
-    assert niceness_in_words({"store-1": {"niceness": 0}, "supervisor": {}}) == ""
+    actors = {"store-1": {"role": "store", "niceness": 15}, "supervisor": {"role": "supervisor"}}
+    assert "RAY_worker_niceness=0" in niceness_in_words(actors)
+    assert niceness_in_words(actors | {"store-1": {"role": "store", "niceness": 0}}) == ""
 
 
 def test_adding_stores_is_complete_once_the_new_stores_are_open() -> None:
@@ -190,7 +191,7 @@ def test_a_restarted_store_is_polled_until_it_knows_the_other_addresses() -> Non
 
 def test_an_unresponsive_actor_is_named_with_the_reason_and_advice() -> None:
     watched = {"store-2": "connected", "store-3": "waits for 10.0.0.3: no Ray node is alive there"}
-    supervisor = {"watched": watched, "processes": {"store-2": 4711}}
+    supervisor = {"role": "supervisor", "watched": watched, "processes": {"store-2": 4711}}
     assert missing_in_words({"missing": [], "actors": {}}) == ""
     hangs = missing_in_words({"missing": ["store-2"], "actors": {"supervisor": supervisor}})
     assert "store-2 (connected)" in hangs

@@ -194,7 +194,7 @@ def test_rescue_is_refused_unless_a_supervisor_confirms_that_the_store_declared_
 
     async def gathered(_: object) -> dict[str, Any]:
         reported = {"stores": ["store-1", "store-2"], "partitions": {0: {}}, "copies": 2, "min_copies": 2, **supervisor}
-        return {"actors": {"supervisor": reported} if supervisor else {}, "missing": ["store-2"]}
+        return {"actors": {"supervisor": {"role": "supervisor", **reported}} if supervisor else {}, "missing": ["store-2"]}
 
     monkeypatch.setattr(rescue, "gather", gathered)
     with pytest.raises(Unavailable, match=printed):

@@ -89,5 +89,8 @@ def test_status_describes_each_rule_and_names_actors_that_are_too_old() -> None:
         "it's-*: deletes messages older than 90m, except the last 5 messages of that age",
         "other sessions: deletes messages older than 1d",
     ]
-    actors = {"supervisor": {"version": 7, "keep_rules": RULES}, "session-1": {"version": 5}}
+    actors = {
+        "supervisor": {"role": "supervisor", "version": 7, "keep_rules": RULES},
+        "session-1": {"role": "session", "version": 5},
+    }
     assert retention_in_words(actors).endswith("messages that the rules keep: upgrade session-1")

@@ -85,7 +85,7 @@ def test_top_command_shows_the_activity_since_the_last_poll() -> None:
     counts.waited(0.07, 2)
     now = {**before, "counts": counts.status()}
     assert activity_between(before, now, 2.0) == pytest.approx(ActorActivity(50, 0, 0.000755, 0.075), rel=0.01)
-    assert activity_between(before, {**now, "pid": 2}, 2.0) == activity_between(before, {}, 2.0) == ActorActivity()
+    assert activity_between(before, {**now, "pid": 2}, 2.0) == activity_between(before, None, 2.0) == ActorActivity()
 
 
 def test_repeated_events_are_rate_limited_without_hiding_other_events(tmp_path: Path, clock: Clock) -> None:

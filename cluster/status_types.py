@@ -1,0 +1,212 @@
+"""The types of a system's status, and of the parts that Supervisors and gateways contribute to it.
+
+`trilogue status --json` prints these maps, so their keys are stable. ``trilogue.actors.status`` has the types of stores and
+SessionActors. A key is `NotRequired` if it can be absent, for example because an earlier release omits it.
+"""
+
+from collections.abc import Sequence
+from typing import Any, Literal, NotRequired, TypedDict
+
+from trilogue.actors.status import ActorStatus, ServerStatus
+
+GatewayState = Literal["open", "silent", "stopped"]
+
+
+class RayStatus(TypedDict):
+    """The Ray cluster that runs the system."""
+
+    address: str
+    temp_dir: str  # empty if the system has joined an existing Ray cluster
+    answers: bool | None  # whether Ray's head responds; None unless a Supervisor has checked
+
+
+class RunFacts(TypedDict):
+    """Where the system runs, according to its run file. The values are None if no run file is known."""
+
+    data: str | None
+    started_by: str | None
+    ray: RayStatus | None
+    logs: str | None
+
+
+class GatewayReport(TypedDict):
+    """What a gateway reports about itself."""
+
+    name: str
+    url: str
+    readers: int
+    sessions: int
+    requests: int
+    delayed: int
+    refused: int
+    failed: int
+
+
+class GatewayStatus(GatewayReport):
+    """A gateway, as a Supervisor lists it."""
+
+    state: GatewayState
+
+
+class VoterSetStatus(TypedDict):
+    """The newest voter set of the metadata quorum."""
+
+    charter: int  # the number of the voter set, or 0 if none exists yet
+    stores: list[str]
+    answering: list[str]  # the voters that can vote
+    may_lose: int | None  # negative if there is no majority, and None if no voter set exists yet
+
+
+class RegisterStatus(VoterSetStatus):
+    """The state of the metadata quorum."""
+
+    gone: dict[str, str]  # {lost voter: the reason}
+
+
+class RegisterKeeperStatus(RegisterStatus):
+    """A Supervisor's view of the metadata quorum."""
+
+    lost: bool  # whether the majority will not recover without an operator
+    moves: int
+    problem: str
+
+
+class AssignmentStatus(TypedDict):
+    """A Supervisor's view of one partition."""
+
+    actor: str | None
+    epoch: int
+    state: str
+    since: str
+    failovers: int
+
+
+class SupervisorStatus(ServerStatus):
+    """The status of a Supervisor."""
+
+    role: Literal["supervisor"]
+    name: str
+    version: int  # the newest wire version that the actor speaks
+    leads: bool
+    pid: int
+    ray_has_token: bool
+    state: str
+    run: RunFacts | None
+    is_current: bool  # whether `record` is known to be up to date
+    watched: dict[str, str]  # {actor: its state}
+    processes: dict[str, int]  # {actor: its process id}
+    losses: dict[str, int]  # by actor
+    record: dict[str, Any]  # the fields of the `ClusterRecord`, including those of later releases
+    copies: int
+    min_copies: int
+    keep_s: int
+    keep_bytes: int
+    keep_rules: NotRequired[Sequence[Sequence[Any]]]  # each has the fields of a `RetentionRule`
+    stores: list[str]
+    machines: dict[str, str]  # {actor: the machine to which it is assigned}
+    drained: list[str]
+    gone: list[str]  # the lost machines
+    register: RegisterKeeperStatus
+    partitions: dict[int, AssignmentStatus]
+    spare_sessions: list[str]
+    gateways: NotRequired[list[GatewayStatus]]
+    failovers: int
+
+
+AnyActorStatus = ActorStatus | SupervisorStatus
+"""Any response to `STATUS`. Comparing its `role` narrows the type."""
+
+
+class PartitionSummary(TypedDict):
+    """One partition of the system."""
+
+    partition: int
+    state: str
+    actor: str | None  # None if the writer does not respond
+    epoch: int
+    copies: int
+    stores: list[str]  # the current replicas
+    spares: list[str]  # the stores that could replace a replica now
+    address: str
+    committed: int
+    floor: int  # all messages in frames up to this one were deleted
+    hot_sessions: int
+    clock_ahead_s: float | None  # how far the log's timestamps are ahead of the stores' clocks
+    since: str | None
+    failovers: int | None  # None if no Supervisor responds
+
+
+class IndexSummary(TypedDict):
+    """A store's index."""
+
+    percent: int  # how much of the committed log is indexed
+    bytes: int
+    trouble: str
+
+
+class StoreSummary(TypedDict):
+    """One store of the system."""
+
+    name: str
+    state: str
+    address: str
+    directory: str
+    url: str
+    store: str | None
+    incarnation: int | None
+    bytes: int
+    files: int
+    full: bool
+    disk_bytes_free: int | None
+    clock_jump_s: float
+    partitions: int
+    index: IndexSummary
+
+
+class RetentionRuleStatus(TypedDict):
+    """The fields of a `RetentionRule`."""
+
+    pattern: str
+    keep_s: int
+    last: int
+
+
+class RetentionStatus(TypedDict):
+    """The retention settings. The numbers are None if no actor reports them, and `rules` is present only if there are any."""
+
+    rules: NotRequired[list[RetentionRuleStatus]]
+    keep_s: int | None
+    keep_bytes: int | None
+
+
+class Margin(TypedDict):
+    """How many more stores can be lost. ``trilogue.cluster.status`` has the rules."""
+
+    at_once: int | None
+    in_turn: int | None
+
+
+class Margins(TypedDict):
+    """The margins before acks stop, and before the metadata quorum stops."""
+
+    acks: Margin
+    register: Margin
+
+
+class SystemStatus(RunFacts):
+    """The data of `trilogue status --json`."""
+
+    format: int
+    cluster: str
+    addresses: list[str]
+    partitions: list[PartitionSummary]
+    spare_sessions: list[str]
+    failovers: int | None  # None if no Supervisor responds
+    stores: list[StoreSummary]
+    gateways: list[GatewayStatus]
+    missing: list[str]  # the actors that do not respond
+    retention: RetentionStatus
+    register: RegisterStatus
+    may_lose: Margins
+    protects_against: str
+    actors: dict[str, AnyActorStatus]

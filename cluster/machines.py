@@ -149,7 +149,8 @@ def adopt(data: Path, nodes: Sequence[RayNode]) -> None:
     known = {host: system for host, system in on_each(nodes, system_in, str(data)).items() if system is not None}
     if not known:
         return
-    host, newest = max(known.items(), key=lambda item: item[1].rank)
+    host = max(known, key=lambda host: known[host].rank)
+    newest = known[host]
     for other, system in known.items():
         if system.record.cluster != newest.record.cluster:
             raise SettingsDiffer(
@@ -171,8 +172,9 @@ def keep(data: str, system: System) -> None:
     make_directory(Path(data))
     with contextlib.suppress(DataError):
         own = system_in(data)
-        if own is not None and own.record.cluster == system.record.cluster and own.rank[0] > system.rank[0]:
-            system = System(system.record._replace(token_changes=own.record.token_changes), own.token)
+        record = system.record
+        if own is not None and own.record.cluster == record.cluster and own.record.token_changes > record.token_changes:
+            system = System(record._replace(token_changes=own.record.token_changes), own.token)
     write_whole(Path(data) / "token", system.token.encode() + b"\n", mode=0o600)
     write_record(Path(data), system.record)
 

@@ -181,8 +181,9 @@ def receive(connection: socket.socket, fd: int, file_bytes: int, frame_bytes: in
 
 
 if __name__ == "__main__":
-    fd = preallocate(sys.argv[2], limits.FLOOR_FILE_BYTES)
-    connection = socket.socket(fileno=int(sys.argv[1]))
+    _, socket_fd, path = sys.argv
+    fd = preallocate(path, limits.FLOOR_FILE_BYTES)
+    connection = socket.socket(fileno=int(socket_fd))
     connection.send(RESPONSE)
     for frame_bytes in PHASES:
         receive(connection, fd, limits.FLOOR_FILE_BYTES, frame_bytes)

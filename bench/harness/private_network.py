@@ -42,7 +42,8 @@ def private_network(purpose: str) -> Iterator[list[str]]:
             if holder.stdout.readline() == READY:
                 yield ["nsenter", f"--target={holder.pid}", *entering, "--"]
                 return
-            reason = holder.communicate()[1].strip().rpartition("\n")[2]
+            _, errors = holder.communicate()
+            reason = errors.strip().rpartition("\n")[2]
     raise Unavailable(f"{refusal} ({reason}): run as root, or allow unprivileged user namespaces")
 
 

@@ -195,8 +195,12 @@ class ClientLoad:
                 self._futures.append(future)
                 in_flight.append((future, submitted_ns))
                 self.submitted += 1
-            while in_flight and in_flight[0][0].done():
-                _, self._parent.acked_upto_ns = in_flight.popleft()
+            while in_flight:
+                oldest, oldest_submitted_ns = in_flight[0]
+                if not oldest.done():
+                    break
+                in_flight.popleft()
+                self._parent.acked_upto_ns = oldest_submitted_ns
             await asyncio.sleep(limits.TICK_S)
         await client.flush()
         self._ended_ns = clock()

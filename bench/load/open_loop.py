@@ -60,6 +60,12 @@ async def generate(
     return latencies_ns, delays_ns
 
 
+class _TimerSetting(ctypes.Structure):
+    """C's `struct itimerspec`."""
+
+    _fields_ = tuple((name, ctypes.c_long) for name in ("interval_s", "interval_ns", "expiry_s", "expiry_ns"))
+
+
 class KernelTimer:
     """A `Clock` on Linux's timerfd. Call `close` after use.
 
@@ -69,7 +75,8 @@ class KernelTimer:
 
     def __init__(self) -> None:
         self._libc = ctypes.CDLL(None, use_errno=True)
-        self._setting = (ctypes.c_long * 4)()  # struct itimerspec: the interval, then the expiry
+        self._setting = _TimerSetting()
+        self._setting_pointer = ctypes.pointer(self._setting)
         self._expired = asyncio.Event()
         self._descriptor = self._libc.timerfd_create(time.CLOCK_MONOTONIC, os.O_NONBLOCK | os.O_CLOEXEC)
         if self._descriptor < 0:
@@ -80,9 +87,9 @@ class KernelTimer:
         return time.monotonic_ns()
 
     async def sleep_until(self, moment_ns: int) -> None:
-        self._setting[2], self._setting[3] = divmod(moment_ns, 1_000_000_000)
+        self._setting.expiry_s, self._setting.expiry_ns = divmod(moment_ns, 1_000_000_000)
         self._expired.clear()
-        if self._libc.timerfd_settime(self._descriptor, TFD_TIMER_ABSTIME, self._setting, None) < 0:
+        if self._libc.timerfd_settime(self._descriptor, TFD_TIMER_ABSTIME, self._setting_pointer, None) < 0:
             raise OSError(ctypes.get_errno(), "timerfd_settime failed")
         await self._expired.wait()
 

@@ -148,8 +148,13 @@ def _deploy(directory: Path, configuration: str, progress: Progress) -> Iterator
 
         leader, version = describe()
         pids = [one.process.pid for one in servers]
+
+        def leader_pids() -> list[int]:
+            current, _ = describe()
+            return [pids[current]]
+
         endpoint = Endpoint(partial(_connect, ports[leader:] + ports[:leader]))  # the leader first, to save a hop
-        yield PeerDeployment(endpoint, version, {"server": pids}, lambda: [pids[describe()[0]]])
+        yield PeerDeployment(endpoint, version, {"server": pids}, leader_pids)
 
 
 def _missing() -> list[str]:

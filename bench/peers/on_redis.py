@@ -60,7 +60,8 @@ class _RedisConnection(LogConnection):
                     visit(session, _position(entry_id), fields[b"b"])
                 if len(page) < limits.PAGE_MESSAGES:
                     return
-                start = b"(" + page[-1][0]
+                last_id, _ = page[-1]
+                start = b"(" + last_id
 
         await read_each(sessions, read_session)
 
@@ -89,7 +90,8 @@ def _deploy(directory: Path, configuration: str, progress: Progress) -> Iterator
         client: Any = stack.enter_context(redis.Redis(host=HOST, port=servers[0].port))
 
         def is_replicating() -> bool:
-            return bool(client.pipeline(transaction=False).incr("probe").wait(REPLICAS, 100).execute()[1] == REPLICAS)
+            _, acknowledged = client.pipeline(transaction=False).incr("probe").wait(REPLICAS, 100).execute()
+            return bool(acknowledged == REPLICAS)
 
         wait_until(is_replicating, "Redis replication")
         about = client.info("server")

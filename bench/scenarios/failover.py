@@ -43,7 +43,9 @@ VICTIMS = {"session": "the partition's SessionActor", "store": "a store of the p
 MS: Final = 1_000_000
 STEP_MS: Final = 10.0
 BEFORE_MS: Final = 200.0
-AFTER_MS: Final = (400.0, 20_000.0)  # lower and upper bounds on how much time the plot shows after a fault
+# The bounds on how much time the plot shows after a fault.
+AFTER_MS_MIN: Final = 400.0
+AFTER_MS_MAX: Final = 20_000.0
 MARGIN_NS: Final = 250 * MS  # long enough for the load to send a message to every partition
 
 
@@ -307,7 +309,7 @@ def measure_impact(faults: Sequence[Fault], report: SteadyReport, partition_of: 
 
 
 def _strips(faults: Sequence[Fault], partitions: Ints, acked_ns: Ints, longest_ms: float) -> list[list[float]]:
-    after_ms = min(max(AFTER_MS[0], longest_ms * 1.12), AFTER_MS[1])
+    after_ms = min(max(AFTER_MS_MIN, longest_ms * 1.12), AFTER_MS_MAX)
     edges = np.arange(-BEFORE_MS, after_ms + STEP_MS, STEP_MS)
     ends_ns = [*(fault.before_ns for fault in faults[1:]), int(acked_ns[-1])]
     strips = []

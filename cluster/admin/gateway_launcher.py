@@ -95,7 +95,8 @@ def _free_port(options: GatewayOptions) -> int:
 
     try:
         with bind(options.host, options.port) as listener:
-            return int(listener.getsockname()[1])
+            _, port, *_ = listener.getsockname()
+            return int(port)
     except LaunchError as error:
         raise LaunchError(f"the system is up, but {error}") from None
 

@@ -30,11 +30,12 @@ async def recent_events(address: str | None, data: Path | None, level: int, last
     poller, seen = StatusPoller(system), dict[str, str]()  # `seen` maps each machine to the time of its newest event.
 
     async def of_machine(machine: str, address: str) -> list[Event]:
-        query = (seen[machine], level, LOG_EVENTS_MAX) if machine in seen else ("", level, last)
+        after = seen.get(machine, "")
+        query = after, level, LOG_EVENTS_MAX if machine in seen else last
         events: list[Event] = []
         with contextlib.suppress(Unavailable):
             events = await ask(address, system.trust, MessageType.LOGS, *query, timeout_ms=DEFAULT_LIMITS.request_timeout_ms)
-            seen[machine] = events[-1]["time"] if events else query[0]
+            seen[machine] = events[-1]["time"] if events else after
         return [{**event, "machine": machine} for event in events]
 
     async def new_events() -> list[Event]:

@@ -245,7 +245,8 @@ class Rescue:
             vote = vote_from_prepare(response, DEFAULT_LIMITS.register_data_bytes_max)
             if vote.value is not None and vote.value.version:
                 best = max(best, (vote.accepted, vote.value.data))
-        return best[1]
+        _, data = best
+        return data
 
     def _check_records(self, records: dict[int, PartitionRecord]) -> None:
         """Raise `Unavailable` if a "lost" replica still has its data, or if a surviving replica's identity has changed."""

@@ -46,6 +46,12 @@ class SurvivingLog(NamedTuple):
         return last.epoch, last.frame_index
 
     @property
+    def last_index(self) -> int:
+        """The index of the store's last frame."""
+        _, index = self.end
+        return index
+
+    @property
     def committed(self) -> int:
         """The index of the last frame that the store knows is committed.
 
@@ -98,18 +104,17 @@ def recover(logs: Sequence[SurvivingLog], copies: int, min_copies: int, vacant: 
     certain = [log for log in candidates if log.answer.certain] or candidates
     best = max(certain, key=lambda log: (log.end, -log.answer.base))
     doubts = [doubt for log in logs if log is not best and (doubt := _doubt(best, log, committed))]
-    equal = sorted((log for log in certain if _same_end(log, best)), key=lambda log: (log.answer.base, log is not best))[
-        :copies
-    ]
-    ranges, holes = _ranges(equal, best, logs, vacant)
+    equal = [log for log in certain if _same_end(log, best)]
+    equal.sort(key=lambda log: (log.answer.base, log is not best))
+    ranges, holes = _ranges(equal[:copies], best, logs, vacant)
     members = ranges[-1].members
     if len(members) < min_copies:
         ranges = (*ranges[:-1], Range(ranges[-1].first, (*members, vacant)))
-    return Recovery(best.member.name, best.end[1], ranges, holes, tuple(doubts), "")
+    return Recovery(best.member.name, best.last_index, ranges, holes, tuple(doubts), "")
 
 
 def _same_end(one: SurvivingLog, other: SurvivingLog) -> bool:
-    return one.end == other.end and (one.end[1] == 0 or one.crcs[one.end[1]] == other.crcs[other.end[1]])
+    return one.end == other.end and (one.last_index == 0 or one.crcs[one.last_index] == other.crcs[other.last_index])
 
 
 def _doubt(best: SurvivingLog, other: SurvivingLog, committed: int) -> str:

@@ -52,7 +52,8 @@ def call(
     wanted = actor_calls.CommandLineCall(class_name, actor_id, method, given, mode, key)
     with reporting_interruption("waiting for the call", "it may still run, so repeat it only with the same --key"):
         report = run(actor_calls.call(system, wanted, timeout))
-    _end_call(report, json, None if one_way else (*named_by(address, data), *["--"] * actor_id.startswith("-"), *wanted[:2]))
+    end_of_options = ["--"] if actor_id.startswith("-") else []
+    _end_call(report, json, None if one_way else (*named_by(address, data), *end_of_options, class_name, actor_id))
 
 
 @app.command(help="Wait for the result of a stored call, and print it. Exit code 1: the call failed, or has no result yet.")

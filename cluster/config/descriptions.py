@@ -18,7 +18,7 @@ def protection(hosts: Mapping[str, str], copies: int, servers: Mapping[str, str]
     text = _protection(data_hosts, copies)
     if servers:
         text += f"; {', '.join(f'{name} is on {url}' for name, url in sorted(servers.items()))}"
-    shared = len({server[:2] for server in addresses.values()}) < len(servers)
+    shared = len({(server.host, server.port) for server in addresses.values()}) < len(servers)
     return text + (": they share a server, which is lost as one" if shared else "")
 
 

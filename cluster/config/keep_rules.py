@@ -65,12 +65,12 @@ def _rule(pattern: str, what: KeepFor) -> RetentionRule:
     keep_s = seconds_of(times[0], option) if times else 0
     if not counts:
         return RetentionRule(pattern, keep_s)
-    count = re.fullmatch(r"last[:\s]\s*([0-9]{1,13})", counts[0].lower())
-    if count is None or not 1 <= int(count[1]) <= LAST_MESSAGES_MAX:
+    count = re.fullmatch(r"last[:\s]\s*(?P<last>[0-9]{1,13})", counts[0].lower())
+    if count is None or not 1 <= int(count["last"]) <= LAST_MESSAGES_MAX:
         raise InvalidSettings(f"{option} {what!r}: write last:N, with a whole number from 1 to {LAST_MESSAGES_MAX}")
     if times and not keep_s:
         raise InvalidSettings(f"{option} {what!r}: {FOREVER} keeps every message, so give either that or last:N")
-    return RetentionRule(pattern, keep_s, int(count[1]))
+    return RetentionRule(pattern, keep_s, int(count["last"]))
 
 
 def _check_pattern(pattern: str) -> None:

@@ -67,7 +67,8 @@ class UnitWarning(UserWarning):
 def parse_duration(text: str) -> Fraction:
     """Parse a duration such as `30d`, `30 days`, `1.5h`, `1h30m` or `PT90M` into seconds. Raises `ValueError`."""
     if iso := _ISO_8601.fullmatch(text.strip()):
-        text = iso[1] + (iso[2] or "").lower()
+        date_part, time_part = iso.groups("")
+        text = date_part + time_part.lower()
     seconds, previous = Fraction(0), math.inf
     for number, name in _terms(text):
         if name == "M":
@@ -111,7 +112,8 @@ def _terms(text: str) -> list[tuple[Fraction, str]]:
     while position < len(text) or not terms:
         if (term := _TERM.match(text, position)) is None:
             raise ValueError("it is negative" if text.startswith("-") else "it is not a number with a unit")
-        terms.append((Fraction(term[1].replace("_", "")), term[2]))
+        number, unit = term.groups()
+        terms.append((Fraction(number.replace("_", "")), unit))
         position = term.end()
     return terms
 

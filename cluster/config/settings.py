@@ -53,6 +53,7 @@ DEFAULT_PARTITIONS_MAX: Final = 64
 COPIES_DEFAULT: Final = 3
 SPARE_STORES: Final = 1
 SPARE_SESSIONS_DEFAULT: Final = 1
+SPARE_SESSIONS_MAX: Final = 64
 LEAST_COPIES: Final = 2
 """The lowest allowed `min_copies`: one disk is not durable enough. Data created with a single copy is exempt."""
 BOUNDS: Final = {
@@ -60,7 +61,7 @@ BOUNDS: Final = {
     "copies": (1, COPIES_MAX),
     "stores": (1, STORES_MAX),
     "min_copies": (1, COPIES_MAX),
-    "spare_sessions": (0, 64),
+    "spare_sessions": (0, SPARE_SESSIONS_MAX),
 }
 CHANGEABLE_AT_RESTART: Final = ("cpus", "memory", "tls", "mutual")
 """Settings that can change only at a restart."""
@@ -298,7 +299,7 @@ def _apply(settings: Settings, record: ClusterRecord, nodes: int) -> ClusterReco
     changed |= {name: value for name, value in may_change.items() if value is not None}
     # Default to enough spare SessionActors to take over all partitions of a lost node, even if another node is already down.
     if record.places is None and nodes > 1:
-        changed.setdefault("spare_sessions", min(math.ceil(record.partitions / max(1, nodes - 2)), BOUNDS["spare_sessions"][1]))
+        changed.setdefault("spare_sessions", min(math.ceil(record.partitions / max(1, nodes - 2)), SPARE_SESSIONS_MAX))
     if settings.stores is not None:
         changed["stores_asked"] = True
     rules_before = record.keep_rules
@@ -439,18 +440,19 @@ def _normal_url(url: str, number: int, data: Path) -> str:
 def redis_credentials() -> Credentials:
     """Read the Redis user name and password from the environment. Raises `InvalidSettings`."""
     names = ("TRILOGUE_REDIS_USERNAME", "TRILOGUE_REDIS_PASSWORD", "TRILOGUE_REDIS_PASSWORD_FILE")
+    username_variable, password_variable, file_variable = names
     username, password, file = (os.environ.get(name, "") for name in names)
     if password and file:
-        raise InvalidSettings(f"{names[1]} and {names[2]} are both set: leave one of them out")
+        raise InvalidSettings(f"{password_variable} and {file_variable} are both set: leave one of them out")
     if file:
         try:
             password = read_text(file).strip()
         except OSError as error:
             raise InvalidSettings(
-                f"{names[2]} names {file}, which cannot be read ({error.strerror}): name the file with the password"
+                f"{file_variable} names {file}, which cannot be read ({error.strerror}): name the file with the password"
             ) from None
         if not password:
-            raise InvalidSettings(f"{names[2]} names {file}, which is empty: write the password into it")
+            raise InvalidSettings(f"{file_variable} names {file}, which is empty: write the password into it")
     if username and not password:
-        raise InvalidSettings(f"{names[0]} is set without a password: set {names[1]} or {names[2]}, too")
+        raise InvalidSettings(f"{username_variable} is set without a password: set {password_variable} or {file_variable}, too")
     return Credentials(username, password)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from dataclasses import asdict
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import pyarrow as pa
 
@@ -22,10 +22,15 @@ EARLIER_FOLDER: Final = "_trilogue"
 """Only exports of an earlier format have this folder."""
 
 
+class _StoredManifest(NamedTuple):
+    manifest: Manifest
+    format: int  # the export's format version on disk
+
+
 def read_manifest(target: ExportTarget) -> Manifest | None:
     """Return the manifest of an export, or None if there is none. Changes nothing. Raises `NewerFormat` or `UsageError`."""
     stored = _stored_manifest(target)
-    return stored[0] if stored is not None else None
+    return stored.manifest if stored is not None else None
 
 
 def read_ranges_bytes(target: ExportTarget, file: DataFile) -> bytes | None:
@@ -42,21 +47,23 @@ def migrate(target: ExportTarget, parquet_writer: Callable[[Any], Any], progress
 
     def fields_and_format() -> tuple[dict[str, Any], int] | None:
         stored = _stored_manifest(target)
-        return (asdict(stored[0]), stored[1]) if stored is not None else None
+        return (asdict(stored.manifest), stored.format) if stored is not None else None
 
-    if target.has_folder(EARLIER_FOLDER) or ((stored := _stored_manifest(target)) is not None and stored[1] != FORMAT):
+    if target.has_folder(EARLIER_FOLDER) or ((stored := _stored_manifest(target)) is not None and stored.format != FORMAT):
         from trilogue.actors.migrations import export as earlier
 
         earlier.migrate(earlier.Migration(target, MANIFEST, FORMAT, SCHEMA, parquet_writer, progress), fields_and_format)
 
 
-def _stored_manifest(target: ExportTarget) -> tuple[Manifest, int] | None:
+def _stored_manifest(target: ExportTarget) -> _StoredManifest | None:
     """Return the manifest that is in effect and the export's format version on disk. Return None if there is no manifest."""
     try:
         data = target.read(MANIFEST)
     except pa.ArrowInvalid as error:
         raise UsageError(f"{target.name} has a {MANIFEST} that is no manifest: {error}; name another directory") from None
-    stored = (Manifest.of_json(data, target.name), json.loads(data)["trilogue_export"]) if data is not None else None
+    stored = None
+    if data is not None:
+        stored = _StoredManifest(Manifest.of_json(data, target.name), json.loads(data)["trilogue_export"])
     if not target.has_folder(EARLIER_FOLDER):
         return stored
     from trilogue.actors.migrations import export as earlier
@@ -67,8 +74,8 @@ def _stored_manifest(target: ExportTarget) -> tuple[Manifest, int] | None:
     if foreign := [file.path for file in manifest.files if not is_ours(file.path)]:
         text = f"{earlier.JSON_MANIFEST} in {target.name} names {foreign[0]!r}, which is not a data file of an export"
         raise UsageError(f"{text}; name another directory")
-    if stored is None or earlier.json_manifest_is_valid(target, _paths(manifest), _paths(stored[0])):
-        return manifest, earlier.JSON_LAYOUT
+    if stored is None or earlier.json_manifest_is_valid(target, _paths(manifest), _paths(stored.manifest)):
+        return _StoredManifest(manifest, earlier.JSON_LAYOUT)
     return stored
 
 

@@ -172,9 +172,12 @@ class Exported:
 
     def last_seq(self, session: str) -> int:
         """Return the session's last exported seq, or 0. Callers must query sessions in ascending name order."""
-        while self._next is not None and self._next[0] < session:
+        while self._next is not None:
+            name, last_seq = self._next
+            if name >= session:
+                return int(last_seq) if name == session else 0
             self._next = next(self._ends, None)
-        return self._next[1] if self._next is not None and self._next[0] == session else 0
+        return 0
 
 
 class Coverage(NamedTuple):

@@ -130,7 +130,8 @@ class ActorRoutes:
         async def group_in(catalogue: Catalogue) -> str:
             return catalogue.group_of(target.class_name)
 
-        group, timeout_s = await self._with_catalogue(group_in), _preferences(admitted.request.headers)[1]
+        group = await self._with_catalogue(group_in)
+        _, timeout_s = _preferences(admitted.request.headers)
         waiting = self._caller.outcome(group, target.session, seq, self._timeout_s(admitted, timeout_s))
         late = partial(_accepted, _results_path(admitted, target))
         return await self._responded(self._result(admitted, group, target.session, waiting), late)

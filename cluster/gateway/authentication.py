@@ -177,8 +177,11 @@ class Capacity:
     def release(self, amount: int) -> None:
         """Release `amount`, and grant the queued requests that now fit."""
         self._used -= amount
-        while self._queue and self._fits(*self._queue[0][:2]):
-            wanted, _, granted = self._queue.popleft()
+        while self._queue:
+            wanted, maximum, granted = self._queue[0]
+            if not self._fits(wanted, maximum):
+                break
+            self._queue.popleft()
             if not granted.cancelled():
                 self._used += wanted
                 granted.set_result(None)

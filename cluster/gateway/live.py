@@ -104,9 +104,11 @@ class FollowedSession:
     def event(self, page: StreamPage, view: str) -> bytes:
         """Return the page as an SSE data event. The event is encoded once for all readers at the same offset."""
         key = page.upto, len(page.messages), page.state.properties.revision
-        if view not in self._events or self._events[view][0] != key:
-            self._events[view] = key, data_event(page, view)
-        return self._events[view][1]
+        cached_key, event = self._events.get(view, (None, b""))
+        if cached_key != key:
+            event = data_event(page, view)
+            self._events[view] = key, event
+        return event
 
     def _set_state(self, state: MutationResult) -> None:
         self.state = state
@@ -136,10 +138,10 @@ class Live:
     @contextlib.contextmanager
     def reading(self, session: str, state: MutationResult, reader: LiveReader) -> Iterator[FollowedSession]:
         """During the `with` block, wake `reader` whenever the session has a change that is newer than `state`."""
-        if session not in self._sessions or self._sessions[session][1].done():
+        followed, task = self._sessions.get(session, (None, None))
+        if followed is None or task is None or task.done():
             followed = FollowedSession(state, self._limits.live_bytes_max)
             self._sessions[session] = followed, self._tasks.spawn(self._follow(session, followed), "a followed session")
-        followed = self._sessions[session][0]
         followed.merge(state)
         followed.readers.add(reader)
         try:

@@ -468,7 +468,8 @@ class Gateway:
         if query.view == "edits":
             stores = self._parts.bulk.stores_of(partition_of(session, await self._parts.bulk.partitions()))
             edits, more = await self._parts.bulk.edits(stores, (session, query.revision))
-            return streams.edits_read(state, edits, more[1] if more else None)
+            _, resume_after = more or (session, None)
+            return streams.edits_read(state, edits, resume_after)
         if query.after > state.head:
             return problem(400, "this offset is past the session's end: begin again with offset=-1")
         if query.live == "sse":

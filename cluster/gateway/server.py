@@ -70,7 +70,8 @@ async def serve(
     config.load()
     server = uvicorn.Server(config)
     server.lifespan = config.lifespan_class(config)
-    url = f"http://{join_address(*listener.getsockname()[:2])}"
+    host, port, *_ = listener.getsockname()
+    url = f"http://{join_address(host, port)}"
     await gateway.open(url)
     await server.startup([listener])
     try:
@@ -187,7 +188,7 @@ class HttpConnection(HttpToolsProtocol):
             raise ProtocolError("the gateway is not a proxy")
         if self.parser.should_upgrade():
             first = b"%b %b HTTP/%b" % (method, self.url, self.parser.get_http_version().encode())
-            fields = [b": ".join(header) for header in self.headers if header[0] != b"upgrade"]
+            fields = [name + b": " + value for name, value in self.headers if name != b"upgrade"]
             self._head_without_upgrade = b"\r\n".join([first, *fields, b"", b""])
             return
         super().on_headers_complete()

@@ -182,8 +182,8 @@ def fits_type(sent: str, stored: str) -> bool:
     """Return whether a body of type `sent` may be appended to a session of type `stored`."""
     if types_match(sent, stored):
         return True
-    codecs_used = _codec_of(sent), _codec_of(stored)
-    is_compatible = codecs_used[0] == codecs_used[1] != "" or codecs_used == ("ascii", "utf-8")
+    sent_codec, stored_codec = _codec_of(sent), _codec_of(stored)
+    is_compatible = sent_codec == stored_codec != "" or (sent_codec, stored_codec) == ("ascii", "utf-8")
     return is_compatible and sent.partition(";")[0] == stored.partition(";")[0]
 
 

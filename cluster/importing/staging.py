@@ -90,8 +90,10 @@ class Staging:
         """Give every row its seq, and a hash of its session up to that row. Conflicting seqs are recorded as input errors."""
         database = self._database
         database.execute("CREATE INDEX in_order ON rows (session, seq)")
-        rows = database.execute("SELECT rowid, * FROM rows ORDER BY session, seq, rowid")
-        for session, own in groupby(rows, itemgetter(3)):
+        rows = database.execute(
+            "SELECT session, rowid, file, number, seq, sender, sent_at_us, body, headers FROM rows ORDER BY session, seq, rowid"
+        )
+        for session, own in groupby(rows, itemgetter(0)):
             database.executemany("INSERT INTO messages VALUES (?, ?, ?, ?)", self._numbered(session, own, on_message))
         database.execute("INSERT INTO sessions SELECT session, min(seq), max(seq), 0 FROM messages GROUP BY session")
         [(self.session_count,)] = database.execute("SELECT count(*) FROM sessions")
@@ -100,7 +102,7 @@ class Staging:
         # The import markers (``loading``) in existing logs depend on this hash, so it must never change.
         chain = hashlib.blake2b(digest_size=_FINGERPRINT_BYTES)
         last_seq, fillers, previous, has_seqs = 0, 0, "", None
-        for rowid, file, number, _, given_seq, sender, _, sent_at_us, body, headers in rows:
+        for _, rowid, file, number, given_seq, sender, sent_at_us, body, headers in rows:
             where, seq = f"{self._labels[file]} {number}", given_seq or last_seq + 1
             missing = range(last_seq + 1 if last_seq else seq, seq)
             fillers += len(missing)
@@ -130,8 +132,9 @@ class Staging:
         """Yield the sessions in name order. `set_head` may be called meanwhile."""
         query, above = "SELECT * FROM sessions WHERE name > ? ORDER BY name LIMIT ?", ""
         while page := self._database.execute(query, (above, SESSIONS_PER_QUERY)).fetchall():
-            yield from map(StagedSession._make, page)
-            above = page[-1][0]
+            sessions = list(map(StagedSession._make, page))
+            yield from sessions
+            above = sessions[-1].name
 
     def set_head(self, session: str, head: int) -> None:
         """Record that the system has the session's messages up to the seq `head`."""

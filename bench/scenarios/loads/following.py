@@ -69,7 +69,7 @@ class _ArrivalChecker:
                 continue
             if message.seq != last + 1:
                 self.verdict.found("reordered", f"the pattern reader got {message.session} seq {message.seq} after {last}")
-            state[2] = message.seq
+            state[2] = message.seq  # Sets `last` in place, because this loop runs for every measured message.
             numbers.append(self._numbers[at + message.seq - 1])
             bodies.append(message.body)
         self.received += len(numbers)

@@ -142,7 +142,8 @@ async def post_and_send(parent: Parent, target: LoadTarget, gateway: RunningGate
 @contextlib.asynccontextmanager
 async def _readers(parent: Parent, gateway: RunningGateway, sessions: list[str]) -> AsyncIterator[list[Http]]:
     parent.enter("connecting readers", len(sessions))
-    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     with contextlib.ExitStack() as stack:
         readers = []
         for session in sessions:
@@ -220,5 +221,6 @@ async def unread(
             response = await http.request("GET", "unread")
             waits_ns.append(time.monotonic_ns() - began_ns)
             if wrong := json.loads(response).items() ^ {(name, head - positions[name]) for name, head in heads.items()}:
-                verdict.found("lost", f"the count of {min(wrong)[0]} is wrong", len(dict(wrong)))
+                session, _ = min(wrong)
+                verdict.found("lost", f"the count of {session} is wrong", len(dict(wrong)))
     return waits_ns, verdict

@@ -131,10 +131,15 @@ async def _verify_states(parent: Parent, client: Client, workload: Workload, ver
         del left[-len(some) :]
         heads = await access.heads(some)
         for runs in await access.read([SeqRange(name, head - 1, head) for name, head in heads.items() if head]):
-            if runs and (commit := commit_of(runs[0].bodies[0])).cursor >= wanted[some[runs[0].session]][0]:
-                session = some.pop(runs[0].session)
-                verify_state(session, unpack(commit.state), *wanted[session], verdict)
-                commits, last_us = commits + runs[0].first_seq, max(last_us, runs[0].stored_at_us)
+            if not runs:
+                continue
+            run = runs[0]
+            commit, session = commit_of(run.bodies[0]), some[run.session]
+            messages, crc = wanted[session]
+            if commit.cursor >= messages:
+                del some[run.session]
+                verify_state(session, unpack(commit.state), messages, crc, verdict)
+                commits, last_us = commits + run.first_seq, max(last_us, run.stored_at_us)
                 parent.done += 1
         left += some.values()
     return commits, last_us

@@ -86,7 +86,9 @@ async def probe(parent: Parent, target: LoadTarget, size: int, seed: int) -> Fin
 async def _list_page(client: Client, first: int, times: list[tuple[int, int]], verdict: Verdict) -> None:
     pattern = f"{name_of(first)[:-2]}*"
     page = await _timed(client.sessions(pattern, limit=PAGE_SESSIONS), times)
-    if [one[:3] for one in page] != [(name_of(first + k), 1, 1) for k in range(PAGE_SESSIONS)]:
+    if [(one.session, one.first_seq, one.last_seq) for one in page] != [
+        (name_of(first + k), 1, 1) for k in range(PAGE_SESSIONS)
+    ]:
         verdict.found("lost", f"{pattern} gave {len(page)} sessions, starting with {page[:2]}")
     elif page[-1].last_stored_at_us != (await client.history(page[-1].session))[0].stored_at_us:
         verdict.found("reordered", f"{page[-1]} is listed with a different time than its last message has")

@@ -102,7 +102,8 @@ class Recipe:
         after = "-"
         while page := await self._client.xrange(f"stream:{session}", after, "+", PAGE_ENTRIES):
             entries += [StreamEntry(int(fields[b"seq"]), int(fields[b"n"]), fields[b"body"]) for _, fields in page]
-            after = f"({page[-1][0].decode()}"
+            last_id, _ = page[-1]
+            after = f"({last_id.decode()}"
         return entries
 
     async def numbered_upto(self, session: str) -> int:
@@ -305,8 +306,10 @@ def crash(url: str, replicas: int, kills: int, body_bytes: int, seed: int, show:
         job = SenderJob(url, replicas, body_bytes, seed, first, limits.MESSAGES_MAX, first + responses if step else 0, step)
         with BenchSubprocess(send_until_killed, job) as sender:
             for report in sender.reports():
-                responses -= reports.record(report) in ("stored", "duplicate")
-                if report[0] == "halted" or (not step and responses <= 0):
+                kind = reports.record(report)
+                if kind in ("stored", "duplicate"):
+                    responses -= 1
+                if kind == "halted" or (not step and responses <= 0):
                     break
             if not step:
                 time.sleep(delay_s)

@@ -341,11 +341,15 @@ class TrimChecker:
         """Record a run if its session has an earlier deleted run. These runs are needed to check a `last:N` retention rule."""
         if (session := record.session) in self._gone:
             count = len(record.bodies) if isinstance(record, Run) else record.messages
-            self._later[session] = self._later.get(session, (index,))[0], record.first_seq + count - 1
+            first_index, _ = self._later.get(session, (index, 0))
+            self._later[session] = first_index, record.first_seq + count - 1
 
     def is_gone(self, session: str, seq: int) -> bool:
         """Return true if this message, or a later one in its session, was deleted."""
-        return session in self._gone and seq <= self._gone[session][2]
+        if session not in self._gone:
+            return False
+        _, _, last_seq = self._gone[session]
+        return seq <= last_seq
 
     def uncovered(self) -> list[tuple[str, str, int]]:
         """Return (session, location, last seq) for each session whose last deleted run is not covered by a trim."""
@@ -408,12 +412,17 @@ class KeyChecker:
         """Check that an `Alias` (a deduplicated send) refers to a message with an unexpired key and the same body."""
         self._forget(alias.stored_at_us)
         known = self._keyed.get((alias.session, alias.seq))
-        if known is None and alias.stored_at_us < self._unsure_until_us:
-            return
-        if known is None or known[2] != alias.digest:
-            why = "has no unexpired key" if known is None else "has a different body"
-            text = f"sender {alias.sender_id!r} in {alias.session!r}: n {alias.n} refers to seq {alias.seq}, which {why}"
-            self.findings.add("alias", where, text)
+        if known is None:
+            if alias.stored_at_us < self._unsure_until_us:
+                return
+            why = "has no unexpired key"
+        else:
+            _, _, digest = known
+            if digest == alias.digest:
+                return
+            why = "has a different body"
+        text = f"sender {alias.sender_id!r} in {alias.session!r}: n {alias.n} refers to seq {alias.seq}, which {why}"
+        self.findings.add("alias", where, text)
 
     def _forget(self, now_us: int) -> None:
         expired_us = ago(self._jumps, now_us, self._lifetime_us)

@@ -84,7 +84,7 @@ async def _read_partition(
     """
     partition, findings = checker.partition, checker.findings
     copies = [
-        StoreCopy(store, connections[store], first, (await connections[store].request(MessageType.INSPECT, partition))[1])
+        StoreCopy(store, connections[store], first, await _last_index(connections[store], partition))
         for store, first in firsts.items()
     ]
     if not copies:
@@ -121,7 +121,7 @@ async def _scan_for_trims(checker: PartitionChecker, copy: StoreCopy, end: int) 
     """Scan the frames after `end` until all missing trim records are found. The system may have trimmed during the check."""
     if not checker.misses_trims:
         return
-    first, last = end + 1, (await copy.connection.request(MessageType.INSPECT, checker.partition))[1]
+    first, last = end + 1, await _last_index(copy.connection, checker.partition)
     while checker.misses_trims and first <= last:
         frames = await _read_frames(copy, checker.partition, first, last)
         if isinstance(frames, Refused) or not frames:
@@ -154,6 +154,11 @@ async def _read_frames(copy: StoreCopy, partition: int, first: int, last: int) -
         if refusal.code != Code.CORRUPT:
             raise
         return refusal
+
+
+async def _last_index(store: Connection, partition: int) -> int:
+    _, last_index = await store.request(MessageType.INSPECT, partition)
+    return int(last_index)
 
 
 def _first_index(store: StoreStatus, partition: int) -> int:

@@ -125,38 +125,86 @@ def settings_of(
     keep: Keep | None = None,
 ) -> Settings:
     """Validate the options and return `Settings`. `stores` is a count, or one URL per store. Raises `InvalidSettings`."""
-    if data is not None and (not os.fspath(data) or "\0" in os.fspath(data)):
-        raise InvalidSettings(f"--data {os.fspath(data)!r} is no path: name a directory")
-    if name is not None and not re.fullmatch(r"[\w-]{0,64}", name, re.ASCII):
-        raise InvalidSettings(f"--name {name!r}: write letters, digits, - and _, 64 at most")
-    home = data_home() if data is None else Path()
-    directory = absolute_data_path(data) if data is not None else home.with_name(f"{home.name}-{name}") if name else home
+    directory = _data_directory(data, name)
     urls: tuple[str, ...] | None = None
     if stores is not None and not isinstance(stores, int):
         urls = _normal_urls(map(str, stores), directory)
         stores = len(urls)
     settings = Settings(
-        data=directory, partitions=partitions, copies=copies, stores=stores, min_copies=min_copies,
-        spare_sessions=spare_sessions, keep_s=seconds_of(keep_for) if keep_for is not None else None,
+        data=directory,
+        partitions=partitions,
+        copies=copies,
+        stores=stores,
+        min_copies=min_copies,
+        spare_sessions=spare_sessions,
+        keep_s=seconds_of(keep_for) if keep_for is not None else None,
         keep_bytes=bytes_of(keep_bytes) if keep_bytes is not None else None,
         keep_rules=parse_rules(keep) if keep is not None else None,
-        urls=urls, listen=listen, allow_tmpfs=allow_tmpfs, name=name, on=_parse_on(on) if on else None,
-        cpus=cpus, spread=spread, mutual=bool(mutual) if tls == OFF else mutual,
-        memory=None if memory is None else size_of("--memory", memory, warn_below_bytes=PLAUSIBLE_CAPACITY_BYTES_MIN),
-        tls=None if tls is None else "" if tls == OFF else str(absolute_data_path(tls)),
-    )  # fmt: skip
-    if cpus is not None and not (0 <= cpus <= 1 or (cpus > 1 and cpus % 1 == 0)):
+        urls=urls,
+        listen=listen,
+        allow_tmpfs=allow_tmpfs,
+        name=name,
+        on=_parse_on(on) if on else None,
+        cpus=cpus,
+        spread=spread,
+        mutual=bool(mutual) if tls == OFF else mutual,
+        memory=_memory_bytes(memory),
+        tls=_tls_directory(tls),
+    )
+    _check_cpus(cpus)
+    _check_bounds(settings)
+    _check_enough_stores(settings)
+    if listen is not None:
+        split_listen(listen)
+    return settings
+
+
+def _data_directory(data: str | os.PathLike[str] | None, name: str | None) -> Path:
+    """Validate `--data` and `--name`, and return the data directory. Each name has its own default directory."""
+    if data is not None and (not os.fspath(data) or "\0" in os.fspath(data)):
+        raise InvalidSettings(f"--data {os.fspath(data)!r} is no path: name a directory")
+    if name is not None and not re.fullmatch(r"[\w-]{0,64}", name, re.ASCII):
+        raise InvalidSettings(f"--name {name!r}: write letters, digits, - and _, 64 at most")
+    if data is not None:
+        return absolute_data_path(data)
+    home = data_home()
+    return home.with_name(f"{home.name}-{name}") if name else home
+
+
+def _memory_bytes(memory: KeepBytes | None) -> int | None:
+    if memory is None:
+        return None
+    return size_of("--memory", memory, warn_below_bytes=PLAUSIBLE_CAPACITY_BYTES_MIN)
+
+
+def _tls_directory(tls: str | os.PathLike[str] | None) -> str | None:
+    """Return the absolute path of the certificates, or "" for `OFF`."""
+    if tls is None:
+        return None
+    return "" if tls == OFF else str(absolute_data_path(tls))
+
+
+def _check_cpus(cpus: float | None) -> None:
+    if cpus is None:
+        return
+    is_fraction = 0 <= cpus <= 1
+    is_whole = cpus > 1 and cpus % 1 == 0
+    if not is_fraction and not is_whole:
         raise InvalidSettings(f"--cpus {cpus}: Ray reserves a fraction of one CPU, as in 0.5, or a whole number; 0 for none")
+
+
+def _check_bounds(settings: Settings) -> None:
     for name, (least, most) in BOUNDS.items():
         value = getattr(settings, name)
         if value is not None and not (type(value) is int and least <= value <= most):
             raise InvalidSettings(f"--{name.replace('_', '-')} {value}: give a whole number from {least} to {most}")
-    if settings.copies is not None and settings.stores is not None and settings.stores < settings.copies:
-        how = f"--stores {copies} at least" if urls is None else f"give --store {copies} times at least"
+
+
+def _check_enough_stores(settings: Settings) -> None:
+    copies, stores = settings.copies, settings.stores
+    if copies is not None and stores is not None and stores < copies:
+        how = f"--stores {copies} at least" if settings.urls is None else f"give --store {copies} times at least"
         raise InvalidSettings(f"{copies} copies need as many stores: {how}")
-    if listen is not None:
-        split_listen(listen)
-    return settings
 
 
 def _parse_on(on: str | Sequence[str]) -> tuple[str, ...]:

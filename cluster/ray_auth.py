@@ -46,7 +46,7 @@ def enable_token() -> bool:
         os.environ["RAY_AUTH_MODE"] = "token"
         if "ray" in sys.modules:
             with contextlib.suppress(ImportError, AttributeError):  # `check_token` reports the failure.
-                import_module("ray._raylet").Config.initialize("")  # This reads the environment again.
+                import_module("ray._raylet").Config.initialize("")  # No public call makes Ray read the environment again.
     return True
 
 

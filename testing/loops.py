@@ -160,6 +160,8 @@ class WorkerLoop(asyncio.SelectorEventLoop):
     def call_at(  # type: ignore[override]
         self, when: float, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> asyncio.TimerHandle:
+        # asyncio does not tell a loop who sets a timer, or whether it is a sleep. A context variable cannot tell either,
+        # because a handler's calls into trilogue set timers in the handler's context. Only the stack shows the caller.
         frame, is_sleep = sys._getframe(1), False
         while frame.f_back is not None and frame.f_globals.get("__package__") == "asyncio":
             frame, is_sleep = frame.f_back, is_sleep or frame.f_code is asyncio.sleep.__code__

@@ -310,6 +310,7 @@ class TestSystem:
 
     def _check_responds(self) -> None:
         if not self._thread.responds_within(self._timeout_s):
+            # Python has no other call that returns another thread's stack.
             stack = "".join(traceback.format_stack(sys._current_frames()[self._thread.ident], limit=8))
             raise NotSettled(f"a handler has blocked its worker for {self._timeout_s:g} s, at\n{stack}")
 

@@ -6,13 +6,12 @@ small number without a unit gets a `UnitWarning`.
 
 from __future__ import annotations
 
+import inspect
 import math
 import re
-import sys
 import warnings
 from datetime import datetime, timedelta
 from fractions import Fraction
-from types import FrameType
 from typing import Final
 
 from trilogue.actors.protocol.errors import InvalidSettings
@@ -180,7 +179,8 @@ def _shown(value: object) -> str:
 
 def _warn(message: str) -> None:
     """Issue a `UnitWarning`, attributed to the first caller outside this package."""
-    frame: FrameType | None = sys._getframe()
+    # The public way, `skip_file_prefixes`, needs Python 3.12.
+    frame = inspect.currentframe()
     level = 1
     while frame is not None and str(frame.f_globals.get("__name__")).startswith("trilogue."):
         frame, level = frame.f_back, level + 1

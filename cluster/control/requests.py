@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Final
 
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.server import respond_later, respond_with_logs
@@ -16,6 +16,8 @@ from trilogue.cluster.control.state import SupervisorState
 from trilogue.cluster.files import SUPERVISOR, record_of
 from trilogue.cluster.metrics.gateway_reports import GatewayList
 from trilogue.cluster.status_types import SupervisorStatus
+
+_MESSAGE_TYPES: Final = frozenset(one.value for one in MessageType)
 
 
 @dataclass
@@ -54,7 +56,7 @@ class SupervisorRequests:
                 respond_later(connection, request, lambda: reconfigurer.rotate_token(is_new))
             case [MessageType.DRAIN, int(request), str(machine), bool(empty)]:
                 respond_later(connection, request, lambda: reconfigurer.drain(machine, empty))
-            case [int(), int(request), *_] if message[0] in MessageType._value2member_map_:
+            case [int(message_type), int(request), *_] if message_type in _MESSAGE_TYPES:
                 connection.refuse(request, Code.NOT_HERE, "the Supervisor keeps no messages: ask WHERE")
             case _:
                 raise ProtocolError("a message of unknown shape to the Supervisor")

@@ -72,6 +72,6 @@ def _on(node: str) -> dict[str, Any]:
 
 def read_in_task(part: AnyPart, columns: list[str], limits: Limits = DEFAULT_LIMITS) -> Iterator[pa.Table]:
     core: Any = ray._private.worker.global_worker.core_worker  # type: ignore[attr-defined]
-    # The number of earlier attempts at this task. Some Ray versions do not expose it.
+    # The number of earlier attempts at this task. Ray's public `RuntimeContext` lacks it, and so do some core workers.
     attempt: Callable[[], int] | None = getattr(core, "get_current_task_attempt_number", None)
     return read(part, columns, is_retry=attempt is None or attempt() != 0, limits=limits)

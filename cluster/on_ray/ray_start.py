@@ -30,6 +30,7 @@ UNUSED_COMMANDS: Final = ("ray.serve", "ray.dashboard.modules.job.cli", "ray.uti
 @contextlib.contextmanager
 def without_unused_processes() -> Iterator[None]:
     """Leave the unused processes out of a node that starts within the block. Ray must have been imported."""
+    # `Node` is private, but Ray has no public way to omit all of these processes: see the module's docstring.
     node_class: Any = getattr(sys.modules.get("ray._private.node"), "Node", None)
     methods = {name: getattr(node_class, name) for name in UNUSED_STARTS if hasattr(node_class, name)}
     for name in methods:

@@ -57,7 +57,10 @@ class Workers:
     def __init__(self, loop: WorkerLoop, clock: VirtualClock, new_client: Callable[..., Client], timeout_s: float) -> None:
         self.seen = Observations(self._retry_due_at)
         self.errors: list[str] = []  # Why workers or actors have stopped.
-        self._loop, self._clock, self._new_client, self._timeout_s = loop, clock, new_client, timeout_s
+        self._loop = loop
+        self._clock = clock
+        self._new_client = new_client
+        self._timeout_s = timeout_s
         self._tasks = Tasks(self._died)
         self._running: dict[str, asyncio.Task[None]] = {}
         self._workers: dict[str, ProbedWorker] = {}

@@ -366,9 +366,19 @@ def redis_recipe(
 
 
 def _run(
-    module: str, scenario: str, *, data: Path | None, json: Path | None, plot: Path | None = None, seed: int = DEFAULT_SEED,
-    address: str | None = None, partitions: int | None = None, nodes: int = 1, store: list[str] | None = None, **options: Any,
-) -> None:  # fmt: skip
+    module: str,
+    scenario: str,
+    *,
+    data: Path | None,
+    json: Path | None,
+    plot: Path | None = None,
+    seed: int = DEFAULT_SEED,
+    address: str | None = None,
+    partitions: int | None = None,
+    nodes: int = 1,
+    store: list[str] | None = None,
+    **options: Any,
+) -> None:
     """Validate the options, run the scenario, report the result, and exit with 1 if verification failed."""
     for option, given in (("--data", data), ("--partitions", partitions), ("--store", store)):
         if address is not None and given:

@@ -23,9 +23,22 @@ if TYPE_CHECKING:
     from trilogue.cluster.on_ray.launcher import Cluster, launch
 
 __all__ = [
-    "Cluster", "launch", "read_sessions", "App", "Workers", "Event", "Context", "RetryPolicy", "DeadLetter", "TerminalError",
-    "read_only", "retried", "RebuildReport", "import_messages", "ImportReport",
-]  # fmt: skip
+    "Cluster",
+    "launch",
+    "read_sessions",
+    "App",
+    "Workers",
+    "Event",
+    "Context",
+    "RetryPolicy",
+    "DeadLetter",
+    "TerminalError",
+    "read_only",
+    "retried",
+    "RebuildReport",
+    "import_messages",
+    "ImportReport",
+]
 _HOMES = {
     "Cluster": "cluster.on_ray.launcher",
     "launch": "cluster.on_ray.launcher",

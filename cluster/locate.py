@@ -222,7 +222,9 @@ async def client_of(system: LocatedSystem) -> AsyncIterator[Client]:
 async def stop_workers(system: LocatedSystem, group: str | None = None) -> list[str]:
     """Stop the workers of one group, or of all groups, and return their names. Each worker first finishes its pending commits.
     Raises `Unavailable` if some workers do not exit in time."""
-    limits, clock, stopped = DEFAULT_LIMITS, asyncio.get_running_loop().time, set[str]()
+    limits = DEFAULT_LIMITS
+    clock = asyncio.get_running_loop().time
+    stopped = set[str]()
     routes = filter(is_response, (await ask_all(system.addresses, system.trust, MessageType.WHERE)).values())
     by_epoch = sorted((*writer, number) for route in routes for number, writer in route.get("writers", {}).items())
     writers = {number: address for _, address, number in by_epoch}.values()

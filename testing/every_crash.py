@@ -46,7 +46,9 @@ class _Exploration:
     """The runs of one test."""
 
     def __init__(self, test: Callable[..., Any], arguments: tuple[Any, ...], options: dict[str, Any]) -> None:
-        self._test, self._arguments, self._options = test, arguments, options
+        self._test = test
+        self._arguments = arguments
+        self._options = options
         systems = {value for value in (*arguments, *options.values()) if isinstance(value, TestSystem)}
         if len(systems) != 1:
             raise UsageError("@at_every_crash_point needs a test with one TestSystem argument, such as trilogue_system")

@@ -53,13 +53,18 @@ class InProcessActors:
     ) -> None:
         self.store_address = ""
         self.addresses: list[str] = []  # The SessionActors' addresses, by partition.
-        self._partitions, self._token, self._cluster = partitions, token, cluster
+        self._partitions = partitions
+        self._token = token
+        self._cluster = cluster
         self._listen, self._directory = f"{host}:0", directory
         self._actors: list[StoreActor | SessionActor] = []
 
     async def start(self) -> None:
         """Start the actors in the running loop, and assign the partitions."""
-        count, token, cluster, listen = self._partitions, self._token, self._cluster, self._listen
+        count = self._partitions
+        token = self._token
+        cluster = self._cluster
+        listen = self._listen
         config = StoreConfig(STORE, str(self._directory or os.devnull), cluster, LOG_ID, count, token, listen, True)
         self._actors.append(store := (_MemoryStore if self._directory is None else StoreActor)(config))
         self.store_address = await store.ready()

@@ -25,9 +25,14 @@ class RayBackend:
         self._directory = Path(tempfile.mkdtemp(prefix="trilogue-test-"))
         try:
             self._cluster = launch(
-                partitions=partitions, data=self._directory, name=f"test{uuid.uuid4().hex[:12]}", stores=3, spare_sessions=0,
-                allow_tmpfs=True, timeout_s=START_S,
-            )  # fmt: skip
+                partitions=partitions,
+                data=self._directory,
+                name=f"test{uuid.uuid4().hex[:12]}",
+                stores=3,
+                spare_sessions=0,
+                allow_tmpfs=True,
+                timeout_s=START_S,
+            )
         except BaseException:
             shutil.rmtree(self._directory, ignore_errors=True)
             raise

@@ -16,9 +16,11 @@ IN_MEMORY = "trilogue_in_memory"
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Add `--trilogue`."""
     parser.getgroup("trilogue").addoption(
-        "--trilogue", choices=("memory", "real"), default="memory",
+        "--trilogue",
+        choices=("memory", "real"),
+        default="memory",
         help="the system behind the trilogue_system fixture: in memory (default), or a real one on Ray",
-    )  # fmt: skip
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:

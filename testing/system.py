@@ -62,12 +62,16 @@ class TestSystem:
         check_count("partitions", partitions, 1, PARTITIONS_MAX)
         if timeout_s is not None and not (isinstance(timeout_s, int | float) and timeout_s > 0):
             raise InvalidRange(f"timeout_s={timeout_s!r}: pass a positive number of seconds, or None")
-        self._real, self._partitions, self._timeout_s = real, partitions, timeout_s
+        self._real = real
+        self._partitions = partitions
+        self._timeout_s = timeout_s
         self._clock = VirtualClock()
         self._apps: dict[str, App] = {}
         self._client: SyncClient | None = None
         self._async_clients: list[Client] = []
-        self._allows_failures = self._is_closed = self._has_raised = False
+        self._allows_failures = False
+        self._is_closed = False
+        self._has_raised = False
         self._cleanup = contextlib.ExitStack()
         try:
             self._open()

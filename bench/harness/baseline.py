@@ -161,7 +161,10 @@ def receive(connection: socket.socket, fd: int, file_bytes: int, frame_bytes: in
     """Receive, write and sync blocks one at a time, until a block starts with `END`. Writes wrap around at the file's end."""
     frame = memoryview(bytearray(frame_bytes))
     offset = 0
-    read, store, sync, respond = connection.recv_into, os.pwrite, os.fdatasync, connection.send
+    read = connection.recv_into
+    store = os.pwrite
+    sync = os.fdatasync
+    respond = connection.send
     while True:
         got = 0
         while got < frame_bytes:

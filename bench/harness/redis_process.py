@@ -29,8 +29,12 @@ RESPONSE_BYTES_MAX = 4096
 LOG_TAIL_BYTES = 300
 PR_SET_PDEATHSIG = 1
 SETTINGS = {
-    "save": '""', "protected-mode": "yes", "daemonize": "no", "logfile": "server.log", "repl-diskless-sync-delay": "0",
-}  # fmt: skip
+    "save": '""',
+    "protected-mode": "yes",
+    "daemonize": "no",
+    "logfile": "server.log",
+    "repl-diskless-sync-delay": "0",
+}
 """Default settings: periodic snapshots are off, and a replica's initial sync starts without waiting for other replicas."""
 
 _libc = ctypes.CDLL(None)

@@ -264,9 +264,14 @@ def simulated_nodes(count: int, directory: Path) -> Iterator[None]:
         try:
             for _ in range(count):
                 nodes.add_node(
-                    wait=True, node_ip_address="127.0.0.1", num_cpus=1, object_store_memory=OBJECT_STORE_BYTES,
-                    include_dashboard=False, include_log_monitor=False, temp_dir=str(temp_dir),
-                )  # fmt: skip
+                    wait=True,
+                    node_ip_address="127.0.0.1",
+                    num_cpus=1,
+                    object_store_memory=OBJECT_STORE_BYTES,
+                    include_dashboard=False,
+                    include_log_monitor=False,
+                    temp_dir=str(temp_dir),
+                )
             ray.init(address=nodes.address, namespace=RAY_NAMESPACE, log_to_driver=False, logging_level=logging.ERROR)
         except Exception as error:
             raise LaunchError(f"{count} Ray nodes did not start: {' '.join(str(error).split())[:300]}") from None
@@ -278,7 +283,9 @@ class RestartableSystem:
     """A system run by `trilogue up` in a directory. All its processes can be killed at once, as in a power failure."""
 
     def __init__(self, directory: Path, partitions: int) -> None:
-        self._directory, self._data, self._partitions = directory, directory / "data", partitions
+        self._directory = directory
+        self._data = directory / "data"
+        self._partitions = partitions
         kept = {name: value for name, value in os.environ.items() if not name.startswith(("TRILOGUE_", "RAY_"))}
         self._environment = kept | {"XDG_STATE_HOME": str(directory / "state"), "XDG_DATA_HOME": str(directory / "share")}
 
@@ -320,8 +327,12 @@ class RestartableSystem:
     def _trilogue(self, *arguments: str) -> subprocess.Popen[str]:
         return subprocess.Popen(
             [sys.executable, "-m", "trilogue.cluster", *arguments, "--data", str(self._data)],
-            env=self._environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
-        )  # fmt: skip
+            env=self._environment,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+        )
 
     def _known(self) -> LocatedSystem:
         return locate(None, self._data)

@@ -67,25 +67,42 @@ class Measurement:
         """Return the measurement as `--json` writes it."""
         shape, verdict = self.shape, self.verdict
         return {
-            "workload": shape.name, "callers": shape.callers, "sessions": shape.sessions, "operations": self.operations,
-            "seconds": round(self.seconds, 4), "operations_per_s": round(self.per_s, 1), "latency_ms": self.latency_ms,
+            "workload": shape.name,
+            "callers": shape.callers,
+            "sessions": shape.sessions,
+            "operations": self.operations,
+            "seconds": round(self.seconds, 4),
+            "operations_per_s": round(self.per_s, 1),
+            "latency_ms": self.latency_ms,
             "cpu_us_per_operation": self.cpu_us,
-            "lost": verdict.lost, "duplicated": verdict.duplicated, "reordered": verdict.reordered,
-        }  # fmt: skip
+            "lost": verdict.lost,
+            "duplicated": verdict.duplicated,
+            "reordered": verdict.reordered,
+        }
 
 
 class Trial:
     """Client processes that stay connected to one system for several workloads. They are stopped when `stack` closes."""
 
     def __init__(
-        self, stack: ExitStack, endpoint: Endpoint | CounterEndpoint, pids: Mapping[str, Sequence[int]], progress: Progress,
-        *, seed: int, processes: int = 1, prefix: str = "", launcher: Sequence[str] = (),
-    ) -> None:  # fmt: skip
+        self,
+        stack: ExitStack,
+        endpoint: Endpoint | CounterEndpoint,
+        pids: Mapping[str, Sequence[int]],
+        progress: Progress,
+        *,
+        seed: int,
+        processes: int = 1,
+        prefix: str = "",
+        launcher: Sequence[str] = (),
+    ) -> None:
         """`pids` are the PIDs of the measured system, by role. `prefix` is prepended to every session name.
 
         `launcher` is the command through which the client processes are started.
         """
-        self._pids, self._progress, self._prefix = pids, progress, prefix
+        self._pids = pids
+        self._progress = progress
+        self._prefix = prefix
         self._measurements: dict[str, Measurement] = {}
         progress.phase("connecting")
         serve, own = (callers.serve, (seed,)) if isinstance(endpoint, Endpoint) else (counters.serve, ())
@@ -146,9 +163,13 @@ def combined(
         known = [used for one in measurements if (used := one.cpu_s.get(role)) is not None]
         cpu_s[role] = sum(known) if len(known) == len(measurements) else None
     report = Report(
-        messages=sum(one.operations for one in measurements), seconds=sum(one.seconds for one in measurements),
-        cpu_s=cpu_s, verdict=verdict, submitted_ns=np.zeros_like(latencies_ns), acked_ns=latencies_ns,
-    )  # fmt: skip
+        messages=sum(one.operations for one in measurements),
+        seconds=sum(one.seconds for one in measurements),
+        cpu_s=cpu_s,
+        verdict=verdict,
+        submitted_ns=np.zeros_like(latencies_ns),
+        acked_ns=latencies_ns,
+    )
     return MeasuredRun(report, floor, machine_facts(scratch), settings)
 
 

@@ -98,7 +98,9 @@ class Share(TimedShare):
         self, connection: LogConnection, receipts: Receipts, job: CallerJob, process: int, processes: int, seed: int
     ) -> None:
         super().__init__(job, process, processes)
-        self._connection, self._receipts, self._seed = connection, receipts, seed + process
+        self._connection = connection
+        self._receipts = receipts
+        self._seed = seed + process
 
     async def _work(self) -> int:
         special = {"pipelined": self._pipeline, "open": self._open_loop, "failover": self._fail_over}
@@ -132,7 +134,9 @@ class Share(TimedShare):
 
     async def _pipeline(self) -> None:
         """Keep the maximum number of messages in flight. Latency is measured from the submission of a burst to its last ack."""
-        connection, receipts, draw = self._connection, self._receipts, random.Random(self._seed).choices
+        connection = self._connection
+        receipts = self._receipts
+        draw = random.Random(self._seed).choices
         sessions = list(itertools.chain(*self._sessions_by_caller))
         in_flight: deque[asyncio.Task[None]] = deque()
 

@@ -55,7 +55,9 @@ class Acks:
 
     def __init__(self, workload: Workload, copies: int) -> None:
         """Each ack must report at least `copies` copies."""
-        self.seqs, self.ns, self.epochs = array("q"), array("q"), array("q")
+        self.seqs = array("q")
+        self.ns = array("q")
+        self.epochs = array("q")
         self.verdict = Verdict()
         self._workload, self._copies = workload, copies
 
@@ -152,7 +154,9 @@ class Expected:
     def __init__(self, workload: Workload, index: int, numbers: Ints, seqs: Ints, ns: Ints) -> None:
         self.name: str = workload.names[index]
         self.seqs = seqs
-        self._workload, self._numbers, self._ns = workload, numbers, ns
+        self._workload = workload
+        self._numbers = numbers
+        self._ns = ns
         self._ready = self._make(0, len(seqs)) if len(seqs) <= limits.ROWS_READY_MAX else None
 
     def rows(self, first: int, last: int) -> MessageColumns:

@@ -63,7 +63,9 @@ class CounterShare(TimedShare):
 
     async def _call(self, names: Sequence[str]) -> None:
         call, added = (self._counters.value, 0) if self._job.shape.kind == "read-only" else (self._counters.add, 1)
-        clock, record, check = time.monotonic_ns, self.sample.latencies_ns.append, self._tally.check
+        clock = time.monotonic_ns
+        record = self.sample.latencies_ns.append
+        check = self._tally.check
         for name in itertools.cycle(names):
             began_ns = clock()
             result = await call(name)

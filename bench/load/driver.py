@@ -109,9 +109,13 @@ class ClientLoad:
         self.acks = Acks(workload, target.copies)
         self.cpu_s: dict[str, float | None] = {}
         self.timed_every = timed_every or max(1, workload.messages // limits.TIMED_MESSAGES)
-        self.numbers, self.submitted_ns, self.acked_ns = array("q"), array("q"), array("q")
+        self.numbers = array("q")
+        self.submitted_ns = array("q")
+        self.acked_ns = array("q")
         self.verdict = Verdict()
-        self._parent, self._target, self._workload = parent, target, workload
+        self._parent = parent
+        self._target = target
+        self._workload = workload
         self._burst_messages = burst_messages
         self._futures: list[asyncio.Future[Ack]] = []  # the futures of messages whose acks are not in `acks` yet
         self.first = self.began_ns = 0  # message number and time at which measurement started
@@ -132,7 +136,10 @@ class ClientLoad:
 
         `after_burst` is awaited after each burst, so that the event loop reads acks while messages are being generated.
         """
-        post, keep, clock, every = self.client.post, self._futures.append, time.monotonic_ns, self.timed_every
+        post = self.client.post
+        keep = self._futures.append
+        clock = time.monotonic_ns
+        every = self.timed_every
         step, since = min(self._burst_messages, limits.BURST_MESSAGES), 0
         for first in range(self.submitted, upto, step):
             self.submitted = min(first + step, upto)
@@ -157,7 +164,9 @@ class ClientLoad:
 
     async def send_one_by_one(self, upto: int) -> None:
         """Send the messages numbered below `upto` one at a time, waiting for each ack."""
-        send, clock, acks = self.client.send, time.monotonic_ns, list[Ack]()
+        send = self.client.send
+        clock = time.monotonic_ns
+        acks = list[Ack]()
         for number, (session, body, sender) in enumerate(self._workload.items(self.submitted, upto), self.submitted):
             submitted_ns = clock()
             ack = await send(session, body, sender=sender)
@@ -349,8 +358,14 @@ async def send_all(
         parent.enter("warming up", warm_up)
         await load.submit_all(warm_up)
         async with load.clock("sending", workload.messages - warm_up):
-            await (load.send_one_by_one if one_by_one else load.submit_all)(workload.messages)
-        await (load.verify if is_read_back else load.checked_acks)()
+            if one_by_one:
+                await load.send_one_by_one(workload.messages)
+            else:
+                await load.submit_all(workload.messages)
+        if is_read_back:
+            await load.verify()
+        else:
+            await load.checked_acks()
         return load.report(Report)
 
 

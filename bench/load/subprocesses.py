@@ -50,12 +50,17 @@ class Parent:
     """The subprocess's handle to its parent, for reporting progress and receiving requests."""
 
     def __init__(self, pipe: Connection) -> None:
-        self.phase, self.done, self.total, self.acked_upto_ns = "", 0, 0, 0
+        self.phase = ""
+        self.done = 0
+        self.total = 0
+        self.acked_upto_ns = 0
         self._pipe, self._stop_requested = pipe, False
 
     def enter(self, phase: str, total: int = 0) -> None:
         """Start a phase of `total` steps (0 if unknown). The caller counts completed steps in `done`."""
-        self.phase, self.done, self.total = phase, 0, total
+        self.phase = phase
+        self.done = 0
+        self.total = total
 
     def send(self, report: object) -> None:
         """Send an object to the parent immediately. Exits this process if the parent has died."""

@@ -46,7 +46,9 @@ class Noise:
         self._rests = [noise[k : k + rest] for k in range(kinds)]
 
     def __call__(self, numbers: Sequence[int]) -> list[bytes]:
-        pack, rests, kinds = _NUMBER.pack, self._rests, len(self._rests)
+        pack = _NUMBER.pack
+        rests = self._rests
+        kinds = len(self._rests)
         return [pack(number) + rests[number % kinds] for number in numbers]
 
 

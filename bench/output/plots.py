@@ -28,8 +28,13 @@ from trilogue.bench.load.workload import Floats, Ints
 from trilogue.bench.output.report import BenchOutcome, BenchResult
 from trilogue.bench.output.report import figure as format_figure
 
-INK, QUIET, GRID = "#1f2733", "#6b7684", "#e4e8ed"
-BLUE, AMBER, GREEN, RED = "#2f6fde", "#e09f2c", "#3a9d6e", "#c8453b"
+INK = "#1f2733"
+QUIET = "#6b7684"
+GRID = "#e4e8ed"
+BLUE = "#2f6fde"
+AMBER = "#e09f2c"
+GREEN = "#3a9d6e"
+RED = "#c8453b"
 ROLE_COLOURS: Final = {"client": AMBER, "session": BLUE, "store": GREEN}
 BARS_MAX: Final = 24
 # A panel is laid out for at least this many bars, so that the bars are not too thick when there are only a few.
@@ -37,12 +42,31 @@ BARS_ROOM_MIN: Final = 8
 FAULTS_NAMED_MAX: Final = 25
 STALL_GOAL_MS: Final = 250.0
 STYLE: Final[Any] = {
-    "figure.facecolor": "white", "axes.facecolor": "white", "axes.edgecolor": QUIET, "axes.labelcolor": INK,
-    "axes.titlecolor": INK, "axes.titlesize": 11, "axes.titlelocation": "left", "axes.titleweight": "bold", "axes.titlepad": 10,
-    "axes.spines.top": False, "axes.spines.right": False, "axes.grid": True, "axes.axisbelow": True, "grid.color": GRID,
-    "grid.linewidth": 0.8, "xtick.color": QUIET, "ytick.color": QUIET, "xtick.labelcolor": INK, "ytick.labelcolor": INK,
-    "font.size": 10, "legend.frameon": False, "legend.labelcolor": INK, "text.color": INK, "svg.fonttype": "none",
-}  # fmt: skip
+    "figure.facecolor": "white",
+    "axes.facecolor": "white",
+    "axes.edgecolor": QUIET,
+    "axes.labelcolor": INK,
+    "axes.titlecolor": INK,
+    "axes.titlesize": 11,
+    "axes.titlelocation": "left",
+    "axes.titleweight": "bold",
+    "axes.titlepad": 10,
+    "axes.spines.top": False,
+    "axes.spines.right": False,
+    "axes.grid": True,
+    "axes.axisbelow": True,
+    "grid.color": GRID,
+    "grid.linewidth": 0.8,
+    "xtick.color": QUIET,
+    "ytick.color": QUIET,
+    "xtick.labelcolor": INK,
+    "ytick.labelcolor": INK,
+    "font.size": 10,
+    "legend.frameon": False,
+    "legend.labelcolor": INK,
+    "text.color": INK,
+    "svg.fonttype": "none",
+}
 NINES: Final = {0.0: "0", 50.0: "50", 90.0: "90", 99.0: "99", 99.9: "99.9", 99.99: "99.99", 99.999: "99.999"}
 MARKED: Final = (50.0, 99.0, 99.9)
 
@@ -136,10 +160,16 @@ def _mark(axes: Axes, x: float, milliseconds: float, colour: str, *, above: bool
     axes.plot([x], [milliseconds], "o", color=colour, markersize=5)
     value = f"{milliseconds:.3g} ms" if milliseconds < 1000 else f"{milliseconds / 1000:.3g} s"
     axes.annotate(
-        value, (x, milliseconds), (-6, 6) if above else (6, -13), textcoords="offset points",
-        ha="right" if above else "left", color=colour, weight="bold", fontsize=9,
+        value,
+        (x, milliseconds),
+        (-6, 6) if above else (6, -13),
+        textcoords="offset points",
+        ha="right" if above else "left",
+        color=colour,
+        weight="bold",
+        fontsize=9,
         path_effects=[withStroke(linewidth=3, foreground="white")],
-    )  # fmt: skip
+    )
 
 
 # ------------------------------------------------------------------ rates, bars
@@ -270,9 +300,14 @@ def strips(
     def draw(axes: Axes) -> None:
         upto_ms = len(acks[0]) * step_ms - before_ms
         axes.imshow(
-            np.array(acks), cmap=colours, vmin=0, vmax=2 * offered_per_s * step_ms / 1000, aspect="auto",
-            interpolation="nearest", extent=(-before_ms, upto_ms, len(acks) + 0.5, 0.5),
-        )  # fmt: skip
+            np.array(acks),
+            cmap=colours,
+            vmin=0,
+            vmax=2 * offered_per_s * step_ms / 1000,
+            aspect="auto",
+            interpolation="nearest",
+            extent=(-before_ms, upto_ms, len(acks) + 0.5, 0.5),
+        )
         axes.hlines([k + 0.5 for k in faults[:-1]], -before_ms, upto_ms, color="white", linewidth=1.2)
         axes.axvline(0, color=RED, linewidth=1.6)
         axes.axvline(STALL_GOAL_MS, color=QUIET, linewidth=1.2, linestyle=(0, (1, 2)))

@@ -193,7 +193,9 @@ def _single_run_table(outcome: BenchOutcome) -> Table:
     table = Table(show_header=False, box=None, pad_edge=False, padding=(0, 3, 0, 0))
     for row in outcome.rows:
         table.add_row(*row)
-    result, latency, cpu = outcome.result, outcome.result.latency_ms, outcome.result.cpu_us_per_message
+    result = outcome.result
+    latency = outcome.result.latency_ms
+    cpu = outcome.result.cpu_us_per_message
     seconds = f"{result.seconds:.2f} s" if result.seconds >= 1 else f"{result.seconds * 1000:.3g} ms"
     table.add_row("rate", f"{result.messages_per_s:,.0f} messages/s", f"{result.messages:,} in {seconds}, {outcome.span}")
     if latency.max:

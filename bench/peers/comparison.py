@@ -31,9 +31,14 @@ BEFORE_KILL_S: Final = 1.0
 
 
 def peers(
-    bench: Bench, *, peers: Collection[str] | None, configurations: Collection[str], workloads: Collection[str], seconds: int,
+    bench: Bench,
+    *,
+    peers: Collection[str] | None,
+    configurations: Collection[str],
+    workloads: Collection[str],
+    seconds: int,
     warm_up: int | None,
-) -> BenchOutcome:  # fmt: skip
+) -> BenchOutcome:
     """Compare the named systems, or all that are installed. Raises `Unavailable` if a named one is not installed."""
     chosen = [peer for peer in PEERS if peers is None or peer.name in peers]
     missing = {peer.name: advice for peer in chosen if (advice := peer.missing())}

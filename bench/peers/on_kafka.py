@@ -24,9 +24,15 @@ from trilogue.bench.peers.peer import PARTITIONS, Peer, PeerDeployment, free_por
 TOPIC: Final = "chat"
 # The JVM settings from Kafka's start script. The script itself is not used, because it opens a JMX port on every interface.
 JVM_OPTIONS: Final = (
-    "-Xms1G", "-Xmx1G", "-XX:+UseG1GC", "-XX:MaxGCPauseMillis=20", "-XX:InitiatingHeapOccupancyPercent=35",
-    "-XX:+ExplicitGCInvokesConcurrent", "-XX:MaxInlineLevel=15", "-Djava.net.preferIPv4Stack=true",
-)  # fmt: skip
+    "-Xms1G",
+    "-Xmx1G",
+    "-XX:+UseG1GC",
+    "-XX:MaxGCPauseMillis=20",
+    "-XX:InitiatingHeapOccupancyPercent=35",
+    "-XX:+ExplicitGCInvokesConcurrent",
+    "-XX:MaxInlineLevel=15",
+    "-Djava.net.preferIPv4Stack=true",
+)
 CLIENT_SETTINGS: Final = {"enable.metrics.push": False, "log_level": 0, "socket.nagle.disable": True}
 PRODUCER_SETTINGS: Final = {"acks": "all", "enable.idempotence": True}
 # Kafka's linger.ms, by the number of concurrent callers from which it applies. Each was measured as the best of 0, 1 and 5 ms.
@@ -100,7 +106,9 @@ class _KafkaConnection(LogConnection):
         return await self._current.send(session, body)
 
     async def submit(self, burst: Sequence[Outgoing]) -> Awaitable[Sequence[int]]:
-        produce, positions, errors = self._batching.produce, dict[int, int](), list[Any]()
+        produce = self._batching.produce
+        positions = dict[int, int]()
+        errors = list[Any]()
 
         def delivered(k: int, error: Any, message: Any) -> None:
             if error is None:
@@ -210,7 +218,9 @@ def _leaders(admin: Any, *, syncs: bool) -> list[int]:
 def _deploy(directory: Path, configuration: str, progress: Progress) -> Iterator[PeerDeployment]:
     from confluent_kafka.admin import AdminClient
 
-    jar, java, free = _main_jar(), _java(), free_ports(2 * limits.COPIES)
+    jar = _main_jar()
+    java = _java()
+    free = free_ports(2 * limits.COPIES)
     assert jar is not None
     assert java is not None
     ports, controllers = free[: limits.COPIES], free[limits.COPIES :]

@@ -33,9 +33,12 @@ async def _client(ports: Sequence[int], *, reconnect: bool = True) -> AsyncItera
         """Discard connection errors, which nats-py would otherwise log. Failed requests still raise."""
 
     client = await nats.connect(
-        [f"nats://{HOST}:{port}" for port in ports], dont_randomize=True, error_cb=ignore, allow_reconnect=reconnect,
+        [f"nats://{HOST}:{port}" for port in ports],
+        dont_randomize=True,
+        error_cb=ignore,
+        allow_reconnect=reconnect,
         reconnect_time_wait=RETRY_PAUSE_S,
-    )  # fmt: skip
+    )
     try:
         yield client
     finally:
@@ -49,7 +52,9 @@ class _NatsConnection(LogConnection):
     def __init__(self, client: Any) -> None:
         from nats.errors import Error
 
-        self._client, self._stream, self._error = client, client.jetstream(timeout=limits.STUCK_S), Error
+        self._client = client
+        self._stream = client.jetstream(timeout=limits.STUCK_S)
+        self._error = Error
 
     async def send(self, session: str, number: int, body: bytes) -> int:
         subject, headers = f"{STREAM}.{session}", {"Nats-Msg-Id": f"{session}-{number}"}

@@ -42,17 +42,24 @@ class SystemResult:
         """Return the result as `--json` writes it."""
         failover = self.measurements.get("failover")
         return {
-            "system": self.peer.name, "configuration": self.configuration, "version": self.version,
-            "ack_means": self.peer.acks[self.configuration], "stall_ms": failover.stall_ms if failover else None,
-            "workloads": [one.as_json() for one in self.measurements.values()], "unsupported": self.peer.unsupported,
+            "system": self.peer.name,
+            "configuration": self.configuration,
+            "version": self.version,
+            "ack_means": self.peer.acks[self.configuration],
+            "stall_ms": failover.stall_ms if failover else None,
+            "workloads": [one.as_json() for one in self.measurements.values()],
+            "unsupported": self.peer.unsupported,
             "warm_up_s": round(self.warm_up_s, 2),
-        }  # fmt: skip
+        }
 
 
 def outcome(
-    run: MeasuredRun[Report], shapes: Sequence[Shape], results: Sequence[SystemResult], missing: Mapping[str, Sequence[str]],
+    run: MeasuredRun[Report],
+    shapes: Sequence[Shape],
+    results: Sequence[SystemResult],
+    missing: Mapping[str, Sequence[str]],
     failures: Mapping[str, str],
-) -> BenchOutcome:  # fmt: skip
+) -> BenchOutcome:
     """Build the outcome. `missing` has install advice for each absent system. `failures` has each failed system's error."""
     result = run.result("peers", systems=[one.as_json() for one in results], not_installed=missing, failures=failures)
     notes = [Text(f"{name} was skipped. {line}", "yellow") for name, advice in missing.items() for line in advice]
@@ -82,7 +89,9 @@ def _workload(shape: Shape, results: Sequence[SystemResult]) -> Iterator[Rendera
     is_failover = shape.kind == "failover"
     headings = ("stall ms",) if is_failover else ("per s", "p50 ms", "p99 ms", "client µs", "servers µs")
     table = table_of("", *headings, "lost/dup\n/reord")
-    table.title, table.title_justify, table.title_style = shape.title, "left", "bold"
+    table.title = shape.title
+    table.title_justify = "left"
+    table.title_style = "bold"
     for result in results:
         if (one := result.measurements.get(shape.name)) is not None:
             costs = (one.per_s, one.latency_ms.p50, one.latency_ms.p99, one.cpu_us["client"], _server_us(one))
@@ -125,8 +134,14 @@ def _ack_panel(results: Sequence[SystemResult]) -> plots.Panel:
             meaning = result.peer.acks[result.configuration].replace("; a retry", ";\na retry")
             for text, drop, weight in ((f"{result.label} ({result.version})", 0, "bold"), (meaning, 12, "normal")):
                 axes.annotate(
-                    text, (0, 1), (0, -4 - 40 * row - drop), xycoords="axes fraction", textcoords="offset points", va="top",
-                    fontsize=8, weight=weight,
-                )  # fmt: skip
+                    text,
+                    (0, 1),
+                    (0, -4 - 40 * row - drop),
+                    xycoords="axes fraction",
+                    textcoords="offset points",
+                    va="top",
+                    fontsize=8,
+                    weight=weight,
+                )
 
     return draw

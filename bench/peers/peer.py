@@ -77,9 +77,13 @@ class PeerServer:
         try:
             with log.open("wb") as output:
                 self.process = subprocess.Popen(
-                    [*launcher, *command], stdin=subprocess.DEVNULL, stdout=output, stderr=output, cwd=log.parent,
+                    [*launcher, *command],
+                    stdin=subprocess.DEVNULL,
+                    stdout=output,
+                    stderr=output,
+                    cwd=log.parent,
                     preexec_fn=end_with_the_parent,
-                )  # fmt: skip
+                )
         except OSError as error:
             raise Unavailable(f"{self._name} cannot be started: {error.strerror}") from None
 

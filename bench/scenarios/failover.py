@@ -73,9 +73,15 @@ class Fault(NamedTuple):
 def failover(bench: Bench, *, kills: int, kill: str, pause: bool) -> BenchOutcome:
     """Measure how long acks stall when actors are killed in turn while one client keeps sending."""
     settings = {
-        "kill": kill, "pause_s": limits.PAUSE_S if pause else 0, "sessions": 64, "body_bytes": BODY_BYTES, "outbox": "memory",
-        "offered_messages_per_s": limits.OFFERED_PER_S, "in_flight_max": limits.IN_FLIGHT_MAX, "seed": bench.seed,
-    }  # fmt: skip
+        "kill": kill,
+        "pause_s": limits.PAUSE_S if pause else 0,
+        "sessions": 64,
+        "body_bytes": BODY_BYTES,
+        "outbox": "memory",
+        "offered_messages_per_s": limits.OFFERED_PER_S,
+        "in_flight_max": limits.IN_FLIGHT_MAX,
+        "seed": bench.seed,
+    }
     with bench.system() as system:
         faults = Faults(system, kill, kills, pause=pause, seed=bench.seed)
         workload = over_partitions(system.partitions, 64, BODY_BYTES, bench.seed, system.prefix)
@@ -84,16 +90,26 @@ def failover(bench: Bench, *, kills: int, kill: str, pause: bool) -> BenchOutcom
     impact = measure_impact(faults.injected, run.report, np.arange(system.partitions), paused=pause)
     stalls = [
         {
-            "victim": fault.victim.name, "victim_epoch": fault.victim.epoch or None, "partitions": fault.victim.partitions,
-            "stall_ms": stall_ms, "epoch": epoch, "whole_again_s": round(fault.recovery_s, 2),
+            "victim": fault.victim.name,
+            "victim_epoch": fault.victim.epoch or None,
+            "partitions": fault.victim.partitions,
+            "stall_ms": stall_ms,
+            "epoch": epoch,
+            "whole_again_s": round(fault.recovery_s, 2),
         }
         for fault, stall_ms, epoch in zip(faults.injected, impact.stalls_ms, impact.ended_by, strict=True)
-    ]  # fmt: skip
+    ]
     stall, recovery = spread(impact.stalls_ms), spread([round(fault.recovery_s, 2) for fault in faults.injected])
     result = run.result(
-        "failover", kills=len(stalls), stall_ms=stall, stalls=stalls, whole_again_s=recovery,
-        longest_gap_ms=impact.longest_gap_ms, epochs=impact.epochs, stale_acks=len(impact.stale),
-    )  # fmt: skip
+        "failover",
+        kills=len(stalls),
+        stall_ms=stall,
+        stalls=stalls,
+        whole_again_s=recovery,
+        longest_gap_ms=impact.longest_gap_ms,
+        epochs=impact.epochs,
+        stale_acks=len(impact.stale),
+    )
     what = f"{'a pause' if pause else 'kill -9'} of {VICTIMS[kill]}, {counted(kills, 'time')}"
     each = " ".join(f"{stall_ms:,.0f}" for stall_ms in impact.stalls_ms[:40]) + (" …" if kills > 40 else "")
     epochs = ", ".join(f"{group[0]} to {group[-1]}" for group in impact.epochs[:8]) + (" …" if len(impact.epochs) > 8 else "")
@@ -190,7 +206,10 @@ class Faults:
 
     def __init__(self, system: MeasuredSystem, kind: str, count: int, *, pause: bool, seed: int) -> None:
         self.injected: list[Fault] = []
-        self._system, self._kind, self._count, self._pause = system, kind, count, pause
+        self._system = system
+        self._kind = kind
+        self._count = count
+        self._pause = pause
         self._random = random.Random(seed)
         self._acked_upto_ns = 0
 
@@ -282,7 +301,10 @@ def measure_impact(faults: Sequence[Fault], report: SteadyReport, partition_of: 
 
     Raises `Unavailable` if a stall never ended, because a partition acked no message that was submitted after the fault.
     """
-    submitted_ns, acked_ns, epochs = report.submitted_ns, report.acked_ns, report.epochs[report.numbers]  # in ack order
+    # These three arrays are in ack order.
+    submitted_ns = report.submitted_ns
+    acked_ns = report.acked_ns
+    epochs = report.epochs[report.numbers]
     partitions = partition_of[report.numbers % len(partition_of)]
     by_partition = [np.flatnonzero(partitions == partition) for partition in range(int(partition_of.max()) + 1)]
     ends, stale = [], []

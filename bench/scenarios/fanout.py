@@ -17,9 +17,12 @@ def fanout(bench: Bench, *, readers: int, processes: int, messages: int, body_by
     if processes > readers:
         raise UsageError(f"--processes {processes}: must not exceed --readers ({readers})")
     settings = {
-        "readers": readers, "processes": processes, "body_bytes": body_bytes, "offered_messages_per_s": rate or "all",
+        "readers": readers,
+        "processes": processes,
+        "body_bytes": body_bytes,
+        "offered_messages_per_s": rate or "all",
         "seed": bench.seed,
-    }  # fmt: skip
+    }
     warm_up = min(warm_up_count(messages), 500)
     with bench.system() as system:
         workload = at_random(warm_up + messages, 1, body_bytes, bench.seed, system.prefix)

@@ -19,12 +19,19 @@ def floor(bench: Bench) -> BenchOutcome:
         measured, machine = bench.baseline(directory, limits.FLOOR_ALONE_S), machine_facts(directory)
     small_ns = np.array(measured.small_frames_ns)
     report = Report(
-        messages=measured.messages, seconds=measured.seconds, cpu_s={}, verdict=Verdict(), submitted_ns=np.zeros_like(small_ns),
+        messages=measured.messages,
+        seconds=measured.seconds,
+        cpu_s={},
+        verdict=Verdict(),
+        submitted_ns=np.zeros_like(small_ns),
         acked_ns=small_ns,
-    )  # fmt: skip
+    )
     settings = {
-        "copies": limits.COPIES, "latency_frame_bytes": MESSAGE_BYTES, "rate_frame_bytes": RATE_FRAME_BYTES, "seed": bench.seed,
-    }  # fmt: skip
+        "copies": limits.COPIES,
+        "latency_frame_bytes": MESSAGE_BYTES,
+        "rate_frame_bytes": RATE_FRAME_BYTES,
+        "seed": bench.seed,
+    }
     result = MeasuredRun(report, measured, machine, settings).result("floor")
     summary = f"The floor: {result.floor.latency_ms_p50:.3f} ms (p50), {result.messages_per_s:,.0f} messages/s"
     return BenchOutcome(result=result, summary=summary, panels=[plots.percentiles({"one frame": small_ns})])

@@ -24,14 +24,21 @@ def gateway(bench: Bench, *, messages: int, idle: int, readers: int, sessions: i
     for verdict in (of_idle, of_crowd, of_unread):
         run.report.verdict.add(verdict)
     curves = {
-        "POST": run.report.waits_ns, "a plain send": np.array(run.report.sends_ns),
-        f"{readers:,} readers": np.array(crowd_ns), "unread": np.array(unread_ns),
-    }  # fmt: skip
+        "POST": run.report.waits_ns,
+        "a plain send": np.array(run.report.sends_ns),
+        f"{readers:,} readers": np.array(crowd_ns),
+        "unread": np.array(unread_ns),
+    }
     post, send, crowd, unread = map(Latency.of, curves.values())
     result = run.result(
-        "gateway", send_ms=send, idle_kib_each=kib, idle_percent=percent, crowd_ms=crowd, deliveries=len(crowd_ns),
+        "gateway",
+        send_ms=send,
+        idle_kib_each=kib,
+        idle_percent=percent,
+        crowd_ms=crowd,
+        deliveries=len(crowd_ns),
         unread_ms=unread,
-    )  # fmt: skip
+    )
     rows = [
         ("plain send", f"{send.p50:.2f} ms p50", f"p99 {send.p99:.2f}; interleaved with the POSTs"),
         ("idle", f"{kib:.1f} KiB each", f"{percent:.1f} % of a core: {idle:,} readers, each on its own session"),

@@ -41,10 +41,15 @@ def handlers(bench: Bench, *, messages: int, sessions: int, probes: int, kills: 
     run.report.verdict.add(sent.verdict)
     curves = {name: np.array(waits) for name, waits in waits_ns.items()}
     result = run.result(
-        "handlers", plain_per_s=round(sent.messages / sent.seconds, 1), commits=run.report.commits,
-        one_ms={name: Latency.of(waits) for name, waits in curves.items()}, stall_ms=Latency.of(np.array(stalls_ns)),
-        restart_s=round(restart_s, 2), memory_mib=run.report.memory_mib, idle_percent=idle_percent,
-    )  # fmt: skip
+        "handlers",
+        plain_per_s=round(sent.messages / sent.seconds, 1),
+        commits=run.report.commits,
+        one_ms={name: Latency.of(waits) for name, waits in curves.items()},
+        stall_ms=Latency.of(np.array(stalls_ns)),
+        restart_s=round(restart_s, 2),
+        memory_mib=run.report.memory_mib,
+        idle_percent=idle_percent,
+    )
     return _handlers_outcome(run, result, curves)
 
 
@@ -60,7 +65,9 @@ def _idle_group(bench: Bench, system: MeasuredSystem, seconds: int) -> dict[str,
 def _handlers_outcome(run: MeasuredRun[group.HandledReport], result: BenchResult, curves: Mapping[str, Any]) -> BenchOutcome:
     own = result.own
     one, beside = own["one_ms"]["handled"], own["one_ms"]["beside"]
-    stall, idle, memory = own["stall_ms"], own["idle_percent"], own["memory_mib"]
+    stall = own["stall_ms"]
+    idle = own["idle_percent"]
+    memory = own["memory_mib"]
     system = f"the system {idle['system']:.1f} %, without them {idle['system_alone']:.1f} %"
 
     def latency(way: str, what: str) -> tuple[str, str]:
@@ -87,6 +94,11 @@ def _handlers_outcome(run: MeasuredRun[group.HandledReport], result: BenchResult
     percentiles = plots.percentiles({label: curves[name] for name, label in names.items()})
     share = result.messages_per_s / own["plain_per_s"]
     return run.outcome(
-        result, f"{result.messages_per_s:,.0f} messages/s handled, {share:.2f} × plain sends", read="all states read back",
-        rows=rows, span=f"in {counted(own['commits'], 'commit')}", panels=[[percentiles, plots.memory(memory)]], height=7.5,
-    )  # fmt: skip
+        result,
+        f"{result.messages_per_s:,.0f} messages/s handled, {share:.2f} × plain sends",
+        read="all states read back",
+        rows=rows,
+        span=f"in {counted(own['commits'], 'commit')}",
+        panels=[[percentiles, plots.memory(memory)]],
+        height=7.5,
+    )

@@ -33,7 +33,9 @@ def redis_recipe(
             "no redis-server here: `make servers` fetches one into .venv, `apt-get install redis-server` installs one, "
             "or name one in REDIS_SERVER"
         )
-    progress, warm_up, singles = bench.progress, warm_up_count(messages), min(limits.SINGLE_MESSAGES, messages)
+    progress = bench.progress
+    warm_up = warm_up_count(messages)
+    singles = min(limits.SINGLE_MESSAGES, messages)
     workload = at_random(warm_up + messages + singles, sessions, body_bytes, bench.seed)
     with scratch_directory(bench.options) as directory:
         before = bench.baseline(directory)
@@ -47,10 +49,17 @@ def redis_recipe(
         floor, machine = before.merged_with(bench.baseline(directory)), machine_facts(directory)
     ours = _measure_trilogue(bench, messages, sessions, body_bytes) if compare else None
     settings = {
-        "sessions": sessions, "body_bytes": body_bytes, "connections": limits.CONNECTIONS,
-        "batch_messages": limits.BURST_MESSAGES, "wait": wait, "servers": 1 + wait, "appendfsync": "always",
-        "dedupe_s": DEDUPE_S, "copies": 1 + wait, "seed": bench.seed,
-    }  # fmt: skip
+        "sessions": sessions,
+        "body_bytes": body_bytes,
+        "connections": limits.CONNECTIONS,
+        "batch_messages": limits.BURST_MESSAGES,
+        "wait": wait,
+        "servers": 1 + wait,
+        "appendfsync": "always",
+        "dedupe_s": DEDUPE_S,
+        "copies": 1 + wait,
+        "seed": bench.seed,
+    }
     single = Latency.of(report.single_ns)
     run = MeasuredRun(report, floor, machine, settings)
     result = run.result("redis-recipe", server=version, lonely_ms=single, crash=lost, unexplained=len(wrong), trilogue=ours)
@@ -112,6 +121,8 @@ def _measure_trilogue(bench: Bench, messages: int, sessions: int, body_bytes: in
     if full.failed or alone.failed:
         raise Unavailable("trilogue's comparison run failed verification: run `trilogue bench throughput` for details")
     return {
-        "messages_per_s": full.result.messages_per_s, "latency_ms": full.result.latency_ms,
-        "lonely_ms": alone.result.latency_ms, "cpu_us_per_message": full.result.cpu_us_per_message,
-    }  # fmt: skip
+        "messages_per_s": full.result.messages_per_s,
+        "latency_ms": full.result.latency_ms,
+        "lonely_ms": alone.result.latency_ms,
+        "cpu_us_per_message": full.result.cpu_us_per_message,
+    }

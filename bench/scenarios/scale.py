@@ -48,14 +48,20 @@ def scale(bench: Bench, *, counts: Sequence[int], messages: int, sessions: int) 
 
 
 def _merged(runs: Sequence[MeasuredRun[Report]], settings: Mapping[str, Any]) -> MeasuredRun[Report]:
-    verdict, floor, cpu_s = Verdict(), runs[0].floor, dict[str, float | None]()
+    verdict = Verdict()
+    floor = runs[0].floor
+    cpu_s = dict[str, float | None]()
     for run in runs:
         verdict.add(run.report.verdict)
         floor = floor.merged_with(run.floor) if run is not runs[0] else floor
         add_cpu_s(cpu_s, run.report.cpu_s)
     waits_ns = np.concatenate([run.report.waits_ns for run in runs])
     report = Report(
-        messages=sum(run.report.messages for run in runs), seconds=sum(run.report.seconds for run in runs),
-        cpu_s=cpu_s, verdict=verdict, submitted_ns=np.zeros_like(waits_ns), acked_ns=waits_ns,
-    )  # fmt: skip
+        messages=sum(run.report.messages for run in runs),
+        seconds=sum(run.report.seconds for run in runs),
+        cpu_s=cpu_s,
+        verdict=verdict,
+        submitted_ns=np.zeros_like(waits_ns),
+        acked_ns=waits_ns,
+    )
     return MeasuredRun(report, floor, runs[0].machine, {**runs[0].settings, **settings})

@@ -61,11 +61,19 @@ def sessions(bench: Bench, *, sessions: int, body_bytes: int) -> BenchOutcome:
         grew[name] = round(max(full, restarted, read) - empty, 1)
     most = {role: max(mib for name, mib in grew.items() if roles[name] == role) for role in ROLES}
     result = run.result(
-        "sessions", sessions=sessions, memory=memory, session_grew_mib=most["session"], store_grew_mib=most["store"],
-        idle_after_s=round(idle_after_s, 1), restart_s={"empty": round(empty_s, 2), "full": round(full_s, 2)},
-        cold_history_ms=Latency.of(access.pages_ns), cold_send_ms=Latency.of(access.sends_ns),
-        asked_sessions=len(access.pages_ns), read_back_sessions=access.sessions, read_back_messages=access.messages,
-    )  # fmt: skip
+        "sessions",
+        sessions=sessions,
+        memory=memory,
+        session_grew_mib=most["session"],
+        store_grew_mib=most["store"],
+        idle_after_s=round(idle_after_s, 1),
+        restart_s={"empty": round(empty_s, 2), "full": round(full_s, 2)},
+        cold_history_ms=Latency.of(access.pages_ns),
+        cold_send_ms=Latency.of(access.sends_ns),
+        asked_sessions=len(access.pages_ns),
+        read_back_sessions=access.sessions,
+        read_back_messages=access.messages,
+    )
     rows = [
         *(_memory_row(one, grew[one["name"]]) for one in memory),
         ("restart", f"{full_s:.1f} s", f"{empty_s:.1f} with an empty log; `up` after kill -9 of all, to the first ack"),
@@ -95,7 +103,9 @@ def finding(bench: Bench, *, sessions: int) -> BenchOutcome:
             runs.append(bench.measure(system, {"sessions": sessions, "seed": bench.seed}, probe, size, bench.seed))
     small, full = (run.report for run in runs)
     full.verdict.add(small.verdict)
-    send_ms, own, rows = Latency.of(full.waits_ns).p50, dict[str, Any](), list[Row]()
+    send_ms = Latency.of(full.waits_ns).p50
+    own = dict[str, Any]()
+    rows = list[Row]()
     for key, waits_ns in (("page", (small.pages_ns, full.pages_ns)), ("time", (small.seeks_ns, full.seeks_ns))):
         before_ms, ms = map(Latency.of, waits_ns)
         sends, growth = round(ms.p50 / send_ms, 2), round(ms.p50 / before_ms.p50, 2)

@@ -25,9 +25,12 @@ def throughput(
     """Measure the maximum send rate of one client, with a future per message. With `follow`, a pattern reader runs too."""
     warm_up = warm_up_count(messages)
     settings = {
-        "sessions": sessions, "body_bytes": body_bytes, "outbox": "memory" if outbox == "memory" else "file",
-        "burst_messages": limits.BURST_MESSAGES, "seed": bench.seed,
-    }  # fmt: skip
+        "sessions": sessions,
+        "body_bytes": body_bytes,
+        "outbox": "memory" if outbox == "memory" else "file",
+        "burst_messages": limits.BURST_MESSAGES,
+        "seed": bench.seed,
+    }
     with _new_outbox(outbox) as file, bench.system() as system:
         workload = at_random(warm_up + messages, sessions, body_bytes, bench.seed, system.prefix)
         work: Work[Report] = partial(send_followed, prefix=system.prefix) if follow else send_all
@@ -44,9 +47,12 @@ def _follower_figures(report: FollowedReport) -> tuple[dict[str, Any], list[Row]
     reader, lag = report.follower, Latency.of(report.follower.lags_ns)
     start_mb, max_mb = round(reader.rss_start_bytes / 1e6, 1), round(reader.rss_max_bytes / 1e6, 1)
     figures = {
-        "lag_ms": lag, "late_s": round(report.late_s, 4), "rss_start_mb": start_mb, "rss_max_mb": max_mb,
+        "lag_ms": lag,
+        "late_s": round(report.late_s, 4),
+        "rss_start_mb": start_mb,
+        "rss_max_mb": max_mb,
         "cursor_characters": reader.cursor_characters,
-    }  # fmt: skip
+    }
     return {"follower": figures}, [
         ("reader's lag", f"{lag.p50:.1f} ms p50", f"p99 {lag.p99:.1f}, longest {lag.max:.1f}; from send to the reader's code"),
         ("reader's end", f"{report.late_s * 1000:.0f} ms", "after the last ack; every message compared"),

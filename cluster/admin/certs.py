@@ -43,7 +43,9 @@ def issue(directory: Path, client: str | None = None, days: int = 365) -> Path:
         key = _key(own / KEY)
     except (OSError, ValueError, TypeError) as error:
         raise DirectoryUnusable(f"{directory} cannot be used ({error}): restore its files, or name a new directory") from None
-    uses = [ExtendedKeyUsageOID.CLIENT_AUTH, *[ExtendedKeyUsageOID.SERVER_AUTH] * (client is None)]
+    uses = [ExtendedKeyUsageOID.CLIENT_AUTH]
+    if client is None:
+        uses.append(ExtendedKeyUsageOID.SERVER_AUTH)
     draft = _draft(_name(client or NAME), key, authority.subject, signer, days)
     draft = draft.add_extension(x509.ExtendedKeyUsage(uses), False)
     if client is None:
@@ -86,9 +88,16 @@ def _draft(subject: x509.Name, key: Key, issuer: x509.Name, signer: Key, days: i
     # Backdate the certificate, because other machines' clocks may be behind.
     begin, end = now - timedelta(days=1), now + timedelta(days=days)
     usage = x509.KeyUsage(
-        digital_signature=True, key_cert_sign=signs, crl_sign=signs, content_commitment=False, key_encipherment=False,
-        data_encipherment=False, key_agreement=False, encipher_only=False, decipher_only=False,
-    )  # fmt: skip
+        digital_signature=True,
+        key_cert_sign=signs,
+        crl_sign=signs,
+        content_commitment=False,
+        key_encipherment=False,
+        data_encipherment=False,
+        key_agreement=False,
+        encipher_only=False,
+        decipher_only=False,
+    )
     return (
         x509.CertificateBuilder(issuer, subject, key.public_key(), x509.random_serial_number(), begin, end)
         .add_extension(x509.BasicConstraints(ca=signs, path_length=0 if signs else None), True)

@@ -62,12 +62,15 @@ async def examine_system(system: LocatedSystem) -> list[Finding]:
     status = await gather(system)
     problems = problems_in_words(status)
     findings = [Finding("system", "", text, "see `trilogue status` and `trilogue logs`") for text in problems]
-    findings += [] if problems else [Finding("system", "", "every partition takes messages, and has all its copies")]
+    if not problems:
+        findings.append(Finding("system", "", "every partition takes messages, and has all its copies"))
     machines: dict[str, Any] = {}
     for store in status["stores"]:  # Check the stores one at a time, because they may share a disk.
         try:
             async with connection_to(store["address"], system.trust) as connection:
-                before_us, (clock_us, *_), after_us = wall_us(), await connection.request(MessageType.CLOCK), wall_us()
+                before_us = wall_us()
+                clock_us, *_ = await connection.request(MessageType.CLOCK)
+                after_us = wall_us()
                 facts = await connection.request(MessageType.CHECKUP)
         except Unavailable as error:
             findings.append(Finding("disk", store["name"], "not examined", str(error)))
@@ -94,12 +97,13 @@ async def examine_machine(data: Path) -> list[Finding]:
         *of_disk(str(nearest), facts),
         Finding("clock", "here", f"{datetime.fromtimestamp(now_us / 1e6, UTC):%F %T} UTC", "" if is_set else "set it with NTP"),
         *of_machines({"here": facts}),
-        Finding("Ray", "here", f"it would run at niceness {os.nice(0)}", "start it without `nice`" * (os.nice(0) > 0)),
+        Finding("Ray", "here", f"it would run at niceness {os.nice(0)}", "start it without `nice`" if os.nice(0) > 0 else ""),
     ]
     for what, ports in (("actors", PORTS), ("Ray's head", HEAD_PORTS)):
         percent = 100 * sum(is_free("127.0.0.1", port) for port in random.sample(ports, PORT_TRIES)) // PORT_TRIES
         found = f"about {percent} % of {ports.start}-{ports[-1]} are free (ports for {what})"
-        findings.append(Finding("ports", "here", found, "free some, or use --listen and --ray-address" * (percent < 10)))
+        advice = "free some, or use --listen and --ray-address" if percent < 10 else ""
+        findings.append(Finding("ports", "here", found, advice))
     return findings
 
 
@@ -116,7 +120,7 @@ def of_disk(where: str, facts: Mapping[str, Any]) -> Iterator[Finding]:
     yield Finding("fsync", where, f"{1000 * median_s:.2f} ms, at most {1000 * facts['syncs_s'][-1]:.2f}", advice)
     is_short = facts["bytes_free"] < FREE_SHARE_MIN * facts["bytes"]
     found = f"{size(facts['bytes_free'])} of {size(facts['bytes'])} are free"
-    yield Finding("disk", where, found, "add space, or limit retention: `trilogue up --keep-bytes SIZE`" * is_short)
+    yield Finding("disk", where, found, "add space, or limit retention: `trilogue up --keep-bytes SIZE`" if is_short else "")
 
 
 def of_clock(where: str, before_us: int, clock_us: int, after_us: int) -> Finding:
@@ -124,7 +128,8 @@ def of_clock(where: str, before_us: int, clock_us: int, after_us: int) -> Findin
     ahead_ms, error_ms = (clock_us - (before_us + after_us) / 2) / 1000, (after_us - before_us) / 2000
     is_wrong = abs(ahead_ms) - error_ms > DEFAULT_LIMITS.clock_tolerance_ms
     found = f"{round(ahead_ms):+,} ± {error_ms:.0f} ms relative to this machine's clock"
-    return Finding("clock", where, found, "run NTP on both machines: timestamps and token expiry depend on it" * is_wrong)
+    advice = "run NTP on both machines: timestamps and token expiry depend on it" if is_wrong else ""
+    return Finding("clock", where, found, advice)
 
 
 def of_machines(machines: Mapping[str, Mapping[str, Any]]) -> Iterator[Finding]:
@@ -134,13 +139,14 @@ def of_machines(machines: Mapping[str, Mapping[str, Any]]) -> Iterator[Finding]:
         versions[", ".join(f"{name} {number}" for name, number in facts["versions"].items())].append(where)
         advice = f"each connection uses a file: `ulimit -n {OPEN_FILES_MIN}` before Ray starts, or LimitNOFILE= for systemd"
         most = facts["open_files_max"]
-        yield Finding("open files", where, f"{most:,} at most", advice * (0 <= most < OPEN_FILES_MIN))
+        yield Finding("open files", where, f"{most:,} at most", advice if 0 <= most < OPEN_FILES_MIN else "")
         if "ray_memory_monitor" in facts:
             yield from _of_memory(where, facts)
         if "certificate" in facts:
             yield _of_certificate(where, facts["certificate"])
+    advice = "install the same versions on all machines" if len(versions) > 1 else ""
     for found, hosts in versions.items():
-        yield Finding("versions", ", ".join(hosts), found, "install the same versions on all machines" * (len(versions) > 1))
+        yield Finding("versions", ", ".join(hosts), found, advice)
 
 
 def _of_memory(where: str, facts: Mapping[str, Any]) -> Iterator[Finding]:
@@ -160,7 +166,7 @@ def _of_certificate(where: str, pem: bytes) -> Finding:
     except ValueError:
         return Finding("certificate", where, "it cannot be read", advice)
     days_left = (end - datetime.now(UTC)).days
-    return Finding("certificate", where, f"it expires on {end:%F}", advice * (days_left < CERTIFICATE_DAYS_MIN))
+    return Finding("certificate", where, f"it expires on {end:%F}", advice if days_left < CERTIFICATE_DAYS_MIN else "")
 
 
 def of_actors(actors: Mapping[str, AnyActorStatus]) -> Iterator[Finding]:
@@ -179,10 +185,11 @@ def of_actors(actors: Mapping[str, AnyActorStatus]) -> Iterator[Finding]:
         if wanted.get(name) not in (None, 0, port)
     ]
     advice = "another program took that port: free it, or open the new port in your firewall"
-    yield Finding("ports", "", ", ".join(moved) or "each actor has its assigned port", advice * bool(moved))
+    yield Finding("ports", "", ", ".join(moved) or "each actor has its assigned port", advice if moved else "")
     tls = min(one.get("tls", "off") for one in actors.values())
     advice = "messages cross the network unencrypted: `trilogue certs DIR`, then start with --tls DIR/system"
-    yield Finding("TLS", "", tls + ", and only this machine can connect" * (not is_open), advice * (is_open and tls == "off"))
+    found = tls if is_open else f"{tls}, and only this machine can connect"
+    yield Finding("TLS", "", found, advice if is_open and tls == "off" else "")
     tokens = max(one.get("tokens", 1) for one in actors.values())
     advice = "once all clients have the new token: `trilogue tokens retire`"
-    yield Finding("tokens", "", counted(tokens, "valid token"), advice * (tokens > 1))
+    yield Finding("tokens", "", counted(tokens, "valid token"), advice if tokens > 1 else "")

@@ -187,7 +187,9 @@ async def tail(
         else:
             while left and (page := await client.history(session, after=after, limit=min(left, PAGE_MESSAGES), since=since)):
                 on_page(page)
-                after, left, since = page[-1].seq, left - len(page), None
+                after = page[-1].seq
+                left = left - len(page)
+                since = None
         if follow and left:
             async with client.subscribe(session, after=after, since=since) as messages:
                 async for message in messages:

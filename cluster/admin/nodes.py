@@ -54,15 +54,17 @@ def machines_of(status: SystemStatus) -> list[MachineStatus]:
         state = "in use" if here else "gone" if machine in gone else "away"
         if machine in drained:
             state = "being emptied" if here or copies else "empty"
-        found.append({
-            "machine": machine,
-            "state": state,
-            "actors": here,
-            "missing": missing if state not in ("empty", "gone") else [],
-            "partitions": sorted(served[name] for name in here if name in served),
-            "copies": copies,
-            "votes": votes,
-        })  # fmt: skip
+        found.append(
+            {
+                "machine": machine,
+                "state": state,
+                "actors": here,
+                "missing": missing if state not in ("empty", "gone") else [],
+                "partitions": sorted(served[name] for name in here if name in served),
+                "copies": copies,
+                "votes": votes,
+            }
+        )
     return found
 
 

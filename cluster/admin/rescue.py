@@ -142,7 +142,9 @@ class Rescue:
     """One rescue attempt. `look` inspects the stores without changing them, and `carry_out` makes the changes."""
 
     def __init__(self, layout: Layout, connections: dict[str, Connection], lost: tuple[str, ...]) -> None:
-        self._layout, self._connections, self._lost = layout, connections, lost
+        self._layout = layout
+        self._connections = connections
+        self._lost = lost
         self._survivors = tuple(name for name in layout.stores if name not in lost)
         self._register = RegisterClient(
             founders_of(layout.stores), connections.get, DEFAULT_LIMITS, others=lambda: layout.stores

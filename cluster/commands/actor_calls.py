@@ -134,7 +134,8 @@ def _lines_of(described: ClassDescription) -> list[str]:
         signature = (
             f"(…)  [Python only: {method.problem}]" if method.problem else f"({parameters}) -> {_type_of(method.result)}"
         )
-        lines.append(f"  {name}{signature}{'  [read-only]' * method.is_read_only}  {_first_line(method.doc)}".rstrip())
+        mark = "  [read-only]" if method.is_read_only else ""
+        lines.append(f"  {name}{signature}{mark}  {_first_line(method.doc)}".rstrip())
     return lines
 
 

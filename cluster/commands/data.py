@@ -105,7 +105,8 @@ def verify(
     if repair:
         from trilogue.cluster.admin.verify.repair import repair_stores
 
-        warn_deprecated("--repair" + " --accept-loss" * accept_loss, "`trilogue up` repairs damaged stores automatically")
+        options = "--repair --accept-loss" if accept_loss else "--repair"
+        warn_deprecated(options, "`trilogue up` repairs damaged stores automatically")
         with reporting_interruption("repairing the stores", "the same command continues the repair"), progress_bars() as bars:
             report = repair_stores(address, data, bars, accept_loss=accept_loss)
         end_with(report, json, _print_verified, report["ok"])
@@ -189,7 +190,7 @@ def _print_plan(facts: RescueFacts) -> None:
         f"metadata quorum, according to the surviving stores: {voters} (voter set {facts.voter_set.number}); "
         f"voters with intact state: {votes}",
         f"declared permanently lost with --lost: {lost}"
-        + (f"; already replaced by empty stores with the same name: {', '.join(facts.fresh)}" * bool(facts.fresh)),
+        + (f"; already replaced by empty stores with the same name: {', '.join(facts.fresh)}" if facts.fresh else ""),
         *(
             f"{name} IS UNREACHABLE FROM HERE: if it is still running, any messages it accepts now are lost"
             for name in unreachable

@@ -155,7 +155,8 @@ def _print_groups(groups: Sequence[GroupStatus], named: Sequence[object]) -> Non
     for one in groups:
         write(one["group"], "bold")
         for worker, partitions in one["workers"].items():
-            has = f"partition{'s' * (len(partitions) > 1)} {', '.join(map(str, partitions))}" if partitions else "a spare"
+            noun = "partitions" if len(partitions) > 1 else "partition"
+            has = f"{noun} {', '.join(map(str, partitions))}" if partitions else "a spare"
             write(f"  worker  {worker}: {has}")
         if not one["workers"]:
             write(f"  worker  none: start some with `{shell_command_line('handlers', 'run', *named)} MODULE:APP`", "red")

@@ -50,10 +50,15 @@ def import_(
     with reporting_interruption("importing", "repeat the command to import the rest"), step_progress() as progress:
         run(check_system_responds(system))
         report = import_messages(
-            source, columns=columns, exclude=exclude or (), encoding=encoding, progress=progress,
-            address=",".join(system.addresses), token=Path(system.token_file) if system.token_file else system.token,
+            source,
+            columns=columns,
+            exclude=exclude or (),
+            encoding=encoding,
+            progress=progress,
+            address=",".join(system.addresses),
+            token=Path(system.token_file) if system.token_file else system.token,
             tls=system.tls,
-        )  # fmt: skip
+        )
     end_with({"ok": True, **asdict(report)}, json, _print_imported)
 
 

@@ -145,10 +145,25 @@ def up(
         raise UsageError(f"--stores {stores} and {counted(len(store), '--store option')} disagree: omit --stores")
     options = gateway.parse_up_http_options(http, http_key, http_origin, http_audience, http_issuer, http_leeway)
     settings = settings_of(
-        partitions=partitions, copies=copies, stores=store or stores, spare_sessions=spare_sessions, min_copies=min_copies,
-        keep_for=keep_for, keep_bytes=keep_bytes, data=data, listen=listen, allow_tmpfs=allow_tmpfs, name=name, on=on,
-        cpus=cpus, memory=memory, tls=tls, mutual=mutual, spread=spread, keep=keep or None,
-    )  # fmt: skip
+        partitions=partitions,
+        copies=copies,
+        stores=store or stores,
+        spare_sessions=spare_sessions,
+        min_copies=min_copies,
+        keep_for=keep_for,
+        keep_bytes=keep_bytes,
+        data=data,
+        listen=listen,
+        allow_tmpfs=allow_tmpfs,
+        name=name,
+        on=on,
+        cpus=cpus,
+        memory=memory,
+        tls=tls,
+        mutual=mutual,
+        spread=spread,
+        keep=keep or None,
+    )
 
     def state_left() -> str:
         if data_run_file(settings.data).exists():
@@ -163,15 +178,21 @@ def up(
 
 
 def _print_started(result: UpResult) -> None:
-    system, data, changes = result.run, ("--data", result.run.data), result.changed.items()
+    system = result.run
+    data = ("--data", result.run.data)
+    changes = result.changed.items()
     stores, sessions = (sum(name.startswith(prefix) for name in system.actors) for prefix in ("store-", "session-"))
+    optional = []
+    if system.tls:
+        optional.append(f"  TLS      {system.tls}")
+    if result.http:
+        optional.append(f"  HTTP     {result.http}   (open this URL for the chat page)")
     print_lines(
         f"trilogue {'is already running' if result.was_running else 'is up'}: "
         f"{counted(stores, 'store')}, {counted(sessions, 'SessionActor')}",
         *(f"  changed  {option_text(key, now)} (before: {option_text(key, was)})" for key, (was, now) in changes),
         f"  address  {next(iter(system.addresses), '')}   (token: {system.token_file})",
-        *[f"  TLS      {system.tls}"] * bool(system.tls),
-        *[f"  HTTP     {result.http}   (open this URL for the chat page)"] * bool(result.http),
+        *optional,
         f"  data     {system.data}",
         f"  logs     {system.logs}",
         "next:",

@@ -50,9 +50,19 @@ def _print_status(found: SystemStatus, named: Sequence[object]) -> None:
     )
     print_lines(*(f"{label:10}{value}" for label, value in facts if value), "")
     headers = (
-        "partition", "state", "served by", "since (UTC)", "epoch", "failovers", "copies", "stores", "spare stores",
-        "hot sessions", "frames", "address",
-    )  # fmt: skip
+        "partition",
+        "state",
+        "served by",
+        "since (UTC)",
+        "epoch",
+        "failovers",
+        "copies",
+        "stores",
+        "spare stores",
+        "hot sessions",
+        "frames",
+        "address",
+    )
     print_table(headers, map(_partition_row, found["partitions"]))
     print_lines("")
     print_table(("store", "state", "on disk", "free", "partitions", "index", "where"), map(_store_row, found["stores"]))
@@ -86,9 +96,19 @@ def _partition_row(one: PartitionSummary) -> tuple[bool, Sequence[object]]:
     # Show the number of committed frames. If retention has trimmed some, also show the first frame that still has messages.
     frames = f"{one['committed']}, from {one['floor'] + 1}" if one["floor"] else one["committed"]
     return one["state"] == "open", (
-        one["partition"], one["state"], one["actor"], since, one["epoch"], one["failovers"], one["copies"],
-        stores, spares, one["hot_sessions"], frames, one["address"],
-    )  # fmt: skip
+        one["partition"],
+        one["state"],
+        one["actor"],
+        since,
+        one["epoch"],
+        one["failovers"],
+        one["copies"],
+        stores,
+        spares,
+        one["hot_sessions"],
+        frames,
+        one["address"],
+    )
 
 
 def _store_row(one: StoreSummary) -> tuple[bool, Sequence[object]]:

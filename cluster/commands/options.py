@@ -98,7 +98,7 @@ def _parser(
                 raise typer.BadParameter(f"{text!r}: {error}; use a value such as {examples}") from None
         if not least <= value <= most or (whole and not value.is_integer()):
             bounds = f"at least {least:,}" if most == math.inf else f"from {least:,} to {most:,}"
-            raise typer.BadParameter(f"{text!r} is out of range: give {'whole ' * whole}{unit}, {bounds}")
+            raise typer.BadParameter(f"{text!r} is out of range: give {'whole ' if whole else ''}{unit}, {bounds}")
         return int(value) if whole else value
 
     return convert

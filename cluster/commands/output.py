@@ -19,7 +19,9 @@ from trilogue.cluster.terminal import Bars, Progress, json_text, silence
 if TYPE_CHECKING:
     from trilogue.cluster.console import OutputConsole
 
-SUCCESS, FAILURE, USAGE_ERROR = 0, 1, 2
+SUCCESS = 0
+FAILURE = 1
+USAGE_ERROR = 2
 PROBLEMS_SHOWN: Final = 20
 Report = TypeVar("Report", bound=Mapping[str, object])
 

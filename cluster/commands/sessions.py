@@ -141,8 +141,9 @@ def tail(
         raise UsageError("--pattern and --cursor are for many sessions, and --literal and --after for one: choose one kind")
 
     def print_page(page: list[Message]) -> None:
+        print_message = print_json if json else print_line
         for message in page:
-            (print_json if json else print_line)(message)
+            print_message(message)
         sys.stdout.flush()
 
     def print_trim(first: int) -> None:

@@ -56,9 +56,18 @@ def new(
         raise UsageError("this token would have no rights: pass --read, --write, --trim or --watch")
     valid_s = seconds_of(valid_for, "--valid-for")
     rights = Rights(
-        name, read or (), write or (), trim or (), sender or (), watch, connections, subscriptions, requests_per_s,
-        size_of("--bytes-per-s", bytes_per_s), valid_s and round(time.time()) + valid_s,
-    )  # fmt: skip
+        name,
+        read or (),
+        write or (),
+        trim or (),
+        sender or (),
+        watch,
+        connections,
+        subscriptions,
+        requests_per_s,
+        size_of("--bytes-per-s", bytes_per_s),
+        valid_s and round(time.time()) + valid_s,
+    )
     write_limited_token(address, data, rights, to)
     summary = f"the token of {name} is in {to}: programs and commands use it with TRILOGUE_TOKEN_FILE={to}"
     end_with({"to": str(to), **asdict(rights)}, json, summary)
@@ -81,4 +90,4 @@ def _rotate(address: str | None, data: Path | None, json: bool, summary: str, *,
     system.trust.need_all_rights("rotate tokens")
     with reporting_interruption("rotating the token", "`trilogue doctor` shows how many tokens are valid"):
         run(request_supervisor(system, MessageType.ROTATE, is_new))
-    end_with({"tokens": 1 + is_new}, json, summary)
+    end_with({"tokens": 2 if is_new else 1}, json, summary)

@@ -34,7 +34,9 @@ class Top:
 
     def __init__(self, name: str, status: SystemStatus, now_s: float) -> None:
         self.error = ""  # the error from the last poll, if it failed
-        self._name, self._status, self._at_s = name, status, now_s
+        self._name = name
+        self._status = status
+        self._at_s = now_s
         # Keyed by partition number or store name.
         self._history = defaultdict[object, deque[ActorActivity]](lambda: deque([ActorActivity()], POLLS_KEPT_MAX))
 
@@ -44,16 +46,24 @@ class Top:
         actors.update({name: name for name in _stores(status)})
         for row, name in actors.items():
             self._history[row].append(activity_between(before.get(name), now.get(name), now_s - self._at_s))
-        self._status, self._at_s, self.error = status, now_s, ""
+        self._status = status
+        self._at_s = now_s
+        self.error = ""
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         status = self._status
         newest = [self._history[one["partition"]][-1] for one in status["partitions"]]
         stored, delivered = f"{sum(one.in_per_s for one in newest):,.0f}", f"{sum(one.out_per_s for one in newest):,.0f}"
         yield Text.assemble(
-            (f" trilogue {self._name} ", "bold reverse"), "  ", (stored, "bold cyan"), " stored/s   ", (delivered, "bold cyan"),
-            " delivered/s   ", counted(status["failovers"] or 0, "failover"), "\n",
-        )  # fmt: skip
+            (f" trilogue {self._name} ", "bold reverse"),
+            "  ",
+            (stored, "bold cyan"),
+            " stored/s   ",
+            (delivered, "bold cyan"),
+            " delivered/s   ",
+            counted(status["failovers"] or 0, "failover"),
+            "\n",
+        )
         problems = [self.error] if self.error else problems_in_words(status)
         yield from (Text(f" ▲ {text}", "bold yellow") for text in problems)
         if not problems:
@@ -72,9 +82,11 @@ class Top:
             table.add_row(
                 f"{one['partition']} [dim]{one['actor'] or 'none'}",
                 " ".join(name.removeprefix("store-") for name in one["stores"]),
-                f"{history[-1].in_per_s:,.0f}", *_graphs(history, width), f"{lag:,}",
+                f"{history[-1].in_per_s:,.0f}",
+                *_graphs(history, width),
+                f"{lag:,}",
                 style=None if one["state"] == "open" else "yellow",
-            )  # fmt: skip
+            )
         return table
 
     def _stores(self, width: int) -> Table:
@@ -83,9 +95,13 @@ class Top:
         for name in _stores(self._status):
             history, one = self._history[name], by_name.get(name)
             table.add_row(
-                name, size(one["bytes"] if one else None), size(round(history[-1].in_per_s)), *_graphs(history, width),
-                size(one["disk_bytes_free"] if one else None), style=None if one and one["state"] == "open" else "yellow",
-            )  # fmt: skip
+                name,
+                size(one["bytes"] if one else None),
+                size(round(history[-1].in_per_s)),
+                *_graphs(history, width),
+                size(one["disk_bytes_free"] if one else None),
+                style=None if one and one["state"] == "open" else "yellow",
+            )
         return table
 
     def _machines(self) -> Table:
@@ -129,7 +145,9 @@ async def watch(system: LocatedSystem, seconds: int | None) -> None:
 
     If `seconds` is given or there is no terminal, poll for a fixed time and print only the result.
     """
-    poller, console, clock = StatusPoller(system), OutputConsole(), asyncio.get_running_loop().time
+    poller = StatusPoller(system)
+    console = OutputConsole()
+    clock = asyncio.get_running_loop().time
     status = await poller.status()
     screen = Top(poller.name, status, clock())
 

@@ -35,8 +35,11 @@ def _protection(hosts: Mapping[str, str], copies: int) -> str:
 
 
 def describe_retention(seconds: int, size: int) -> str:
-    parts = [f"messages older than {time_text(seconds)}"] * bool(seconds)
-    parts += [f"the oldest of more than {bytes_text(size)} in a partition"] * bool(size)
+    parts = []
+    if seconds:
+        parts.append(f"messages older than {time_text(seconds)}")
+    if size:
+        parts.append(f"the oldest of more than {bytes_text(size)} in a partition")
     return f"deletes {' and '.join(parts)}" if parts else "keeps everything"
 
 
@@ -52,5 +55,6 @@ def describe_policy(policy: RetentionPolicy) -> list[str]:
 def _describe_rule(rule: RetentionRule) -> str:
     last = f"the last {counted(rule.last, 'message')}"
     if rule.keep_s:
-        return f"deletes messages older than {time_text(rule.keep_s)}" + f", except {last} of that age" * bool(rule.last)
+        exception = f", except {last} of that age" if rule.last else ""
+        return f"deletes messages older than {time_text(rule.keep_s)}{exception}"
     return f"keeps {last} of each session" if rule.last else "keeps everything"

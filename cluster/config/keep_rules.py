@@ -114,4 +114,6 @@ def options_text(rules: Iterable[Sequence[Any]]) -> str:
 
 
 def _what_text(keep_s: int, last: int) -> str:
-    return "+".join([time_text(keep_s)] * bool(keep_s or not last) + [f"last:{last}"] * bool(last))
+    if not last:
+        return time_text(keep_s)
+    return f"{time_text(keep_s)}+last:{last}" if keep_s else f"last:{last}"

@@ -44,7 +44,7 @@ def plan(record: ClusterRecord, nodes: Sequence[RayNode], here: RayNode, found: 
     now_at = {before[name]: host for name, host in found.items() if name in before}
     hosts = {name: now_at.get(host, host) for name, host in before.items()} | dict(found)
     fit = {node.host for node in fitting(record, nodes)} - {*record.drained}
-    machines = [here.host] * (here.host in fit) + sorted(fit - {here.host}) or [here.host]
+    machines = sorted(fit, key=lambda host: (host != here.host, host)) or [here.host]  # this machine first
     if not found and len(set(before.values())) == 1:
         hosts = dict.fromkeys(before, machines[0])  # all stores were on one machine, and their directories are gone
     for name in names:

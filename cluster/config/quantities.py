@@ -28,8 +28,16 @@ PLAUSIBLE_SIZE_BYTES_MIN: Final = 1_000
 
 SECONDS: Final = {"d": 86_400, "h": 3_600, "m": 60, "s": 1}
 BYTES: Final = {
-    "TiB": 1 << 40, "TB": 10**12, "GiB": 1 << 30, "GB": 10**9, "MiB": 1 << 20, "MB": 10**6, "KiB": 1 << 10, "KB": 10**3, "B": 1,
-}  # fmt: skip
+    "TiB": 1 << 40,
+    "TB": 10**12,
+    "GiB": 1 << 30,
+    "GB": 10**9,
+    "MiB": 1 << 20,
+    "MB": 10**6,
+    "KiB": 1 << 10,
+    "KB": 10**3,
+    "B": 1,
+}
 KeepFor = str | float | timedelta
 KeepBytes = str | int
 

@@ -256,7 +256,9 @@ class Assignment:
         self._awaited.discard(event.name)
         if self._first_response_ms is None:
             self._first_response_ms = event.now_ms
-        actor.partition, actor.epoch, actor.state = reported
+        actor.partition = event.partition
+        actor.epoch = event.epoch
+        actor.state = event.state
         if event.partition != NO_PARTITION:
             partition = self._partitions[event.partition]
             self._raise_epoch(event.partition, event.epoch)
@@ -272,7 +274,9 @@ class Assignment:
         actor = self._actors.get(name)
         if actor is None:
             return
-        actor.detector, actor.partition, actor.epoch = None, NO_PARTITION, 0
+        actor.detector = None
+        actor.partition = NO_PARTITION
+        actor.epoch = 0
         self._stopped_ms.pop(name, None)
         self._fail_order(actor.ordered, name, f"{name} was lost during its takeover")
 
@@ -361,7 +365,9 @@ class Assignment:
 
     def _record_order(self, number: int, actor: _Actor) -> None:
         partition = self._partitions[number]
-        partition.ordered, partition.ordered_ms, partition.begun = actor.name, self._now_ms, False
+        partition.ordered = actor.name
+        partition.ordered_ms = self._now_ms
+        partition.begun = False
         actor.ordered = number
 
     def _may_order(self) -> bool:

@@ -30,7 +30,9 @@ class Coordinator:
     """Keeps every partition served. `leaving_stores`, `retired_stores` and `voter_set` hold what `publish` last sent."""
 
     def __init__(self, state: SupervisorState, leadership: Leadership) -> None:
-        self._state, self._leadership, self._limits = state, leadership, state.limits
+        self._state = state
+        self._leadership = leadership
+        self._limits = state.limits
         partitions = state.desired.record.partitions
         self.assignment = assignment.Assignment(state.sessions, state.stores, partitions, state.limits, state.now_ms())
         self.register = RegisterKeeper(state.stores, map(record_key, range(partitions)), state.limits, state.connection_to)

@@ -47,7 +47,10 @@ class RayDeployment:
     `classes` are the actor classes of a store, a SessionActor and a Supervisor."""
 
     def __init__(self, desired: Desired, here: str, classes: tuple[type, type, type], book: AddressBook) -> None:
-        self._desired, self._here, self._classes, self._book = desired, here, classes, book
+        self._desired = desired
+        self._here = here
+        self._classes = classes
+        self._book = book
         self._hosts = dict(desired.places.hosts)
         self._searched: set[str] = set()  # newly joined machines that have reported their stores
         self._found: dict[str, str] = {}  # store -> the newly joined machine that holds it
@@ -210,7 +213,14 @@ class RayDeployment:
     def _shared_config(self, name: str) -> dict[str, Any]:
         desired, record = self._desired, self._desired.record
         return {
-            "name": name, "cluster_id": record.cluster, "log_id": record.log_id, "partitions": record.partitions,
-            "token": desired.token, "listen": join_address(desired.host, desired.places.ports.get(name, 0)),
-            "data": desired.data, "system": record.label, "tls": record.tls, "mutual": record.mutual,
-        }  # fmt: skip
+            "name": name,
+            "cluster_id": record.cluster,
+            "log_id": record.log_id,
+            "partitions": record.partitions,
+            "token": desired.token,
+            "listen": join_address(desired.host, desired.places.ports.get(name, 0)),
+            "data": desired.data,
+            "system": record.label,
+            "tls": record.tls,
+            "mutual": record.mutual,
+        }

@@ -42,7 +42,9 @@ class Reconfigurer:
 
     async def run(self) -> None:
         """Load the newest ClusterRecord, then periodically check the machines and stop misplaced actors."""
-        state, coordinator, sent_addresses = self._state, self._coordinator, dict[str, str]()
+        state = self._state
+        coordinator = self._coordinator
+        sent_addresses = dict[str, str]()
         while True:
             if (state.tokens_may_be_stale or not state.is_current.is_set()) and await self._load_newest():
                 state.is_current.set()
@@ -108,7 +110,7 @@ class Reconfigurer:
             await self.change(lambda record: record._replace(token_changes=max(count, record.token_changes)), text)
         for name in connections.keys() - state.others:  # The other Supervisor fetches the tokens itself.
             with contextlib.suppress(Unavailable, Refused):
-                if (await connections[name].request(MessageType.STATUS)).get("tokens") == 1 + is_new:
+                if (await connections[name].request(MessageType.STATUS)).get("tokens") == (2 if is_new else 1):
                     continue
             state.tokens_may_be_stale = True
             raise Unavailable(f"the token is changed, but {name} has not confirmed it: see `trilogue doctor` in a minute")

@@ -140,7 +140,9 @@ class RegisterKeeper:
         self, stores: Sequence[str], keys: Iterable[str], limits: Limits, connection_to: Callable[[str], Connection | None]
     ) -> None:
         self._loop = asyncio.get_running_loop()
-        self._keys, self._limits, self._connection_to = tuple(keys), limits, connection_to
+        self._keys = tuple(keys)
+        self._limits = limits
+        self._connection_to = connection_to
         self._stores = tuple(stores)
         self._register = RegisterClient(founders_of(stores), connection_to, limits, others=lambda: self._stores)
         self._watch = VoterSetWatch(stores, limits, self._now_ms())

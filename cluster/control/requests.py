@@ -29,7 +29,9 @@ class SupervisorRequests:
     status: Callable[[], Awaitable[SupervisorStatus]]
 
     def on_message(self, connection: Connection, message: list[Any]) -> None:
-        state, leadership, reconfigurer = self.state, self.leadership, self.reconfigurer
+        state = self.state
+        leadership = self.leadership
+        reconfigurer = self.reconfigurer
         match message:
             case [MessageType.PING, int(request)]:
                 connection.reply(request, [SUPERVISOR, state.name, leadership.leads, state.desired.record.changes])
@@ -63,6 +65,8 @@ class SupervisorRequests:
 
     async def _routing_table(self) -> Any:
         """Return each partition's writer according to the stores' fences, plus all actor addresses."""
-        state, record, actors = self.state, self.state.desired.record, self.state.addresses
+        state = self.state
+        record = self.state.desired.record
+        actors = self.state.addresses
         known = {"cluster": record.cluster, "partitions": record.partitions, "actors": actors, "addresses": [*actors.values()]}
         return await where([*state.connections(state.stores).values()], state.limits, known)

@@ -52,7 +52,9 @@ class RunFileUpdater:
         """
         if not isinstance(pid, int):
             return
-        self._addresses[name], self.processes[name], desired = address, pid, self._state.desired
+        self._addresses[name] = address
+        self.processes[name] = pid
+        desired = self._state.desired
         for path in map(Path, desired.run_files if self._leadership.leads else ()):
             try:
                 run = read_run_file(path)

@@ -41,7 +41,10 @@ class SupervisorState:
     """What the Supervisor `name` knows about the system. `others` names the other Supervisor, if the system has two."""
 
     def __init__(self, name: str, desired: Desired, deployment: Deployment, limits: Limits) -> None:
-        self.name, self.desired, self.deployment, self.limits = name, desired, deployment, limits
+        self.name = name
+        self.desired = desired
+        self.deployment = deployment
+        self.limits = limits
         self.clock = asyncio.get_running_loop().time
         self.trust = Trust(desired.token, f"{desired.data}/token", desired.record.tls, desired.record.mutual)
         self.address = self.problem = ""

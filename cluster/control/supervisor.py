@@ -103,7 +103,9 @@ class Supervisor:
     async def where(self) -> dict[str, Any]:
         """Return the discovery record for clients: {"addresses", "token", "tls", "cluster", "actors"}."""
         await self.ready()
-        actors, record, token = self._state.addresses, self._state.desired.record, "\n".join(self._state.trust.tokens())
+        actors = self._state.addresses
+        record = self._state.desired.record
+        token = "\n".join(self._state.trust.tokens())
         return {"addresses": [*actors.values()], "token": token, "tls": record.tls, "cluster": record.cluster, "actors": actors}
 
     async def desired(self) -> Desired:
@@ -111,7 +113,9 @@ class Supervisor:
 
     async def status(self) -> SupervisorStatus:
         """Return the state of the watched actors and each partition's owner. `trilogue status` and startup call this."""
-        state, record, serving = self._state, self._state.desired.record, self._coordinator.assignment.serving()
+        state = self._state
+        record = self._state.desired.record
+        serving = self._coordinator.assignment.serving()
         return {
             "role": "supervisor",
             "name": state.name,

@@ -67,7 +67,9 @@ class ActorWatcher:
         Return None if the actor is no longer wanted. This method tries the last known address while it asks Ray for the current
         one. A restarted actor usually keeps its address, and is reachable there seconds before Ray responds.
         """
-        state, limits, search = self.state, self.state.limits, _Search(actor.address)
+        state = self.state
+        limits = self.state.limits
+        search = _Search(actor.address)
         looking_up = spawn(self._look_up(name, actor, search), f"look-up of {name}")
         try:
             while name in state.actors:
@@ -91,7 +93,9 @@ class ActorWatcher:
 
     async def _look_up(self, name: str, actor: WatchedActor, search: _Search) -> None:
         """Keep asking Ray for the actor's address, and create the actor if Ray does not know it."""
-        state, limits, created_s = self.state, self.state.limits, -math.inf
+        state = self.state
+        limits = self.state.limits
+        created_s = -math.inf
         wait_ms = limits.supervisor_ask_ray_ms if search.address else 0
         while True:
             await asyncio.sleep(wait_ms / 1000)

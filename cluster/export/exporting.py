@@ -95,11 +95,18 @@ async def export(
             for partition in wanted:
                 await work.partition(partition)
     return {
-        "ok": True, "to": where, "cluster": work.manifest.cluster, "messages": work.messages, "sessions": work.sessions,
-        "files": work.files, "body_bytes": work.body_bytes, "files_in_all": len(work.manifest.files),
+        "ok": True,
+        "to": where,
+        "cluster": work.manifest.cluster,
+        "messages": work.messages,
+        "sessions": work.sessions,
+        "files": work.files,
+        "body_bytes": work.body_bytes,
+        "files_in_all": len(work.manifest.files),
         "messages_in_all": sum(file.rows for file in work.manifest.files),
-        "edited": work.edited, "seconds": round(time.monotonic() - started, 3),
-    }  # fmt: skip
+        "edited": work.edited,
+        "seconds": round(time.monotonic() - started, 3),
+    }
 
 
 def _check(target: ExportTarget, cluster: str, partitions: int) -> tuple[Manifest, set[str]]:
@@ -147,9 +154,17 @@ class _ExportRun:
         progress: Progress,
         limits: Limits,
     ) -> None:
-        self._target, self._tables, self._chosen, self._progress, self._limits = target, tables, chosen, progress, limits
+        self._target = target
+        self._tables = tables
+        self._chosen = chosen
+        self._progress = progress
+        self._limits = limits
         self.manifest = manifest
-        self.messages = self.sessions = self.files = self.body_bytes = self.edited = 0
+        self.messages = 0
+        self.sessions = 0
+        self.files = 0
+        self.body_bytes = 0
+        self.edited = 0
 
     async def remove_leftovers(self) -> None:
         """Remove the files left by interrupted exports, so that no row appears twice. For destinations without locks."""
@@ -278,7 +293,10 @@ class _FileWriter:
     fill a row group, which is written while the next row group is being filled."""
 
     def __init__(self, target: ExportTarget, partition: int, path: str, ranges_path: str, limits: Limits) -> None:
-        self._target, self._partition, self._path, self._ranges_path = target, partition, path, ranges_path
+        self._target = target
+        self._partition = partition
+        self._path = path
+        self._ranges_path = ranges_path
         self._limits = limits
         self._stack = contextlib.ExitStack()
         self._parquet: Any = None
@@ -318,8 +336,13 @@ class _FileWriter:
     async def write_part(self) -> None:
         """Wait for the previous row group to be written, then start writing the current one."""
         await self._written()
-        columns, part, rows = self._columns, self._part, self._part_rows
-        self._columns, self._part, self._part_rows, self._part_bytes = Columns(), [], 0, 0
+        columns = self._columns
+        part = self._part
+        rows = self._part_rows
+        self._columns = Columns()
+        self._part = []
+        self._part_rows = 0
+        self._part_bytes = 0
 
         def write() -> None:
             if self._parquet is None:
@@ -350,9 +373,15 @@ class _FileWriter:
             file.write_table(table, max_chunksize=64 * 1024)
         self._target.write(self._ranges_path, buffer.getvalue().to_pybytes())
         return DataFile(
-            self._path, self._ranges_path, self._partition, self.rows, self.body_bytes, self._ranges.sessions,
-            self._first_session, self._last_session,
-        )  # fmt: skip
+            self._path,
+            self._ranges_path,
+            self._partition,
+            self.rows,
+            self.body_bytes,
+            self._ranges.sessions,
+            self._first_session,
+            self._last_session,
+        )
 
     async def discard(self, error: BaseException) -> None:
         with contextlib.suppress(Exception):

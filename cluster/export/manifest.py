@@ -138,7 +138,9 @@ class Ranges:
 
     def take(self, runs: Iterable[Run]) -> None:
         """Add the runs' seqs, extending the last seq range if a run continues it."""
-        sessions, first_seqs, last_seqs = self._sessions, self._first_seqs, self._last_seqs
+        sessions = self._sessions
+        first_seqs = self._first_seqs
+        last_seqs = self._last_seqs
         for run in runs:
             last = run.first_seq + len(run.bodies) - 1
             if sessions and sessions[-1] == run.session:
@@ -194,7 +196,9 @@ def coverage(ranges: Iterable[pa.Table]) -> Iterator[Coverage]:
     whole = pa.concat_tables([RANGES.empty_table(), *ranges])
     rows = whole.sort_by([("session", "ascending"), ("first_seq", "ascending")])
     for session, stretches in groupby(rows_of(rows), itemgetter(0)):
-        last_seq, holes, twice = 0, list[tuple[int, int]](), 0
+        last_seq = 0
+        holes = list[tuple[int, int]]()
+        twice = 0
         for _, first, last in stretches:
             if first > last_seq + 1:
                 holes.append((last_seq + 1, first - 1))

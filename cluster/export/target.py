@@ -38,7 +38,9 @@ class ExportTarget:
     """The destination of one export. All methods block, and raise `OSError` if the destination is unusable."""
 
     def __init__(self, system: Any, root: str, name: str) -> None:
-        self.system, self.root, self.name = system, root.rstrip("/"), name
+        self.system = system
+        self.root = root.rstrip("/")
+        self.name = name
         self.is_local = isinstance(system, fs.LocalFileSystem)
 
     @classmethod

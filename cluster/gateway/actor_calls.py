@@ -87,7 +87,10 @@ class ActorRoutes:
     """Serves `/v1/actor/`, `/v1/result/` and `/v1/openapi.json` through an open client."""
 
     def __init__(self, client: Client, tasks: Tasks, limits: Limits, has_keys: bool) -> None:
-        self._client, self._tasks, self._limits, self._has_keys = client, tasks, limits, has_keys
+        self._client = client
+        self._tasks = tasks
+        self._limits = limits
+        self._has_keys = has_keys
         self._caller, self._clock = parts_of(client).caller, asyncio.get_running_loop().time
         self._catalogue: Catalogue | None = None
         self._checked_s = -math.inf
@@ -98,7 +101,9 @@ class ActorRoutes:
 
     async def call(self, admitted: AdmittedRequest) -> HttpResponse:
         """Call a method."""
-        request, rights, target = admitted.request, admitted.rights, _target_of(admitted, "actor/CLASS/ID/METHOD")
+        request = admitted.request
+        rights = admitted.rights
+        target = _target_of(admitted, "actor/CLASS/ID/METHOD")
         pairs = query_of(request)
         if b"message-headers" in request.headers:
             raise BadRequest(400, "a call cannot have Message-Headers: pass the values as arguments")

@@ -64,7 +64,9 @@ class Members:
     """Authenticates requests and determines their rights. The constructor raises `InvalidSettings`."""
 
     def __init__(self, key_files: Sequence[str | Path], limits: Limits, policy: TokenPolicy | None = None) -> None:
-        self._files, self._limits, self._policy = KeyFiles(key_files), limits, policy or TokenPolicy()
+        self._files = KeyFiles(key_files)
+        self._limits = limits
+        self._policy = policy or TokenPolicy()
         self.has_keys = bool(key_files)
         self._policy.check(self.has_keys)
         self._polled_s = -math.inf
@@ -108,12 +110,20 @@ class Members:
     def _claims_in(self, token: bytes, key: Key) -> dict[str, Any]:
         audiences, issuers, leeway_s = self._policy
         options: Any = {
-            "require": ["exp", "sub", "trilogue"], "verify_exp": False, "verify_iat": False, "verify_aud": bool(audiences),
-        }  # fmt: skip
+            "require": ["exp", "sub", "trilogue"],
+            "verify_exp": False,
+            "verify_iat": False,
+            "verify_aud": bool(audiences),
+        }
         claims: dict[str, Any] = jwt.decode(
-            token, key.value, [key.algorithm], options, audience=[*audiences] or None, issuer=[*issuers] or None,
+            token,
+            key.value,
+            [key.algorithm],
+            options,
+            audience=[*audiences] or None,
+            issuer=[*issuers] or None,
             leeway=EARLY_S if leeway_s is None else leeway_s,
-        )  # fmt: skip
+        )
         # An identity provider uses one key for many applications, so its tokens' `aud` must be checked. A shared secret serves
         # only one application, so it needs no such check.
         if claims.get("aud") and not audiences and not key.is_secret:
@@ -125,9 +135,11 @@ class Members:
         if not isinstance(granted, dict) or granted.keys() - CLAIMS:
             raise UsageError(f'its claim "trilogue" must be an object with keys among {", ".join(CLAIMS)}')
         fields: dict[str, Any] = {
-            "requests_per_s": limits.http_requests_per_s, "connections_max": limits.http_open_max,
-            "bytes_per_s": limits.http_bytes_per_s, **granted,
-        }  # fmt: skip
+            "requests_per_s": limits.http_requests_per_s,
+            "connections_max": limits.http_open_max,
+            "bytes_per_s": limits.http_bytes_per_s,
+            **granted,
+        }
         expires_s = int(claims["exp"]) + math.ceil(self._policy.leeway_s or 0)
         return check_rights(Rights(claims["sub"], expires_s=expires_s, **fields))
 
@@ -159,7 +171,8 @@ class Capacity:
     def try_acquire(self, amount: int, maximum: int) -> bool:
         """Acquire `amount` if that is possible without waiting, and return whether it was acquired."""
         is_free = not amount or (not self._queue and self._fits(amount, maximum))
-        self._used += amount * is_free
+        if is_free:
+            self._used += amount
         return is_free
 
     async def acquire(self, amount: int, maximum: int) -> None:

@@ -90,7 +90,9 @@ class FollowedSession:
         self.merge(self.state._replace(head=messages[-1].seq))
 
     def clear_cache(self) -> None:
-        self._newest, self._bytes, self._events = [], 0, {}
+        self._newest = []
+        self._bytes = 0
+        self._events = {}
 
     def has_news(self, page: StreamPage) -> bool:
         """Return whether the session has a message or revision newer than `page`."""
@@ -120,7 +122,10 @@ class Live:
     """The sessions that one gateway subscribes to for its live readers (long polls and event streams)."""
 
     def __init__(self, client: Client, mutations: MutationSender, tasks: Tasks, limits: Limits) -> None:
-        self._client, self._mutations, self._tasks, self._limits = client, mutations, tasks, limits
+        self._client = client
+        self._mutations = mutations
+        self._tasks = tasks
+        self._limits = limits
         self._sessions: dict[str, tuple[FollowedSession, asyncio.Task[None]]] = {}
         self._batches = [set[LiveReader]() for _ in range(math.ceil(limits.sse_comment_ms / 1000))]
         self._next_batch = cycle(self._batches)

@@ -22,14 +22,20 @@ _SHARED_SCHEMAS: Final = {
         "type": "object",
         "required": ["status", "title", "detail"],
         "properties": {
-            "status": {"type": "integer"}, "title": _TEXT, "detail": _TEXT, "seq": _SEQ, "location": _TEXT,
+            "status": {"type": "integer"},
+            "title": _TEXT,
+            "detail": _TEXT,
+            "seq": _SEQ,
+            "location": _TEXT,
             "error": {
-                "description": "The exception that the method raised.", "type": "object", "required": ["type", "message"],
+                "description": "The exception that the method raised.",
+                "type": "object",
+                "required": ["type", "message"],
                 "properties": {"type": _TEXT, "message": _TEXT, "traceback": _TEXT},
             },
         },
     },
-}  # fmt: skip
+}
 _PROBLEMS: Final = {
     "400": "The request or its arguments are invalid. Nothing was stored.",
     "404": "The class, the method or the result does not exist.",
@@ -81,10 +87,14 @@ def document(catalogue: Catalogue, rights: Rights, root: str, has_keys: bool) ->
     if has_keys:
         components["securitySchemes"] = {"token": {"type": "http", "scheme": "bearer", "bearerFormat": "JWT"}}
     return {
-        "openapi": "3.1.0", "info": {"title": "trilogue actors", "version": str(catalogue.number)},
-        "servers": [{"url": root or "/"}], "security": [{"token": []}] * has_keys, "tags": tags, "paths": paths,
+        "openapi": "3.1.0",
+        "info": {"title": "trilogue actors", "version": str(catalogue.number)},
+        "servers": [{"url": root or "/"}],
+        "security": [{"token": []}] if has_keys else [],
+        "tags": tags,
+        "paths": paths,
         "components": components,
-    }  # fmt: skip
+    }
 
 
 def _matches_some_id(patterns: Sequence[str], class_name: str) -> bool:
@@ -140,10 +150,13 @@ class _ClassPaths:
         if result is not None:
             responses["200"] = {"description": "The method's result.", "content": {JSON: {"schema": self._converted(result)}}}
         return {
-            "operationId": f"{_escaped(self._class.name)}.{name}", "tags": [self._class.name], "description": doc,
-            "summary": doc.partition("\n")[0] or name, "parameters": [_ID, *parameters],
+            "operationId": f"{_escaped(self._class.name)}.{name}",
+            "tags": [self._class.name],
+            "description": doc,
+            "summary": doc.partition("\n")[0] or name,
+            "parameters": [_ID, *parameters],
             "responses": dict(sorted(responses.items())),
-        }  # fmt: skip
+        }
 
     def _body(self, name: str) -> dict[str, Any]:
         method = self._class.methods[name]

@@ -88,10 +88,21 @@ PAGE_HEADERS: Final = (
     (b"content-security-policy", b"default-src 'self'; frame-ancestors 'none'; base-uri 'none'"),
     (b"cache-control", b"no-cache"),
 )
-PROXY_HEADERS: Final = frozenset((
-    b"forwarded", b"via", b"x-real-ip", b"x-client-ip", b"true-client-ip", b"cf-connecting-ip", b"fastly-client-ip",
-    b"fly-client-ip", b"x-cluster-client-ip", b"x-original-forwarded-for", b"x-envoy-external-address",
-))  # fmt: skip
+PROXY_HEADERS: Final = frozenset(
+    (
+        b"forwarded",
+        b"via",
+        b"x-real-ip",
+        b"x-client-ip",
+        b"true-client-ip",
+        b"cf-connecting-ip",
+        b"fastly-client-ip",
+        b"fly-client-ip",
+        b"x-cluster-client-ip",
+        b"x-original-forwarded-for",
+        b"x-envoy-external-address",
+    )
+)
 """Headers that indicate a proxy, in addition to all that start with X-Forwarded."""
 LIST_HEADERS: Final = frozenset((b"content-encoding", b"prefer"))
 """Headers that may be repeated. Their values are joined into one list."""
@@ -129,7 +140,9 @@ class Gateway:
         issuers: Sequence[str] = (),
         leeway_s: float | None = None,
     ) -> None:
-        self._keys, self._make_client, self._limits = keys, client, limits
+        self._keys = keys
+        self._make_client = client
+        self._limits = limits
         self._origins = {origin.rstrip("/").encode() for origin in origins}
         self._policy = TokenPolicy(_listed(audiences), _listed(issuers), leeway_s)
         self._open_in: asyncio.AbstractEventLoop | None = None
@@ -249,7 +262,10 @@ class Gateway:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
-            await (self._lifespan(receive, send) if scope["type"] == "lifespan" else send({"type": "websocket.close"}))
+            if scope["type"] == "lifespan":
+                await self._lifespan(receive, send)
+            else:
+                await send({"type": "websocket.close"})
             return
         headers = dict(scope["headers"])
         for listed in headers.keys() & LIST_HEADERS:
@@ -532,7 +548,9 @@ class Gateway:
 
     async def _send_events(self, call: AdmittedRequest, query: StreamReadQuery, page: StreamPage) -> None:
         """Stream server-sent events. On an error the stream just closes; the client gets the error when it reconnects."""
-        send, budget, first = call.send, call.account.budget, page.state.properties
+        send = call.send
+        budget = call.account.budget
+        first = page.state.properties
         cursor = streams.cursor_of(query, time.time(), random.random())
         headers = [*streams.events_headers(page.state, query.view), *self._added_headers(call.request.headers)]
         await send({"type": "http.response.start", "status": 200, "headers": headers})

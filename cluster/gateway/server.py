@@ -63,10 +63,19 @@ async def serve(
     tracker = HttpConnectionTracker(limits, min(limits.http_connections_max, max(files - FILES_SPARED, files // 2)))
     protocol: Any = partial(HttpConnection, tracker)
     config = uvicorn.Config(
-        gateway, http=protocol, ws="none", lifespan="off", log_config=None, log_level="error", access_log=False,
-        proxy_headers=False, server_header=False, timeout_keep_alive=limits.http_idle_ms // 1000, backlog=4096,
+        gateway,
+        http=protocol,
+        ws="none",
+        lifespan="off",
+        log_config=None,
+        log_level="error",
+        access_log=False,
+        proxy_headers=False,
+        server_header=False,
+        timeout_keep_alive=limits.http_idle_ms // 1000,
+        backlog=4096,
         timeout_graceful_shutdown=limits.http_answer_ms // 1000,
-    )  # fmt: skip
+    )
     config.load()
     server = uvicorn.Server(config)
     server.lifespan = config.lifespan_class(config)

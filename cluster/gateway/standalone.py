@@ -26,8 +26,12 @@ async def serve(known: LocatedSystem, options: GatewayOptions, on_ready: Callabl
     await check_system_responds(known)
     settle_process()
     gateway = Gateway(
-        keys=options.keys, origins=options.origins, client=known.client, audiences=options.audiences, issuers=options.issuers,
+        keys=options.keys,
+        origins=options.origins,
+        client=known.client,
+        audiences=options.audiences,
+        issuers=options.issuers,
         leeway_s=options.leeway_s,
-    )  # fmt: skip
+    )
     with server.bind(options.host, options.port) as listener:
         await server.serve(gateway, listener, on_ready)

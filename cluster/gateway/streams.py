@@ -60,7 +60,10 @@ from trilogue.cluster.gateway.responses import (
 BYTES: Final = "application/octet-stream"
 FIRST, NOW = -1, -2
 """Special offsets: the oldest retained message, and the session's current end."""
-CURSOR_BEGIN_S, CURSOR_STEP_S, CURSOR_JUMP_MAX = 1_728_432_000, 20, 180  # from section 8.1 of the protocol
+# The cursor constants are from section 8.1 of the protocol.
+CURSOR_BEGIN_S = 1_728_432_000
+CURSOR_STEP_S = 20
+CURSOR_JUMP_MAX = 180
 EVENTS_HEADERS: Final = (b"content-type", b"text/event-stream"), (b"cache-control", b"no-cache"), (b"x-accel-buffering", b"no")
 UP_TO_DATE: Final = b"stream-up-to-date", b"true"
 CLOSED: Final = b"stream-closed", b"true"
@@ -209,7 +212,9 @@ def _stored(kind: str, body: bytes) -> bytes:
 
 
 def _producer(headers: dict[bytes, bytes]) -> tuple[str, int]:
-    name, epoch, seq = headers.get(b"producer-id"), headers.get(b"producer-epoch"), headers.get(b"producer-seq")
+    name = headers.get(b"producer-id")
+    epoch = headers.get(b"producer-epoch")
+    seq = headers.get(b"producer-seq")
     if name is epoch is seq is None:
         return "", 0
     if not name or epoch is None or seq is None:
@@ -230,7 +235,9 @@ def if_head_of(headers: dict[bytes, bytes]) -> int:
 def changed(mutation: Mutation, result: MutationResult) -> HttpResponse:
     """Return the HTTP response to a mutation. If the mutation wrote a message, the response's offset points just after it."""
     outcome, properties = result.outcome, result.properties
-    headers = [(b"stream-next-offset", offset_of(result.seq or result.head)), *[CLOSED] * properties.closed]
+    headers = [(b"stream-next-offset", offset_of(result.seq or result.head))]
+    if properties.closed:
+        headers.append(CLOSED)
     kind = properties.content_type or BYTES
     if outcome == MutationOutcome.EXISTS and properties.closed == mutation.closes and fits_type(mutation.content_type, kind):
         return HttpResponse(200, [*headers, (b"content-type", kind.encode())])
@@ -306,7 +313,9 @@ def read_query_of(request: Request, limits: Limits) -> StreamReadQuery:
     """Parse the query of a GET. Raises `BadRequest`."""
     pairs = parse_qsl(request.query.decode("latin-1"), keep_blank_values=True)
     params, offsets = dict(pairs), [value for name, value in pairs if name == "offset"]
-    live, view, cursor = params.get("live", ""), params.get("view", ""), params.get("cursor", "").encode()
+    live = params.get("live", "")
+    view = params.get("view", "")
+    cursor = params.get("cursor", "").encode()
     if live not in ("", "sse", "long-poll") or view not in ("", "messages", "edits") or (live and view == "edits"):
         raise BadRequest(400, "live must be sse or long-poll; view must be messages, or edits without live")
     if len(offsets) > 1 or (live and not offsets and "since" not in params):
@@ -387,7 +396,11 @@ def body_of(page: StreamPage, view: str) -> bytes:
 
 def _offset_headers(page: StreamPage) -> list[Header]:
     headers = [(b"stream-next-offset", offset_of(page.upto)), (b"stream-revision", b"%d" % page.state.properties.revision)]
-    return headers + [UP_TO_DATE] * (page.upto >= page.state.head) + [CLOSED] * page.is_end
+    if page.upto >= page.state.head:
+        headers.append(UP_TO_DATE)
+    if page.is_end:
+        headers.append(CLOSED)
+    return headers
 
 
 def described(state: MutationResult) -> HttpResponse:
@@ -398,7 +411,9 @@ def described(state: MutationResult) -> HttpResponse:
 
 def read(request: Request, query: StreamReadQuery, page: StreamPage, cursor: int) -> HttpResponse:
     """Return the response to a plain GET or a long poll."""
-    headers = [*_offset_headers(page), *_NO_PAGE, *[(b"stream-cursor", b"%d" % cursor)] * bool(query.live)]
+    headers = [*_offset_headers(page), *_NO_PAGE]
+    if query.live:
+        headers.append((b"stream-cursor", b"%d" % cursor))
     if query.live and not page.messages:
         return HttpResponse(204, [*headers, NO_STORE])
     tag = b'"%d:%d:%d:%d"' % (page.upto, len(page.messages), page.state.properties.revision, page.upto >= page.state.head)
@@ -412,7 +427,9 @@ def edits_read(state: MutationResult, edits: list[Edit], upto: int | None) -> Ht
     """Return the response for `view=edits`. `upto` is the revision to resume after, or None if no edits remain."""
     rows = ((one.seq, _content(state, one.body or b"", "erased" if one.body is None else "replaced")) for one in edits)
     revision = b"%d" % (state.properties.revision if upto is None else upto)
-    headers = [(b"content-type", JSON.encode()), NO_STORE, (b"stream-revision", revision), *[UP_TO_DATE] * (upto is None)]
+    headers = [(b"content-type", JSON.encode()), NO_STORE, (b"stream-revision", revision)]
+    if upto is None:
+        headers.append(UP_TO_DATE)
     return HttpResponse(200, headers, b"[%b]" % b",".join(b'{"seq":%d,%b}' % row for row in rows))
 
 
@@ -428,13 +445,14 @@ def data_event(page: StreamPage, view: str) -> bytes:
         data = "".join(_text_of(one.body, kind) for one in page.messages).encode(errors="replace")
     lines = re.split(rb"\r\n|\r|\n", data) if _is_text(kind) else [base64.b64encode(data)]
     # Double a leading space, because SSE strips one.
-    fields = b"".join(b"data:%b%b\n" % (b" " * line.startswith(b" "), line) for line in lines)
+    fields = b"".join(b"data:%b%b\n" % (b" " if line.startswith(b" ") else b"", line) for line in lines)
     return b"event: data\n%bid:%b\n\n" % (fields, offset_of(page.upto))
 
 
 def control_event(page: StreamPage, cursor: int) -> bytes:
     """Encode the SSE control event that reports the reader's next offset."""
     more = b'"streamClosed":true' if page.is_end else b'"streamCursor":"%d"' % cursor
-    more += b',"upToDate":true' * (page.upto >= page.state.head)
+    if page.upto >= page.state.head:
+        more += b',"upToDate":true'
     offset, revision = offset_of(page.upto), page.state.properties.revision
     return b'id:%b\nevent: control\ndata:{"streamNextOffset":"%b",%b,"revision":%d}\n\n' % (offset, offset, more, revision)

@@ -82,7 +82,9 @@ def import_messages(
     """
     if isinstance(exclude, str):
         raise UsageError(f"exclude takes a list of patterns: write exclude=[{exclude!r}]")
-    started, where, patterns = time.monotonic(), os.fspath(source), [*exclude]
+    started = time.monotonic()
+    where = os.fspath(source)
+    patterns = [*exclude]
     findings, meter = Findings("standard input" if where == "-" else where), _Meter(progress)
     parser = RowParser(columns or {}, limits.body_bytes_max, findings)
     opened = Source(where, encoding, parser, findings)
@@ -95,9 +97,14 @@ def import_messages(
     except sqlite3.OperationalError as error:
         raise TrilogueError(f"the temporary copy of the input failed ({error}): set TMPDIR to a directory with room") from None
     return ImportReport(
-        staging.message_count, staging.session_count, loader.stored, loader.present, loader.edited, tuple(findings.notes),
+        staging.message_count,
+        staging.session_count,
+        loader.stored,
+        loader.present,
+        loader.edited,
+        tuple(findings.notes),
         round(time.monotonic() - started, 3),
-    )  # fmt: skip
+    )
 
 
 class _Meter:

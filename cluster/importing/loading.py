@@ -43,12 +43,18 @@ class Loader:
     """Loads one staged input through an open client: await `check`, and then `store`."""
 
     def __init__(self, client: Client, staging: Staging, findings: Findings, *, is_export: bool) -> None:
-        self._client, self._staging, self._findings, self._is_export = client, staging, findings, is_export
+        self._client = client
+        self._staging = staging
+        self._findings = findings
+        self._is_export = is_export
         self._history = parts_of(client).history
         self._placement_bytes = min(PLACEMENT_BYTES, self._history.links.limits.submit_bytes_max)
         self._conflicts: list[str] = []
         self._conflict_count = 0
-        self.checked = self.present = self.stored = self.edited = 0
+        self.checked = 0
+        self.present = 0
+        self.stored = 0
+        self.edited = 0
 
     async def check(self, on_step: Callable[[], object]) -> None:
         """Find the seq at which the import of each session must start. Raises `ImportConflict`."""
@@ -82,9 +88,8 @@ class Loader:
     def _raise_conflicts(self, state: str) -> None:
         if self._conflicts:
             more = self._conflict_count - len(self._conflicts)
-            raise ImportConflict(
-                "; ".join(self._conflicts) + f"; and {counted(more, 'more session')}" * bool(more) + f". {state}"
-            )
+            rest = f"; and {counted(more, 'more session')}" if more else ""
+            raise ImportConflict(f"{'; '.join(self._conflicts)}{rest}. {state}")
 
     # ------------------------------------------------------------------ checking
 
@@ -178,7 +183,10 @@ class Loader:
         return ""
 
     def _batches(self, session: str, after: int) -> Iterator[tuple[list[StagedMessage], list[PlacedMessage]]]:
-        staged, placed, size_bytes, now_us = list[StagedMessage](), list[PlacedMessage](), 0, time_ns() // 1000
+        staged = list[StagedMessage]()
+        placed = list[PlacedMessage]()
+        size_bytes = 0
+        now_us = time_ns() // 1000
         for one in self._staging.messages(session, after):
             sender_id = sender_id_of(one.sender or IMPORT_SENDER, SHARED_ID if one.is_written else IMPORTED_ID)
             staged.append(one)
@@ -186,7 +194,9 @@ class Loader:
             size_bytes += placed[-1].size_bytes
             if size_bytes >= self._placement_bytes:
                 yield staged, placed
-                staged, placed, size_bytes = [], [], 0
+                staged = []
+                placed = []
+                size_bytes = 0
         if staged:
             yield staged, placed
 

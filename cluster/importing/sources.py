@@ -52,7 +52,9 @@ class Source:
             io.TextIOWrapper(io.BytesIO(), self._encoding)  # This refuses codecs that are not for text.
         except LookupError:
             raise UsageError(f"there is no text encoding {encoding!r}: name one such as utf-8 or cp1252") from None
-        self._where, self._parser, self._findings = where, parser, findings
+        self._where = where
+        self._parser = parser
+        self._findings = findings
         self.is_export = "://" in where or os.path.isdir(where)
 
     def files(self) -> Iterator[InputFile]:

@@ -101,7 +101,10 @@ class Staging:
     def _numbered(self, session: str, rows: Iterable[Any], on_message: Callable[[], object]) -> Iterator[tuple[Any, ...]]:
         # The import markers (``loading``) in existing logs depend on this hash, so it must never change.
         chain = hashlib.blake2b(digest_size=_FINGERPRINT_BYTES)
-        last_seq, fillers, previous, has_seqs = 0, 0, "", None
+        last_seq = 0
+        fillers = 0
+        previous = ""
+        has_seqs = None
         for _, rowid, file, number, given_seq, sender, sent_at_us, body, headers in rows:
             where, seq = f"{self._labels[file]} {number}", given_seq or last_seq + 1
             missing = range(last_seq + 1 if last_seq else seq, seq)
@@ -124,7 +127,9 @@ class Staging:
                 yield session, filler, chain.digest(), None
             chain.update(msgpack.packb((seq, sender, sent_at_us, body, headers)))
             yield session, seq, chain.digest(), rowid
-            last_seq, previous, has_seqs = seq, where, bool(given_seq)
+            last_seq = seq
+            previous = where
+            has_seqs = bool(given_seq)
             self.message_count += 1
             on_message()
 

@@ -151,7 +151,7 @@ def _find_header(top: list[str], parser: RowParser) -> tuple[int, str, tuple[str
 def _row_problem(cells: list[str], names: tuple[str, ...], layout: dict[str, str], delimiter: str) -> str:
     if len(cells) != len(names):
         fix = f"put a field that contains {delimiter!r} or a line break in quotes"
-        return f"it has {len(cells)} field{'s' * (len(cells) > 1)}, but the header has {len(names)}: {fix}"
+        return f"it has {len(cells)} field{'s' if len(cells) > 1 else ''}, but the header has {len(names)}: {fix}"
     if cells[0].lstrip("\ufeff") == names[0] and tuple(cells[1:]) == names[1:]:
         return "it repeats the header: remove it"
     for field in ("session", "sender"):

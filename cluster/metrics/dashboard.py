@@ -34,25 +34,42 @@ def _each(label: str, name: str, how: str = "max") -> dict[str, str]:
 
 ROWS: Final = {
     "Messages": (
-        Panel("Messages per second", "short", {
-            "stored": _rate("stored_messages_total"), "delivered": _rate("delivered_messages_total"),
-            "retried": _rate("retried_messages_total"), "frames": _rate("frames_total"),
-        }),
-        Panel("Ack latency", "s", {
-            f"p{p}": f"histogram_quantile(0.{p}, {_rate('ack_seconds_bucket', 'le')})" for p in (50, 99)
-        }),
+        Panel(
+            "Messages per second",
+            "short",
+            {
+                "stored": _rate("stored_messages_total"),
+                "delivered": _rate("delivered_messages_total"),
+                "retried": _rate("retried_messages_total"),
+                "frames": _rate("frames_total"),
+            },
+        ),
+        Panel(
+            "Ack latency", "s", {f"p{p}": f"histogram_quantile(0.{p}, {_rate('ack_seconds_bucket', 'le')})" for p in (50, 99)}
+        ),
         Panel("Network traffic", "Bps", {"in": _rate("received_bytes_total"), "out": _rate("sent_bytes_total")}),
         Panel("Readers' lag, in messages", "short", _each("partition", "reader_lag_messages")),
     ),
     "Safety": (
-        Panel("Copies", "short", {
-            "below target": "sum(@missing_copies)", "refilling": "sum(@refilling_stores)",
-            "damaged frames": "sum(@damaged_frames)",
-        }),
-        Panel("Availability and spares", "short", {
-            "open partitions": "sum(min by (partition) (@partition_open))", "open stores": "sum(max by (actor) (@store_open))",
-            "spare SessionActors": "min(@spare_session_actors)", "spare votes": "min(@register_spare_votes)",
-        }),
+        Panel(
+            "Copies",
+            "short",
+            {
+                "below target": "sum(@missing_copies)",
+                "refilling": "sum(@refilling_stores)",
+                "damaged frames": "sum(@damaged_frames)",
+            },
+        ),
+        Panel(
+            "Availability and spares",
+            "short",
+            {
+                "open partitions": "sum(min by (partition) (@partition_open))",
+                "open stores": "sum(max by (actor) (@store_open))",
+                "spare SessionActors": "min(@spare_session_actors)",
+                "spare votes": "min(@register_spare_votes)",
+            },
+        ),
         Panel("Failovers", "short", _each("partition", "failovers_total")),
         Panel("Last takeover duration", "s", _each("partition", "takeover_seconds")),
     ),
@@ -64,17 +81,31 @@ ROWS: Final = {
     ),
     "Pressure": (
         Panel("Waiting for a frame", "bytes", _each("partition", "waiting_bytes")),
-        Panel("Back-pressure", "short", {
-            "frames in flight": "sum(@uncommitted_frames)", "partitions not reading": "sum(@back_pressure)",
-            "throttled requests per second": _rate("held_back_requests_total"),
-        }),
-        Panel("Look-ups per second", "short", {
-            "hot": f"clamp_min({_rate('lookups_total')} - {_rate('cold_lookups_total')}, 0)",
-            "cold": _rate("cold_lookups_total"),
-        }),
-        Panel("Refusals per second", "short", {
-            "{{reason}}": _rate("refusals_total", "reason"), "connections": _rate("turned_away_connections_total"),
-        }),
+        Panel(
+            "Back-pressure",
+            "short",
+            {
+                "frames in flight": "sum(@uncommitted_frames)",
+                "partitions not reading": "sum(@back_pressure)",
+                "throttled requests per second": _rate("held_back_requests_total"),
+            },
+        ),
+        Panel(
+            "Look-ups per second",
+            "short",
+            {
+                "hot": f"clamp_min({_rate('lookups_total')} - {_rate('cold_lookups_total')}, 0)",
+                "cold": _rate("cold_lookups_total"),
+            },
+        ),
+        Panel(
+            "Refusals per second",
+            "short",
+            {
+                "{{reason}}": _rate("refusals_total", "reason"),
+                "connections": _rate("turned_away_connections_total"),
+            },
+        ),
     ),
     "Handlers": (
         Panel("Workers", "short", _each("group", "handler_workers")),
@@ -82,7 +113,7 @@ ROWS: Final = {
         Panel("Oldest unhandled message", "s", _each("group", "handler_oldest_seconds")),
         Panel("Parked sessions", "short", _each("group", "handler_parked_sessions")),
     ),
-}  # fmt: skip
+}
 
 
 class Alert(NamedTuple):
@@ -106,25 +137,70 @@ _KNOWN_SYSTEMS: Final = (
 )
 
 ALERTS: Final = (
-    Alert("Silent", f"({_KNOWN_SYSTEMS}) unless group by (system) (@partition_open)",
-          "2m", "critical", "no Supervisor is reporting metrics: run `trilogue status`"),
-    Alert("StoreClosed", "max by (system, actor) (@store_open) == 0",
-          "5m", "warning", "{actor} accepts no messages, for example because it is full: `trilogue status` shows why"),
-    Alert("PartitionClosed", "max by (system, partition) (@partition_open) == 0",
-          "1m", "critical", "partition {partition} accepts no messages: `trilogue status` shows why"),
-    Alert("NoMajority", "max by (system) (@register_spare_votes) < 0",
-          "1m", "critical", "the metadata quorum has lost its majority, so no failover is possible: see `trilogue status`"),
-    Alert("CopiesBelowTarget", "min by (system, partition) (@missing_copies) > 0",
-          "10m", "warning", "partition {partition} has too few copies: bring its stores back, or `trilogue up --stores N`"),
-    Alert("RefillDoesNotEnd", "max by (system) (@refilling_stores) > 0 or max by (system) (@damaged_frames) > 0",
-          "1h", "warning", "stores have been missing frames for an hour: see `trilogue logs --level warning`"),
-    Alert("DiskFullInADay", "min by (system, actor) (predict_linear(@disk_free_bytes[3h], 86400)) <= 0",
-          "30m", "warning", "{actor} will be full within a day: add disk space, or `trilogue up --keep-bytes SIZE`"),
-    Alert("Clock", "max by (system, actor) (abs(@log_time_ahead_seconds) > 5 or abs(@clock_jump_seconds) > 5)",
-          "5m", "warning", "{actor} has detected a wrong clock: run `trilogue doctor`"),
-    Alert("SessionsParked", "max by (system, group) (@handler_parked_sessions) > 0",
-          "5m", "warning", "handlers of {group} have failed: see `trilogue handlers status`"),
-)  # fmt: skip
+    Alert(
+        "Silent",
+        f"({_KNOWN_SYSTEMS}) unless group by (system) (@partition_open)",
+        "2m",
+        "critical",
+        "no Supervisor is reporting metrics: run `trilogue status`",
+    ),
+    Alert(
+        "StoreClosed",
+        "max by (system, actor) (@store_open) == 0",
+        "5m",
+        "warning",
+        "{actor} accepts no messages, for example because it is full: `trilogue status` shows why",
+    ),
+    Alert(
+        "PartitionClosed",
+        "max by (system, partition) (@partition_open) == 0",
+        "1m",
+        "critical",
+        "partition {partition} accepts no messages: `trilogue status` shows why",
+    ),
+    Alert(
+        "NoMajority",
+        "max by (system) (@register_spare_votes) < 0",
+        "1m",
+        "critical",
+        "the metadata quorum has lost its majority, so no failover is possible: see `trilogue status`",
+    ),
+    Alert(
+        "CopiesBelowTarget",
+        "min by (system, partition) (@missing_copies) > 0",
+        "10m",
+        "warning",
+        "partition {partition} has too few copies: bring its stores back, or `trilogue up --stores N`",
+    ),
+    Alert(
+        "RefillDoesNotEnd",
+        "max by (system) (@refilling_stores) > 0 or max by (system) (@damaged_frames) > 0",
+        "1h",
+        "warning",
+        "stores have been missing frames for an hour: see `trilogue logs --level warning`",
+    ),
+    Alert(
+        "DiskFullInADay",
+        "min by (system, actor) (predict_linear(@disk_free_bytes[3h], 86400)) <= 0",
+        "30m",
+        "warning",
+        "{actor} will be full within a day: add disk space, or `trilogue up --keep-bytes SIZE`",
+    ),
+    Alert(
+        "Clock",
+        "max by (system, actor) (abs(@log_time_ahead_seconds) > 5 or abs(@clock_jump_seconds) > 5)",
+        "5m",
+        "warning",
+        "{actor} has detected a wrong clock: run `trilogue doctor`",
+    ),
+    Alert(
+        "SessionsParked",
+        "max by (system, group) (@handler_parked_sessions) > 0",
+        "5m",
+        "warning",
+        "handlers of {group} have failed: see `trilogue handlers status`",
+    ),
+)
 
 
 def dashboard() -> dict[str, Any]:
@@ -137,14 +213,20 @@ def dashboard() -> dict[str, Any]:
         panels += (_graph(one, {"x": k * width, "y": top + 1, "w": width, "h": PANEL_HEIGHT}) for k, one in enumerate(row))
     systems = f"label_values({PREFIX}connections, system)"
     return {
-        "uid": "trilogue", "title": "trilogue", "schemaVersion": 39, "graphTooltip": 1, "refresh": "10s",
+        "uid": "trilogue",
+        "title": "trilogue",
+        "schemaVersion": 39,
+        "graphTooltip": 1,
+        "refresh": "10s",
         "time": {"from": "now-1h", "to": "now"},
-        "templating": {"list": [
-            {"name": "datasource", "type": "datasource", "query": "prometheus"},
-            {"name": "system", "type": "query", "datasource": SOURCE, "query": systems, "refresh": 2},
-        ]},
+        "templating": {
+            "list": [
+                {"name": "datasource", "type": "datasource", "query": "prometheus"},
+                {"name": "system", "type": "query", "datasource": SOURCE, "query": systems, "refresh": 2},
+            ]
+        },
         "panels": [{"id": number, **panel} for number, panel in enumerate(panels, 1)],
-    }  # fmt: skip
+    }
 
 
 def _graph(panel: Panel, position: dict[str, int]) -> dict[str, Any]:
@@ -154,9 +236,13 @@ def _graph(panel: Panel, position: dict[str, int]) -> dict[str, Any]:
     ]
     style = {"fillOpacity": 8, "showPoints": "never", "axisSoftMin": 0, "axisSoftMax": 0.01 if panel.unit == "s" else 1}
     return {
-        "type": "timeseries", "title": panel.title, "gridPos": position, "datasource": SOURCE, "targets": targets,
+        "type": "timeseries",
+        "title": panel.title,
+        "gridPos": position,
+        "datasource": SOURCE,
+        "targets": targets,
         "fieldConfig": {"defaults": {"unit": panel.unit, "custom": style}, "overrides": []},
-    }  # fmt: skip
+    }
 
 
 def alert_rules() -> dict[str, Any]:

@@ -62,7 +62,9 @@ class SystemCollector(Collector):
         return families.values()
 
     async def _sample(self) -> list[MetricSample]:
-        status, system, limits = await self._poller.status(), self._poller.system, DEFAULT_LIMITS
+        status = await self._poller.status()
+        system = self._poller.system
+        limits = DEFAULT_LIMITS
         if system.trust.rights is None and monotonic() - self._groups_s >= limits.handlers_metrics_ms / 1000:
             self._groups, self._groups_s = [], monotonic()
             with contextlib.suppress(Unavailable, TimeoutError):

@@ -76,7 +76,9 @@ class Reporter:
     """Sends one gateway's `status()` to the Supervisors. Failures are ignored: the next report follows soon."""
 
     def __init__(self, routes: Routes, limits: Limits, status: Callable[[], GatewayReport]) -> None:
-        self._routes, self._limits, self._status = routes, limits, status
+        self._routes = routes
+        self._limits = limits
+        self._status = status
         self._supervisors: list[str] = []
 
     async def run(self) -> None:

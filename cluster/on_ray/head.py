@@ -157,11 +157,21 @@ def start_head(
     output = data / "logs" / "ray-start.log"
     make_directory(output.parent)
     command = [
-        sys.executable, "-m", "trilogue.cluster.on_ray.ray_start", "start", "--head", "--node-ip-address=127.0.0.1",
-        f"--port={port}", f"--temp-dir={temp_dir}", f"--num-cpus={HEAD_CPUS}",
-        f"--object-store-memory={OBJECT_STORE_BYTES}", "--include-dashboard=false", "--include-log-monitor=false",
-        "--disable-usage-stats", "--log-style=record",
-    ]  # fmt: skip
+        sys.executable,
+        "-m",
+        "trilogue.cluster.on_ray.ray_start",
+        "start",
+        "--head",
+        "--node-ip-address=127.0.0.1",
+        f"--port={port}",
+        f"--temp-dir={temp_dir}",
+        f"--num-cpus={HEAD_CPUS}",
+        f"--object-store-memory={OBJECT_STORE_BYTES}",
+        "--include-dashboard=false",
+        "--include-log-monitor=false",
+        "--disable-usage-stats",
+        "--log-style=record",
+    ]
     # The head must read the token from its file, not from RAY_AUTH_TOKEN.
     environment = {key: value for key, value in os.environ.items() if key not in (*NOT_FOR_RAY, "RAY_AUTH_TOKEN")}
     # Let Ray start more workers at a time. Its default is HEAD_CPUS, however many cores the machine has.

@@ -42,7 +42,9 @@ class Cluster:
 
     def __init__(self, desired: Desired, known: RunFile, *, created: bool, owns_ray: bool) -> None:
         self._desired, self._known = desired, known
-        self._created, self._owns_ray, self._ended = created, owns_ray, False
+        self._created = created
+        self._owns_ray = owns_ray
+        self._ended = False
         self._pid = ownership.pid
         remember(DiscoveredSystem(self.addresses, self.token, "launch()", known.tls), desired.record.namespace)
 
@@ -182,10 +184,25 @@ def launch(
         LaunchError: The platform is unsupported, or Ray or a partition does not start within `timeout_s`.
     """
     settings = settings_of(
-        partitions=partitions, copies=copies, stores=stores, spare_sessions=spare_sessions, min_copies=min_copies,
-        keep_for=keep_for, keep_bytes=keep_bytes, data=data, listen=listen, allow_tmpfs=allow_tmpfs, name=name, on=on,
-        cpus=cpus, memory=memory, tls=tls, mutual=mutual, spread=spread, keep=keep,
-    )  # fmt: skip
+        partitions=partitions,
+        copies=copies,
+        stores=stores,
+        spare_sessions=spare_sessions,
+        min_copies=min_copies,
+        keep_for=keep_for,
+        keep_bytes=keep_bytes,
+        data=data,
+        listen=listen,
+        allow_tmpfs=allow_tmpfs,
+        name=name,
+        on=on,
+        cpus=cpus,
+        memory=memory,
+        tls=tls,
+        mutual=mutual,
+        spread=spread,
+        keep=keep,
+    )
     if spread is not None:
         warn_deprecated(f"launch(spread={spread})", spread_advice(spread))
     check_platform()

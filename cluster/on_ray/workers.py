@@ -46,7 +46,9 @@ class WorkerActor:
     """A handle to a worker that runs as a Ray actor."""
 
     def __init__(self, handle: Any, name: str, namespace: str) -> None:
-        self._handle, self._name, self._namespace = handle, name, namespace
+        self._handle = handle
+        self._name = name
+        self._namespace = namespace
         self._kill_at_s = math.inf
 
     def until_ready(self) -> None:

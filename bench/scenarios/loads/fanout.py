@@ -71,7 +71,10 @@ async def read_live(parent: Parent, target: LoadTarget, workload: Workload, mess
     verdict = Verdict()
     expected = Ledger(workload, messages).session(0)
     readings = [ReadChecker(expected, verdict) for _ in range(readers)]
-    taken, taken_ns, last_ns, deliveries = array("q"), array("q"), 0, 0
+    taken = array("q")
+    taken_ns = array("q")
+    last_ns = 0
+    deliveries = 0
 
     async def follow(subscription: Subscription, reading: ReadChecker) -> None:
         nonlocal last_ns, deliveries
@@ -174,7 +177,10 @@ async def fan_out(
             await load.submit_all(warm_up, after_burst)
             await pool.until(lambda: pool.at >= warm_up)
             async with load.clock("delivering", messages * readers):
-                await (load.submit_paced(per_s, messages) if per_s else load.submit_all(messages, after_burst))
+                if per_s:
+                    await load.submit_paced(per_s, messages)
+                else:
+                    await load.submit_all(messages, after_burst)
                 results = await pool.results()
             await load.checked_acks()
             delivery_s = (max(one.last_ns for one in results) - load.began_ns) / 1e9
@@ -218,7 +224,9 @@ def _delivery_report(
         load.verdict.add(one.verdict)
         if missing := sum(load.submitted - got for got in one.got):
             load.verdict.found("lost", f"readers of process {number} lack messages", missing)
-    numbers, submitted_ns, acked_ns = np.array(load.numbers), np.array(load.submitted_ns), np.array(load.acked_ns)
+    numbers = np.array(load.numbers)
+    submitted_ns = np.array(load.submitted_ns)
+    acked_ns = np.array(load.acked_ns)
     # A lag is measured from a message's submission, but the sender recorded that time for only some messages. For the other
     # messages, use the nearest earlier message that has a recorded time.
     taken, taken_ns = (np.concatenate(each) for each in zip(*((one.taken, one.taken_ns) for one in results), strict=True))

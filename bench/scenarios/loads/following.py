@@ -79,7 +79,9 @@ class _ArrivalChecker:
 
 async def read_pattern(parent: Parent, target: LoadTarget, workload: Workload, prefix: str, warm_up: int) -> FollowerResult:
     """Follow the workload's sessions until all messages have arrived, or until none has arrived for `STUCK_S`."""
-    checker, process, lags_ns = _ArrivalChecker(workload), psutil.Process(), array("q")
+    checker = _ArrivalChecker(workload)
+    process = psutil.Process()
+    lags_ns = array("q")
     async with target.client() as client, client.follow(f"{glob.escape(prefix)}session-*", "now") as messages:
         rss_start = rss_max = process.memory_info().rss
         last_ns = sampled_ns = 0

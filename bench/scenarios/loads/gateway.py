@@ -48,7 +48,9 @@ class RunningGateway:
 @contextlib.contextmanager
 def running(target: LoadTarget, scratch: Path) -> Iterator[RunningGateway]:
     """Run `trilogue gateway` with a new signing key during the `with` block, and issue an unrestricted token for it."""
-    secret, key, token_file = secrets.token_hex(32), scratch / "gateway.key", scratch / "gateway.token"
+    secret = secrets.token_hex(32)
+    key = scratch / "gateway.key"
+    token_file = scratch / "gateway.token"
     for file, text in ((key, secret), (token_file, target.token or "")):
         write_whole(file, text.encode(), mode=0o600)
     parse_gateway_options("0", [key], None)
@@ -117,7 +119,10 @@ class PostedReport(Report):
 
 async def post_and_send(parent: Parent, target: LoadTarget, gateway: RunningGateway, workload: Workload) -> PostedReport:
     """Alternate between batches of `send` calls and batches of numbered HTTP POSTs, with one message in flight."""
-    http, count, clock, sends_ns = await Http().open(gateway), workload.messages, time.monotonic_ns, list[int]()
+    http = await Http().open(gateway)
+    count = workload.messages
+    clock = time.monotonic_ns
+    sends_ns = list[int]()
     await http.request("PUT", "stream/posted")
     async with ClientLoad(parent, target, workload, timed_every=1) as load:
         for first in range(0, count, limits.PROBES_PER_ROUND):
@@ -208,7 +213,9 @@ async def unread(
     """Time `GET /v1/unread` in ns. Before each request, one message is sent and one read position advances."""
     parent.enter("unread", times)
     heads, positions = {f"room-{k}": 1 + k % 3 for k in range(count)}, {f"room-{k}": k % 2 for k in range(count)}
-    http, waits_ns, verdict = await Http().open(gateway), list[int](), Verdict()
+    http = await Http().open(gateway)
+    waits_ns = list[int]()
+    verdict = Verdict()
     async with target.client() as client:
         await asyncio.gather(*(client.post(session, b"1") for session, head in heads.items() for _ in range(head)))
         await http.request("POST", "read", json.dumps(positions).encode())

@@ -89,7 +89,8 @@ async def submit_all(parent: Parent, target: LoadTarget, workload: Workload, war
             while True:
                 for role, pids in roles.items():
                     memory_mib[role].append(max(map(_memory_mib, pids)))
-                parent.done += worker.cpu_percent() > 100 * limits.QUIET_CORES  # a busy worker is not hung
+                if worker.cpu_percent() > 100 * limits.QUIET_CORES:  # a busy worker is not hung
+                    parent.done += 1
                 await asyncio.sleep(1.0)
 
         async def until_handled(upto: int) -> None:
@@ -125,7 +126,10 @@ async def _verify_states(parent: Parent, client: Client, workload: Workload, ver
     for session, body, _ in workload.items(0, workload.messages):
         messages, crc = wanted.get(session, (0, 0))
         wanted[session] = messages + 1, crc32(body[: limits.BODY_BYTES_MIN], crc)
-    access, left, commits, last_us = PartitionAccess(parts_of(client), 0), sorted(wanted), 0, 0
+    access = PartitionAccess(parts_of(client), 0)
+    left = sorted(wanted)
+    commits = 0
+    last_us = 0
     while left:  # if a session never finishes, the progress timeout stops the benchmark
         some = {NAMES.commits(session): session for session in left[-limits.HEADS_SESSIONS :]}
         del left[-len(some) :]

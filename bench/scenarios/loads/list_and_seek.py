@@ -78,9 +78,15 @@ async def probe(parent: Parent, target: LoadTarget, size: int, seed: int) -> Fin
             parent.done += 1
     submitted_ns, acked_ns = np.array(sends).T
     return FindingReport(
-        messages=PROBES, seconds=float(_waits(sends).sum()) / 1e9, cpu_s={}, verdict=verdict, submitted_ns=submitted_ns,
-        acked_ns=acked_ns, pages_ns=_waits(pages), seeks_ns=_waits(seeks),
-    )  # fmt: skip
+        messages=PROBES,
+        seconds=float(_waits(sends).sum()) / 1e9,
+        cpu_s={},
+        verdict=verdict,
+        submitted_ns=submitted_ns,
+        acked_ns=acked_ns,
+        pages_ns=_waits(pages),
+        seeks_ns=_waits(seeks),
+    )
 
 
 async def _list_page(client: Client, first: int, times: list[tuple[int, int]], verdict: Verdict) -> None:

@@ -36,7 +36,9 @@ from trilogue.client import Ack
 
 DEDUPE_S: Final = 86_400
 PAGE_ENTRIES: Final = 1_000
-CLAIMED, NUMBERED, AT_RANDOM = "claimed", "numbered", ""
+CLAIMED = "claimed"
+NUMBERED = "numbered"
+AT_RANDOM = ""
 CRASHES: Final = "crashes"  # the session that the crash test sends to
 
 
@@ -200,10 +202,14 @@ async def send_by_recipe(
             reading.end()
             parent.done += 1
     return RecipeReport(
-        messages=last - warm_up, seconds=seconds, cpu_s=cpu_s | {"session": 0.0}, verdict=verdict,
-        submitted_ns=np.zeros_like(batches_ns), acked_ns=batches_ns,
+        messages=last - warm_up,
+        seconds=seconds,
+        cpu_s=cpu_s | {"session": 0.0},
+        verdict=verdict,
+        submitted_ns=np.zeros_like(batches_ns),
+        acked_ns=batches_ns,
         single_ns=np.concatenate(alone[singles // 10 :]),  # the first 10 % are warm-up
-    )  # fmt: skip
+    )
 
 
 def recipe_messages_of(workload: Workload) -> list[RecipeMessage]:
@@ -219,10 +225,21 @@ def recipe_messages_of(workload: Workload) -> list[RecipeMessage]:
 def acks_of(workload: Workload, messages: Sequence[RecipeMessage], responses: dict[int, RecipeAck], copies: int) -> Acks:
     """Convert the recipe's responses to acks for the checker."""
     acks = Acks(workload, copies)
-    acks.add([
-        Ack(one.session, responses[number].seq, SENDER, SENDER, one.n, responses[number].copies, 0, responses[number].duplicate)
-        for number, one in enumerate(messages)
-    ])  # fmt: skip
+    acks.add(
+        [
+            Ack(
+                one.session,
+                responses[number].seq,
+                SENDER,
+                SENDER,
+                one.n,
+                responses[number].copies,
+                0,
+                responses[number].duplicate,
+            )
+            for number, one in enumerate(messages)
+        ]
+    )
     return acks
 
 

@@ -33,7 +33,9 @@ async def access_cold_sessions(
     workload's remaining messages, each to a different session. Then check the last seq of every session. Read back the messages
     only for the accessed sessions and for those listed in `also`.
     """
-    verdict, pages_ns, sends_ns = Verdict(), list[int](), list[int]()
+    verdict = Verdict()
+    pages_ns = list[int]()
+    sends_ns = list[int]()
     held = np.bincount(workload.order, minlength=len(workload.names)).tolist()
     to_send = workload.order[filled:].tolist()
 

@@ -68,9 +68,14 @@ async def compare(system: LocatedSystem, where: str, bars: Bars) -> dict[str, An
     findings = comparison.findings
     await asyncio.to_thread(_report_unlisted_files, target, findings)
     return findings.report(
-        time.monotonic() - started, export=where, cluster=manifest.cluster, files=len(manifest.files),
-        messages=findings.messages, trimmed=comparison.trimmed, newer=comparison.newer,
-    )  # fmt: skip
+        time.monotonic() - started,
+        export=where,
+        cluster=manifest.cluster,
+        files=len(manifest.files),
+        messages=findings.messages,
+        trimmed=comparison.trimmed,
+        newer=comparison.newer,
+    )
 
 
 def _report_unlisted_files(target: ExportTarget, findings: Findings) -> None:
@@ -90,7 +95,10 @@ def _report_unlisted_files(target: ExportTarget, findings: Findings) -> None:
 
 class _Comparison:
     def __init__(self, target: ExportTarget, manifest: Manifest, tables: Tables, bars: Bars) -> None:
-        self._target, self._manifest, self._tables, self._bars = target, manifest, tables, bars
+        self._target = target
+        self._manifest = manifest
+        self._tables = tables
+        self._bars = bars
         self.findings = Findings()
         self.trimmed = self.newer = 0
         self._rows_total = sum(file.rows for file in manifest.files)
@@ -113,7 +121,9 @@ class _Comparison:
         """Find messages that are in several files, and stored messages that are in no file."""
         covered = coverage(ranges)
         ours = next(covered, None)
-        newer, sessions, left_out = 0, 0, 0
+        newer = 0
+        sessions = 0
+        left_out = 0
         async for session, first_seq, last_seq in self._tables.sessions(stores):
             while ours is not None and ours.session < session:
                 ours = self._covered(ours, partition, covered)

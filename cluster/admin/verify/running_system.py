@@ -43,7 +43,9 @@ async def verify(system: LocatedSystem, bars: Bars) -> dict[str, Any]:
     started = time.monotonic()
     status = await gather(system)
     responding = stores_in(status["actors"])
-    findings, partitions, log_id = Findings(), len(status["partitions"]), _log_id(system)
+    findings = Findings()
+    partitions = len(status["partitions"])
+    log_id = _log_id(system)
     async with AsyncExitStack() as stack:
         connections: dict[str, Connection] = {}
         holders: dict[int, list[str]] = {}

@@ -69,7 +69,9 @@ def verify_down(data: Path, bars: Bars) -> dict[str, Any]:
         raise DirectoryUnusable(
             f"{data} was written by an earlier release: `{shell_command_line('up', '--data', data)}` migrates it"
         )
-    findings, damaged_files, lost = Findings(), dict[str, list[str]](), 0
+    findings = Findings()
+    damaged_files = dict[str, list[str]]()
+    lost = 0
     with ExitStack() as opened:
         stores: list[ScannedStore] = []
         for number, name in enumerate(store_names(record), 1):

@@ -153,7 +153,8 @@ def launch(
             per node to survive the loss of any node. Instead of a number, you can pass one URL per store (`file://DIR`,
             `redis://HOST:PORT/DB`, `rediss://…`), as for `trilogue up --store`. Redis credentials come from
             `TRILOGUE_REDIS_USERNAME`, and `TRILOGUE_REDIS_PASSWORD` or `TRILOGUE_REDIS_PASSWORD_FILE`.
-        spare_sessions: The number of idle SessionActors that wait to take over a partition. Default: 1.
+        spare_sessions: The number of idle SessionActors that wait to take over a partition. Default: 1, or on a cluster
+            enough to take over the partitions of any node.
         min_copies: The fewest copies that a partition needs to continue when stores are missing and no spare store is left.
             With fewer copies, the partition waits. Default: `copies`.
         keep_for: Delete messages older than this: a `timedelta`, seconds, or a string such as "30d", "12h", "90m" or "45s".

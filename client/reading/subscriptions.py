@@ -366,7 +366,7 @@ class Buffer:
                 self._top_up()
                 return
             del self._not_before[messages[0].session]
-            size_bytes = sum(len(message.body) + MESSAGE_COST_BYTES for message in messages)
+            size_bytes = cost_of_messages(messages)
         self._messages.extend(messages)
         self._size_bytes += size_bytes
         self.changed.set()

@@ -165,6 +165,16 @@ async def test_a_subscription_can_start_at_a_past_or_future_time(system: System)
 
 
 @in_system
+async def test_a_subscription_from_a_future_time_counts_the_headers_of_its_first_messages(system: System):
+    client, messages = system.client, await spaced(system)
+    async with client.subscribe("s", since=time_of(messages[5], 2_000_000)) as future:
+        await asyncio.sleep(3)
+        await client.send("s", b"late", headers={"note": "x" * 5000})
+        assert (await anext(future)).body == b"late"
+        assert future._buffer._size_bytes == 0, "an empty buffer takes no room, and adds none"
+
+
+@in_system
 async def test_a_reopened_cursor_keeps_its_start_position_even_if_since_was_given_as_a_duration(system: System):
     await spaced(system)
     with tempfile.TemporaryDirectory() as directory:

@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Any
 
 import pyarrow as pa
@@ -21,8 +22,10 @@ from trilogue.actors.protocol.format.wire_messages import Code, HistoryRange, Me
 from trilogue.actors.protocol.messages import Message
 from trilogue.client import Client, InvalidRange, InvalidSession, Limits, SyncClient, Unavailable
 from trilogue.client.client import parts_of
+from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit, pack
 from trilogue.client.reading.bulk import ReadPlanner, RecordsPage, SeqRange, Window, page_problem, parse_records_page
 from trilogue.client.reading.tables import INT64_MAX, SCHEMA, Columns
+from trilogue.cluster import App
 
 
 def numbers(table: Any) -> list[int]:
@@ -128,6 +131,25 @@ async def test_an_unresponsive_store_is_bypassed_and_avoided_by_later_reads() ->
         assert SOON.hedge_ms / 1000 <= clock() - begun < SOON.request_timeout_ms / 2000
         for _ in range(3):
             await client.table("room")
+        assert (len(other.received(MessageType.RECORDS)), len(actor.received(MessageType.RECORDS))) == (2, 4)
+
+
+@in_loop
+async def test_only_the_first_of_a_clients_state_and_table_reads_waits_for_an_unresponsive_store() -> None:
+    app = App("g")
+    app.on("room", state=dict)(lambda event, ctx: None)
+    async with two_stores(limits=SOON) as (client, actor, other):
+        commits = GroupSessionNames("g", 0, 1).commits("room")
+        actor.cluster.sessions[commits] = [(SENDER, 1, pack(HandlerCommit(5, pack({"seen": 5}))))]
+        assert await app.state(client, "room") == {"seen": 5}
+        other.silent = True
+        clock = asyncio.get_running_loop().time
+        waited = []
+        for read in (partial(app.state, client), partial(app.state, client), client.table, partial(app.state, client)):
+            begun = clock()
+            assert await read("room")
+            waited.append(clock() - begun >= SOON.hedge_ms / 1000)
+        assert waited == [True, False, False, False]
         assert (len(other.received(MessageType.RECORDS)), len(actor.received(MessageType.RECORDS))) == (2, 4)
 
 

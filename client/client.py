@@ -40,7 +40,8 @@ from trilogue.client.connection.state import ClientState, ClientStateTracker, St
 from trilogue.client.direct.batches import BatchHeaders, bodies_of
 from trilogue.client.durable.forgetting import forget
 from trilogue.client.outbox.deadlines import Deadlines, check_deadline
-from trilogue.client.outbox.outbox import Outbox, SenderQueue, Waiter, as_bytes, check_size, with_headers
+from trilogue.client.outbox.outbox import Outbox, as_bytes, check_size, with_headers
+from trilogue.client.outbox.sender_queue import SenderQueue, Waiter
 from trilogue.client.outbox.sqlite_file import OutboxOnDisk
 from trilogue.client.outbox.submit_pacing import Pacer
 from trilogue.client.ownership import CLOSED, NOT_OPEN, ClientOwner

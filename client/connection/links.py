@@ -39,7 +39,9 @@ from trilogue.actors.protocol.timing.backoff import reconnect_after_s
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.connection.routes import Route, Routes
 from trilogue.client.connection.state import ClientStateTracker
-from trilogue.client.outbox.outbox import Outbox, PartitionFlow, SenderQueue
+from trilogue.client.outbox.outbox import Outbox
+from trilogue.client.outbox.partition_flow import PartitionFlow
+from trilogue.client.outbox.sender_queue import SenderQueue
 
 logger = logging.getLogger(__name__)
 

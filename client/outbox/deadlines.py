@@ -13,7 +13,8 @@ from itertools import count
 from math import isfinite
 
 from trilogue.actors.protocol.errors import GivenUp, InvalidRange, TrilogueError
-from trilogue.client.outbox.outbox import Outbox, SenderQueue, Waiter
+from trilogue.client.outbox.outbox import Outbox
+from trilogue.client.outbox.sender_queue import SenderQueue, Waiter
 
 DEADLINES_PRUNED_FROM = 1024
 

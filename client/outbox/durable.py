@@ -26,7 +26,8 @@ from typing import Any, NamedTuple
 
 from trilogue.actors.protocol.errors import ClientClosed, OutboxDiskFull, OutboxUnusable, TrilogueError, counted
 from trilogue.actors.protocol.limits import OUTBOX_DELETABLE_MAX, OUTBOX_DISK_TRIES, Limits
-from trilogue.client.outbox.outbox import GIVEN_UP_BEFORE, OnDurable, Outbox, SenderQueue, logger
+from trilogue.client.outbox.outbox import OnDurable, Outbox, logger
+from trilogue.client.outbox.sender_queue import GIVEN_UP_BEFORE, SenderQueue
 
 PIGGYBACK_QUEUES_MAX = 64
 

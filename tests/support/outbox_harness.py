@@ -11,7 +11,8 @@ from typing import Any
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Ack
 from trilogue.client.outbox.durable import FileOutbox, OutboxCommit, OutboxContents
-from trilogue.client.outbox.outbox import Outbox, SenderQueue
+from trilogue.client.outbox.outbox import Outbox
+from trilogue.client.outbox.sender_queue import SenderQueue
 
 LIMITS = Limits()
 FIRST_ID = f"{1:032x}"

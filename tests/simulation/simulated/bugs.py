@@ -60,7 +60,7 @@ from trilogue.actors.protocol.timing.backoff import ReconnectPacer
 from trilogue.actors.protocol.timing.log_clock import ClockReading, LogClock, SteadyClock
 from trilogue.client.outbox.deadlines import Deadlines
 from trilogue.client.outbox.durable import FileOutbox
-from trilogue.client.outbox.outbox import PartitionFlow
+from trilogue.client.outbox.partition_flow import PartitionFlow
 from trilogue.client.reading.subscriptions import Inbox
 
 

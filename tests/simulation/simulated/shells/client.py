@@ -23,7 +23,7 @@ from trilogue.actors.protocol.timing.backoff import ReconnectPacer
 from trilogue.client.connection.links import runs_of
 from trilogue.client.outbox.deadlines import Deadlines
 from trilogue.client.outbox.durable import FileOutbox, OutboxCommit
-from trilogue.client.outbox.outbox import SenderQueue
+from trilogue.client.outbox.sender_queue import SenderQueue
 from trilogue.client.reading.subscriptions import Inbox
 
 POLL_MS = 30

@@ -19,7 +19,7 @@ from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.protocol.limits import OUTBOX_DISK_TRIES, Limits
 from trilogue.client.outbox.deadlines import Deadlines
 from trilogue.client.outbox.durable import FileOutbox, GivenUpNumbers, OutboxCommit, OutboxContents
-from trilogue.client.outbox.outbox import SenderQueue
+from trilogue.client.outbox.sender_queue import SenderQueue
 
 
 def test_a_conflict_is_reported_for_a_message_restored_from_the_outbox_file(caplog: pytest.LogCaptureFixture) -> None:

@@ -19,7 +19,8 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Ack
 from trilogue.client.outbox.deadlines import Deadlines
 from trilogue.client.outbox.durable import FileOutbox, OutboxCommit, OutboxContents
-from trilogue.client.outbox.outbox import Outbox, SenderQueue
+from trilogue.client.outbox.outbox import Outbox
+from trilogue.client.outbox.sender_queue import SenderQueue
 
 SMALL = Limits(
     body_bytes_max=400, run_messages_max=3, submit_bytes_max=1000, in_flight_messages_max=8, in_flight_bytes_max=2000,

@@ -20,7 +20,7 @@ from trilogue.client import (
     Unavailable,
     UsageError,
 )
-from trilogue.client.outbox.outbox import Heads
+from trilogue.client.outbox.heads import Heads
 
 
 def numbers(messages: list[Any]) -> list[int]:

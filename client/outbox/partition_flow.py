@@ -1,0 +1,491 @@
+"""Decides which messages to submit to a partition next, and interprets the responses.
+
+Pure: events are method calls that receive `now`, and `PartitionFlow.take` returns what to submit. Rules:
+
+*Submissions*
+1. A message is submitted only after it is saved. An in-memory outbox counts it as saved immediately. With an outbox file, it is
+   saved once its commit returns.
+2. A *submission* is one request that carries messages to a SessionActor. Nothing is submitted before the SessionActor sends
+   OPEN, or if the SessionActor's epoch is below the highest epoch seen. After each OPEN, a queue restarts from its lowest
+   unsettled number.
+3. An unacked queue is resubmitted after 1, 3, 5, 5 … seconds, and any outcome resets this backoff. The delay restarts with each
+   ack of a submission that was sent before the queue's own. Acks of later submissions do not restart it. Such acks can arrive
+   first, because the SessionActor handles cached sessions ahead of sessions that it must look up.
+4. A submission has at most one run per queue, and queues are served round-robin, so each queue is submitted in order. A flow
+   with a `Pacer` lets new messages accumulate while its last submission has no response (``submit_pacing``).
+
+*Responses*
+5. Each number has one outcome (G5). Outcomes are reported in the order of n, so an outcome that arrives out of order is
+   buffered. Responses from an older epoch are ignored, and outcomes buffered in that epoch are dropped.
+6. After a transient refusal, the queue waits for its next retry. A permanently refused message is *given up*: the client asks
+   the SessionActor to skip the message's number, so that later messages can follow. If the message turns out to be stored, it
+   is acked instead. A message with headers is also given up if the SessionActor is too old to support headers. If the session
+   name or the sender name is refused, the queue stops.
+7. If a SessionActor expects a number that is already settled, the system has lost messages, and the queue stops.
+"""
+
+from __future__ import annotations
+
+import copy
+from bisect import bisect_right
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from math import inf
+from typing import Any, Protocol
+
+from trilogue.actors.protocol.errors import (
+    ConflictingKey,
+    ConflictingRetry,
+    ProofOfLoss,
+    ProtocolError,
+    TrilogueError,
+    VersionMismatch,
+)
+from trilogue.actors.protocol.format.headers import HEADERS_NEED_UPGRADE, HeadedBody
+from trilogue.actors.protocol.format.wire_messages import REPEATED_KEY, Code, error_of, has_moved, is_final
+from trilogue.actors.protocol.limits import ANSWERS_KEPT_MAX, Limits
+from trilogue.actors.protocol.messages import Ack
+from trilogue.actors.protocol.timing.backoff import retry_after_s
+from trilogue.client.outbox.heads import Heads
+from trilogue.client.outbox.sender_queue import GIVEN_UP_BEFORE, MESSAGE_OVERHEAD_BYTES, SenderQueue, SubmitOutcome, Waiter
+from trilogue.client.outbox.submit_pacing import Pacer
+
+_new = tuple.__new__
+
+
+class FlowOwner(Protocol):
+    """The part of `Outbox` that a flow uses. Importing that class would be circular."""
+
+    limits: Limits
+    heads: Heads
+    messages: int
+    bytes: int
+    drainers: list[Waiter]
+    new_pacer: Callable[[], Pacer]
+
+    def settled(self, queue: SenderQueue) -> None: ...
+
+    def rename(self, queue: SenderQueue) -> None: ...
+
+    def abandon(self, queue: SenderQueue) -> None: ...
+
+    def log_refusal(self, queue: SenderQueue, n: int, error: TrilogueError) -> None: ...
+
+    def wake_drainers(self) -> None: ...
+
+
+class PartitionFlow:
+    """The sender queues of one partition: builds submissions, tracks messages in flight, and handles the responses."""
+
+    def __init__(self, partition: int, outbox: FlowOwner) -> None:
+        self.partition = partition
+        self.queues: dict[tuple[str, str], SenderQueue] = {}  # By (session, sender_id).
+        self.is_open = False
+        self.takes_headers = True  # False while the SessionActor is too old for headers.
+        self.epoch = 0  # The highest epoch seen.
+        self.waiting: deque[SenderQueue] = deque()
+        self.in_flight_messages = 0
+        self.in_flight_bytes = 0
+        self.jitter = 0.0  # A random factor for retry delays.
+        self.submit_now: Callable[[SenderQueue], bool] = lambda _: False  # Set by the link; submits a lone message directly.
+        self._outbox, self._limits = outbox, outbox.limits
+        self.pacer = outbox.new_pacer()
+        self._acks: deque[tuple[float, float]] = deque(maxlen=ANSWERS_KEPT_MAX)  # (submitted at, acked at), both ascending.
+        self._watched: list[SenderQueue] = []
+
+    def add(self, queue: SenderQueue) -> None:
+        """Add a sender queue. Responses are matched to it by its session and current sender_id."""
+        queue.flow = self
+        self.queues[(queue.session, queue.sender_id)] = queue
+        self.ready(queue)
+
+    def remove(self, queue: SenderQueue) -> None:
+        """Remove a sender queue, so that responses to its current sender_id are ignored."""
+        self.queues.pop((queue.session, queue.sender_id), None)
+
+    def ready(self, queue: SenderQueue, *, first: bool = False) -> None:
+        """Schedule the queue if it has messages to submit. `first` puts it at the front, for a resubmission."""
+        if not queue.queued and queue.saved > queue.sent:
+            queue.queued = True
+            self.waiting.appendleft(queue) if first else self.waiting.append(queue)
+
+    @property
+    def busy(self) -> bool:
+        """Whether any message is in flight or held after a refusal, so that `retry` must be called."""
+        return bool(self._watched)
+
+    # ------------------------------------------------------------------ connection state
+
+    def opened(self, epoch: int) -> bool:
+        """Handle an OPEN for `epoch`. Return False if the epoch is stale, which means that the partition has moved."""
+        self.closed()
+        if epoch < self.epoch:
+            return False
+        if epoch > self.epoch:
+            for queue in self.queues.values():
+                queue.early.clear()
+        self.epoch = epoch
+        self.is_open = True
+        return True
+
+    def closed(self) -> None:
+        """Pause after a lost connection or a WAITING message. Unsettled messages are resubmitted after the next OPEN."""
+        self.is_open = False
+        self.pacer.release()
+        watched, self._watched = self._watched, []
+        for queue in watched:
+            queue.watched = queue.held = False
+            queue.tries = queue.back_to = 0
+            queue.recall(0)
+            self.ready(queue)
+        self.in_flight_messages = self.in_flight_bytes = 0
+
+    # ------------------------------------------------------------------ submissions
+
+    def take(self, now: float) -> tuple[list[list[Any]], list[list[Any]]] | None:
+        """Return the next runs for SUBMIT and numbers for GIVE_UP, or None if nothing can be submitted now."""
+        waiting = self.waiting
+        limits = self._limits
+        messages_left = limits.in_flight_messages_max - self.in_flight_messages
+        bytes_left = min(limits.submit_bytes_max, limits.in_flight_bytes_max - self.in_flight_bytes)
+        if not self.is_open or not waiting or messages_left <= 0 or bytes_left <= 0 or self.pacer.delays(now):
+            return None
+        run_messages_max, runs_max = limits.run_messages_max, min(limits.turn_runs_max, self.pacer.runs_max)
+        runs: list[list[Any]] = []
+        given_up: list[list[Any]] = []
+        again: list[SenderQueue] = []
+        while waiting and messages_left > 0 and bytes_left > 0 and len(runs) < runs_max:
+            queue = waiting.popleft()
+            queue.queued = False
+            first, upto = queue.sent, queue.saved
+            if queue.has_headers and not self.takes_headers:
+                self._refuse_headers(queue)
+            if queue.conflicted or queue.refusals or queue.stopped is not None or queue.held:
+                upto = self._submittable_upto(queue, given_up, min(messages_left, run_messages_max), now)
+                # If this queue has just added numbers to `given_up`, its other messages wait for the next submission.
+                if queue.sent != first:
+                    messages_left -= queue.sent - first
+                    bytes_left -= (queue.sent - first) * queue.overhead_bytes
+                    again.append(queue)
+                    continue
+            messages = upto - first
+            if messages <= 0:
+                continue
+            size = queue.saved_bytes - queue.sent_bytes
+            if upto != queue.saved or messages > messages_left or messages > run_messages_max or size > bytes_left:
+                messages, size = queue.fit(first, upto, min(messages_left, run_messages_max), bytes_left)
+            if queue.keys and messages > limits.keyed_run_messages_max:
+                messages, size = queue.fit(first, upto, limits.keyed_run_messages_max, bytes_left)
+            end = first + messages
+            run: list[Any]
+            if queue.keys or queue.has_headers:
+                run = [queue.session, queue.sender_id, queue.first_n + first, *queue.columns(first, end)]
+                bytes_left -= sum(len(key) for key in run[5] if key is not None) if len(run) > 5 else 0
+            else:
+                run = [queue.session, queue.sender_id, queue.first_n + first, queue.times[first:end], queue.bodies[first:end]]
+            runs.append(run)
+            self._mark_sent(queue, messages, size, now)
+            messages_left -= messages
+            bytes_left -= size + queue.overhead_bytes
+            if end < queue.saved:
+                again.append(queue)
+        for queue in again:
+            self.ready(queue)
+        if runs:
+            self.pacer.submitted(now, len(runs), has_waiting=bool(waiting))
+        return (runs, given_up) if runs or given_up else None
+
+    def take_alone(self, queue: SenderQueue, now: float) -> list[Any] | None:
+        """Return the run to submit when the outbox holds just one message, or None to fall back to `take`.
+
+        The run shares the queue's lists, so the caller must serialize it immediately.
+        """
+        if not self.is_open or queue.conflicted or queue.refusals or queue.held or queue.keys or queue.stopped is not None:
+            return None
+        if (queue.has_headers and not self.takes_headers) or not self.pacer.submits_alone(now):
+            return None
+        size = queue.size_bytes
+        queue.saved = queue.sent = 1
+        queue.saved_bytes = queue.sent_bytes = size
+        queue.tried_at = now
+        n = queue.first_n
+        if n > queue.submitted_n:
+            queue.submitted_n = n
+        self.in_flight_messages += 1
+        self.in_flight_bytes += size
+        if not queue.watched:
+            queue.watched = True
+            self._watched.append(queue)
+        if queue.has_headers:
+            return [queue.session, queue.sender_id, n, *queue.columns(0, 1)]
+        return [queue.session, queue.sender_id, n, queue.times, queue.bodies]
+
+    def _refuse_headers(self, queue: SenderQueue) -> None:
+        """Give up the queue's next messages with headers, which the SessionActor cannot read (rule 6)."""
+        contents = queue.bodies[queue.sent : min(queue.saved, queue.sent + self._limits.run_messages_max)]
+        for n, content in enumerate(contents, queue.first_n + queue.sent):
+            if type(content) is HeadedBody:
+                queue.refusals.setdefault(n, VersionMismatch(HEADERS_NEED_UPGRADE))
+
+    def _mark_sent(self, queue: SenderQueue, messages: int, size: int, now: float) -> None:
+        if queue.sent == 0:
+            queue.tried_at = now
+        queue.sent += messages
+        queue.sent_bytes += size
+        submitted_n = queue.first_n + queue.sent - 1
+        if submitted_n > queue.submitted_n:
+            queue.submitted_n = submitted_n
+        self.in_flight_messages += messages
+        self.in_flight_bytes += size
+        if not queue.watched:
+            queue.watched = True
+            self._watched.append(queue)
+
+    def _submittable_upto(self, queue: SenderQueue, given_up: list[list[Any]], messages_max: int, now: float) -> int:
+        """Return the index up to which this queue may be submitted, and add its next given-up numbers to `given_up`."""
+        if queue.stopped is not None or queue.held:
+            return 0
+        upto = queue.saved
+        if queue.conflicted:
+            upto = min(upto, queue.submitted_n - queue.first_n + 1)
+        n = queue.first_n + queue.sent
+        if n in queue.refusals and queue.sent < upto:
+            end = min(upto, queue.sent + messages_max)
+            while n in queue.refusals and queue.sent < end:
+                given_up.append([queue.session, queue.sender_id, n])
+                self._mark_sent(queue, 1, len(queue.bodies[queue.sent]) + MESSAGE_OVERHEAD_BYTES, now)
+                n += 1
+            return 0
+        refused = min((number for number in queue.refusals if number > n), default=queue.next_n)
+        return min(upto, refused - queue.first_n)
+
+    def _rewind(self, queue: SenderQueue, n: int) -> None:
+        messages, size = queue.recall(max(n - queue.first_n, 0))
+        self.in_flight_messages -= messages
+        self.in_flight_bytes -= size
+
+    def retry(self, now: float) -> float | None:
+        """Reschedule the queues whose retry delay has passed. Return when to call again, or None if nothing is in flight."""
+        if not self.is_open:
+            return None
+        next_due: float | None = None
+        still: list[SenderQueue] = []
+        acks = [*self._acks]
+        for queue in self._watched:
+            if queue.sent == 0 and not queue.held:
+                queue.watched = False
+                continue
+            still.append(queue)
+            wait_s = retry_after_s(queue.tries, self.jitter)
+            due = queue.tried_at + wait_s
+            if not queue.held and (earlier := bisect_right(acks, (queue.tried_at, inf))):
+                due = max(due, acks[earlier - 1][1] + wait_s)
+            if due <= now:
+                queue.tries += 1
+                queue.tried_at = now
+                queue.held = False
+                queue.back_to = 0
+                self._rewind(queue, queue.first_n)
+                self.ready(queue, first=True)
+                due = now + retry_after_s(queue.tries, self.jitter)
+            if next_due is None or due < next_due:
+                next_due = due
+        self._watched = still
+        return next_due
+
+    # ------------------------------------------------------------------ responses
+
+    def acked(self, now: float, epoch: int, copies: int, runs: Sequence[list[Any]], machines: int = 1) -> None:
+        """Settle acked message runs. Each is stored on `copies` disks, spread over `machines` machines. This is a hot path."""
+        if epoch < self.epoch:
+            return
+        queues = self.queues
+        outbox = self._outbox
+        heads = outbox.heads.recent
+        oldest = inf  # The earliest submission time of these runs.
+        for session, sender_id, first_n, messages, first_seq, duplicate in runs:
+            queue = queues.get((session, sender_id))
+            if queue is None:
+                continue
+            is_next = first_n == queue.first_n and 0 < messages <= queue.sent and first_seq > 0
+            if not is_next or duplicate or queue.early or queue.refusals:
+                before = queue.first_n
+                self._take_outcome(queue, first_n, SubmitOutcome(messages, first_seq, duplicate, copies, epoch, None, machines))
+                if queue.first_n != before:  # Restart the retry delay only if the queue's first message was settled.
+                    oldest, queue.tried_at = min(oldest, queue.tried_at), now
+                continue
+            sender = queue.sender
+            session = queue.session
+            seq = first_seq
+            n = first_n
+            for future in self._pop(queue, messages):
+                if future is not None and not future.done():
+                    future.set_result(_new(Ack, (session, seq, sender, sender_id, n, copies, epoch, False, machines)))
+                seq += 1
+                n += 1
+            if seq > heads.get(session, 1):
+                heads[session] = seq - 1
+            if queue.tried_at < oldest:
+                oldest = queue.tried_at
+            queue.tried_at = now
+            queue.tries = queue.back_to = 0
+            if queue.conflicted:
+                self._end_conflict(queue)
+        if oldest != inf:
+            acks = self._acks
+            while acks and acks[-1][0] >= oldest:
+                acks.pop()
+            acks.append((oldest, now))
+        self.pacer.responded(len(runs), has_waiting=bool(self.waiting))
+        if len(heads) > outbox.heads.half:
+            outbox.heads.bound()
+        if outbox.drainers:
+            outbox.wake_drainers()
+
+    def refused(self, now: float, epoch: int, runs: Iterable[list[Any]]) -> bool:
+        """Handle runs that were refused. Return True if the partition has moved and must be looked up."""
+        if epoch < self.epoch:
+            return False
+        moved = False
+        self.pacer.release()
+        for session, sender_id, first_n, messages, code, text, expected_n in runs:
+            queue = self.queues.get((session, sender_id))
+            if queue is None or queue.stopped is not None:
+                continue
+            if first_n + messages <= queue.first_n or first_n > queue.submitted_n:
+                continue  # The run is already settled, or was never submitted.
+            if code == Code.OUT_OF_ORDER:
+                self._out_of_order(queue, first_n, expected_n)
+            elif has_moved(code):
+                moved = True
+            elif not is_final(code) or code == Code.CORRUPT:  # Corruption is transient, since the store gets repaired.
+                self._hold(queue, first_n, now)
+            elif code == Code.CONFLICTING_RETRY:
+                queue.conflicted = True
+                self._take_outcome(queue, first_n, SubmitOutcome(messages, 0, False, 0, epoch, ConflictingRetry(text)))
+            elif code in (Code.MESSAGE_TOO_LARGE, Code.CONFLICTING_KEY, Code.CLOSED, Code.TOO_OLD):
+                numbers = range(max(first_n, queue.first_n), min(first_n + messages, queue.submitted_n + 1))
+                if isinstance(error := error_of(code, text), ConflictingKey):
+                    error._original_seq = expected_n
+                self.give_up(queue, [n for n in numbers if n not in queue.refusals], error)
+            else:
+                self._stop(queue, error_of(code, text))  # The session or sender name was refused, so nothing can be stored.
+        if self._outbox.drainers:
+            self._outbox.wake_drainers()
+        return moved
+
+    def give_up(self, queue: SenderQueue, numbers: Sequence[int], error: TrilogueError) -> None:
+        """Schedule a request that the SessionActor skip these message numbers. Their waiters will get `error`."""
+        if numbers:
+            queue.refusals.update(dict.fromkeys(numbers, error))
+            if numbers[0] - queue.first_n < queue.sent:
+                queue.back_to = numbers[0]
+                self._rewind(queue, numbers[0])
+            self.ready(queue, first=True)
+
+    def _out_of_order(self, queue: SenderQueue, first_n: int, expected_n: int) -> None:
+        """Handle an out-of-order refusal by resubmitting from `expected_n`.
+
+        Other runs that were already in flight get the same refusal. Those refusals are ignored.
+        """
+        if expected_n < queue.first_n:
+            text = (
+                f"session {queue.session!r}: the system expects number {expected_n} of sender {queue.sender!r}, "
+                f"but it had acked all up to {queue.first_n - 1}: stop, and run `trilogue verify`"
+            )
+            self._stop(queue, ProofOfLoss(text))
+        elif expected_n <= first_n and not queue.held and queue.back_to != expected_n:
+            queue.back_to = expected_n
+            self._rewind(queue, expected_n)
+            self.ready(queue, first=True)
+
+    def _hold(self, queue: SenderQueue, n: int, now: float) -> None:
+        """After a transient refusal, hold `n` and all later messages until the next retry."""
+        self._rewind(queue, n)
+        queue.held = True
+        queue.tried_at = now
+        if not queue.watched:
+            queue.watched = True
+            self._watched.append(queue)
+
+    def _stop(self, queue: SenderQueue, error: TrilogueError) -> None:
+        """Fail all messages of the queue and refuse new ones. Saved messages stay in the file."""
+        self._rewind(queue, queue.first_n)
+        queue.stopped = error
+        self._outbox.abandon(queue)
+        self._fail(queue, len(queue.bodies), error)
+
+    # ------------------------------------------------------------------ outcomes
+
+    def _take_outcome(self, queue: SenderQueue, first_n: int, outcome: SubmitOutcome) -> None:
+        """Handle an outcome that the fast path does not: a duplicate, an out-of-order outcome, a skip or a failure."""
+        if outcome.messages <= 0 or first_n + outcome.messages - 1 > queue.submitted_n:
+            raise ProtocolError(f"received a response for message numbers from {first_n} on, which were never submitted")
+        if first_n + outcome.messages <= queue.first_n:
+            return
+        queue.early[first_n] = outcome
+        before = queue.first_n
+        while queue.early:
+            start = next((n for n, early in queue.early.items() if n <= queue.first_n < n + early.messages), None)
+            if start is None:
+                break
+            self._next_outcome(queue, start, queue.early.pop(start))
+        for n in [n for n, early in queue.early.items() if n + early.messages <= queue.first_n]:
+            del queue.early[n]
+        if queue.first_n != before:
+            queue.tries = queue.back_to = 0
+            self._end_conflict(queue)
+
+    def _next_outcome(self, queue: SenderQueue, first_n: int, outcome: SubmitOutcome) -> None:
+        known = queue.first_n - first_n
+        messages = outcome.messages - known
+        if outcome.error is not None:
+            self._fail(queue, messages, outcome.error)
+            return
+        if outcome.first_seq == 0:
+            for n in range(queue.first_n, queue.first_n + messages):
+                text = f"number {n} of sender {queue.sender!r} in session {queue.session!r} had been given up: send it again"
+                self._fail(queue, 1, queue.refusals.get(n) or ConflictingRetry(text))
+            return
+        sender_id, n, seq = queue.sender_id, queue.first_n, outcome.first_seq + known
+        for future in self._pop(queue, messages):
+            queue.refusals.pop(n, None)
+            if future is not None and not future.done():
+                # A message is a duplicate if its key was used before, or if its number was stored before this client submitted
+                # it, as happens with a copied or restored outbox file. The client's own retries are not duplicates.
+                duplicate = outcome.duplicate == REPEATED_KEY or (bool(outcome.duplicate) and n > queue.retried_n)
+                details = outcome.copies, outcome.epoch, duplicate, outcome.machines
+                future.set_result(_new(Ack, (queue.session, seq, queue.sender, sender_id, n, *details)))
+            n, seq = n + 1, seq + 1
+        self._outbox.heads.note(queue.session, seq - 1)
+
+    def _fail(self, queue: SenderQueue, messages: int, error: TrilogueError) -> None:
+        """Fail the next `messages` messages, which are not stored and never will be."""
+        n = queue.first_n
+        is_unreported = error is not GIVEN_UP_BEFORE
+        for _, flush in queue.flushes or ():
+            flush.error = flush.error or (error if is_unreported else None)
+        for future in self._pop(queue, messages):
+            queue.refusals.pop(n, None)
+            if future is None and is_unreported:
+                self._outbox.log_refusal(queue, n, error)
+            elif future is not None and not future.done():
+                future.set_exception(copy.copy(error))
+            n += 1
+
+    def _pop(self, queue: SenderQueue, messages: int) -> list[Waiter | None]:
+        """Remove the next `messages` settled messages, update all counters, and return their waiters."""
+        sent, sent_bytes = queue.sent, queue.sent_bytes
+        futures, size = queue.pop(messages)
+        self.in_flight_messages -= sent - queue.sent
+        self.in_flight_bytes -= sent_bytes - queue.sent_bytes
+        outbox = self._outbox
+        outbox.messages -= messages
+        outbox.bytes -= size
+        if queue.batches:
+            outbox.settled(queue)
+        return futures
+
+    def _end_conflict(self, queue: SenderQueue) -> None:
+        if queue.conflicted and queue.first_n > queue.submitted_n and queue.stopped is None:
+            self._outbox.rename(queue)

@@ -50,7 +50,13 @@ from trilogue.client.outbox.heads import Heads
 from trilogue.client.outbox.sender_queue import GIVEN_UP_BEFORE, MESSAGE_OVERHEAD_BYTES, SenderQueue, SubmitOutcome, Waiter
 from trilogue.client.outbox.submit_pacing import Pacer
 
-_new = tuple.__new__
+Submission = tuple[list[list[Any]], list[list[Any]]]
+"""The runs for SUBMIT, and the numbers for GIVE_UP."""
+
+KEYS_AT = 5
+"""The index of the optional keys in a submitted run: [session, sender_id, first_n, times, bodies, keys, headers]."""
+
+_new = tuple.__new__  # Builds an `Ack` without the Python-level call of its constructor.
 
 
 class FlowOwner(Protocol):
@@ -142,58 +148,90 @@ class PartitionFlow:
 
     # ------------------------------------------------------------------ submissions
 
-    def take(self, now: float) -> tuple[list[list[Any]], list[list[Any]]] | None:
+    def take(self, now: float) -> Submission | None:
         """Return the next runs for SUBMIT and numbers for GIVE_UP, or None if nothing can be submitted now."""
-        waiting = self.waiting
         limits = self._limits
         messages_left = limits.in_flight_messages_max - self.in_flight_messages
         bytes_left = min(limits.submit_bytes_max, limits.in_flight_bytes_max - self.in_flight_bytes)
-        if not self.is_open or not waiting or messages_left <= 0 or bytes_left <= 0 or self.pacer.delays(now):
+        if not self.is_open or not self.waiting or messages_left <= 0 or bytes_left <= 0 or self.pacer.delays(now):
             return None
-        run_messages_max, runs_max = limits.run_messages_max, min(limits.turn_runs_max, self.pacer.runs_max)
+        runs, given_up = self._serve_waiting(messages_left, bytes_left, now)
+        if runs:
+            self.pacer.submitted(now, len(runs), has_waiting=bool(self.waiting))
+        return (runs, given_up) if runs or given_up else None
+
+    def _serve_waiting(self, messages_left: int, bytes_left: int, now: float) -> Submission:
+        """Take one run, or its next given-up numbers, from each waiting queue until the submission is full (rule 4)."""
+        waiting = self.waiting
+        runs_max = min(self._limits.turn_runs_max, self.pacer.runs_max)
         runs: list[list[Any]] = []
         given_up: list[list[Any]] = []
-        again: list[SenderQueue] = []
+        unfinished: list[SenderQueue] = []
         while waiting and messages_left > 0 and bytes_left > 0 and len(runs) < runs_max:
             queue = waiting.popleft()
             queue.queued = False
-            first, upto = queue.sent, queue.saved
             if queue.has_headers and not self.takes_headers:
                 self._refuse_headers(queue)
-            if queue.conflicted or queue.refusals or queue.stopped is not None or queue.held:
-                upto = self._submittable_upto(queue, given_up, min(messages_left, run_messages_max), now)
-                # If this queue has just added numbers to `given_up`, its other messages wait for the next submission.
-                if queue.sent != first:
-                    messages_left -= queue.sent - first
-                    bytes_left -= (queue.sent - first) * queue.overhead_bytes
-                    again.append(queue)
-                    continue
-            messages = upto - first
-            if messages <= 0:
+            first = queue.sent
+            upto = queue.saved
+            if queue.conflicted or queue.refusals or queue.held or queue.stopped is not None:
+                upto = queue.submittable_upto()
+            if upto <= first:
                 continue
-            size = queue.saved_bytes - queue.sent_bytes
-            if upto != queue.saved or messages > messages_left or messages > run_messages_max or size > bytes_left:
-                messages, size = queue.fit(first, upto, min(messages_left, run_messages_max), bytes_left)
-            if queue.keys and messages > limits.keyed_run_messages_max:
-                messages, size = queue.fit(first, upto, limits.keyed_run_messages_max, bytes_left)
-            end = first + messages
-            run: list[Any]
-            if queue.keys or queue.has_headers:
-                run = [queue.session, queue.sender_id, queue.first_n + first, *queue.columns(first, end)]
-                bytes_left -= sum(len(key) for key in run[5] if key is not None) if len(run) > 5 else 0
+            if queue.refusals and queue.first_n + first in queue.refusals:
+                bytes_left -= self._add_given_up(given_up, queue, upto, messages_left, now)
             else:
-                run = [queue.session, queue.sender_id, queue.first_n + first, queue.times[first:end], queue.bodies[first:end]]
-            runs.append(run)
-            self._mark_sent(queue, messages, size, now)
-            messages_left -= messages
-            bytes_left -= size + queue.overhead_bytes
-            if end < queue.saved:
-                again.append(queue)
-        for queue in again:
+                bytes_left -= self._add_run(runs, queue, upto, messages_left, bytes_left, now)
+            messages_left -= queue.sent - first
+            if queue.sent < queue.saved:
+                unfinished.append(queue)
+        for queue in unfinished:
             self.ready(queue)
-        if runs:
-            self.pacer.submitted(now, len(runs), has_waiting=bool(waiting))
-        return (runs, given_up) if runs or given_up else None
+        return runs, given_up
+
+    def _add_run(
+        self, runs: list[list[Any]], queue: SenderQueue, upto: int, messages_left: int, bytes_left: int, now: float
+    ) -> int:
+        """Add the queue's next messages below index `upto` to `runs`, as far as they fit. Return the bytes that they use."""
+        limits = self._limits
+        first = queue.sent
+        messages = upto - first
+        size = queue.saved_bytes - queue.sent_bytes
+        if upto != queue.saved or messages > messages_left or messages > limits.run_messages_max or size > bytes_left:
+            messages, size = queue.fit(first, upto, min(messages_left, limits.run_messages_max), bytes_left)
+        if queue.keys and messages > limits.keyed_run_messages_max:
+            messages, size = queue.fit(first, upto, limits.keyed_run_messages_max, bytes_left)
+        n = queue.first_n + first
+        end = first + messages
+        # This is `_mark_sent`, inlined because a submission can have thousands of runs.
+        if first == 0:
+            queue.tried_at = now
+        queue.sent = end
+        queue.sent_bytes += size
+        if n + messages > queue.submitted_n:
+            queue.submitted_n = n + messages - 1
+        self.in_flight_messages += messages
+        self.in_flight_bytes += size
+        if not queue.watched:
+            queue.watched = True
+            self._watched.append(queue)
+        if queue.keys or queue.has_headers:
+            run = [queue.session, queue.sender_id, n, *queue.columns(first, end)]
+            if len(run) > KEYS_AT:
+                size += sum(len(key) for key in run[KEYS_AT] if key is not None)
+        else:
+            run = [queue.session, queue.sender_id, n, queue.times[first:end], queue.bodies[first:end]]
+        runs.append(run)
+        return size + queue.overhead_bytes
+
+    def _add_given_up(self, given_up: list[list[Any]], queue: SenderQueue, upto: int, messages_left: int, now: float) -> int:
+        """Add the queue's next consecutive given-up numbers to `given_up`, and return the bytes that they use."""
+        first = queue.sent
+        end = min(upto, first + messages_left, first + self._limits.run_messages_max)
+        while queue.sent < end and (n := queue.first_n + queue.sent) in queue.refusals:
+            given_up.append([queue.session, queue.sender_id, n])
+            self._mark_sent(queue, 1, len(queue.bodies[queue.sent]) + MESSAGE_OVERHEAD_BYTES, now)
+        return (queue.sent - first) * queue.overhead_bytes
 
     def take_alone(self, queue: SenderQueue, now: float) -> list[Any] | None:
         """Return the run to submit when the outbox holds just one message, or None to fall back to `take`.
@@ -240,24 +278,6 @@ class PartitionFlow:
         if not queue.watched:
             queue.watched = True
             self._watched.append(queue)
-
-    def _submittable_upto(self, queue: SenderQueue, given_up: list[list[Any]], messages_max: int, now: float) -> int:
-        """Return the index up to which this queue may be submitted, and add its next given-up numbers to `given_up`."""
-        if queue.stopped is not None or queue.held:
-            return 0
-        upto = queue.saved
-        if queue.conflicted:
-            upto = min(upto, queue.submitted_n - queue.first_n + 1)
-        n = queue.first_n + queue.sent
-        if n in queue.refusals and queue.sent < upto:
-            end = min(upto, queue.sent + messages_max)
-            while n in queue.refusals and queue.sent < end:
-                given_up.append([queue.session, queue.sender_id, n])
-                self._mark_sent(queue, 1, len(queue.bodies[queue.sent]) + MESSAGE_OVERHEAD_BYTES, now)
-                n += 1
-            return 0
-        refused = min((number for number in queue.refusals if number > n), default=queue.next_n)
-        return min(upto, refused - queue.first_n)
 
     def _rewind(self, queue: SenderQueue, n: int) -> None:
         messages, size = queue.recall(max(n - queue.first_n, 0))

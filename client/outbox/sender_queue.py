@@ -151,6 +151,19 @@ class SenderQueue:
         """The number that the next enqueued message gets."""
         return self.first_n + len(self.bodies)
 
+    def submittable_upto(self) -> int:
+        """Return the index below which messages may be submitted now. A run ends before a given-up number."""
+        if self.stopped is not None or self.held:
+            return 0
+        upto = self.saved
+        if self.conflicted:
+            upto = min(upto, self.submitted_n - self.first_n + 1)
+        n = self.first_n + self.sent
+        if n in self.refusals:
+            return upto
+        refused = min((number for number in self.refusals if number > n), default=self.next_n)
+        return min(upto, refused - self.first_n)
+
     def fit(self, at: int, upto: int, messages_max: int, bytes_max: int) -> tuple[int, int]:
         """Return (count, bytes) of the messages from index `at` that fit the limits. The last one may overrun `bytes_max`."""
         messages = size = 0

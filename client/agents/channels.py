@@ -91,7 +91,8 @@ class SharedValues:
     async def _age_limit_s(self, client: Client, session: str) -> float:
         if monotonic() - self._refreshed_at > RETENTION_REFRESH_S:
             self._policy, self._refreshed_at = await client.retention(), monotonic()
-        _, keep_s, keep_bytes = self._policy
+        keep_s = self._policy.keep_s
+        keep_bytes = self._policy.keep_bytes
         if (rule := self._policy.rule_for(session)) is not None:
             if rule.last:
                 return 0.0

@@ -23,6 +23,7 @@ from trilogue.client import ConflictingRetry
 from trilogue.client.agents.threads import RecordSpan, Thread, ThreadRecord, View
 
 INTERRUPT, RESUME = "__interrupt__", "__resume__"  # These are LangGraph's names of the two channels.
+FORMAT_1_FIELDS = 6  # The fields of a `CheckpointEntry` up to `parent` (rule 4).
 
 
 class Reference(NamedTuple):
@@ -51,9 +52,14 @@ async def append(
     thread: Thread, entries: Sequence[CheckpointEntry], view: View | None, *, mark: str = "", replaces: bool = False
 ) -> RecordSpan:
     """Store the entries as one record, in the lowest format that can hold them."""
-    rows = [(*one[:6], dict(one.references), [*one.values.items()]) if one.references else one[:6] for one in entries]
+    rows = [_row_of(one) for one in entries]
     version = 2 if any(one.references for one in entries) else 1
     return (await thread.append(rows, view, mark=mark, replaces=replaces, version=version)).span
+
+
+def _row_of(entry: CheckpointEntry) -> tuple[Any, ...]:
+    row = entry[:FORMAT_1_FIELDS]
+    return (*row, dict(entry.references), [*entry.values.items()]) if entry.references else row
 
 
 async def append_for_run(thread: Thread, entry: CheckpointEntry, view: View | None, mark: str) -> RecordSpan | None:
@@ -70,7 +76,7 @@ async def append_for_run(thread: Thread, entry: CheckpointEntry, view: View | No
             raise
         if all(map(_is_interrupt, others)):
             return await append(thread, [entry], View(view.writer, n), mark=mark)
-        channels = {row[3] for one in others if (one.ns, one.id) == (entry.ns, entry.id) for row in one.writes}
+        channels = {name for one in others if (one.ns, one.id) == (entry.ns, entry.id) for name in _written_channels(one)}
         if _is_interrupt(entry) and RESUME in channels:
             return None
         raise
@@ -87,18 +93,22 @@ async def _written_by_others(view: View, records: AsyncIterator[ThreadRecord]) -
 
 
 def _is_interrupt(entry: CheckpointEntry) -> bool:
-    return not entry.checkpoint and {row[3] for row in entry.writes} == {INTERRUPT}
+    return not entry.checkpoint and _written_channels(entry) == {INTERRUPT}
+
+
+def _written_channels(entry: CheckpointEntry) -> set[str]:
+    return {channel for _, _, _, channel, _ in entry.writes}
 
 
 def entries_of(record: ThreadRecord) -> list[CheckpointEntry]:
     """Decode a record."""
     entries = []
     for row in record.value:
-        references, values = row[6:] or ({}, ())
+        references, values = row[FORMAT_1_FIELDS:] or ({}, ())
         decoded = {
             name: Reference(*fields)._replace(span=span and RecordSpan(*span)) for name, (*fields, span) in references.items()
         }
-        entries.append(CheckpointEntry(*row[:6])._replace(references=decoded, values=dict(values)))
+        entries.append(CheckpointEntry(*row[:FORMAT_1_FIELDS])._replace(references=decoded, values=dict(values)))
     return entries
 
 

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Itera
 from contextlib import contextmanager
 from functools import lru_cache, partial
 from time import time
-from typing import Any
+from typing import Any, NamedTuple
 
 from trilogue.client import Client, SyncClient, UsageError
 from trilogue.client.agents.channels import SharedValues, next_text_version, split, unify_versions
@@ -172,7 +172,7 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
 
         The write counts as pending even while the entry is being serialized, so reads in this process wait for it.
         """
-        with pending_writes(self._prefix + _place(config)[0]).writing(checkpoint_id or "") as finish:
+        with pending_writes(self._prefix + _place(config).thread_id).writing(checkpoint_id or "") as finish:
             entry, unchanged = serialize(config)
 
             async def work(client: Client) -> RunnableConfig:
@@ -245,7 +245,11 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
         client: Client,
     ) -> Iterator[CheckpointTuple]:
         config = config or {}
-        thread_id, wanted, below = _place(config)[0], get_checkpoint_id(config), get_checkpoint_id(before) if before else None
+        thread_id, wanted, below = (
+            _place(config).thread_id,
+            get_checkpoint_id(config),
+            get_checkpoint_id(before) if before else None,
+        )
         thread = self._thread(client, thread_id)
 
         async def matching(records: Records) -> Sequence[CheckpointEntry]:
@@ -284,7 +288,8 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
                         raise _values_trimmed(thread_id)
                     saved = self._tuple(thread_id, complete)
                     for channel in [*left]:
-                        found[channel]["writes"][:0] = [write for write in saved.pending_writes or () if write[1] == channel]
+                        writes = [(task, name, value) for task, name, value in saved.pending_writes or () if name == channel]
+                        found[channel]["writes"][:0] = writes
                         if channel in saved.checkpoint["channel_values"]:
                             found[channel]["seed"] = saved.checkpoint["channel_values"][channel]
                             left.remove(channel)
@@ -296,7 +301,8 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
                 raise UsageError(f"{text}: delete the thread, and use no retention with a DeltaChannel")
             return found
 
-        return (await thread.read(walk))[0]
+        histories, _ = await thread.read(walk)
+        return histories
 
     async def _prune(self, thread_ids: Sequence[str], strategy: str, client: Client) -> None:
         if isinstance(thread_ids, str) or strategy not in ("keep_latest", "delete"):
@@ -329,7 +335,8 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
         if there:
             raise UsageError(f"thread {target_id!r} is not empty: delete it first, or copy to another one")
         view, copies = View(new_id(), n), dict[RecordSpan, RecordSpan]()
-        for record in reversed((await self._read(self._thread(client, source_id), whole))[0]):
+        source, _ = await self._read(self._thread(client, source_id), whole)
+        for record in reversed(source):
             entries = [relocated(one, copies) for one in entries_of(record)]
             copies[record.span] = await append(target, entries, view, mark=record.mark)
 
@@ -342,7 +349,7 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
         rest, references, values, unchanged = (
             (checkpoint, {}, {}, set[str]()) if self._whole_checkpoints else split(checkpoint, new_versions, dump)
         )
-        ns, parent = _place(config)[1], get_checkpoint_id(config)
+        ns, parent = _place(config).ns, get_checkpoint_id(config)
         return CheckpointEntry(ns, checkpoint["id"], (), dump(rest), dump(metadata), parent, references, values), unchanged
 
     def _of_writes(
@@ -350,7 +357,7 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
     ) -> tuple[CheckpointEntry, set[str]]:
         dump = self.serde.dumps_typed
         rows = [(path, task_id, WRITES_IDX_MAP.get(name, k), name, dump(value)) for k, (name, value) in enumerate(writes)]
-        return CheckpointEntry(_place(config)[1], config["configurable"]["checkpoint_id"], rows), set()
+        return CheckpointEntry(_place(config).ns, config["configurable"]["checkpoint_id"], rows), set()
 
     def _tuple(self, thread_id: str, entry: CheckpointEntry) -> CheckpointTuple:
         rows: dict[tuple[str, int], Any] = {}
@@ -384,11 +391,16 @@ def _values_trimmed(thread_id: str) -> UsageError:
     return UsageError(f"{text}: delete the thread to use it again, and shorten threads with prune instead of trim")
 
 
-def _place(config: RunnableConfig) -> tuple[str, str]:
+class _Place(NamedTuple):
+    thread_id: str
+    ns: str
+
+
+def _place(config: RunnableConfig) -> _Place:
     """Return the thread id and the checkpoint namespace of a config."""
     if "thread_id" not in config.get("configurable", {}):
         raise UsageError('this saver reads one thread at a time: pass {"configurable": {"thread_id": …}}')
-    return str(config["configurable"]["thread_id"]), config["configurable"].get("checkpoint_ns") or ""
+    return _Place(str(config["configurable"]["thread_id"]), config["configurable"].get("checkpoint_ns") or "")
 
 
 def _config(thread_id: str, ns: str, checkpoint_id: str) -> RunnableConfig:

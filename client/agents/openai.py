@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Callable
 from contextvars import ContextVar
 from functools import lru_cache, partial
 from itertools import dropwhile
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from trilogue.client import Client, ConflictingRetry, SyncClient
 from trilogue.client.agents.threads import Thread, ThreadRecord, View, new_id, run_on
@@ -25,8 +25,14 @@ if TYPE_CHECKING:
 
 COMPACTION_ATTEMPTS_MAX = 3
 
-_summary: ContextVar[tuple[TrilogueSession, list[str]] | None] = ContextVar("summary", default=None)
-"""A session and a list. While this is set, the session's `add_items` collects items in the list instead of storing them."""
+
+class _Summary(NamedTuple):
+    session: TrilogueSession
+    items: list[str]
+
+
+_summary: ContextVar[_Summary | None] = ContextVar("summary", default=None)
+"""While this is set, its session's `add_items` collects items in its list instead of storing them."""
 
 
 class TrilogueSession:
@@ -71,8 +77,8 @@ class TrilogueSession:
 
     async def add_items(self, items: list[TResponseInputItem]) -> None:
         """Append the items atomically."""
-        if (summary := _summary.get()) and summary[0] is self:
-            summary[1].extend(json.dumps(item) for item in items)
+        if (summary := _summary.get()) and summary.session is self:
+            summary.items.extend(json.dumps(item) for item in items)
         elif items:
             await self._append([json.dumps(item) for item in items], self._view)
 
@@ -129,7 +135,7 @@ class TrilogueSession:
         Raises `ConflictingRetry`, and changes nothing, if another client has removed or compacted items meanwhile.
         """
         summary: list[str] = []
-        token = _summary.set((self, summary))
+        token = _summary.set(_Summary(self, summary))
         try:
             await self.add_items(items)  # Go through `add_items`, because a subclass may transform the items.
         finally:

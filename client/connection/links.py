@@ -74,7 +74,7 @@ def runs_of(session: str, raw: Any) -> list[Run]:
 
 def delivery_of(raw: Any) -> Delivery:
     """Parse the runs of a DELIVER message. Raises `ValueError`, `TypeError` or `IndexError` if they are malformed."""
-    session = raw[0][1]
+    _, session, *_ = raw[0]
     runs = runs_of(session, raw)
     messages: list[Message] = []
     first_seq = next_seq = runs[0].first_seq
@@ -417,21 +417,23 @@ class PartitionLink:
             self.connection = connection  # This message arrived before `connect` returned.
         now = self._heard_at = self._loop.time()
         try:
-            if message[0] == ACKED:
+            message_type = message[0]
+            if message_type == ACKED:
                 _, epoch, copies, runs, machines = message
                 self.flow.acked(now, epoch, copies, runs, machines)
                 self._proven = True
                 if self.flow.waiting:
                     self.pump()
-            elif message[0] == RETURNED and self.callers is not None:
-                self.callers.returned(message[1])
+            elif message_type == RETURNED and self.callers is not None:
+                _, results, *_ = message
+                self.callers.returned(results)
             else:
-                self._dispatch(connection, message)
+                self._dispatch(connection, message_type, message)
         except (ValueError, TypeError, IndexError, KeyError, AttributeError) as error:
             raise ProtocolError(f"message {message[:1]} has an unknown shape: {error}") from error
 
-    def _dispatch(self, connection: Connection, message: list[Any]) -> None:
-        match message[0]:
+    def _dispatch(self, connection: Connection, message_type: int, message: list[Any]) -> None:
+        match message_type:
             case MessageType.DELIVER:
                 _, numbers, raw = message
                 readers = [reader for reader in map(self.readers.get, numbers) if reader is not None]
@@ -455,9 +457,11 @@ class PartitionLink:
                 if number in self.readers:
                     self.readers[number].changed(session)
             case MessageType.ASKED if self.on_asked is not None:
-                self.on_asked(connection, *message[1:])
+                _, ticket, session, number, body = message
+                self.on_asked(connection, ticket, session, number, body)
             case MessageType.GRANTED if self.on_granted is not None:
-                self.on_granted(*message[1:])
+                _, name, permits = message
+                self.on_granted(name, permits)
             case MessageType.OPEN:
                 _, partition, epoch, _, _ = message
                 self._on_open(connection, partition, epoch)

@@ -14,7 +14,7 @@ import contextlib
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence, Set
 from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgpack
 
@@ -57,6 +57,13 @@ BatchHeaders = Headers | Sequence[Headers | None] | None
 """One set of headers for all messages of a batch, or a list with one set per message."""
 
 
+class _Unanswered(NamedTuple):
+    """A keyless batch that got no response (rule 3)."""
+
+    call: bytes  # The digest of the call's arguments.
+    channel: Channel
+
+
 def bodies_of(bodies: Iterable[bytes]) -> list[bytes]:
     """Copy a batch's bodies into a list, stopping as soon as there are too many. Raises `TypeError`."""
     if isinstance(bodies, bytes | bytearray | memoryview | str | Mapping | Set) or not isinstance(bodies, Iterable):
@@ -81,7 +88,7 @@ class Batches:
 
     def __init__(self, links: Links, outbox: Outbox, mutations: MutationSender) -> None:
         self._links, self._outbox, self._mutations = links, outbox, mutations
-        self._unanswered = deque[tuple[bytes, Channel]](maxlen=UNANSWERED_BATCHES_MAX)  # (digest of the call, its channel)
+        self._unanswered = deque[_Unanswered](maxlen=UNANSWERED_BATCHES_MAX)
 
     async def send(
         self, session: str, bodies: list[bytes], sender: str, expected_seq: int | None, key: str | None, headers: BatchHeaders
@@ -159,14 +166,14 @@ class Batches:
     async def _send_on_channel(self, mutation: Mutation, sender: str) -> tuple[str, MutationResult]:
         """Send a batch without a key (rule 3), and return its sender id and the response."""
         call = _digest_of_call(mutation, sender) if self._unanswered else b""
-        earlier = next((entry for entry in self._unanswered if entry[0] == call), None)
+        earlier = next((entry for entry in self._unanswered if entry.call == call), None)
         if earlier is not None:
             self._unanswered.remove(earlier)
-        channel = earlier[1] if earlier is not None else self._mutations.take_channel()
+        channel = earlier.channel if earlier is not None else self._mutations.take_channel()
         try:
             result = await self._mutations.on_channel(channel, mutation, sender)
         except BaseException:
-            self._unanswered.append((call or _digest_of_call(mutation, sender), channel))
+            self._unanswered.append(_Unanswered(call or _digest_of_call(mutation, sender), channel))
             raise
         if earlier is None and result.outcome == MutationOutcome.DUPLICATE:  # This call's own retry was the duplicate.
             result = result._replace(outcome=MutationOutcome.DONE)

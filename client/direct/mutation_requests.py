@@ -167,4 +167,4 @@ class MutationSender:
 
 
 def _numbered(mutation: Mutation, sender_id: str, n: int) -> Mutation:
-    return Mutation(mutation.session, mutation.action, sender_id, n, time_ns() // 1000, *mutation[5:])
+    return mutation._replace(sender_id=sender_id, n=n, sent_at_us=time_ns() // 1000)

@@ -16,6 +16,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
+from typing import NamedTuple
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import HistoryTrimmed, InvalidRange, InvalidSession, SessionClosed, Unavailable
@@ -57,12 +58,17 @@ class MemberPositions:
         return session in self.positions.get(partition_of(session, self.partitions), ())
 
 
+class _Cached(NamedTuple):
+    known: MemberPositions
+    weight: int  # Estimated memory use, counted in read positions.
+
+
 class Positions:
     """Reads and writes members' read positions for one client."""
 
     def __init__(self, history: History, mutations: MutationSender) -> None:
         self._history, self._mutations, self._limits = history, mutations, history.links.limits
-        self._kept = OrderedDict[str, tuple[MemberPositions, int]]()  # An LRU cache of (positions, weight) by member.
+        self._kept = OrderedDict[str, _Cached]()  # An LRU cache, by member.
         self._weight = 0
 
     async def unread(self, member: str, may_read: Callable[[str], object] | None) -> dict[str, int]:
@@ -112,7 +118,7 @@ class Positions:
 
     async def _load(self, member: str) -> MemberPositions:
         session, partitions = check_session(POSITIONS + check_sender(member)), await self._history.links.partitions()
-        known, limits = self._kept[member][0] if member in self._kept else MemberPositions(partitions), self._limits
+        known, limits = self._kept[member].known if member in self._kept else MemberPositions(partitions), self._limits
         while True:
             try:
                 runs, head = await self._history.page(session, known.upto, limits.history_messages_max)
@@ -127,8 +133,11 @@ class Positions:
                 return known
 
     def _keep(self, member: str, known: MemberPositions) -> None:
-        weight = known.count + 2 * len(known.positions) + 4  # Estimated memory use, counted in read positions.
-        self._weight += weight - self._kept.pop(member, (known, 0))[1]
-        self._kept[member] = known, weight
+        weight = known.count + 2 * len(known.positions) + 4
+        if (replaced := self._kept.pop(member, None)) is not None:
+            self._weight -= replaced.weight
+        self._kept[member] = _Cached(known, weight)
+        self._weight += weight
         while self._weight > self._limits.positions_kept_max:
-            self._weight -= self._kept.popitem(last=False)[1][1]
+            _, oldest = self._kept.popitem(last=False)
+            self._weight -= oldest.weight

@@ -93,9 +93,11 @@ class Writes:
 
     def post(self, partition: int, session: str, sender_id: str, first_n: int, bodies: list[Any], notify: OnOutcome) -> None:
         """Enqueue a run, as a list of `Content`, for a session of this partition. Its size must not exceed `body_bytes_max`."""
-        run = [session, sender_id, first_n, [time_ns() // 1000] * len(bodies), bodies]
+        times = [time_ns() // 1000] * len(bodies)
         if len(bodies) > 1 or type(bodies[0]) is not bytes:
-            run[4:] = run_columns(bodies, [])
+            run = [session, sender_id, first_n, times, *run_columns(bodies, [])]
+        else:
+            run = [session, sender_id, first_n, times, bodies]
         self._waiting[partition].append((run, notify))
         if partition not in self._due:
             self._due.add(partition)
@@ -175,14 +177,24 @@ class Writes:
         """Dequeue the runs of the next WRITE, which holds at most one run per session and sender."""
         runs: dict[tuple[str, str], list[Any]] = {}
         callbacks: list[OnOutcome] = []
-        room, items = self._limits.submit_bytes_max, len(waiting[0][0])
-        while waiting and room > 0 and len(run := waiting[0][0]) == items and (sender := (run[0], run[1])) not in runs:
-            run, notify = waiting.popleft()
+        room = self._limits.submit_bytes_max
+        first_run, _ = waiting[0]
+        has_headers = len(first_run) > RUN_ITEMS
+        while waiting and room > 0:
+            run, notify = waiting[0]
+            if (len(run) > RUN_ITEMS) != has_headers:  # rule 4
+                break
+            if has_headers:
+                session, sender_id, _, _, bodies, _, headers = run
+                room -= sum(map(len, headers))
+            else:
+                session, sender_id, _, _, bodies = run
+            if (sender := (session, sender_id)) in runs:
+                break
+            waiting.popleft()
             runs[sender] = run
             callbacks.append(notify)
-            room -= RECORD_OVERHEAD_BYTES + MESSAGE_OVERHEAD_BYTES * len(run[4]) + sum(map(len, run[4]))
-            if items > RUN_ITEMS:
-                room -= sum(map(len, run[-1]))
+            room -= RECORD_OVERHEAD_BYTES + MESSAGE_OVERHEAD_BYTES * len(bodies) + sum(map(len, bodies))
         return [*runs.values()], callbacks
 
 

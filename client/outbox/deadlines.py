@@ -77,7 +77,7 @@ class Deadlines:
         request = GiveUpRequest(queue, queue.next_n - 1 + queue.shift, waiter, f"had no answer within {deadline_s:g} s")
         heappush(self._due, (due, next(self._order), request))
         if len(self._due) > self._prune_at:
-            self._due = [entry for entry in self._due if not entry[2].has_outcome]
+            self._due = [(at, order, one) for at, order, one in self._due if not one.has_outcome]
             heapify(self._due)
             self._prune_at = max(DEADLINES_PRUNED_FROM, 2 * len(self._due))
 
@@ -98,8 +98,11 @@ class Deadlines:
 
     def expire(self, now: float) -> float | None:
         """Give up the expired messages. Return when to call again, or None if no deadline remains."""
-        while self._due and self._due[0][0] <= now:
-            due, _, request = heappop(self._due)
+        while self._due:
+            due, _, request = self._due[0]
+            if due > now:
+                return due
+            heappop(self._due)
             if request.has_outcome or request.queue.stopped is not None:
                 continue
             if request.was_submitted is None:
@@ -110,7 +113,7 @@ class Deadlines:
                 request.notify(may_be_stored=True)
             else:
                 heappush(self._due, (now + self._settle_s, next(self._order), request))
-        return self._due[0][0] if self._due else None
+        return None
 
     def _give_up(self, request: GiveUpRequest) -> None:
         queue, n = request.queue, request.n

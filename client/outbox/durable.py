@@ -95,6 +95,13 @@ class QueueSlice(NamedTuple):
     size_bytes: int
 
 
+class _Saver(NamedTuple):
+    """A `when_saved` call. `notify` runs once `FileOutbox._marks_done` reaches `marks`."""
+
+    marks: int
+    notify: OnDurable
+
+
 class GivenUpNumbers:
     """Tracks which given-up message numbers must be written to the file, and which can be deleted from it."""
 
@@ -159,7 +166,7 @@ class GivenUpNumbers:
 
     def drop(self) -> None:
         """Forget the given-up numbers of unsaved messages that were removed from their sender queues."""
-        self._waiting = [one for one in self._waiting if one[1] - one[0].shift < one[0].next_n]
+        self._waiting = [(queue, place, notify) for queue, place, notify in self._waiting if place - queue.shift < queue.next_n]
 
     def committed(self, error: TrilogueError | None) -> None:
         """Notify the waiters of the finished commit. After an error nothing more is written, so all waiters get the error."""
@@ -200,8 +207,7 @@ class FileOutbox(Outbox):
         self._in_flight: tuple[OutboxCommit, list[QueueSlice], int] | None = None
         self._awaits_space = False  # True while a commit that found the disk full waits for its retry.
         self._marks_done = 0  # How many times a commit has saved a sender queue completely.
-        # (count, callback) for each `when_saved` call. The callback runs once `_marks_done` reaches the count.
-        self._savers: deque[tuple[int, OnDurable]] = deque()
+        self._savers: deque[_Saver] = deque()
         self._rows: list[QueueRow] = []  # Final rows of retired or stopped sender queues, for the next commit.
         self._retired = False  # True if the file has rows of retired sender queues.
         self._released: list[FileBatch] = []  # Batches whose messages the next commit stores under new numbers.
@@ -237,7 +243,7 @@ class FileOutbox(Outbox):
                 self._restore_run(batch, run, numbers)
             if not batch.unsettled:
                 self._now_deletable(batch)
-            elif batch.messages < sum(len(run[5]) for run in runs):
+            elif batch.messages < sum(len(bodies) for _, _, _, _, _, bodies, *_ in runs):
                 self._partly_settled[batch] = False
         self._given_up.found(stored.given_up)
         for session, sender, outbox_id, n in stored.given_up:
@@ -330,7 +336,7 @@ class FileOutbox(Outbox):
         if prunable:
             rows += self._rows_of(dict.fromkeys(queue for one in prunable for queue in one.queues))
         forget = self._retired and self._live == 0 and not saving
-        self._retired = (self._retired or any(row[4] for row in rows)) and not forget
+        self._retired = (self._retired or any(retired for _, _, _, _, retired in rows)) and not forget
         if saving:
             self._next_batch += 1
             self._live += 1
@@ -406,8 +412,8 @@ class FileOutbox(Outbox):
             if queue.outbox_id == outbox_id and queue.stopped is None:  # Skip queues that were renumbered or stopped meanwhile.
                 self.saved(queue, messages, size)
         self._marks_done += marks
-        while self._savers and self._savers[0][0] <= self._marks_done:
-            self._savers.popleft()[1](None)
+        while self._savers and self._savers[0].marks <= self._marks_done:
+            self._savers.popleft().notify(None)
         confirming, self._confirming = self._confirming, []
         for notify in confirming:
             notify(None)
@@ -418,12 +424,14 @@ class FileOutbox(Outbox):
 
     def when_saved(self, notify: OnDurable) -> None:
         """Call `notify` once all messages enqueued so far are in the file, or with the error that prevents this."""
-        in_flight = self._in_flight[2] if self._in_flight is not None else 0
-        target = self._marks_done + in_flight + len(self.dirty)
+        target = self._marks_done + len(self.dirty)
+        if self._in_flight is not None:
+            _, _, marks = self._in_flight
+            target += marks
         if self.failed is not None or target == self._marks_done:
             notify(self.failed)
         else:
-            self._savers.append((target, notify))
+            self._savers.append(_Saver(target, notify))
 
     def confirm(self, name: str, session: str, seq: int, notify: OnDurable) -> None:
         """Advance the named reader's cursor to `seq`, and call `notify` when that is durable."""
@@ -474,21 +482,30 @@ class FileOutbox(Outbox):
             if one.queue in in_file or one.queue.outbox_id != one.outbox_id or not one.queue.batches:
                 kept.append((one, run))
             else:
-                self._settle_part(one.queue.batches.pop()[1])
+                _, batch = one.queue.batches.pop()
+                self._settle_part(batch)
         refused = self.refuse_unsaved([queue for queue in self.queues.values() if queue not in in_file], error)
         self.dirty = [queue for queue in self.dirty if queue.dirty]
         self._given_up.drop()
-        ends = {(queue.session, queue.sender, queue.outbox_id): queue.next_n for queue in self.queues.values()}
         commit = commit._replace(
             batch_id=commit.batch_id if kept else 0,
             runs=[run for _, run in kept],
-            given_up=tuple(row for row in commit.given_up if row[3] < ends.get(row[:3], row[3] + 1)),
+            given_up=self._without_freed(commit.given_up),
             outbox_id=commit.outbox_id or self._stored_id,  # Force a write: only a write shows whether there is space.
         )
         self._in_flight = commit, [one for one, _ in kept], marks
         self._fail_callbacks(error)
         self.wake()
         return refused
+
+    def _without_freed(self, rows: Iterable[NumberRow]) -> tuple[NumberRow, ...]:
+        """Omit the numbers of refused messages, because later messages reuse them."""
+        ends = {(queue.session, queue.sender, queue.outbox_id): queue.next_n for queue in self.queues.values()}
+        return tuple(
+            (session, sender, outbox_id, n)
+            for session, sender, outbox_id, n in rows
+            if n < ends.get((session, sender, outbox_id), n + 1)
+        )
 
     def _fail(self, error: TrilogueError) -> None:
         """After a disk failure, fail all unsaved messages and accept no new ones. Saved messages are still sent."""
@@ -517,11 +534,15 @@ class FileOutbox(Outbox):
 
     def settled(self, queue: SenderQueue) -> None:
         """Release the batches in which all messages of this sender queue are now settled."""
-        batches, first_n = queue.batches, queue.first_n
-        while batches and batches[0][0] < first_n:
-            self._settle_part(batches.popleft()[1])
-        if batches and isinstance(batch := batches[0][1], FileBatch):  # The next batch may now be partly settled.
-            self._partly_settled.setdefault(batch, False)
+        batches = queue.batches
+        while batches:
+            last_n, batch = batches[0]
+            if last_n >= queue.first_n:
+                if isinstance(batch, FileBatch):  # The next batch may now be partly settled.
+                    self._partly_settled.setdefault(batch, False)
+                return
+            batches.popleft()
+            self._settle_part(batch)
 
     def _settle_part(self, batch: Any) -> None:
         assert isinstance(batch, FileBatch)

@@ -216,7 +216,7 @@ class PartitionFlow:
             queue.watched = True
             self._watched.append(queue)
         if queue.keys or queue.has_headers:
-            run = [queue.session, queue.sender_id, n, *queue.columns(first, end)]
+            run: list[Any] = [queue.session, queue.sender_id, n, *queue.columns(first, end)]
             if len(run) > KEYS_AT:
                 size += sum(len(key) for key in run[KEYS_AT] if key is not None)
         else:
@@ -299,7 +299,8 @@ class PartitionFlow:
             wait_s = retry_after_s(queue.tries, self.jitter)
             due = queue.tried_at + wait_s
             if not queue.held and (earlier := bisect_right(acks, (queue.tried_at, inf))):
-                due = max(due, acks[earlier - 1][1] + wait_s)
+                _, acked_at = acks[earlier - 1]
+                due = max(due, acked_at + wait_s)
             if due <= now:
                 queue.tries += 1
                 queue.tried_at = now
@@ -353,7 +354,10 @@ class PartitionFlow:
                 self._end_conflict(queue)
         if oldest != inf:
             acks = self._acks
-            while acks and acks[-1][0] >= oldest:
+            while acks:
+                submitted_at, _ = acks[-1]
+                if submitted_at < oldest:
+                    break
                 acks.pop()
             acks.append((oldest, now))
         self.pacer.responded(len(runs), has_waiting=bool(self.waiting))

@@ -276,5 +276,9 @@ class SenderQueue:
     def _notify_flushes(self) -> None:
         assert self.flushes is not None
         first = self.first_n + self.shift
-        while self.flushes and self.flushes[0][0] < first:
-            self.flushes.pop(0)[1].passed()
+        while self.flushes:
+            place, flush = self.flushes[0]
+            if place >= first:
+                break
+            del self.flushes[0]
+            flush.passed()

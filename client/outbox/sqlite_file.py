@@ -182,10 +182,10 @@ class OutboxFile:
         for payload, crc in execute("SELECT payload, crc FROM batches WHERE id = ?", (number,)).fetchall():
             if crc32(payload) != crc:
                 return  # The next `load` reports the damage.
-            for session, sender, outbox_id, first_n, *columns in _runs(self.path, number, payload, crc):
+            for session, sender, outbox_id, first_n, times, *more in _runs(self.path, number, payload, crc):
                 (next_n,) = execute(_NEXT_N, (session, sender, outbox_id)).fetchone() or (1,)
-                if (settled := max(0, next_n - first_n)) < len(columns[0]):
-                    left.append([session, sender, outbox_id, first_n + settled, *(one[settled:] for one in columns)])
+                if (settled := max(0, next_n - first_n)) < len(times):
+                    left.append([session, sender, outbox_id, first_n + settled, *(one[settled:] for one in (times, *more))])
             self._put_batch(number, left, "REPLACE")
 
     def scrub(self) -> None:

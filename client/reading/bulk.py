@@ -69,6 +69,20 @@ class RecordsPage(NamedTuple):
     size_bytes: int
     gone: tuple[str, int] | None  # Set if the next run was trimmed: its session and the first available seq.
 
+    def trimmed_to(self, session: str) -> int | None:
+        """Return the session's first available seq if the page ends at a trimmed run of that session."""
+        if self.gone is None:
+            return None
+        trimmed_session, first_available = self.gone
+        return first_available if trimmed_session == session else None
+
+
+class Holders(NamedTuple):
+    """The last committed frame of a partition, and the stores that hold the whole partition."""
+
+    committed: int
+    addresses: list[str]
+
 
 class ReadPlanner:
     """Splits seq ranges into requests of about `page_bytes` each, and selects the runs to return from the responses. Pure."""
@@ -136,8 +150,8 @@ class ReadPlanner:
                     self._next_seq = last + 1
                 at += 1
             if self._next_seq <= piece.last:
-                if at == len(runs) and page.gone is not None and page.gone[0] == piece.session:
-                    self._pass_over(*page.gone)
+                if at == len(runs) and (first_available := page.trimmed_to(piece.session)) is not None:
+                    self._pass_over(piece.session, first_available)
                 again = HistoryRange(piece.session, self._next_seq - 1, piece.last, True)
                 rest = [Window(again, upto)] if again.after < again.last else []
                 return taken, [*rest, *pending[k + 1 :]]
@@ -179,7 +193,7 @@ def page_problem(pending: list[Window], page: RecordsPage) -> str | None:
     if not piece.inside:
         return None  # It is possible that no run begins in this seq range.
     first = page.runs[0] if page.runs else None
-    if first is None and page.gone is not None and page.gone[0] == piece.session and page.gone[1] > piece.after + 1:
+    if first is None and (first_available := page.trimmed_to(piece.session)) is not None and first_available > piece.after + 1:
         return None
     if first is None or first.session != piece.session or not 0 <= piece.after + 1 - first.first_seq < len(first.bodies):
         return f"no record of session {piece.session!r} after {piece.after} was returned, though it reaches seq {piece.last}"
@@ -196,7 +210,7 @@ class PartitionStores:
         self._host = host
         self._hedge_s, self._penalty_s = links.limits.hedge_ms / 1000, links.limits.request_timeout_ms / 1000
         self._clock = asyncio.get_running_loop().time
-        self._holders: tuple[int, list[str]] | None = None
+        self._holders: Holders | None = None
         self._failed: set[str] = set()
         self._holders_lock = asyncio.Lock()
 
@@ -207,8 +221,10 @@ class PartitionStores:
             named = None
             try:
                 named = await self._load_holders()
-                upto = () if message_type == MessageType.FRAMES else named[:1]  # A FRAMES request carries its own upper bound.
-                self.serving, response = await self._first_response(named[1], message_type, self._partition, *upto, *items)
+                # A FRAMES request carries its own upper bound.
+                upto = () if message_type == MessageType.FRAMES else (named.committed,)
+                request = message_type, self._partition, *upto, *items
+                self.serving, response = await self._first_response(named.addresses, *request)
                 try:
                     return read(response)
                 except Unavailable:
@@ -229,21 +245,21 @@ class PartitionStores:
 
     async def committed(self) -> int:
         """Return the last committed frame. No request reads beyond that frame."""
-        return (await self._load_holders())[0]
+        return (await self._load_holders()).committed
 
     async def addresses(self) -> list[str]:
         """Return the addresses of the stores. Raises `Unavailable` if no store holds the partition by the deadline."""
-        return (await self._load_holders())[1]
+        return (await self._load_holders()).addresses
 
-    async def _load_holders(self) -> tuple[int, list[str]]:
+    async def _load_holders(self) -> Holders:
         """Return the last committed frame of the partition and the stores that hold it."""
 
-        def read(response: Any) -> tuple[int, list[str]]:
+        def read(response: Any) -> Holders:
             match response:
                 case [int(committed), [*named]] if all(type(address) is str for address in named):
                     if not named:
                         raise Unavailable(f"no store holds all of partition {self._partition} now")
-                    return committed, [*dict.fromkeys(named)]
+                    return Holders(committed, [*dict.fromkeys(named)])
             raise ProtocolError("the response to HOLDERS is malformed")
 
         async with self._holders_lock:
@@ -356,9 +372,10 @@ class BulkReader:
 
         def read(response: Any) -> tuple[list[Edit], tuple[str, int] | None]:
             match response:
-                case [list(items), None | [str(), int()] as more]:
-                    edits = [edit for edit in map(unpack_record, items) if isinstance(edit, Edit)]
-                    return edits, (more[0], more[1]) if more else None
+                case [list(items), None]:
+                    return _edits_in(items), None
+                case [list(items), [str(session), int(revision)]]:
+                    return _edits_in(items), (session, revision)
             raise ProtocolError("the response to EDITS is malformed")
 
         return await stores.ask(read, MessageType.EDITS, *after, above)
@@ -407,6 +424,10 @@ class BulkReader:
             for _, response in pending:
                 response.cancel()
             await asyncio.gather(*(response for _, response in pending), return_exceptions=True)
+
+
+def _edits_in(items: list[Any]) -> list[Edit]:
+    return [edit for edit in map(unpack_record, items) if isinstance(edit, Edit)]
 
 
 def _ask(stores: PartitionStores, windows: list[Window]) -> asyncio.Task[RecordsPage]:

@@ -40,7 +40,7 @@ def steps_of(partition: int, page: MessagePage) -> list[Step]:
     steps: list[Step] = []
     for frame, passed, entry in page.entries:
         if isinstance(entry, Gap):
-            if steps and isinstance(error := steps[-1][2], HistoryTrimmed):
+            if isinstance(error := _last_item(steps), HistoryTrimmed):
                 error.gone[entry.session] = entry.first_available
                 steps.pop()
             else:
@@ -50,8 +50,15 @@ def steps_of(partition: int, page: MessagePage) -> list[Step]:
             steps.append((partition, (frame, passed + 1), entry[0]))
         else:
             steps += zip(repeat(partition), zip(repeat(frame), count(passed + 1)), entry)
-    steps.append((partition, page.end, steps.pop()[2] if steps else None))
+    steps[-1:] = [(partition, page.end, _last_item(steps))]  # The last step also moves to the end of the page.
     return steps
+
+
+def _last_item(steps: list[Step]) -> Message | HistoryTrimmed | None:
+    if not steps:
+        return None
+    _, _, item = steps[-1]
+    return item
 
 
 class FollowingParts(Protocol):
@@ -125,8 +132,11 @@ class PatternSubscription:
         Raises `StopAsyncIteration` at the end.
         """
         messages, steps = [await self.__anext__()], self._steps
-        while steps and isinstance(message := steps[0][2], Message):
-            partition, position, _ = steps.popleft()
+        while steps:
+            partition, position, message = steps[0]
+            if not isinstance(message, Message):
+                break
+            steps.popleft()
             self._positions[partition] = position
             messages.append(message)
         return messages

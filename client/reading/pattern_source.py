@@ -57,6 +57,13 @@ class LogSpan(NamedTuple):
     baseline: Sequence[int] = ()
 
 
+class Origin(NamedTuple):
+    """The frame up to which retention has removed all messages of a partition, and the current `LogSpan.baseline`."""
+
+    expired: int
+    baseline: list[int]
+
+
 def check_patterns(patterns: object) -> list[str]:
     """Return one pattern or several as a list. Raises `InvalidSession` unless all are valid."""
     listed: list[Any] = [*patterns] if isinstance(patterns, Iterable) and not isinstance(patterns, str | bytes) else [patterns]
@@ -88,10 +95,21 @@ def _as_messages(item: Any) -> list[Message]:
 def _page_of(response: Any, decode: Callable[[Any], Entry]) -> PatternPage[Entry]:
     try:
         entries, end = response
+        # A hot path: an item is a packed chunk or a record's array, so its kind is read by index, before it is decoded.
         parsed = [(frame, passed, Gap(*item) if item[0] == GONE else decode(item)) for frame, passed, item in entries]
         return PatternPage(parsed, LogPosition(*end))
     except (ValueError, TypeError, IndexError) as error:
         raise ProtocolError(f"a page of a pattern is malformed: {error}") from None
+
+
+def _last_frame_of(response: Any) -> int:
+    last, *_ = response
+    return int(last)
+
+
+def _origin_of(response: Any) -> Origin:
+    expired, baseline, *_ = response
+    return Origin(expired, baseline)
 
 
 class PatternSource:
@@ -110,18 +128,16 @@ class PatternSource:
         """
         position = start if isinstance(start, LogPosition) else LogPosition()
         query = PageQuery(position, self._filters, 0)
-        last: int = await self._links.ask(
-            self._partition, lambda response: int(response[0]), MessageType.FOLLOW, query, check=_check_version
-        )
+        last = await self._links.ask(self._partition, _last_frame_of, MessageType.FOLLOW, query, check=_check_version)
         if start == START:
             expired, baseline = await self.origin()
             return LogSpan(LogPosition(expired), last, baseline)
         return LogSpan(LogPosition(last) if start == NOW else position, last)
 
-    async def origin(self) -> tuple[int, list[int]]:
-        """Return the frame up to which retention has removed all messages, and the current `LogSpan.baseline`."""
+    async def origin(self) -> Origin:
+        """Return how much of the partition retention has removed."""
         stores = self._bulk.stores_of(self._partition, self._host)
-        return await stores.ask(lambda response: (response[0], response[1]), MessageType.ORIGIN)
+        return await stores.ask(_origin_of, MessageType.ORIGIN)
 
     def stored(self, span: LogSpan) -> AsyncGenerator[PatternPage[Run], None]:
         """Read the frames of `span` from a store, and yield the matching runs in pages."""

@@ -388,8 +388,9 @@ class Buffer:
             messages += reader.messages
             size_bytes += reader.size_bytes
         readers = len(self._readers)
-        most = max(WINDOW_MESSAGES, readers * SHARE_MESSAGES_MIN), max(self._window_bytes, readers * SHARE_BYTES_MIN)
-        return most[0] - messages, most[1] - size_bytes
+        messages_max = max(WINDOW_MESSAGES, readers * SHARE_MESSAGES_MIN)
+        bytes_max = max(self._window_bytes, readers * SHARE_BYTES_MIN)
+        return messages_max - messages, bytes_max - size_bytes
 
     def _top_up(self) -> None:
         free, free_bytes = self._room()
@@ -621,7 +622,8 @@ class MissedMessages:
             elif isinstance(page, BaseException):
                 raise page
             else:
-                self._take(itertools.chain.from_iterable(map(messages_of, page[0])), heads)
+                runs, _ = page
+                self._take(itertools.chain.from_iterable(map(messages_of, runs)), heads)
 
     def _take(self, messages: Iterable[Message], heads: dict[str, int]) -> None:
         for message in messages:

@@ -14,7 +14,7 @@ import pyarrow as pa
 from numpy.typing import NDArray
 
 from trilogue.actors.protocol.format.headers import unpack_headers
-from trilogue.actors.protocol.format.records import ERASED, Run, size_of
+from trilogue.actors.protocol.format.records import ERASED, HeadedRun, Run, size_of
 from trilogue.actors.protocol.ids import check_session, partition_of, sender_of
 from trilogue.client.connection.queries import SEQ_MAX, check_count
 from trilogue.client.reading.bulk import BulkReader, SeqRange, each
@@ -60,6 +60,7 @@ SCHEMA: Final = pa.schema(
 """The columns of a table of messages."""
 
 INT64_MIN, INT64_MAX = -(2**63), 2**63 - 1
+_HEAD_NUMBERS: Final = 7  # How many numbers `Columns.take` records for each run.
 Ints = NDArray[np.int64]
 
 
@@ -118,35 +119,40 @@ class Columns:
 
     def take(self, run: Run) -> None:
         """Add the messages of a run."""
-        kind, session, sender_id, first_n, first_seq, stored_at_us, sent_at_us, bodies = run[:8]
-        count = len(bodies)
+        count = len(run.bodies)
         self._heads += (
-            count, self._sessions.code(session), self._senders.code(sender_of(sender_id)), self._sender_ids.code(sender_id),
-            first_seq - self.count, first_n - self.count, stored_at_us,
-        )  # fmt: skip
-        self._sent_at_us += sent_at_us
-        self._bodies += [None] if kind == ERASED else bodies
-        if len(run) > 8:
+            count,
+            self._sessions.code(run.session),
+            self._senders.code(sender_of(run.sender_id)),
+            self._sender_ids.code(run.sender_id),
+            run.first_seq - self.count,
+            run.first_n - self.count,
+            run.stored_at_us,
+        )
+        self._sent_at_us += run.sent_at_us
+        self._bodies += [None] if run.kind == ERASED else run.bodies
+        if type(run) is HeadedRun:
             self._headers.update(enumerate(run.headers, self.count))
         self.count += count
         self.size_bytes += size_of(run)
 
     def cut(self) -> RowChunk:
         """Return the rows that were collected since the last call."""
-        heads = np.array(self._heads, np.int64).reshape(-1, 7)
-        counts, row = heads[:, 0], np.arange(self.count, dtype=np.int64)
+        heads = np.array(self._heads, np.int64).reshape(-1, _HEAD_NUMBERS)
+        counts, sessions, senders, sender_ids, seq_offsets, n_offsets, stored_at_us = heads.T
+        row = np.arange(self.count, dtype=np.int64)
 
-        def each(k: int) -> Ints:
-            return np.repeat(heads[:, k], counts)
+        def each(per_run: Ints) -> Ints:
+            return np.repeat(per_run, counts)
 
         rows = RowChunk(
-            session=pa.array(each(1).astype(np.int32)),
-            seq=pa.array(each(4) + row),
-            sender=pa.array(each(2).astype(np.int32)),
-            sender_id=pa.array(each(3).astype(np.int32)),
-            n=pa.array(each(5) + row),
+            session=pa.array(each(sessions).astype(np.int32)),
+            seq=pa.array(each(seq_offsets) + row),
+            sender=pa.array(each(senders).astype(np.int32)),
+            sender_id=pa.array(each(sender_ids).astype(np.int32)),
+            n=pa.array(each(n_offsets) + row),
             sent_at=pa.array(_as_int64(self._sent_at_us)).view(_TIME),
-            stored_at=pa.array(each(6)).view(_TIME),
+            stored_at=pa.array(each(stored_at_us)).view(_TIME),
             body=pa.array(self._bodies, pa.binary()),
             headers=headers_column(self.count, self._headers),
         )

@@ -100,7 +100,8 @@ class Client:
         self._path = str(absolute_data_path(outbox)) if outbox is not None else None
         self._find = partial(find, address, token, os.path.abspath(tls) if tls else None)
         self._limits = limits
-        self._close_timeout_s, self._connect_timeout_s = close_timeout_s, connect_timeout_s
+        self._close_timeout_s = close_timeout_s
+        self._connect_timeout_s = connect_timeout_s
         self._owner = ClientOwner()
         self._tasks = Tasks(_died)
         self._outbox = Outbox(limits, _fresh_id, lambda: None)  # A placeholder until `open`.
@@ -527,7 +528,8 @@ class Client:
         return [edit async for edit in bulk.all_edits(stores, (session, check_count("after", after, 0, SEQ_MAX)))]
 
     async def _edit(self, session: str, seq: int, body: bytes | None, sender: str | None) -> None:
-        session, seq = check_writable(session), check_count("seq", seq, 1, SEQ_MAX)
+        session = check_writable(session)
+        seq = check_count("seq", seq, 1, SEQ_MAX)
         await parts_of(self).mutations.replace(session, seq, body, self._outbox.name(sender))
 
     # ------------------------------------------------------------------ read positions
@@ -602,7 +604,8 @@ class Client:
             return
         if owner.is_open:
             owner.check_loop()
-            owner.is_open, owner.is_shut = False, True
+            owner.is_open = False
+            owner.is_shut = True
             self._outbox.shut(ClientClosed(CLOSED))
             try:
                 with contextlib.suppress(TimeoutError, TrilogueError):
@@ -615,11 +618,13 @@ class Client:
             raise Unsent(left)
 
     async def _start(self) -> None:
-        limits, sender = self._limits, self._sender
+        limits = self._limits
+        sender = self._sender
         if self._path is not None:
             file = OutboxOnDisk(limits, _fresh_id, self._wake, self._pump, sender)
             await file.open(self._path)
-            self._file, self._outbox = file, file.outbox
+            self._file = file
+            self._outbox = file.outbox
         else:
             self._outbox = Outbox(limits, _fresh_id, self._wake, sender)
         lingers_s = limits.send_linger_ms / 1000, limits.post_linger_ms / 1000

@@ -413,7 +413,8 @@ class SyncClient:
             _settle(call, ClientClosed(CLOSED))  # The loop has stopped, so nothing else can complete the call.
 
     async def _live(self) -> None:
-        self._main, self._stopping = asyncio.current_task(), asyncio.Event()
+        self._main = asyncio.current_task()
+        self._stopping = asyncio.Event()
         if self._closed:
             return  # Opening was interrupted.
         try:
@@ -436,7 +437,10 @@ class SyncClient:
             return  # The thread has only just started, and will see `_closed`.
 
         def stop() -> None:
-            self._stopping.set() if self._opened.done() else main.cancel()
+            if self._opened.done():
+                self._stopping.set()
+            else:
+                main.cancel()
 
         with contextlib.suppress(RuntimeError):  # The loop is already closed.
             main.get_loop().call_soon_threadsafe(stop)
@@ -506,7 +510,8 @@ class SyncClient:
     def _take(self) -> None:
         """Move the queued posts into the outbox. Runs in the client's loop."""
         with self._lock:
-            posts, self._posts, self._queued_bytes = self._posts, [], 0
+            posts, self._posts = self._posts, []
+            self._queued_bytes = 0
             for session, body, sender, future, key, deadline_s, at in posts:
                 if not future.set_running_or_notify_cancel():
                     continue
@@ -553,7 +558,10 @@ async def with_client_async(client: SyncClient, work: Callable[[Client], Corouti
 
 def _settle(future: Future[Any], error: BaseException | None, result: object = None) -> None:
     with contextlib.suppress(InvalidStateError):
-        future.set_result(result) if error is None else future.set_exception(error)
+        if error is None:
+            future.set_result(result)
+        else:
+            future.set_exception(error)
 
 
 class _ChangeNotifier:
@@ -561,9 +569,11 @@ class _ChangeNotifier:
 
     def __init__(self, client: SyncClient, on_change: Callable[[str], object]) -> None:
         self.is_closed = False
-        self._client, self._on_change = client, on_change
+        self._client = client
+        self._on_change = on_change
         self._pending: OrderedDict[str, None] = OrderedDict()  # Bounded by the number of subscribed sessions.
-        self._lock, self._is_running = threading.Lock(), False
+        self._lock = threading.Lock()
+        self._is_running = False
 
     def __call__(self, session: str) -> None:
         with self._lock:
@@ -591,7 +601,8 @@ class _Messages(Iterator[Message]):
     _notifier: _ChangeNotifier | None = None
 
     def __init__(self, client: SyncClient, source: Subscription | MissedMessages) -> None:
-        self._client, self._source = client, source
+        self._client = client
+        self._source = source
         self._pid = ownership.pid
         self._taken: deque[Message] = deque()
         self._read_lock = asyncio.Lock()  # An interrupted call may still be reading when the next call starts.
@@ -659,7 +670,8 @@ class SyncPatternSubscription(Iterator[Message]):
     """A blocking `PatternSubscription`: an iterator and a context manager, for one thread at a time."""
 
     def __init__(self, client: SyncClient, source: PatternSubscription) -> None:
-        self._client, self._source = client, source
+        self._client = client
+        self._source = source
         self._pid = ownership.pid
 
     @property
@@ -695,7 +707,8 @@ class _States(Iterator[ClientState]):
         self._seen: ClientState | None = None
 
     def __next__(self) -> ClientState:
-        seen, tracker = self._seen, self._client._client._tracker
+        seen = self._seen
+        tracker = self._client._client._tracker
         try:
             state = self._client._call(lambda: tracker.after(seen))
         except ClientClosed:

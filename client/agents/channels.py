@@ -41,7 +41,10 @@ def split(
 
     Return the remaining checkpoint, references to the large values, those values, and the channels whose version is unchanged.
     """
-    small, references, values, unchanged = {}, {}, {}, set()
+    small = {}
+    references = {}
+    values = {}
+    unchanged = set()
     for name, value in checkpoint.get("channel_values", {}).items():
         kind, data = dump(value)
         if len(data) <= INLINE_BYTES_MAX:
@@ -49,7 +52,8 @@ def split(
             continue
         digest = hashlib.sha256(kind.encode() + b"\0" + data).digest()
         version = checkpoint.get("channel_versions", {}).get(name)
-        references[name], values[digest] = Reference(digest, time(), version), (kind, data)
+        references[name] = Reference(digest, time(), version)
+        values[digest] = (kind, data)
         if name not in changed and version is not None and dump(None) != dump(None):
             unchanged.add(name)
     return ({**checkpoint, "channel_values": small} if references else checkpoint), references, values, unchanged
@@ -60,7 +64,8 @@ class SharedValues:
 
     def __init__(self) -> None:
         self._references: OrderedDict[tuple[str, str, str | None], Mapping[str, Reference]] = OrderedDict()
-        self._policy, self._refreshed_at = RetentionPolicy(), -math.inf
+        self._policy = RetentionPolicy()
+        self._refreshed_at = -math.inf
 
     def remember(self, thread: Thread, entry: CheckpointEntry) -> None:
         """Cache where a checkpoint's values are stored, so that its children can share them. `Reference.span` must be set."""
@@ -90,13 +95,15 @@ class SharedValues:
 
     async def _age_limit_s(self, client: Client, session: str) -> float:
         if monotonic() - self._refreshed_at > RETENTION_REFRESH_S:
-            self._policy, self._refreshed_at = await client.retention(), monotonic()
+            self._policy = await client.retention()
+            self._refreshed_at = monotonic()
         keep_s = self._policy.keep_s
         keep_bytes = self._policy.keep_bytes
         if (rule := self._policy.rule_for(session)) is not None:
             if rule.last:
                 return 0.0
-            keep_s, keep_bytes = rule.keep_s, 0
+            keep_s = rule.keep_s
+            keep_bytes = 0
         limit_s = SHARE_UNDER_SIZE_RETENTION_S_MAX if keep_bytes else SHARE_S_MAX
         return min(limit_s, keep_s * SHARE_OF_RETENTION_PERIOD or math.inf)
 
@@ -107,12 +114,14 @@ def next_text_version(current: str) -> str:
     If `current` has the format of LangGraph's own savers (a padded counter, a dot and a random suffix), the result has it too,
     unless the counter would overflow.
     """
-    counter, suffix = current.partition(".")[0], secrets.randbelow(10**16)
+    counter = current.partition(".")[0]
+    suffix = secrets.randbelow(10**16)
     if counter.isascii() and counter.isdigit() and counter.strip("9"):
         return f"{int(counter) + 1:0{len(counter)}}.{suffix:016}"
     stem, _, counter = current.rpartition("~")
     if not (len(counter) == VERSION_DIGITS and counter.isascii() and counter.isdigit()):
-        stem, counter = current, "0"
+        stem = current
+        counter = "0"
     return f"{stem}~{int(counter) + 1:0{VERSION_DIGITS}}"
 
 

@@ -164,7 +164,8 @@ class Resolver:
 
 def self_contained(entries: Sequence[CheckpointEntry], now_s: float) -> list[CheckpointEntry]:
     """Prepare fully loaded entries for storage in a single record, in which each distinct channel value appears once."""
-    result, stored = [], set[bytes]()
+    result = []
+    stored: set[bytes] = set()
     for one in entries:
         references = {name: reference._replace(stored_at_s=now_s, span=None) for name, reference in one.references.items()}
         values = {digest: value for digest, value in one.values.items() if digest not in stored}

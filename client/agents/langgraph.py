@@ -80,8 +80,10 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
         whole_checkpoints: bool = False,
     ) -> None:
         super().__init__(serde=serde)
-        self._client, self._prefix = client, prefix
-        self._whole_checkpoints, self._shared = whole_checkpoints, SharedValues()
+        self._client = client
+        self._prefix = prefix
+        self._whole_checkpoints = whole_checkpoints
+        self._shared = SharedValues()
         self._threads = lru_cache(CACHED_THREADS_MAX)(Thread)
         self._loop: asyncio.AbstractEventLoop | None = None  # The client's loop, set by the first call.
         self._loop_thread = 0
@@ -95,15 +97,23 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
         return await self._after_queued_writes(partial(self._get, config))
 
     def list(
-        self, config: RunnableConfig | None, *, filter: dict[str, Any] | None = None, before: RunnableConfig | None = None,
+        self,
+        config: RunnableConfig | None,
+        *,
+        filter: dict[str, Any] | None = None,
+        before: RunnableConfig | None = None,
         limit: int | None = None,
-    ) -> Iterator[CheckpointTuple]:  # fmt: skip
+    ) -> Iterator[CheckpointTuple]:
         yield from self._wait(partial(self._list, config, filter or {}, before, limit))
 
     async def alist(
-        self, config: RunnableConfig | None, *, filter: dict[str, Any] | None = None, before: RunnableConfig | None = None,
+        self,
+        config: RunnableConfig | None,
+        *,
+        filter: dict[str, Any] | None = None,
+        before: RunnableConfig | None = None,
         limit: int | None = None,
-    ) -> AsyncIterator[CheckpointTuple]:  # fmt: skip
+    ) -> AsyncIterator[CheckpointTuple]:
         for one in await self._after_queued_writes(partial(self._list, config, filter or {}, before, limit)):
             yield one
 
@@ -194,7 +204,8 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
     # ------------------------------------------------------------------ in the client's event loop
 
     def _thread(self, client: Client, thread_id: str) -> Thread:
-        self._loop, self._loop_thread = asyncio.get_running_loop(), threading.get_ident()
+        self._loop = asyncio.get_running_loop()
+        self._loop_thread = threading.get_ident()
         return self._threads(client, f"{self._prefix}{thread_id}")
 
     async def _read(self, thread: Thread, take: Callable[[Records], Awaitable[Result]]) -> tuple[Result, int]:
@@ -202,7 +213,8 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
         return await pending_writes(thread.session).read_after(partial(thread.read, take), lambda: str(uuid6()))
 
     async def _get(self, config: RunnableConfig, client: Client) -> CheckpointTuple | None:
-        (thread_id, ns), wanted = _place(config), get_checkpoint_id(config)
+        thread_id, ns = _place(config)
+        wanted = get_checkpoint_id(config)
         parents = config["configurable"].get("checkpoint_map") or {}
         # For a subgraph (namespace "parent|node:task"), the search can stop at the parent checkpoint that started it.
         oldest = wanted or (parents.get(ns.rpartition(":")[0].rpartition("|")[0], "") if ":" in ns else "")
@@ -253,7 +265,8 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
         thread = self._thread(client, thread_id)
 
         async def matching(records: Records) -> Sequence[CheckpointEntry]:
-            found, resolver = [], Resolver(thread)
+            found = []
+            resolver = Resolver(thread)
             async for one in checkpoints(records, config["configurable"].get("checkpoint_ns"), wanted or ""):
                 if (not wanted or one.id == wanted) and (not below or one.id < below):
                     matches = all(self._load(one.metadata).get(key) == value for key, value in like.items())
@@ -278,7 +291,9 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
         async def walk(records: Records) -> Histories:
             resolver = Resolver(thread)
             found = {channel: DeltaChannelHistory(writes=[]) for channel in channels}
-            wanted, is_ancestor, left = get_checkpoint_id(config), False, set(channels)
+            wanted = get_checkpoint_id(config)
+            is_ancestor = False
+            left = set(channels)
             async for one in checkpoints(records, ns):
                 if wanted and one.id != wanted:
                     continue
@@ -293,7 +308,8 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
                         if channel in saved.checkpoint["channel_values"]:
                             found[channel]["seed"] = saved.checkpoint["channel_values"][channel]
                             left.remove(channel)
-                wanted, is_ancestor = one.parent, True
+                wanted = one.parent
+                is_ancestor = True
                 if not (wanted and left):
                     break
             if is_ancestor and wanted and left and self._has_deltas(one):
@@ -309,7 +325,8 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
             raise UsageError('prune takes a list of thread ids, and strategy="keep_latest" or "delete"')
 
         async def latest(thread_id: str, records: Records) -> Sequence[CheckpointEntry]:
-            kept, resolver = [], Resolver(self._thread(client, thread_id))
+            kept = []
+            resolver = Resolver(self._thread(client, thread_id))
             needed: dict[str, str | None] = {}  # by namespace
             async for one in checkpoints(records, None):
                 if needed.get(one.ns, one.id) == one.id:
@@ -334,7 +351,8 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
         there, n = await target.read(whole)
         if there:
             raise UsageError(f"thread {target_id!r} is not empty: delete it first, or copy to another one")
-        view, copies = View(new_id(), n), dict[RecordSpan, RecordSpan]()
+        view = View(new_id(), n)
+        copies: dict[RecordSpan, RecordSpan] = {}
         source, _ = await self._read(self._thread(client, source_id), whole)
         for record in reversed(source):
             entries = [relocated(one, copies) for one in entries_of(record)]
@@ -345,11 +363,13 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
     def _of_checkpoint(
         self, checkpoint: Checkpoint, metadata: CheckpointMetadata, new_versions: ChannelVersions, config: RunnableConfig
     ) -> tuple[CheckpointEntry, set[str]]:
-        dump, metadata = self.serde.dumps_typed, get_checkpoint_metadata(config, metadata)
+        dump = self.serde.dumps_typed
+        metadata = get_checkpoint_metadata(config, metadata)
         rest, references, values, unchanged = (
             (checkpoint, {}, {}, set[str]()) if self._whole_checkpoints else split(checkpoint, new_versions, dump)
         )
-        ns, parent = _place(config).ns, get_checkpoint_id(config)
+        ns = _place(config).ns
+        parent = get_checkpoint_id(config)
         return CheckpointEntry(ns, checkpoint["id"], (), dump(rest), dump(metadata), parent, references, values), unchanged
 
     def _of_writes(

@@ -55,8 +55,10 @@ class TrilogueSession:
         prefix: str = "openai/",
         cache_bytes_max: int = 16 * 1024 * 1024,
     ) -> None:
-        self.session_id, self.session_settings = session_id, _as_settings(session_settings)
-        self._client, self._cache_bytes_max = client, cache_bytes_max
+        self.session_id = session_id
+        self.session_settings = _as_settings(session_settings)
+        self._client = client
+        self._cache_bytes_max = cache_bytes_max
         self._thread = lru_cache(1)(partial(Thread, session=prefix + session_id))
         self._view = View(new_id(), None)
         self._cache: tuple[int, list[str]] = 0, []  # The seq of the last cached record, and all items up to that record.
@@ -102,7 +104,8 @@ class TrilogueSession:
         view = self._view
         items = await self.get_items(limit)
         # The running agent has not seen these items, so its next write must still be checked against its own last read.
-        self._compaction_read_n, self._view = self._view.n, view
+        self._compaction_read_n = self._view.n
+        self._view = view
         return items, limit is not None and len(items) < limit
 
     async def _get_compaction_snapshot(
@@ -144,7 +147,8 @@ class TrilogueSession:
         # only made a copy for a rollback.
         candidates = self._last_change_n, self._compaction_read_n, *self._last_reads_n
         covered_n = next((n for n in candidates if n is not None), 0)
-        has_written, earlier = self._last_change_n is not None, self._not_summarized
+        has_written = self._last_change_n is not None
+        earlier = self._not_summarized
         for _ in range(COMPACTION_ATTEMPTS_MAX):
             added, n = await run_on(self._client, lambda client: self._thread(client).read(partial(_added_after, covered_n)))
             if added is None:
@@ -153,7 +157,11 @@ class TrilogueSession:
                 await self._append(summary + earlier + added, View(self._view.writer, n, True), replaces=True)
             except ConflictingRetry:
                 continue
-            self._last_change_n, self._not_summarized = (self._last_change_n, earlier + added) if has_written else (None, [])
+            if has_written:
+                self._not_summarized = earlier + added
+            else:
+                self._last_change_n = None
+                self._not_summarized = []
             return True
         text = f"another writer has changed session {self.session_id!r} since the items were summarized"
         raise ConflictingRetry(f"{text}: the summary was not stored. Compact again after the next turn")
@@ -162,7 +170,8 @@ class TrilogueSession:
 
     async def _append(self, value: list[str] | None, view: View, replaces: bool = False) -> None:
         record = await run_on(self._client, lambda client: self._thread(client).append(value, view, replaces=replaces))
-        self._last_change_n, self._not_summarized = record.n, []
+        self._last_change_n = record.n
+        self._not_summarized = []
 
     async def _read(self, limit: int | None) -> tuple[list[TResponseInputItem], View]:
         texts, n = await run_on(self._client, lambda client: self._thread(client).read(partial(self._newest, limit)))

@@ -43,7 +43,8 @@ class PendingWrites:
             self._in_flight.discard(token)
 
         self._in_flight.add(token)
-        self._last_change, self._newest_id = token, max(self._newest_id, checkpoint_id)
+        self._newest_id = max(self._newest_id, checkpoint_id)
+        self._last_change = token
         try:
             yield finish
         finally:
@@ -56,7 +57,8 @@ class PendingWrites:
         This does not wait for a graph run that is still making new checkpoints. Checkpoint ids increase with time, so such a
         run is recognized by an id above `id_of_now()`.
         """
-        deadline, reads_of_active_run = monotonic() + WAIT_S_MAX, 0
+        deadline = monotonic() + WAIT_S_MAX
+        reads_of_active_run = 0
         is_busy = bool(self._in_flight)
         while True:
             if is_busy and not await self._drained(id_of_now(), deadline):
@@ -98,7 +100,8 @@ async def let_queued_writes_start() -> None:
 
 def _reset_after_fork() -> None:
     global _by_session, _lock
-    _by_session, _lock = WeakValueDictionary(), threading.Lock()
+    _by_session = WeakValueDictionary()
+    _lock = threading.Lock()
 
 
 os.register_at_fork(after_in_child=_reset_after_fork)

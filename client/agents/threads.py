@@ -95,7 +95,8 @@ class Thread:
     """
 
     def __init__(self, client: Client, session: str) -> None:
-        self._client, self.session = client, session
+        self._client = client
+        self.session = session
         self._end: ThreadHead | None = None
         self._write_lock = asyncio.Lock()
 
@@ -165,7 +166,8 @@ class Thread:
             raise Unavailable(f"{text}: see `trilogue status`, and read the thread before you repeat it") from error
 
     async def _find_end(self) -> ThreadHead:
-        n, seen = 0, 0
+        n = 0
+        seen = 0
         while (head := (await self._client.heads([self.session]))[self.session]) != seen:
             with contextlib.suppress(HistoryTrimmed):
                 async for last_n, seq, part in self._parts(head):
@@ -173,14 +175,21 @@ class Thread:
             try:  # All messages are trimmed. To learn the next number, send a write that is certain to be refused.
                 await self._client.write(self.session, b"", n=NEVER_N, sender=SENDER)
             except NumberTooHigh as refusal:
-                n, seen = refusal.expected - 1, head
+                n = refusal.expected - 1
+                seen = head
         return ThreadHead(n)
 
     async def _records(self, head: int, after: int = 0) -> AsyncIterator[ThreadRecord]:
-        record_id, pieces, last_n, last_seq = "", list[bytes](), 0, 0
+        record_id = ""
+        pieces: list[bytes] = []
+        last_n = 0
+        last_seq = 0
         async for n, seq, part in self._parts(head, after):
             if part.record_id != record_id:
-                record_id, pieces, last_n, last_seq = part.record_id, [], n, seq
+                record_id = part.record_id
+                pieces = []
+                last_n = n
+                last_seq = seq
             pieces.append(part.data)
             if len(pieces) == part.places:
                 value = msgpack.unpackb(b"".join(reversed(pieces)))
@@ -190,7 +199,8 @@ class Thread:
 
     async def _parts(self, head: int, gone: int = 0) -> AsyncIterator[tuple[int, int, RecordPart]]:
         """Yield (n, seq, part) for the seqs from `head` back to `gone` + 1. Raises `HistoryTrimmed` if `head` was trimmed."""
-        upto, page_messages = head, 1
+        upto = head
+        page_messages = 1
         while upto > gone:
             after = max(upto - page_messages, gone)
             try:
@@ -205,7 +215,8 @@ class Thread:
                     if version not in range(1, FORMAT + 1):
                         raise NewerFormat(f"a newer trilogue has written {self.session!r}: upgrade this one")
                     yield message.n, message.seq, RecordPart(*fields)
-            upto, page_messages = after, min(4 * page_messages, PAGE_MESSAGES_MAX)
+            upto = after
+            page_messages = min(4 * page_messages, PAGE_MESSAGES_MAX)
 
 
 def new_id() -> str:

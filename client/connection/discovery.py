@@ -75,10 +75,12 @@ async def find(address: str | None, token: str | os.PathLike[str] | None, tls: s
     for system in reversed(test_systems):
         if address is None or address == ",".join(system.addresses):
             return system._replace(token=token) if isinstance(token, str) else system
-    source, named = "address=", address
+    source = "address="
+    named = address
     if named is None and (named := os.environ.get("TRILOGUE_ADDRESS") or None) is not None:
         source = "TRILOGUE_ADDRESS"
-    run, tls = _read_run_file(), tls or os.environ.get("TRILOGUE_TLS_DIR", "")
+    run = _read_run_file()
+    tls = tls or os.environ.get("TRILOGUE_TLS_DIR", "")
     if token is None and (file := os.environ.get("TRILOGUE_TOKEN_FILE")):
         token = Path(file)
     if isinstance(token, os.PathLike):
@@ -88,14 +90,16 @@ async def find(address: str | None, token: str | os.PathLike[str] | None, tls: s
     if named is not None:
         addresses = split_addresses(named, source)
         if run is not None and set(addresses) & set(run["addresses"]):
-            token, tls = token or read_token(run["token_file"]), tls or str(run.get("tls", ""))
+            token = token or read_token(run["token_file"])
+            tls = tls or str(run.get("tls", ""))
         if not token:
             raise NotAuthorized(f"{source} names the system, but there is no token: pass token= or set TRILOGUE_TOKEN_FILE")
         return DiscoveredSystem(addresses, token, source, tls)
     if (found := await _from_ray()) is not None:
         return DiscoveredSystem(found.addresses, token or found.token, found.source, tls or found.tls)
     if run is not None:
-        token, tls = token or read_token(run["token_file"]), tls or str(run.get("tls", ""))
+        token = token or read_token(run["token_file"])
+        tls = tls or str(run.get("tls", ""))
         return DiscoveredSystem(run["addresses"], token, str(run_file()), tls)
     raise Unavailable(
         "no trilogue system was named or found: start one with `trilogue up` (or trilogue.cluster.launch), "

@@ -130,7 +130,10 @@ class PartitionLink:
         self.trouble = "not connected yet"
         self.tried = False  # True once the link has been open, or its first connection attempt has failed.
         self._route: Route | None = None  # The route of the current or the last connection.
-        self._routes, self._limits, self._tasks, self._on_trouble = routes, limits, tasks, on_trouble
+        self._routes = routes
+        self._limits = limits
+        self._tasks = tasks
+        self._on_trouble = on_trouble
         self._loop = asyncio.get_running_loop()
         self._requests = 0  # Number of requests in flight.
         self._polls = 0  # Number of long polls in flight.
@@ -148,7 +151,8 @@ class PartitionLink:
         self._is_watched = False  # True while a response is due, so that the connection is checked at short intervals.
         self._move_watch: asyncio.Task[None] | None = None  # Polls whether the partition has moved.
         self._check_s = limits.look_ms / 1000
-        self._tick_s, self._tick_min_s = limits.link_tick_ms / 1000, limits.link_tick_min_ms / 1000
+        self._tick_s = limits.link_tick_ms / 1000
+        self._tick_min_s = limits.link_tick_min_ms / 1000
         flow.submit_now = self._submit_now
         flow.jitter = random.random()
         tasks.spawn(self._run(), f"trilogue-link-{self.partition}")
@@ -287,7 +291,8 @@ class PartitionLink:
             raise error_of(refused.code, refused.text) if is_final(refused.code) else Unavailable(refused.text) from None
         finally:
             self._polls -= 1
-        self._heard_at, self._proven = self._loop.time(), True
+        self._heard_at = self._loop.time()
+        self._proven = True
         return response
 
     def leave(self, connection: Connection | None, why: str) -> None:
@@ -326,7 +331,8 @@ class PartitionLink:
                 route = await self._next_route(lost_at)
                 if route is None:
                     continue
-                is_new, self._route = route != self._route, route
+                is_new = route != self._route
+                self._route = route
                 await self._connect(route)
                 opened_at = self._loop.time()
                 await self._gone.wait()
@@ -357,7 +363,8 @@ class PartitionLink:
     async def _connect(self, route: Route) -> None:
         self._gone.clear()
         self._connecting = True
-        self._heard_at, self._pinged_at = self._loop.time(), 0.0
+        self._heard_at = self._loop.time()
+        self._pinged_at = 0.0
         try:
             connection = await self._reach(route)
         except BaseException as error:
@@ -377,7 +384,8 @@ class PartitionLink:
 
     async def _reach(self, route: Route) -> Connection:
         """Connect to the writer. Raises `Unavailable` on failure, or if the partition moves while the attempt hangs."""
-        routes, address = self._routes, route.address
+        routes = self._routes
+        address = route.address
         connecting = asyncio.ensure_future(routes.connect(address, on_message=self._on_message, on_closed=self._on_closed))
         moved = asyncio.ensure_future(routes.elsewhere(self.partition, route, self._check_s))
         try:
@@ -530,12 +538,14 @@ class PartitionLink:
             self._timer.at(at)
 
     def _check_connection(self) -> None:
-        connection, now = self.connection, self._loop.time()
+        connection = self.connection
+        now = self._loop.time()
         self._is_watched = False
         if connection is None:
             return
         if now - self._check_at > self._tick_s:  # This process was stopped or busy, so restart the timeout (rule 3).
-            self._heard_at, self._pinged_at = now, 0.0
+            self._heard_at = now
+            self._pinged_at = 0.0
         if self._is_pinged:
             if now - self._pinged_at >= self._limits.pong_ms / 1000:
                 connection.close(f"silent for {now - self._heard_at:.0f} s")
@@ -589,7 +599,9 @@ class Links:
         self.routes = routes
         self.heads = outbox.heads
         self.limits = outbox.limits
-        self._outbox, self._tasks, self._tracker = outbox, tasks, tracker
+        self._outbox = outbox
+        self._tasks = tasks
+        self._tracker = tracker
         self._links: dict[int, PartitionLink] = {}
         self._callers: ResultListener | None = None
         self._loop = asyncio.get_running_loop()

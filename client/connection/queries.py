@@ -30,7 +30,8 @@ from trilogue.client.connection.links import Links, runs_of
 
 LIMIT_MAX = 1_000_000
 SEQ_MAX = 2**62
-_EPOCH, _MICROSECOND = datetime(1970, 1, 1, tzinfo=UTC), timedelta(microseconds=1)
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_MICROSECOND = timedelta(microseconds=1)
 
 Since = datetime | timedelta
 """A point in time, or an age."""
@@ -131,14 +132,16 @@ class History:
 
         A `timedelta` is measured in log time, so this machine's clock does not matter.
         """
-        time, partitions = check_since(since), await self.links.partitions()
+        time = check_since(since)
+        partitions = await self.links.partitions()
         groups: dict[int, list[str]] = {}
         for session in sessions:
             groups.setdefault(partition_of(session, partitions), []).append(session)
         found: dict[str, TimePosition] = {}
 
         async def seek_in(partition: int, names: list[str]) -> None:
-            at, check = 0, needs(MessageType.SEEK, "since=")
+            at = 0
+            check = needs(MessageType.SEEK, "since=")
             while some := names[at : at + self.links.limits.subscribe_sessions_max]:
                 read = partial(_read_positions, some, self.links.heads.of_all(some))
                 positions = await self.links.ask(partition, read, MessageType.SEEK, partition, some, *time, check=check)
@@ -156,7 +159,8 @@ class History:
         return await self._page(_runs_after, session, after, limit, *size)
 
     async def _page(self, decode: Decode[Item], session: str, after: int, limit: int, *size: int) -> tuple[list[Item], int]:
-        seen, page_limit = self.links.heads.of(session), min(limit, self._messages_max)
+        seen = self.links.heads.of(session)
+        page_limit = min(limit, self._messages_max)
 
         def read(response: Any) -> tuple[list[Item], int]:
             raw, head = response
@@ -207,7 +211,8 @@ class History:
         """Return the last seqs of the sessions. Their names must be valid, and each inner list must be in one partition."""
 
         async def of(group: list[str]) -> list[int]:
-            size, heads = self.links.limits.heads_sessions_max, list[int]()
+            size = self.links.limits.heads_sessions_max
+            heads: list[int] = []
             for at in range(0, len(group), size):
                 heads += await self._heads_chunk(group[at : at + size])
             return heads

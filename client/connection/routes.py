@@ -106,7 +106,9 @@ class Routes:
         self.partitions: int | None = None
         self.writers: dict[int, Route] = {}
         self.dialer = Dialer(limits)
-        self._find, self._limits, self._tasks = find, limits, tasks
+        self._find = find
+        self._limits = limits
+        self._tasks = tasks
         self._loop = asyncio.get_running_loop()
         self._look_up_at = 0.0
         self._querying: set[str] = set()  # Addresses with a WHERE request in flight, from this or an earlier look-up.
@@ -192,14 +194,17 @@ class Routes:
 
     def _next_addresses(self, queried: set[str]) -> list[str]:
         """Return the addresses that this look-up has not queried yet, in the order of rule 6."""
-        ranks, stale, per_machine = dict[str, int](), list[str](), Counter[str]()
+        ranks: dict[str, int] = {}
+        stale: list[str] = []
+        per_machine = Counter[str]()
         for address in self.addresses:
             if address in queried:
                 continue
             if address in self._failed and address not in self._named:
                 stale.append(address)
             else:
-                per_machine[machine := address.rpartition(":")[0]] += 1
+                machine, _, _ = address.rpartition(":")
+                per_machine[machine] += 1
                 ranks[address] = per_machine[machine]
         likely = sorted(ranks, key=ranks.__getitem__)
         return [*likely[: WHERE_AT_ONCE - 1], *stale[:1], *likely[WHERE_AT_ONCE - 1 :]] if likely else stale
@@ -228,7 +233,8 @@ class Routes:
             raise ProtocolError(f"{address} reports {partitions} partitions: the maximum is {PARTITIONS_MAX}")
         if self.cluster not in (None, cluster) or self.partitions not in (None, partitions):
             raise ProtocolError(f"{address} belongs to another system than this client's: open a new Client for it")
-        self.cluster, self.partitions = cluster, partitions
+        self.cluster = cluster
+        self.partitions = partitions
         others = [a for a in response.get("addresses") or () if isinstance(a, str)]
         for partition, writer in response.get("writers", {}).items():
             match writer:
@@ -237,7 +243,8 @@ class Routes:
                     self.note(partition, Route(epoch, where))
         new = [where for where in others if where not in self.addresses]
         self.addresses = dict.fromkeys([*new, *self.addresses][:ADDRESSES_MAX])
-        self._named, self._failed = {*others}, (self._failed & self.addresses.keys()) - {address}
+        self._named = {*others}
+        self._failed = (self._failed & self.addresses.keys()) - {address}
         if "writers" not in response:
             raise Unavailable(f"{address} does not currently know the partitions' writers")
 

@@ -86,7 +86,8 @@ class ClientStateTracker:
 
     def _become(self, standing: Standing, trouble: str) -> None:
         if standing != self._standing:
-            self._standing, self._since_s = standing, time.time()
+            self._since_s = time.time()
+            self._standing = standing
         elif trouble == self._trouble:
             return
         self._trouble = trouble
@@ -102,7 +103,8 @@ class States:
     """An async iterator that yields the current state and then each change."""
 
     def __init__(self, tracker: ClientStateTracker, check_loop: Callable[[], None]) -> None:
-        self._tracker, self._check_loop = tracker, check_loop
+        self._tracker = tracker
+        self._check_loop = check_loop
         self._seen: ClientState | None = None
         self._closed = False
 

@@ -87,7 +87,9 @@ class Batches:
     """Sends the batches and deletions of one client."""
 
     def __init__(self, links: Links, outbox: Outbox, mutations: MutationSender) -> None:
-        self._links, self._outbox, self._mutations = links, outbox, mutations
+        self._links = links
+        self._outbox = outbox
+        self._mutations = mutations
         self._unanswered = deque[_Unanswered](maxlen=UNANSWERED_BATCHES_MAX)
 
     async def send(
@@ -116,7 +118,8 @@ class Batches:
             return mutation
 
     async def _store(self, mutation: Mutation, sender: str, key: str | None) -> list[Ack]:
-        session, batch = mutation.session, mutation.batch
+        session = mutation.session
+        batch = mutation.batch
         producer = producer_of_key(key) if key is not None else None
         await self._await_earlier_posts(session, sender)
         try:
@@ -128,7 +131,8 @@ class Batches:
         except Unavailable as error:
             raise Unavailable(f"the batch may be stored, as a whole (repeat the call to find out): {error}") from None
         _check_outcome(mutation, result, key)
-        (epoch, copies, machines), is_duplicate = result.stored_on, result.outcome == MutationOutcome.DUPLICATE
+        epoch, copies, machines = result.stored_on
+        is_duplicate = result.outcome == MutationOutcome.DUPLICATE
         first_n = result.last_n - len(batch) + 1
         return [
             Ack(session, result.seq + k, sender, sender_id, first_n + k, copies, epoch, is_duplicate, machines)

@@ -111,7 +111,8 @@ class MutationSender:
         If the session already has messages but no content type, no creator is recorded, and the outcome is OVERTAKEN.
         """
         # The producer epoch is random, so that only a retry of this CREATE counts as a duplicate, and no other CREATE does.
-        mutation, properties = mutation._replace(n=number_of(1 + secrets.randbelow(EPOCH_MAX), 0)), Properties()
+        mutation = mutation._replace(n=number_of(1 + secrets.randbelow(EPOCH_MAX), 0))
+        properties = Properties()
         while True:
             result = await self.of_producer(mutation._replace(life=properties.life, if_head=properties.after), sender, _CREATOR)
             if result.outcome != MutationOutcome.OTHER_LIFE:
@@ -138,7 +139,9 @@ class MutationSender:
             raise InvalidRange(f"session {session!r} has no message {seq}, or it was deleted: nothing was changed")
 
     async def _ask(self, mutation: Mutation) -> MutationResult:
-        seen, size_bytes, was_sent = self._links.heads.of(mutation.session), mutation.size_bytes, False
+        seen = self._links.heads.of(mutation.session)
+        size_bytes = mutation.size_bytes
+        was_sent = False
 
         def check_writer(connection: Connection) -> None:
             nonlocal was_sent

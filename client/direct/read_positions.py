@@ -67,7 +67,9 @@ class Positions:
     """Reads and writes members' read positions for one client."""
 
     def __init__(self, history: History, mutations: MutationSender) -> None:
-        self._history, self._mutations, self._limits = history, mutations, history.links.limits
+        self._history = history
+        self._mutations = mutations
+        self._limits = history.links.limits
         self._kept = OrderedDict[str, _Cached]()  # An LRU cache, by member.
         self._weight = 0
 
@@ -91,7 +93,8 @@ class Positions:
         for session, head in (await self._history.heads(name for name, seq in positions.items() if seq)).items():
             if (positions[session] or 0) > head:
                 raise InvalidRange(f"session {session!r} ends at {head}: nobody can have read up to {positions[session]}")
-        known, limits = await self._load(member), self._limits
+        known = await self._load(member)
+        limits = self._limits
         new = sum(seq is not None and not known.has(session) for session, seq in positions.items())
         if known.count + new > limits.positions_sessions_max:
             raise InvalidRange(f"{member} may have at most {limits.positions_sessions_max} sessions: remove some first")
@@ -106,7 +109,8 @@ class Positions:
             known.first = await self._history.trim(POSITIONS + member, upto + 1)
 
     async def _append(self, member: str, positions: Mapping[str, int | None], if_head: int) -> None:
-        items, size = [*positions.items()], self._limits.positions_message_sessions_max
+        items = [*positions.items()]
+        size = self._limits.positions_message_sessions_max
         for at in range(0, len(items), size):
             body = json.dumps(dict(items[at : at + size]), separators=(",", ":")).encode()
             result = await self._mutations.once(Mutation(POSITIONS + member, APPEND, body=body, if_head=if_head), member)
@@ -117,8 +121,10 @@ class Positions:
             if_head = ANY if if_head == ANY else result.seq
 
     async def _load(self, member: str) -> MemberPositions:
-        session, partitions = check_session(POSITIONS + check_sender(member)), await self._history.links.partitions()
-        known, limits = self._kept[member].known if member in self._kept else MemberPositions(partitions), self._limits
+        session = check_session(POSITIONS + check_sender(member))
+        partitions = await self._history.links.partitions()
+        known = self._kept[member].known if member in self._kept else MemberPositions(partitions)
+        limits = self._limits
         while True:
             try:
                 runs, head = await self._history.page(session, known.upto, limits.history_messages_max)

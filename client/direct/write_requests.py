@@ -57,18 +57,23 @@ class Writes:
     """The conditional writes of one client."""
 
     def __init__(self, history: History, tasks: Tasks) -> None:
-        self._history, self._links, self._limits, self._tasks = history, history.links, history.links.limits, tasks
+        self._history = history
+        self._links = history.links
+        self._limits = history.links.limits
+        self._tasks = tasks
         self._waiting: defaultdict[int, deque[tuple[list[Any], OnOutcome]]] = defaultdict(deque)  # by partition
         self._in_flight: Counter[int] = Counter()
         self._in_tasks: Counter[int] = Counter()  # WRITEs sent by background tasks. Later WRITEs must not overtake them.
         self._due: set[int] = set()  # Partitions whose runs are sent in the next event loop iteration.
-        self._loop, self._is_closed = asyncio.get_running_loop(), False
+        self._loop = asyncio.get_running_loop()
+        self._is_closed = False
         self._stored_on = 0, 0, 0  # From the latest response, for its acks: (epoch, number of copies, number of machines).
         self._callers: set[asyncio.Future[Any]] = set()
 
     async def write(self, session: str, sender: str, n: int, content: Content, outbox_id: str = SHARED_ID) -> Ack:
         """Implement `Client.write`. The caller has validated the arguments."""
-        partition, sender_id = partition_of(session, await self._links.partitions()), sender_id_of(sender, outbox_id)
+        partition = partition_of(session, await self._links.partitions())
+        sender_id = sender_id_of(sender, outbox_id)
         done: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         self._callers.add(done)
         done.add_done_callback(self._callers.discard)
@@ -124,7 +129,8 @@ class Writes:
 
     def send(self, partition: int) -> bool:
         """Send the partition's posted runs now, as far as `writes_at_once_max` allows. Return whether any were sent."""
-        waiting, before = self._waiting[partition], self._in_flight[partition]
+        waiting = self._waiting[partition]
+        before = self._in_flight[partition]
         while waiting and self._in_flight[partition] < self._limits.writes_at_once_max and not self._is_closed:
             write = _Write(partition, *self._take(waiting), self._links.deadline())
             self._in_flight[partition] += 1

@@ -31,7 +31,10 @@ class GiveUpRequest:
     __slots__ = ("is_durable", "place", "queue", "waiter", "was_submitted", "why")
 
     def __init__(self, queue: SenderQueue, place: int, waiter: Waiter, why: str) -> None:
-        self.queue, self.place, self.waiter, self.why = queue, place, waiter, why
+        self.queue = queue
+        self.place = place
+        self.waiter = waiter
+        self.why = why
         self.is_durable = False  # True once the outbox file records that the message was given up.
         self.was_submitted: bool | None = None  # Set when the message is given up: whether it had been submitted.
 
@@ -43,7 +46,8 @@ class GiveUpRequest:
     @property
     def has_outcome(self) -> bool:
         """Whether the message's outcome is known."""
-        n, queue = self.n, self.queue
+        n = self.n
+        queue = self.queue
         if not queue.first_n <= n < queue.next_n:
             return True
         if queue.futures[n - queue.first_n] is not self.waiter:
@@ -116,7 +120,8 @@ class Deadlines:
         return None
 
     def _give_up(self, request: GiveUpRequest) -> None:
-        queue, n = request.queue, request.n
+        queue = request.queue
+        n = request.n
         request.was_submitted = n <= queue.submitted_n
         if queue.flow is not None:
             queue.flow.give_up(queue, [n], request.error(may_be_stored=False))

@@ -199,7 +199,8 @@ class FileOutbox(Outbox):
         self.path = ""
         self.failed: TrilogueError | None = None  # Set after a disk failure; nothing more is written.
         self.disk_tries = 0  # How many times the commit in flight has found the disk full.
-        self._start, self._tidy_soon = start, tidy_soon
+        self._start = start
+        self._tidy_soon = tidy_soon
         self._stored_id = self.outbox_id
         self._next_batch = 1
         self._live = 0  # Number of batches in the file.
@@ -342,7 +343,8 @@ class FileOutbox(Outbox):
             self._live += 1
         runs: list[StoredRun] = []
         for queue, outbox_id, messages, _ in saving:
-            first, end = queue.saved, queue.saved + messages
+            first = queue.saved
+            end = queue.saved + messages
             is_plain = not queue.keys and not queue.has_headers
             columns = (queue.times[first:end], queue.bodies[first:end]) if is_plain else queue.columns(first, end)
             runs.append([queue.session, queue.sender, outbox_id, queue.first_n + first, *columns])
@@ -370,11 +372,13 @@ class FileOutbox(Outbox):
         """
         saving: list[QueueSlice] = []
         room = self.limits.outbox_commit_bytes_max
-        dirty, done = self.dirty, 0
+        dirty = self.dirty
+        done = 0
         for queue in dirty:
             if room <= 0 and queue not in self._renamed:
                 break
-            messages, size = len(queue.bodies) - queue.saved, queue.size_bytes - queue.saved_bytes
+            messages = len(queue.bodies) - queue.saved
+            size = queue.size_bytes - queue.saved_bytes
             if messages > 0 and size > room and queue not in self._renamed:
                 messages, size = queue.fit(queue.saved, len(queue.bodies), messages, room)
             if messages > 0:
@@ -468,7 +472,8 @@ class FileOutbox(Outbox):
     def give_up_disk(self) -> int:
         """Refuse all unsaved messages because the client is closing on a full disk, and return their count."""
         refused = self._refuse_for_full_disk()
-        self.failed, self._in_flight = OutboxDiskFull(self.trouble), None
+        self.failed = OutboxDiskFull(self.trouble)
+        self._in_flight = None
         return refused
 
     def _refuse_for_full_disk(self) -> int:
@@ -521,7 +526,8 @@ class FileOutbox(Outbox):
         """Fail all callbacks that wait for a commit. Confirmed cursors are still written once there is space."""
         waiters = [*(notify for _, notify in self._savers), *self._confirming, *self._confirmers]
         self._savers.clear()
-        self._confirming, self._confirmers = [], []
+        self._confirming = []
+        self._confirmers = []
         for notify in waiters:
             notify(error)
 
@@ -578,7 +584,8 @@ class FileOutbox(Outbox):
         delete = [batch.id for batch in self._deletable]
         rows += self._rows_of(self._deletable_queues)
         self._live -= len(delete)
-        self._deletable, self._deletable_queues = [], {}
+        self._deletable = []
+        self._deletable_queues = {}
         self._deletable_messages = self._deletable_bytes = 0
         return delete
 

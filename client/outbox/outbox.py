@@ -63,10 +63,12 @@ class Outbox:
         self.drainers: list[Waiter] = []  # `drain` calls that wait until the outbox is half empty.
         self._named: dict[tuple[str, str | None], SenderQueue] = {}  # Queues by a call's (session, sender) arguments.
         self._sender = sender
-        self._fresh_id, self._wake = fresh_id, wake
+        self._fresh_id = fresh_id
+        self._wake = wake
         self._is_woken = False
         self._size_bytes_max = limits.body_bytes_max + MESSAGE_OVERHEAD_BYTES
-        self._messages_max, self._bytes_max = limits.outbox_messages_max, limits.outbox_bytes_max
+        self._messages_max = limits.outbox_messages_max
+        self._bytes_max = limits.outbox_bytes_max
 
     # ------------------------------------------------------------------ enqueueing
 
@@ -168,7 +170,9 @@ class Outbox:
 
     def writer(self, session: str, sender: str | None) -> str:
         """Return the sender name if it may write to the session. This rejects a forbidden message before it is enqueued."""
-        session, name, rights = check_writable(session), self.name(sender), self.rights()
+        session = check_writable(session)
+        name = self.name(sender)
+        rights = self.rights()
         if rights is not None and (refusal := rights.write_refusal(session, name)):
             raise Forbidden(refusal)
         return name

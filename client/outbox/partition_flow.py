@@ -94,7 +94,8 @@ class PartitionFlow:
         self.in_flight_bytes = 0
         self.jitter = 0.0  # A random factor for retry delays.
         self.submit_now: Callable[[SenderQueue], bool] = lambda _: False  # Set by the link; submits a lone message directly.
-        self._outbox, self._limits = outbox, outbox.limits
+        self._outbox = outbox
+        self._limits = outbox.limits
         self.pacer = outbox.new_pacer()
         self._acks: deque[tuple[float, float]] = deque(maxlen=ANSWERS_KEPT_MAX)  # (submitted at, acked at), both ascending.
         self._watched: list[SenderQueue] = []
@@ -113,7 +114,10 @@ class PartitionFlow:
         """Schedule the queue if it has messages to submit. `first` puts it at the front, for a resubmission."""
         if not queue.queued and queue.saved > queue.sent:
             queue.queued = True
-            self.waiting.appendleft(queue) if first else self.waiting.append(queue)
+            if first:
+                self.waiting.appendleft(queue)
+            else:
+                self.waiting.append(queue)
 
     @property
     def busy(self) -> bool:
@@ -333,7 +337,8 @@ class PartitionFlow:
                 before = queue.first_n
                 self._take_outcome(queue, first_n, SubmitOutcome(messages, first_seq, duplicate, copies, epoch, None, machines))
                 if queue.first_n != before:  # Restart the retry delay only if the queue's first message was settled.
-                    oldest, queue.tried_at = min(oldest, queue.tried_at), now
+                    oldest = min(oldest, queue.tried_at)
+                    queue.tried_at = now
                 continue
             sender = queue.sender
             session = queue.session
@@ -471,7 +476,9 @@ class PartitionFlow:
                 text = f"number {n} of sender {queue.sender!r} in session {queue.session!r} had been given up: send it again"
                 self._fail(queue, 1, queue.refusals.get(n) or ConflictingRetry(text))
             return
-        sender_id, n, seq = queue.sender_id, queue.first_n, outcome.first_seq + known
+        sender_id = queue.sender_id
+        n = queue.first_n
+        seq = outcome.first_seq + known
         for future in self._pop(queue, messages):
             queue.refusals.pop(n, None)
             if future is not None and not future.done():
@@ -480,7 +487,8 @@ class PartitionFlow:
                 duplicate = outcome.duplicate == REPEATED_KEY or (bool(outcome.duplicate) and n > queue.retried_n)
                 details = outcome.copies, outcome.epoch, duplicate, outcome.machines
                 future.set_result(_new(Ack, (queue.session, seq, queue.sender, sender_id, n, *details)))
-            n, seq = n + 1, seq + 1
+            n += 1
+            seq += 1
         self._outbox.heads.note(queue.session, seq - 1)
 
     def _fail(self, queue: SenderQueue, messages: int, error: TrilogueError) -> None:
@@ -499,7 +507,8 @@ class PartitionFlow:
 
     def _pop(self, queue: SenderQueue, messages: int) -> list[Waiter | None]:
         """Remove the next `messages` settled messages, update all counters, and return their waiters."""
-        sent, sent_bytes = queue.sent, queue.sent_bytes
+        sent = queue.sent
+        sent_bytes = queue.sent_bytes
         futures, size = queue.pop(messages)
         self.in_flight_messages -= sent - queue.sent
         self.in_flight_bytes -= sent_bytes - queue.sent_bytes

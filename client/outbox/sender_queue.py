@@ -84,7 +84,10 @@ class Flush:
         """Record that one more sender queue has settled all messages that this flush waits for."""
         self.queues_left -= 1
         if self.queues_left <= 0 and not self._waiter.done():
-            self._waiter.set_result(None) if self.error is None else self._waiter.set_exception(self.error)
+            if self.error is None:
+                self._waiter.set_result(None)
+            else:
+                self._waiter.set_exception(self.error)
 
 
 class SenderQueue:
@@ -95,11 +98,40 @@ class SenderQueue:
     """
 
     __slots__ = (
-        "back_to", "batches", "bodies", "conflicted", "dirty", "early", "first_n", "flow", "flushes", "futures", "has_headers",
-        "held", "keys", "outbox_id", "overhead_bytes", "queued", "refusals", "retried_n", "saved", "saved_bytes", "sender",
-        "sender_id", "sent", "sent_bytes", "session", "shift", "size_bytes", "stopped", "submitted_n", "times", "tried_at",
-        "tries", "watched",
-    )  # fmt: skip
+        "back_to",
+        "batches",
+        "bodies",
+        "conflicted",
+        "dirty",
+        "early",
+        "first_n",
+        "flow",
+        "flushes",
+        "futures",
+        "has_headers",
+        "held",
+        "keys",
+        "outbox_id",
+        "overhead_bytes",
+        "queued",
+        "refusals",
+        "retried_n",
+        "saved",
+        "saved_bytes",
+        "sender",
+        "sender_id",
+        "sent",
+        "sent_bytes",
+        "session",
+        "shift",
+        "size_bytes",
+        "stopped",
+        "submitted_n",
+        "times",
+        "tried_at",
+        "tries",
+        "watched",
+    )
 
     def __init__(self, session: str, sender: str, outbox_id: str, first_n: int = 1) -> None:
         self.session = session
@@ -116,7 +148,9 @@ class SenderQueue:
         self.times: list[int] = []
         self.futures: list[Waiter | None] = []
         self.keys: dict[int, str] = {}  # Idempotency keys by `n + shift`; most messages have none.
-        self.size_bytes = self.saved_bytes = self.sent_bytes = 0
+        self.size_bytes = 0
+        self.saved_bytes = 0
+        self.sent_bytes = 0
         self.saved = self.sent = 0
         # These flags say which lists of pending work contain this queue.
         self.dirty = False  # In `Outbox.dirty`: has messages to save.
@@ -144,7 +178,9 @@ class SenderQueue:
         before = self.first_n - 1
         self.shift += before
         self.refusals = {n - before: error for n, error in self.refusals.items()}
-        self.first_n, self.submitted_n, self.retried_n = 1, 0, 0
+        self.first_n = 1
+        self.submitted_n = 0
+        self.retried_n = 0
 
     @property
     def next_n(self) -> int:
@@ -220,7 +256,8 @@ class SenderQueue:
         self.retried_n = self.submitted_n
         kept_bytes = self.bytes_of(messages) if messages else 0
         recalled = self.sent - messages, self.sent_bytes - kept_bytes
-        self.sent, self.sent_bytes = messages, kept_bytes
+        self.sent = messages
+        self.sent_bytes = kept_bytes
         return recalled
 
     def pop(self, messages: int) -> tuple[list[Waiter | None], int]:
@@ -232,7 +269,11 @@ class SenderQueue:
             self.futures = []
             self.bodies.clear()
             self.times.clear()
-            self.size_bytes = self.saved_bytes = self.sent_bytes = self.saved = self.sent = 0
+            self.size_bytes = 0
+            self.saved_bytes = 0
+            self.sent_bytes = 0
+            self.saved = 0
+            self.sent = 0
         else:
             size = sum(map(len, self.bodies[:messages])) + MESSAGE_OVERHEAD_BYTES * messages
             futures = futures[:messages]
@@ -255,7 +296,8 @@ class SenderQueue:
 
     def drop_unsaved(self, error: TrilogueError) -> tuple[list[Waiter | None], int]:
         """Remove the unsaved messages, and return their waiters and their size including keys."""
-        saved, futures = self.saved, self.futures[self.saved :]
+        saved = self.saved
+        futures = self.futures[self.saved :]
         size = self.size_bytes - self.saved_bytes + (self._pop_keys(saved, len(self.bodies)) if self.keys else 0)
         del self.bodies[saved:], self.times[saved:], self.futures[saved:]
         self.refusals = {n: error for n, error in self.refusals.items() if n < self.next_n}

@@ -178,7 +178,8 @@ class OutboxFile:
 
     def _prune(self, number: int) -> None:
         """Remove a batch's settled messages, which are those below their queue's `next_n` in `lanes` (rule 2)."""
-        execute, left = self._database.execute, list[StoredRun]()
+        execute = self._database.execute
+        left: list[StoredRun] = []
         for payload, crc in execute("SELECT payload, crc FROM batches WHERE id = ?", (number,)).fetchall():
             if crc32(payload) != crc:
                 return  # The next `load` reports the damage.
@@ -232,6 +233,7 @@ class OutboxFile:
         """Register the open file, and protect its connection from garbage collection, also in a forked child (rule 6)."""
         self._file_id = _file_id_of(self.path)
         _open_files[self._file_id] = self._pid
+        # A reference from Python would not be enough: the interpreter drops those when it exits.
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(self._database))
 
     def cursors(self, name: str) -> dict[str, int]:
@@ -397,7 +399,8 @@ class OutboxOnDisk:
         sender: str | None,
     ) -> None:
         self._loop = asyncio.get_running_loop()
-        self._fresh_id, self._on_saved = fresh_id, on_saved
+        self._fresh_id = fresh_id
+        self._on_saved = on_saved
         self._tidying = Timer(lambda: self.outbox.tidy())
         self._retrying = Timer(lambda: self.outbox.retry())
         self._scrubbing = Timer(self._scrub)
@@ -503,15 +506,20 @@ class OutboxOnDisk:
         future: asyncio.Future[Result] = self._loop.create_future()
 
         def finished(result: Result | None, error: BaseException | None) -> None:
-            if not future.done():
-                future.set_result(result) if error is None else future.set_exception(error)  # type: ignore[arg-type]
+            if future.done():
+                return
+            if error is None:
+                future.set_result(result)  # type: ignore[arg-type]
+            else:
+                future.set_exception(error)
 
         self._submit(work, finished)
         return await future
 
     def _submit(self, work: Callable[[], Result], finished: Callable[[Result | None, BaseException | None], None]) -> None:
         def job() -> None:
-            result, failure = None, None
+            result = None
+            failure = None
             try:
                 result = work()
             except BaseException as error:

@@ -53,7 +53,7 @@ class Pacer:
         "_submitted_at",
         "has_grown",
         "is_awaited",
-    )  # fmt: skip
+    )
 
     def __init__(
         self,
@@ -62,11 +62,18 @@ class Pacer:
         submit_at: Callable[[float], object] = lambda _: None,
         poll: Callable[[Pacer], object] = lambda _: None,
     ) -> None:
-        self._send_linger_s, self._post_linger_s = send_linger_s, post_linger_s
-        self._submit_at, self._poll = submit_at, poll
+        self._send_linger_s = send_linger_s
+        self._post_linger_s = post_linger_s
+        self._submit_at = submit_at
+        self._poll = poll
         self._submitted_at = -inf  # Time of the previous submission, from which the batching delay is measured.
-        self._has_several_callers = self._is_polled = self.has_grown = self.is_awaited = False
-        self._round = self._results_due = self._results_seen = 0  # A round is one submission with its results (rule 5).
+        self._has_several_callers = False
+        self._is_polled = False
+        self.has_grown = False
+        self.is_awaited = False
+        self._round = 0  # A round is one submission with its results (rule 5).
+        self._results_due = 0
+        self._results_seen = 0
         self._round_began = self._results_until = -inf
         self._runs_left = inf  # How many more runs may be submitted before the next delay begins (rule 6).
 
@@ -93,7 +100,8 @@ class Pacer:
         self._runs_left -= runs
         if self._post_linger_s and (not has_waiting or self.runs_max <= 0):
             self._submitted_at = self._round_began = now
-            self._runs_left, self.is_awaited = inf, False
+            self._runs_left = inf
+            self.is_awaited = False
 
     def submits_alone(self, now: float) -> bool:
         """Return whether the client's only pending message may skip batching.
@@ -118,7 +126,9 @@ class Pacer:
     def expects_result(self, now: float) -> int:
         """Record that an acked message is a call whose caller still waits. Pass the return value to `got_result`."""
         if self._results_until <= now:
-            self._round, self._results_due, self._results_seen = self._round + 1, 0, 0
+            self._round += 1
+            self._results_due = 0
+            self._results_seen = 0
             self._results_until = now + min(RESULT_ROUND_TRIPS * (now - self._round_began), self._post_linger_s)
         self._results_due += 1
         return self._round
@@ -126,7 +136,8 @@ class Pacer:
     def got_result(self, round_number: int, *, has_waiting: bool) -> None:
         """Record that a call's result has woken its caller."""
         if round_number == self._round and self._results_due:
-            self._results_due, self._results_seen = self._results_due - 1, self._results_seen + 1
+            self._results_due -= 1
+            self._results_seen += 1
             if not self._results_due:
                 self._wake(self._results_seen, has_waiting)
 
@@ -135,7 +146,8 @@ class Pacer:
         if not has_waiting:
             self._submitted_at = self._results_until = -inf
         elif max(self._submitted_at, self._results_until) > -inf and not self._is_polled:
-            self._is_polled, self.has_grown = True, False
+            self._is_polled = True
+            self.has_grown = False
             self._poll(self)
 
     def is_ready(self) -> bool:
@@ -149,4 +161,7 @@ class Pacer:
 
     def release(self) -> None:
         """End the batching delay for all waiting messages, for example because the last submission will never be acked."""
-        self._submitted_at, self._results_until, self._results_due, self._runs_left = -inf, -inf, 0, inf
+        self._submitted_at = -inf
+        self._results_until = -inf
+        self._results_due = 0
+        self._runs_left = inf

@@ -88,7 +88,9 @@ class ReadPlanner:
     """Splits seq ranges into requests of about `page_bytes` each, and selects the runs to return from the responses. Pure."""
 
     def __init__(self, page_bytes: int, sessions_max: int, *, passes_over_gone: bool = False) -> None:
-        self._page_bytes, self._sessions_max, self._passes_over_gone = page_bytes, sessions_max, passes_over_gone
+        self._page_bytes = page_bytes
+        self._sessions_max = sessions_max
+        self._passes_over_gone = passes_over_gone
         self._spans: deque[SeqRange] = deque()
         self._wanted = 0  # Total number of messages in the queued seq ranges.
         self._begun = False  # True if part of the first seq range has been requested.
@@ -112,7 +114,8 @@ class ReadPlanner:
 
     def next(self) -> list[Window]:
         """Return the seq ranges (`Window`) of the next request, or an empty list if everything has been requested."""
-        room, pending = self._page_messages, list[Window]()
+        room = self._page_messages
+        pending: list[Window] = []
         while self._spans and len(pending) < self._sessions_max:
             session, after, upto = self._spans[0]
             count = upto - after
@@ -208,7 +211,8 @@ class PartitionStores:
         self._links = links
         self._partition = partition
         self._host = host
-        self._hedge_s, self._penalty_s = links.limits.hedge_ms / 1000, links.limits.request_timeout_ms / 1000
+        self._hedge_s = links.limits.hedge_ms / 1000
+        self._penalty_s = links.limits.request_timeout_ms / 1000
         self._clock = asyncio.get_running_loop().time
         self._holders: Holders | None = None
         self._failed: set[str] = set()
@@ -311,7 +315,8 @@ class BulkReader:
     """The bulk reader of one client."""
 
     def __init__(self, history: History) -> None:
-        self._history, self._links = history, history.links
+        self._history = history
+        self._links = history.links
 
     async def partitions(self) -> int:
         """Return the number of partitions."""
@@ -399,7 +404,8 @@ class BulkReader:
         page_bytes = limits.history_bytes_max // PAGE_SHARE
         plan = ReadPlanner(page_bytes, limits.records_sessions_max, passes_over_gone=passes_over_gone)
         pending: deque[tuple[list[Window], asyncio.Task[RecordsPage]]] = deque()
-        ahead, is_more = 1, True
+        ahead = 1
+        is_more = True
         try:
             while True:
                 while len(pending) < ahead:

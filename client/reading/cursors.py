@@ -57,7 +57,8 @@ def parse_cursor(text: object) -> Cursor:
     if isinstance(text, str) and (stripped := text.strip()).startswith(_PREFIX):
         with contextlib.suppress(ValueError):
             raw = base64.urlsafe_b64decode(stripped.removeprefix(_PREFIX) + "==")
-            packed, crc = raw[:-_CRC_BYTES], raw[-_CRC_BYTES:]
+            packed = raw[:-_CRC_BYTES]
+            crc = raw[-_CRC_BYTES:]
             match msgpack.unpackb(packed) if crc32(packed).to_bytes(_CRC_BYTES) == crc else None:
                 case [bytes(system), *numbers] if all(type(one) is int and 0 <= one < NUMBER_END for one in numbers):
                     return Cursor(system, [LogPosition(*pair) for pair in zip(numbers[::2], numbers[1::2], strict=True)])

@@ -10,6 +10,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import math
 from collections import deque
 from collections.abc import Callable, Coroutine
@@ -87,7 +88,7 @@ class PatternSubscription:
         on_trimmed: OnTrimmed = None,
         size_bytes: int = 0,
     ) -> None:
-        if on_trimmed is not None and (not callable(on_trimmed) or asyncio.iscoroutinefunction(on_trimmed)):
+        if on_trimmed is not None and (not callable(on_trimmed) or inspect.iscoroutinefunction(on_trimmed)):
             raise UsageError(f"on_trimmed={on_trimmed!r}: pass a plain function that takes a HistoryTrimmed")
         self._links = parts.links
         self._bulk = parts.bulk
@@ -95,7 +96,8 @@ class PatternSubscription:
         self._owner = parts.owner
         self._first_cursor = START if cursor is None else cursor
         self._start = self._first_cursor if self._first_cursor in (START, NOW) else parse_cursor(cursor)
-        self._is_live, self._on_trimmed = live, on_trimmed
+        self._is_live = live
+        self._on_trimmed = on_trimmed
         self._positions: list[Position] = []
         self._steps: deque[Step] = deque()  # The rest of the page that the program is reading.
         self._pages: deque[tuple[int, MessagePage, asyncio.Event]] = deque()  # At most one for each partition.
@@ -131,7 +133,8 @@ class PatternSubscription:
 
         Raises `StopAsyncIteration` at the end.
         """
-        messages, steps = [await self.__anext__()], self._steps
+        messages = [await self.__anext__()]
+        steps = self._steps
         while steps:
             partition, position, message = steps[0]
             if not isinstance(message, Message):

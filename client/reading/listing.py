@@ -54,7 +54,8 @@ async def list_sessions(
 async def _next_page(links: Links, wanted: NameFilter, scan: _PartitionScan, count: int) -> list[SessionInfo]:
     def read(response: Any) -> tuple[list[SessionInfo], int | None]:
         items, ticket = response
-        page, previous = [*map(SessionInfo._make, items)], scan.after
+        page = [*map(SessionInfo._make, items)]
+        previous = scan.after
         for one in page:
             if one.session <= previous:
                 raise ValueError("the sessions are out of order")

@@ -32,13 +32,17 @@ async def newest_matches(links: Links, bulk: BulkReader, patterns: list[str], co
 
 async def _last_messages(source: PatternSource, last: int, count: int) -> list[Message]:
     """Search a partition backwards from frame `last` for its last `count` messages, in growing windows of frames."""
-    found, frames = list[Message](), FIRST_WINDOW_FRAMES
+    found: list[Message] = []
+    frames = FIRST_WINDOW_FRAMES
     expired = (await source.origin()).expired
     while last > expired and len(found) < count:
-        window, above = deque[Message](maxlen=count - len(found)), max(expired, last - frames)
+        window = deque[Message](maxlen=count - len(found))
+        above = max(expired, last - frames)
         async for page in source.stored_messages(LogSpan(LogPosition(above), last)):
             window.extend(message for *_, entry in page.entries if not isinstance(entry, Gap) for message in entry)
-        found, last, frames = [*window, *found], above, min(2 * frames, WINDOW_FRAMES_MAX)
+        found = [*window, *found]
+        last = above
+        frames = min(2 * frames, WINDOW_FRAMES_MAX)
     return found
 
 
@@ -49,7 +53,8 @@ async def cursor_before(links: Links, bulk: BulkReader, patterns: list[str], tim
     """
     positions = list[LogPosition]()
     for source, span in await open_sources(links, bulk, [patterns], NOW, PROBE_BYTES * await bulk.partitions()):
-        low, high = (await source.origin()).expired, span.last  # Matches in frames up to `low` are older than `time_us`.
+        low = (await source.origin()).expired  # Matches in frames up to `low` are older than `time_us`.
+        high = span.last
         while high - low > 1:
             middle = (low + high) // 2
             frame, stored_at_us = await _first_match(source, middle, high) or (middle, time_us)

@@ -118,8 +118,12 @@ class PatternSource:
     def __init__(
         self, links: Links, bulk: BulkReader, partition: int, filters: Filters, size_bytes: int, host: str | None = None
     ) -> None:
-        self._links, self._bulk, self._partition, self._host = links, bulk, partition, host
-        self._filters, self._size_bytes = filters, size_bytes
+        self._links = links
+        self._bulk = bulk
+        self._partition = partition
+        self._host = host
+        self._filters = filters
+        self._size_bytes = size_bytes
 
     async def span(self, start: LogPosition | str) -> LogSpan:
         """Return the `LogSpan` of a reader that begins at `START`, at `NOW` or at a given position.
@@ -156,7 +160,8 @@ class PatternSource:
 
     async def next(self, position: LogPosition, baseline: Sequence[int]) -> MessagePage:
         """Return the page after `position`. If nothing follows it yet, wait for at most `feed_wait_ms`."""
-        link, query = self._links.link(self._partition), PageQuery(position, self._filters, self._size_bytes)
+        link = self._links.link(self._partition)
+        query = PageQuery(position, self._filters, self._size_bytes)
         _check_version(await link.readable(self._links.deadline()))
         last, page = await link.poll(self._links.limits.feed_wait_ms, MessageType.FOLLOW, query)
         return _page_of(page, _as_messages) if page is not None else await self._scan(position, last, baseline, _as_messages)
@@ -165,7 +170,8 @@ class PatternSource:
         self, position: LogPosition, last: int, baseline: Sequence[int], decode: Callable[[Any], Entry]
     ) -> PatternPage[Entry]:
         # The stores are looked up for each page, so that the page reflects every edit and trim committed until now.
-        stores, query = self._bulk.stores_of(self._partition, self._host), PageQuery(position, self._filters, self._size_bytes)
+        stores = self._bulk.stores_of(self._partition, self._host)
+        query = PageQuery(position, self._filters, self._size_bytes)
         return await stores.ask(lambda response: _page_of(response, decode), MessageType.SCAN, query, last, baseline)
 
 

@@ -144,7 +144,9 @@ class PartitionReader:
 
     def __init__(self, buffer: Buffer, sessions: StartSeqs, history: History) -> None:
         self.messages = self.size_bytes = 0  # The remaining flow-control credit: how much more the SessionActor may send.
-        self._buffer, self._history, self._links = buffer, history, history.links
+        self._buffer = buffer
+        self._history = history
+        self._links = history.links
         self._any_session = next(iter(sessions))
         self._early_max = max(EARLY_MESSAGES // len(sessions), 1)
         self._inboxes = {session: Inbox(after, self._early_max) for session, after in sessions.items() if after is not None}
@@ -160,7 +162,8 @@ class PartitionReader:
     def give(self, messages: int, size_bytes: int) -> None:
         """Allow the SessionActor to send this many more messages and bytes (flow-control credit)."""
         if self._connection is not None and not self._over and (messages > 0 or size_bytes > 0):
-            messages, size_bytes = max(messages, 0), max(size_bytes, 0)
+            messages = max(messages, 0)
+            size_bytes = max(size_bytes, 0)
             self.messages += messages
             self.size_bytes += size_bytes
             self._connection.send([MessageType.CREDIT, self._number, messages, size_bytes])
@@ -237,7 +240,8 @@ class PartitionReader:
         sessions: list[tuple[str, int | None]] = [(session, inbox.at) for session, inbox in self._inboxes.items()]
         sessions += [(session, None) for session in self._before]
         self.messages = self.size_bytes = 0  # Reset the flow-control credit before `share` computes a new amount.
-        credit = self.messages, self.size_bytes = tuple(max(each, 1) for each in self._buffer.share())
+        self.messages, self.size_bytes = (max(each, 1) for each in self._buffer.share())
+        credit = self.messages, self.size_bytes
         size = self._links.limits.subscribe_sessions_max
         for at in range(0, len(sessions), size):
             chunk = sessions[at : at + size]
@@ -279,7 +283,9 @@ class PartitionReader:
 
     def leave(self) -> None:
         """Unsubscribe at the SessionActor."""
-        link, connection, number = self._link, self._connection, self._number
+        link = self._link
+        connection = self._connection
+        number = self._number
         if link is not None:
             link.readers.pop(number, None)
         if connection is not None and not self._over:
@@ -304,14 +310,17 @@ class Buffer:
         self.error: TrilogueError | None = None
         self.changed = asyncio.Event()  # Wakes the consumer when a message arrives or the subscription ends.
         self.started = asyncio.Event()
-        self.loop, self.thread, self.pid = asyncio.get_running_loop(), get_ident(), ownership.pid
+        self.loop = asyncio.get_running_loop()
+        self.thread = get_ident()
+        self.pid = ownership.pid
         self._messages: deque[Message] = deque()
         self._size_bytes = 0
         self._window_bytes = min(WINDOW_BYTES, history.links.limits.credit_bytes_max)
         self._readers: list[PartitionReader] = []
         self._not_before: NotBefore = {}
         self._begun = 0
-        self._share_messages, self._share_bytes = WINDOW_MESSAGES, self._window_bytes
+        self._share_messages = WINDOW_MESSAGES
+        self._share_bytes = self._window_bytes
         self._tasks = tasks
         self._running = [tasks.spawn(self._run(starts, history), "trilogue-subscription")]
 
@@ -383,7 +392,8 @@ class Buffer:
         return min(free, self._share_messages), min(free_bytes, self._share_bytes)
 
     def _room(self) -> tuple[int, int]:
-        messages, size_bytes = len(self._messages), self._size_bytes
+        messages = len(self._messages)
+        size_bytes = self._size_bytes
         for reader in self._readers:
             messages += reader.messages
             size_bytes += reader.size_bytes
@@ -394,13 +404,16 @@ class Buffer:
 
     def _top_up(self) -> None:
         free, free_bytes = self._room()
-        share, share_bytes = self._share_messages, self._share_bytes
+        share = self._share_messages
+        share_bytes = self._share_bytes
         if free < share // 4 and free_bytes < share_bytes // 4:
             return
         for reader in self._readers:
-            messages, size_bytes = share - reader.messages, share_bytes - reader.size_bytes
+            messages = share - reader.messages
+            size_bytes = share_bytes - reader.size_bytes
             if messages >= share // 4 or size_bytes >= share_bytes // 4:
-                messages, size_bytes = min(messages, free), min(size_bytes, free_bytes)
+                messages = min(messages, free)
+                size_bytes = min(size_bytes, free_bytes)
                 reader.give(messages, size_bytes)
                 free -= max(messages, 0)
                 free_bytes -= max(size_bytes, 0)
@@ -447,7 +460,9 @@ class Subscription:
         confirm: Callable[[str, int], asyncio.Future[None]] | None = None,
     ) -> None:
         self._owner = owner
-        self._make, self._forget, self._confirm = make, forget, confirm
+        self._make = make
+        self._forget = forget
+        self._confirm = confirm
         self._buffer: Buffer | None = None
         self._closed = False
 
@@ -548,7 +563,9 @@ class MissedMessages:
         self._at = after  # The last seq that was read in each session.
         self._heads: dict[str, int] | None = None  # The last seq to read in each unfinished session.
         self._gone: dict[str, int] = {}
-        self._owner, self._history, self._subscribe = owner, history, subscribe
+        self._owner = owner
+        self._history = history
+        self._subscribe = subscribe
         self._pid = ownership.pid
         self._messages: Subscription | None = None
         self._is_by_pages = self._closed = False
@@ -627,7 +644,8 @@ class MissedMessages:
 
     def _take(self, messages: Iterable[Message], heads: dict[str, int]) -> None:
         for message in messages:
-            session, seq = message.session, message.seq
+            session = message.session
+            seq = message.seq
             head = heads.get(session, 0)
             if seq <= head:  # Skip messages that were stored after `sync` was called.
                 self._at[session] = seq
@@ -640,7 +658,10 @@ class SubscriptionManager:
     """Creates a client's subscriptions and closes them with the client. `file` is None if there is no outbox file."""
 
     def __init__(self, history: History, tasks: Tasks, owner: ClientOwner, file: OutboxOnDisk | None) -> None:
-        self._history, self._tasks, self._owner, self._file = history, tasks, owner, file
+        self._history = history
+        self._tasks = tasks
+        self._owner = owner
+        self._file = file
         self._buffers: set[Buffer] = set()
 
     def subscribe(

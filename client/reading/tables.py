@@ -59,7 +59,8 @@ SCHEMA: Final = pa.schema(
 )
 """The columns of a table of messages."""
 
-INT64_MIN, INT64_MAX = -(2**63), 2**63 - 1
+INT64_MIN = -(2**63)
+INT64_MAX = 2**63 - 1
 _HEAD_NUMBERS: Final = 7  # How many numbers `Columns.take` records for each run.
 Ints = NDArray[np.int64]
 
@@ -101,7 +102,9 @@ class Columns:
     """Collects runs and converts them into table rows."""
 
     def __init__(self) -> None:
-        self._sessions, self._senders, self._sender_ids = NameDictionary(), NameDictionary(), NameDictionary()
+        self._sessions = NameDictionary()
+        self._senders = NameDictionary()
+        self._sender_ids = NameDictionary()
         self._begin()
 
     def _begin(self) -> None:
@@ -171,7 +174,9 @@ class Columns:
 
 def headers_column(rows: int, packed: Mapping[int, bytes] | None = None) -> pa.Array:
     """Return a `headers` column of length `rows`. `packed` maps row numbers, in ascending order, to serialized headers."""
-    ends, names, values = np.zeros(rows + 1, np.int32), list[str](), list[str]()
+    ends = np.zeros(rows + 1, np.int32)
+    names: list[str] = []
+    values: list[str] = []
     for row, one in (packed or {}).items():
         headers = unpack_headers(one)
         ends[row + 1] = len(headers)

@@ -1,7 +1,7 @@
 """Write the contents of the golden files. `make_golden.py` runs this program with a release's code.
 
 It uses only the public interface, and skips features that the release lacks. The expected results are recorded from sends and
-acks, never by reading the data back.
+acks, never by reading the data back. Where `expected.json` has no record of a feature, its test states the expected result.
 """
 
 import json
@@ -9,7 +9,11 @@ import os
 import socket
 import subprocess
 import sys
+from contextlib import ExitStack
+from itertools import islice
 from pathlib import Path
+
+import httpx
 
 import trilogue.cluster
 from golden import PARTITIONS, TOKEN
@@ -19,6 +23,10 @@ from trilogue.client import SyncClient
 DEADLINE_S = 600
 MIB = 1 << 20
 UNSENT = [("chat", b"written offline"), ("new-session", b"\x00\xfe\xff"), ("chat", "später 🚇".encode())]
+RETENTION = "--keep", "log-*=last:3", "--keep", "tokens-*=1h", "--keep", "order-*=forever", "--keep-for", "30d"
+# Each of these stands for all the features that came with the same release.
+HAS_HANDLERS = "App" in trilogue.cluster.__all__
+HAS_ACTORS = hasattr(SyncClient, "actor")
 
 
 class Scenario:
@@ -26,18 +34,27 @@ class Scenario:
 
     def __init__(self, root, client):
         self.root, self.client = root, client
-        self.record = {"sessions": {}, "keys": [], "unsent": UNSENT, "features": []}
-        self.sessions = self.record["sessions"]
+        self.record = {"sessions": {}, "keys": [], "unsent": UNSENT, "features": [], "facts": {}}
+        self.sessions, self.facts = self.record["sessions"], self.record["facts"]
+
+    def add(self, *features):
+        for feature in features:
+            getattr(self, feature)()
+            self.record["features"].append(feature)
 
     def note(self, session, seq, sender, body):
         self.sessions.setdefault(session, []).append([seq, sender, body])
 
-    def send(self, session, body, sender="alice", key=None):
-        ack = self.client.send(session, body, sender=sender, key=key)
+    def send(self, session, body, sender="alice", key=None, **options):
+        ack = self.client.send(session, body, sender=sender, key=key, **options)
         self.note(session, ack.seq, sender, body)
         if key:
             self.record["keys"].append([session, key, body, ack.seq])
         return ack
+
+    def send_batch(self, session, bodies, **options):
+        for ack, body in zip(self.client.send_batch(session, bodies, sender="alice", **options), bodies, strict=True):
+            self.note(session, ack.seq, "alice", body)
 
     def trim(self, session, before):
         self.client.trim(session, before=before)
@@ -109,16 +126,120 @@ class Scenario:
         self.send("step-1", b"pay")
         in_a_process_that_crashes("handle", self.root)
 
+    def headers(self):
+        sent = [{"trace": "ü-1", "Trace": ""}, {}, {"edit": "replaced"}, {"edit": "erased"}]
+        for k, headers in enumerate(sent):
+            self.send("headed", b"body %d" % k, key="headed-1" if k == 0 else None, headers=headers)
+        self.client.replace("headed", 3, b"new body", sender="alice")
+        self.client.erase("headed", 4, sender="alice")
+        self.sessions["headed"][2:] = [3, "alice", b"new body", "replaced"], [4, "alice", b"", "erased"]
+        self.facts["headers"] = [*sent[:3], {}]
+
+    def batches(self):
+        self.send_batch("order-7", [b"created"], expected_seq=0)
+        self.send_batch("order-7", [b"paid", b"packed"], expected_seq=1, key="checkout", headers=[{"by": "card"}, {}])
+        self.send_batch("order-7", [b"shipped", b"delivered"], headers={"by": "post"})
+
+    def large_body(self):
+        """`expected.json` omits this message because of its size."""
+        self.client.send("large", b"ab" * MIB, sender="alice")
+
+    def retention(self):
+        """The rule for "log-1" is enforced now. The message of "tokens-1" expires before a test opens the files."""
+        for k in range(1, 6):
+            self.client.send("log-1", b"line %d" % k, sender="alice")
+        self.client.send("tokens-1", b"short-lived", sender="alice")
+        eventually(lambda: self.client.sessions("log-1")[0].first_seq == 3, DEADLINE_S, "the rule is enforced")
+
+    def cursors(self):
+        """The pattern's cursor lies inside a batch. Both cursors have later messages in each session."""
+        sessions = [f"news-{k}" for k in range(4)]
+        for session in sessions:
+            self.send_batch(session, [b"first", b"second"])
+        with self.client.follow("news-*", live=False) as messages:
+            seen = [[one.session, one.seq] for one in islice(messages, 5)]
+            self.facts["pattern cursor"] = {"cursor": messages.cursor, "seen": seen}
+        dataset = json.loads(python("-m", "golden_dataset", json.dumps(sessions)).splitlines()[-1])
+        self.facts["dataset cursor"] = {"cursor": dataset["cursor"], "seen": dataset["rows"]}
+        for session in sessions:
+            self.send(session, b"third")
+
+    def deletion(self):
+        for session in ("deleted", "deleted-and-reused"):
+            for body in (b"private", b"also private"):
+                self.client.send(session, body, sender="alice")
+            self.client.delete(session, sender="alice")
+        self.send("deleted-and-reused", b"a new life")
+
+    def imports(self):
+        """One session begins at seq 1. The other begins later, and has a gap."""
+        rows = [
+            {"session": "imported", "sender": "ann", "body": "hello", "sent_at": "2020-01-01T00:00:00Z"},
+            {"session": "imported", "sender": "bob", "body": "hej", "headers": {"language": "da"}},
+            {"session": "imported-late", "sender": "ann", "body": "seventh", "seq": 7},
+            {"session": "imported-late", "sender": "ann", "body": "ninth", "seq": 9},
+        ]
+        self.facts["imports"] = [rows[:2], rows[2:]]
+        for one in self.facts["imports"]:
+            (path := self.root / "rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in one))
+            command(self.root, "import", path)
+
+    def gateway(self):
+        """A content type, a producer's numbers, a keyed batch, and closed sessions."""
+        json_from_erin = {"content-type": "application/json", "trilogue-sender": "erin"}
+        producer = {"producer-id": "tab-1", "producer-epoch": "2", "producer-seq": "0"}
+        arguments = sys.executable, "-m", "trilogue.cluster", "gateway", "--port", "0", "--data", self.root / "data"
+        with subprocess.Popen(arguments, stdout=subprocess.PIPE, text=True) as gateway:
+            try:
+                url = gateway.stdout.readline().split()[-1]
+                with httpx.Client(base_url=f"{url}/v1/", headers=json_from_erin, timeout=DEADLINE_S, trust_env=False) as http:
+                    http.put("stream/http-open").raise_for_status()
+                    http.post("stream/http-open", content=b'{"n":1}', headers=producer).raise_for_status()
+                    http.post("batch/http-open", content=b"[2,3]", headers={"idempotency-key": "pair"}).raise_for_status()
+                    for session in ("http-closed", "http-blocked"):
+                        http.put(f"stream/{session}").raise_for_status()
+                        http.post(f"stream/{session}", headers={"stream-closed": "true"}).raise_for_status()
+            finally:
+                gateway.kill()
+
+    def limited_token(self):
+        """It is derived from the fake token of the system."""
+        command(self.root, "tokens", "new", "guest", "--read", "room-*", "--to", self.root / "guest.token")
+        self.facts["limited token"] = (self.root / "guest.token").read_text().strip()
+
+    def agent_thread(self):
+        from langgraph.types import Command
+
+        from golden_thread import DOCUMENT, THREAD, graph_on
+
+        for given in {"document": DOCUMENT, "said": ["first"]}, Command(resume="one"), {"said": ["next"]}:
+            graph_on(self.client).invoke(given, THREAD)
+
+    def actors(self):
+        from golden_values import UNDECLARED
+
+        for part in ("run_workers", "waiting_calls"):
+            python(Path(__file__).with_name("golden_actor_scenario.py"), part, self.root, GOLDEN_WRITING="1")
+        self.facts |= {"values": [*UNDECLARED], "python": sys.version_info[:2]}
+
     def backup(self):
         command(self.root, "backup", "--to", self.root / "backup")
 
 
-def command(root, *arguments):
-    subprocess.run([sys.executable, "-m", "trilogue.cluster", *map(str, arguments), "--data", root / "data"], check=True)
+def python(*arguments, check=True, **environment):
+    """Run Python with these arguments and additional environment variables, and return its output."""
+    words = [sys.executable, *map(str, arguments)]
+    done = subprocess.run(words, env=os.environ | environment, stdout=subprocess.PIPE, text=True, timeout=2 * DEADLINE_S)
+    assert done.returncode == 0 or not check, f"{words}: {done.stdout}"
+    return done.stdout
+
+
+def command(root, *arguments, check=True):
+    return python("-m", "trilogue.cluster", *arguments, "--data", root / "data", check=check)
 
 
 def in_a_process_that_crashes(function, root):
-    subprocess.run([sys.executable, __file__, function, root], check=True, timeout=DEADLINE_S)
+    python(__file__, function, root)
 
 
 def handle(root):
@@ -135,14 +256,25 @@ def handle(root):
 
 
 def post_offline(root):
-    with socket.socket() as closed:
+    """Headers change an outbox's format, so they get a file of their own."""
+    with socket.socket() as closed, ExitStack() as clients:
         closed.bind(("127.0.0.1", 0))
-        address = f"127.0.0.1:{closed.getsockname()[1]}"
-        with SyncClient(sender="carol", outbox=root / "outbox" / "carol.db", address=address, token=TOKEN) as carol:
-            for session, body in UNSENT:
-                carol.post(session, body)
-            carol.saved()
-            os._exit(0)
+
+        def offline(sender):
+            address, outbox = f"127.0.0.1:{closed.getsockname()[1]}", root / "outbox" / f"{sender}.db"
+            return clients.enter_context(SyncClient(sender=sender, outbox=outbox, address=address, token=TOKEN))
+
+        carol = offline("carol")
+        for session, body in UNSENT:
+            carol.post(session, body)
+        carol.saved()
+        if HAS_ACTORS:
+            dave = offline("dave")
+            dave.post("headed-offline", b"with headers", headers={"trace": "ü-2"})
+            dave.post("headed-offline", b"without")
+            dave.post("headed-offline", b"with a key", key="offline-1", headers={"trace": "ü-3"})
+            dave.saved()
+        os._exit(0)
 
 
 def store(root):
@@ -151,18 +283,23 @@ def store(root):
     (root / "data" / "token").touch(0o600)
     (root / "data" / "token").write_text(TOKEN + "\n")
     try:
-        command(root, "up", "--partitions", PARTITIONS, "--timeout", DEADLINE_S)
+        command(root, "up", "--partitions", PARTITIONS, "--timeout", DEADLINE_S, *(RETENTION if HAS_ACTORS else ()))
         with SyncClient() as client:
             scenario = Scenario(root, client)
             scenario.messages()
+            if HAS_ACTORS:
+                scenario.add("headers", "batches")
             scenario.compacted_segment()
             scenario.trimmed_history()
             scenario.export()
             scenario.outbox()
-            has_handlers = "App" in trilogue.cluster.__all__
-            for feature in ("edits", "writes", "handlers", "backup") if has_handlers else ():
-                getattr(scenario, feature)()
-                scenario.record["features"].append(feature)
+            if HAS_HANDLERS:
+                scenario.add("edits", "writes", "handlers")
+            if HAS_ACTORS:
+                scenario.add("large_body", "retention", "cursors", "deletion", "imports")
+                scenario.add("gateway", "limited_token", "agent_thread", "actors")
+            if HAS_HANDLERS:
+                scenario.add("backup")
     finally:
         command(root, "down")
     in_a_process_that_crashes("post_offline", root)

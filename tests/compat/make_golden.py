@@ -24,6 +24,7 @@ def run_scenario(commit, scratch):
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("TRILOGUE_", "RAY_"))}
     environment["PYTHONPATH"] = os.pathsep.join(map(str, (code, clock, Path(golden.__file__).parent)))
     environment |= {"XDG_STATE_HOME": str(scratch / "state"), "RAY_USAGE_STATS_ENABLED": "0"}
+    environment["LOGNAME"] = "operator"  # A command sends under the user's name.
     scenario = Path(__file__).with_name("golden_scenario.py")
     subprocess.run([sys.executable, scenario, "store", root], env=environment, check=True)
     return root

@@ -1,14 +1,15 @@
 """The current code opens everything that each release stored, and continues from there.
 
-If a test here fails after a format change, add a migration. Never regenerate the golden files.
+The tests of a release share one system, so each test changes only sessions of its own. `golden_scenario.py` and
+`golden_actor_scenario.py` show what was stored. If a test here fails after a format change, add a migration. Never regenerate
+the golden files.
 """
 
-import os
+import json
 import shutil
 import subprocess
 import sys
-from contextlib import contextmanager
-from datetime import date
+from datetime import UTC, date, datetime
 from decimal import Decimal
 from types import SimpleNamespace
 
@@ -16,63 +17,37 @@ import pyarrow.dataset
 import pytest
 
 import golden
-from golden_app import Basket, Invoice, app
-from local_system.system import COMMAND_TIMEOUT_S, LocalSystem
+import golden_actors
+import golden_app
+import golden_values
+from golden_actors import Account, Alarm, Checkout, Overdrawn, Printer, Till, alarms, retired
+from golden_app import Basket, Invoice
+from golden_system import started
+from golden_values import DECLARED, UNDECLARED, Line, ValueBox, exactly
+from local_system.gateway import LocalGateway
+from local_system.system import COMMAND_TIMEOUT_S
 from local_system.waiting import eventually
-from trilogue.client import ConflictingKey, ConflictingRetry, HistoryTrimmed, SyncClient
+from trilogue.client import ConflictingKey, ConflictingRetry, Forbidden, HistoryTrimmed, NoResult, SessionClosed, UnexpectedSeq
+from trilogue.cluster import DeadLetter
 from trilogue.cluster.admin.verify.stopped_system import verify_down
 
-WITH_BACKUP = [one for one in golden.RELEASES if (golden.FOLDER / one / "backup.tar.xz").exists()]
+WITH_BACKUP = golden.releases_with("backup")
+DAY_S = 86_400
 
 
-class Opened:
-    """The current code, running on a release's files. `heads` holds each session's head before any test appended to it."""
-
-    def __init__(self, system, files):
-        self.system, self.files = system, files
-        self.client = self.connect("reader")
-        self.heads = {}
-
-    def connect(self, sender, **options):
-        address = ",".join(self.system.run_file()["addresses"])
-        return SyncClient(sender, address=address, token=golden.TOKEN, connect_timeout_s=COMMAND_TIMEOUT_S, **options)
-
-    def command(self, *arguments):
-        done = self.system.run(*map(str, arguments))
-        assert done.returncode == 0, done.stdout + done.stderr
-        return done.stdout
-
-    def state(self, session, send=None, after=0):
-        return app.state(
-            self.client, session, after=self.client.send(session, send) if send else after, timeout_s=COMMAND_TIMEOUT_S
-        )
-
-
-@contextmanager
-def started(release, directory, *other_parts):
-    system = LocalSystem(golden.PARTITIONS)
-    try:
-        files = golden.unpack(release, system.root, (directory, *other_parts))
-        system.data = system.root / directory
-        system.environment["PYTHONPATH"] += f"{os.pathsep}{golden.clock(system.root / 'clock')}"
-        system.up()
-        opened = Opened(system, files)
-        with opened.client:
-            opened.heads = opened.client.heads(files.sessions)
-            yield opened
-    finally:
-        system.end()
-
-
-@pytest.fixture(scope="module", params=golden.RELEASES)
+@pytest.fixture(scope="module")
 def opened(request):
     with started(request.param, "data", "outbox", "export") as opened:
         yield opened
 
 
-def need(opened, feature):
-    if feature not in opened.files.features:
-        pytest.skip(f"this release had no {feature}")
+def stored(*features):
+    """Run the test on each release that stored these features."""
+    return pytest.mark.parametrize("opened", golden.releases_with(*features), indirect=True)
+
+
+def until(condition, what):
+    return eventually(condition, COMMAND_TIMEOUT_S, what)
 
 
 def assert_histories_are_whole(opened):
@@ -80,6 +55,9 @@ def assert_histories_are_whole(opened):
     for session, sent in opened.files.sessions.items():
         found = opened.client.history(session, after=sent[0].seq - 1, limit=len(sent))
         assert [(one.seq, one.sender, one.body, one.edit) for one in found] == sent, session
+
+
+# ------------------------------------------------------------------ backups
 
 
 @pytest.mark.parametrize("release", WITH_BACKUP)
@@ -96,12 +74,20 @@ def test_backup_is_restored_completely(release):
     with started(release, "backup") as restored:
         assert_histories_are_whole(restored)
         assert restored.client.send("chat", b"today").seq == restored.heads["chat"] + 1
+        if "actors" in restored.files.features:
+            restored.keep_running("golden_actors:app")
+            assert call(restored, Account, "waiting", "deposit", Decimal(1)) == Decimal("7.60")
 
 
+# ------------------------------------------------------------------ messages
+
+
+@stored()
 def test_every_message_is_read_as_it_was_sent(opened):
     assert_histories_are_whole(opened)
 
 
+@stored()
 @pytest.mark.parametrize(("session", "first"), [("bulk", 66), ("ticker", 3)], ids=["compacted", "not compacted"])
 def test_trimmed_messages_stay_trimmed(opened, session, first):
     with pytest.raises(HistoryTrimmed) as trimmed:
@@ -109,11 +95,13 @@ def test_trimmed_messages_stay_trimmed(opened, session, first):
     assert trimmed.value.first_available == first
 
 
+@stored()
 def test_sessions_continue_with_the_next_seq(opened):
     for session in ("bulk", "ticker", "bytes", "salón/会话 🎈", "room-0", "room-7"):
         assert opened.client.send(session, b"today").seq == opened.files.sessions[session][-1].seq + 1
 
 
+@stored()
 def test_idempotency_keys_are_honoured(opened):
     assert opened.files.keys
     for session, key, body, seq in opened.files.keys:
@@ -123,6 +111,7 @@ def test_idempotency_keys_are_honoured(opened):
             opened.client.send(session, b"another body", key=key)
 
 
+@stored()
 def test_an_outbox_file_from_a_released_version_sends_each_message_once(opened):
     """The outbox also keeps its cursor."""
     files = opened.files
@@ -137,6 +126,7 @@ def test_an_outbox_file_from_a_released_version_sends_each_message_once(opened):
             assert [(one.sender, one.body) for one in found] == [("carol", body) for to, body in files.unsent if to == session]
 
 
+@stored()
 def test_export_is_continued_without_a_gap_or_a_duplicate(opened):
     files = opened.files
 
@@ -151,47 +141,392 @@ def test_export_is_continued_without_a_gap_or_a_duplicate(opened):
     opened.command("verify", "--export", files.export)
 
 
+@stored()
 def test_verify_finds_nothing_wrong(opened):
     opened.command("verify")
 
 
+@stored("edits")
 def test_edits_and_read_positions_are_kept(opened):
-    need(opened, "edits")
     assert [(edit.seq, edit.body) for edit in opened.client.edits("edited")] == [(1, b"the typo"), (2, None)]
     assert opened.client.unread("bob") == {"edited": 2}
 
 
+@stored("writes")
 def test_conditional_writes_continue_with_the_next_number(opened):
-    need(opened, "writes")
     assert opened.client.write("ledger", b"entry 2", sender="bank", n=2).duplicate
     with pytest.raises(ConflictingRetry):
         opened.client.write("ledger", b"another entry", sender="bank", n=2)
     assert opened.client.write("ledger", b"entry 3", sender="bank", n=3).seq == 3
 
 
-@contextmanager
-def handlers_running(system):
-    command = [sys.executable, "-m", "trilogue.cluster", "handlers", "run", "golden_app:app", "--data", str(system.data)]
-    with subprocess.Popen(command, env=system.environment, stdin=subprocess.DEVNULL) as worker:
-        try:
-            yield
-        finally:
-            worker.kill()
+@stored("headers")
+def test_headers_are_kept_in_the_log_and_in_the_export(opened):
+    sent = opened.files.facts["headers"]
+    assert [one.headers for one in opened.client.history("headed")] == sent
+    rows = pyarrow.dataset.dataset(opened.files.export, partitioning="hive").to_table(["session", "seq", "headers"]).to_pylist()
+    exported = {row["seq"]: dict(row["headers"] or ()) for row in rows if row["session"] == "headed"}
+    assert exported == dict(enumerate(sent, 1))
 
 
+@stored("headers")
+def test_an_outbox_file_sends_its_messages_with_their_headers_and_keys(opened):
+    with opened.connect("dave", outbox=opened.files.outbox.with_name("dave.db")) as dave:
+        dave.flush()
+    found = [(one.body, one.headers) for one in opened.client.history("headed-offline")]
+    assert found == [(b"with headers", {"trace": "ü-2"}), (b"without", {}), (b"with a key", {"trace": "ü-3"})]
+    assert opened.client.send("headed-offline", b"with a key", key="offline-1").duplicate
+
+
+@stored("batches")
+def test_batches_keep_their_keys_and_headers_and_continue_at_the_expected_seq(opened):
+    def send(bodies, **options):
+        return [(ack.seq, ack.duplicate) for ack in opened.client.send_batch("order-7", bodies, sender="alice", **options)]
+
+    assert [one.headers.get("by") for one in opened.client.history("order-7")] == [None, "card", None, "post", "post"]
+    assert send([b"paid", b"packed"], expected_seq=1, key="checkout") == [(2, True), (3, True)]
+    with pytest.raises(ConflictingKey):
+        send([b"paid", b"lost"], key="checkout")
+    with pytest.raises(UnexpectedSeq):
+        send([b"returned"], expected_seq=3)
+    assert send([b"returned", b"refunded"], expected_seq=5) == [(6, False), (7, False)]
+
+
+@stored("large_body")
+def test_a_body_of_the_maximum_size_is_read_whole(opened):
+    assert [one.body == b"ab" * (1 << 20) for one in opened.client.history("large")] == [True]
+
+
+@stored("retention")
+def test_retention_rules_are_kept_and_enforced(opened):
+    def first_seqs():
+        return [opened.client.sessions(session)[0].first_seq for session in ("log-1", "tokens-1", "order-7")]
+
+    policy = opened.client.retention()
+    assert [tuple(rule) for rule in policy.rules] == [("log-*", 0, 3), ("tokens-*", 3600, 0), ("order-*", 0, 0)]
+    assert (policy.keep_s, policy.keep_bytes) == (30 * DAY_S, 0)
+    assert first_seqs()[0] == 3
+    assert opened.client.send("log-1", b"line 6").seq == 6
+    until(lambda: first_seqs() == [4, 2, 1], lambda: f"the rules are enforced: {first_seqs()}")
+    assert [one.body for one in opened.client.history("log-1", after=3)] == [b"line 4", b"line 5", b"line 6"]
+
+
+def news_after(opened, cursor):
+    """Return the release's text of this cursor, and the [session, seq] of each message that it had not passed."""
+    fact = opened.files.facts[cursor]
+    sent = [[name, one.seq] for name, messages in opened.files.sessions.items() if name.startswith("news-") for one in messages]
+    return fact["cursor"], sorted(one for one in sent if one not in fact["seen"])
+
+
+@stored("cursors")
+@pytest.mark.parametrize(("kind", "count"), [("pattern cursor", 7), ("dataset cursor", 4)])
+def test_following_from_a_cursor_yields_exactly_the_later_messages(opened, kind, count):
+    cursor, unseen = news_after(opened, kind)
+    with opened.client.follow("news-*", cursor=cursor, live=False) as messages:
+        assert sorted([one.session, one.seq] for one in messages) == unseen
+    assert len(unseen) == count
+
+
+@pytest.mark.long
+@stored("cursors")
+def test_a_dataset_after_a_cursor_has_exactly_the_later_messages(opened):
+    cursor, unseen = news_after(opened, "dataset cursor")
+    command = [sys.executable, "-m", "golden_dataset", json.dumps([session for session, _ in unseen]), cursor]
+    environment = opened.system.environment | {"RAY_USAGE_STATS_ENABLED": "0"}
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S)
+    assert done.returncode == 0, done.stderr
+    assert json.loads(done.stdout.splitlines()[-1])["rows"] == unseen
+
+
+@stored("deletion")
+def test_deleted_sessions_stay_deleted_and_continue_with_the_next_seq(opened):
+    assert [(one.session, one.first_seq) for one in opened.client.sessions("deleted*")] == [("deleted-and-reused", 3)]
+    with pytest.raises(HistoryTrimmed):
+        opened.client.history("deleted")
+    assert opened.client.send("deleted", b"today").seq == 3
+
+
+@stored("imports")
+def test_a_repeated_import_stores_only_the_rows_that_were_added(opened, tmp_path):
+    """The imported messages are trimmed first, so only the hashes that the release stored can identify them."""
+    first, second = opened.client.history("imported")
+    found = [(one.seq, one.sender, one.body) for one in (first, second, *opened.client.history("imported-late", after=6))]
+    assert found == [(1, "ann", b"hello"), (2, "bob", b"hej"), (7, "ann", b"seventh"), (8, "import", b""), (9, "ann", b"ninth")]
+    assert first.sent_at_us == datetime(2020, 1, 1, tzinfo=UTC).timestamp() * 1e6
+    assert second.headers == {"language": "da"}
+    for rows, added, seq in zip(opened.files.facts["imports"], ({}, {"seq": 10}), (3, 10), strict=True):
+        session = rows[0]["session"]
+        opened.client.trim(session, before=seq)
+        grown = [*rows, {"session": session, "sender": "ann", "body": "today", **added}]
+        (path := tmp_path / "rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in grown))
+        opened.command("import", path)
+        assert [(one.seq, one.body) for one in opened.client.history(session, after=seq - 1)] == [(seq, b"today")]
+
+
+@stored("gateway")
+def test_http_sessions_keep_their_content_types_producers_and_closed_states(opened):
+    with pytest.raises(SessionClosed):
+        opened.client.send("http-closed", b"too late")
+    with LocalGateway(opened.system) as gateway, gateway.http() as http:
+        http.headers.update({"content-type": "application/json", "trilogue-sender": "erin"})
+
+        def produce(epoch, seq, body):
+            producer = {"producer-id": "tab-1", "producer-epoch": str(epoch), "producer-seq": str(seq)}
+            return http.post("stream/http-open", content=body, headers=producer).status_code
+
+        assert [produce(2, 0, b'{"n":1}'), produce(1, 1, b"0"), produce(2, 1, b"4")] == [204, 403, 200]
+        repeated = http.post("batch/http-open", content=b"[2,3]", headers={"idempotency-key": "pair"})
+        assert repeated.json() == {"first_seq": 2, "last_seq": 3, "duplicate": True}
+        read = http.get("stream/http-open")
+        assert (read.headers["content-type"], read.json()) == ("application/json", [{"n": 1}, 2, 3, 4])
+
+
+@stored("limited_token")
+def test_a_limited_token_keeps_exactly_its_rights(opened):
+    with opened.connect("guest", token=opened.files.facts["limited token"]) as guest:
+        assert guest.history("room-1")[0].body == b"first in room 1"
+        with pytest.raises(Forbidden):
+            guest.history("chat")
+
+
+@stored("agent_thread")
+def test_an_interrupted_langgraph_thread_is_resumed_with_its_large_value(opened):
+    from langgraph.types import Command
+
+    from golden_thread import DOCUMENT, THREAD, graph_on
+
+    resumed = graph_on(opened.client).invoke(Command(resume="two"), THREAD)
+    assert resumed == {"document": DOCUMENT, "said": ["first", "one", "next", "two"]}
+
+
+# ------------------------------------------------------------------ handlers and durable actors
+
+
+@stored("handlers")
 def test_handlers_continue_with_their_states_timers_and_steps(opened):
-    need(opened, "handlers")
+    def state(session, send=None, after=0):
+        return opened.state(golden_app.app, session, opened.client.send(session, send) if send else after)
+
     seen = [[1, b"\x80", 0.5, None], [2, b"two", 0.5, None]]
-    assert opened.state("dict-1") == {"seen": seen}
-    assert opened.state("dataclass-1") == Basket(["thé"], b"\xff")
-    assert opened.state("pydantic-1") == Invoice(total=Decimal("19.99"), due=date(2030, 2, 28))
-    assert opened.state("timer-1") == {"fired": []}
-    with handlers_running(opened.system):
-        assert opened.state("dict-1", send=b"three") == {"seen": [*seen, [3, b"three", 0.5, None]]}
-        assert opened.state("dataclass-1", send=b"milk") == Basket(["thé", "milk"], b"\xff\xff")
-        assert opened.state("pydantic-1", send=b"0.01").total == 20
-        assert opened.state("step-1", after=1) == {"result": "paid by the release"}
-        eventually(lambda: opened.state("timer-1")["fired"], COMMAND_TIMEOUT_S, "the timer that is due fires")
-        assert opened.state("timer-1", send=b"look") == {"fired": [["soon", b"wake up"]]}
-        eventually(lambda: opened.client.heads(["tallied"])["tallied"] >= 3, COMMAND_TIMEOUT_S, "the handler's message arrives")
+    assert state("dict-1") == {"seen": seen}
+    assert state("dataclass-1") == Basket(["thé"], b"\xff")
+    assert state("pydantic-1") == Invoice(total=Decimal("19.99"), due=date(2030, 2, 28))
+    assert state("timer-1") == {"fired": []}
+    with opened.worker("golden_app:app"):
+        assert state("dict-1", send=b"three") == {"seen": [*seen, [3, b"three", 0.5, None]]}
+        assert state("dataclass-1", send=b"milk") == Basket(["thé", "milk"], b"\xff\xff")
+        assert state("pydantic-1", send=b"0.01").total == 20
+        assert state("step-1", after=1) == {"result": "paid by the release"}
+        until(lambda: state("timer-1")["fired"], "the timer that is due fires")
+        assert state("timer-1", send=b"look") == {"fired": [["soon", b"wake up"]]}
+        until(lambda: opened.client.heads(["tallied"])["tallied"] >= 3, "the handler's message arrives")
     assert [one.body for one in opened.client.history("tallied")] == [b"1", b"2", b"3"]
+
+
+def method_of(opened, cls, id, method):
+    return getattr(opened.client.actor(cls, id), method)
+
+
+def call(opened, cls, id, method, *arguments, key=None):
+    return method_of(opened, cls, id, method).options(key=key, timeout_s=COMMAND_TIMEOUT_S)(*arguments)
+
+
+def result(opened, cls, id, method, seq):
+    return method_of(opened, cls, id, method).options(timeout_s=COMMAND_TIMEOUT_S).result(seq)
+
+
+def state_of(opened, session, after=0):
+    return opened.state(golden_actors.app, session, after)
+
+
+@pytest.fixture
+def working(opened):
+    """The system, with a worker of the actors' app."""
+    opened.keep_running("golden_actors:app")
+    return opened
+
+
+@stored("actors")
+def test_results_and_errors_of_calls_are_fetched_by_their_seqs(opened):
+    assert exactly(result(opened, Account, "ann", "deposit", 1)) == exactly(Decimal("10.00"))
+    with pytest.raises(NoResult):
+        result(opened, Account, "ann", "deposit", 2)
+    with pytest.raises(Overdrawn, match=r"889\.50 is missing") as failed:
+        result(opened, Account, "ann", "withdraw", 4)
+    assert (failed.value.type_name, failed.value.missing) == ("Overdrawn", Decimal("889.50"))
+    assert "in withdraw" in failed.value.traceback
+    assert opened.report("result", "Account", "ann", 5)["result"] == "110.75"
+
+
+@stored("actors")
+def test_a_call_that_is_repeated_with_its_key_gets_the_original_outcome(working):
+    """The release made the calls "salary" and "yacht" from Python, and "tip" as JSON."""
+    assert call(working, Account, "ann", "deposit", Decimal(100), key="salary") == Decimal("110.50")
+    assert call(working, Account, "ann", "deposit", Decimal("0.25"), key="tip") == Decimal("110.75")
+    assert working.report("call", "Account", "ann", "deposit", "amount=0.25", "--key", "tip")["result"] == "110.75"
+    assert working.report("call", "Account", "ann", "deposit", "amount=100", "--key", "salary")["result"] == "110.50"
+    with pytest.raises(Overdrawn):
+        call(working, Account, "ann", "withdraw", Decimal(1000), key="yacht")
+    with pytest.raises(ConflictingKey):
+        call(working, Account, "ann", "deposit", Decimal(101), key="salary")
+    assert working.client.heads(["Account/ann"]) == {"Account/ann": 5}
+    assert call(working, Account, "ann", "deposit", Decimal(1)) == Decimal("111.75")
+
+
+@stored("actors")
+def test_archived_results_are_kept_and_the_archive_continues(working):
+    def results(count):
+        return [result(working, Account, "busy", "deposit", seq) for seq in range(1, count + 1)]
+
+    assert results(40) == [*range(1, 41)]
+    assert [call(working, Account, "busy", "deposit", Decimal(1)) for _ in range(30)] == [*range(41, 71)]
+    assert results(70) == [*range(1, 71)]
+
+
+@stored("actors")
+def test_calls_that_waited_for_a_worker_run_once_and_in_order(working):
+    with pytest.raises(Overdrawn, match=r"3\.40 is missing"):
+        result(working, Account, "waiting", "withdraw", 4)
+    assert result(working, Account, "waiting", "deposit", 1) == Decimal("1.10")
+    assert working.report("result", "Account", "waiting", 3)["result"] == "6.60"
+    assert state_of(working, "Account/waiting") == Account(Decimal("6.60"))
+
+
+@stored("actors")
+def test_calls_to_a_paused_actor_are_answered_to_their_receivers_after_it_resumes(working):
+    answered = Account(Decimal(3), ["Overdrawn: 2 is missing"])
+    assert state_of(working, "Account/paid") == answered
+    assert (state_of(working, "Account/paused"), state_of(working, "Account/unpaid")) == (Account(Decimal(5)), Account())
+    working.command("handlers", "resume", "shop", "Account/paused")
+    assert state_of(working, "Account/unpaid", after=4) == answered
+    assert state_of(working, "Account/paused", after=3) == Account(Decimal(2))
+    assert working.client.heads(["Account/debtor", "Account/paused"]) == {"Account/debtor": 3, "Account/paused": 3}
+
+
+def assert_values_are_exact(opened, declared, undeclared):
+    assert exactly(declared) == exactly(DECLARED)
+    assert [*undeclared] == opened.files.facts["values"]
+    for name, value in undeclared.items():
+        assert exactly(value) == exactly(UNDECLARED[name]), name
+    assert undeclared["partly set model"].model_fields_set == {"city"}
+
+
+@stored("actors")
+def test_every_kind_of_value_is_restored_from_a_state_a_result_and_a_waiting_call(working):
+    for box in (state_of(working, "Box/full"), state_of(working, "Box/waiting", after=1)):
+        assert_values_are_exact(working, box.declared, box.undeclared)
+    assert_values_are_exact(working, *result(working, ValueBox, "full", "put", 1))
+
+
+@stored("actors")
+def test_an_unchanged_before_validator_does_not_run_on_a_stored_state(opened):
+    if opened.files.facts["python"] != [*sys.version_info[:2]]:
+        pytest.skip("a validator is recognized by its bytecode, which differs between versions of Python")
+    golden_values.validated.clear()
+    assert state_of(opened, "Box/full").declared.customer.name == "Søren"
+    assert golden_values.validated == []
+
+
+@stored("actors")
+def test_an_interrupted_call_gets_the_recorded_failure_and_result_of_its_steps(working):
+    expected = ["over the limit", Decimal("9.99"), Line("billed by the release", Decimal("12.50"))]
+    assert exactly(result(working, Checkout, "crashed", "pay", 1)) == exactly(expected)
+
+
+@stored("actors")
+def test_a_parked_actor_stays_parked_until_it_is_retried(working):
+    [group] = working.report("handlers", "status", "shop")["groups"]
+    [parked] = [one for one in group["parked"] if one["session"] == "Printer/parked"]
+    assert [parked[key] for key in ("seq", "waiting", "attempts", "paused", "retry_in_s")] == [2, 2, 1, False, None]
+    assert parked["reason"].endswith("OSError: the paper is jammed")
+    working.command("handlers", "retry", "shop", "Printer/parked")
+    assert state_of(working, "Printer/parked", after=3) == Printer(["before", "jam", "after"])
+
+
+@stored("actors")
+def test_a_retry_that_is_due_runs_without_an_operator(working):
+    until(lambda: len(state_of(working, "Printer/retrying").pages) >= 3, "the failed call is retried")
+    assert state_of(working, "Printer/retrying") == Printer(["before", "jam", "after"])
+
+
+@stored("actors")
+def test_a_dead_letter_is_decoded_and_its_call_does_not_run_again(working):
+    call(working, Printer, "given-up", "print", "today")
+    assert state_of(working, "Printer/given-up") == Printer(["before", "after", "today"])
+    [letter] = [DeadLetter.from_bytes(one.body) for one in working.client.history("dead-letters")]
+    assert (letter.app, letter.session, letter.seq, letter.timer) == ("shop", "Printer/given-up", 2, "")
+    assert (letter.sender, letter.attempts) == ("customer", 2)
+    assert letter.error.endswith("OSError: the paper is jammed")
+    assert letter.body == working.client.history("Printer/given-up")[1].body
+
+
+@stored("actors")
+def test_a_rebuild_leaves_out_the_call_that_an_operator_skipped(opened):
+    report = golden_actors.app.rebuild(opened.client, "Printer/skipped")
+    assert (report.changed, report.unchanged, report.refused) == (0, 1, {})
+    assert state_of(opened, "Printer/skipped") == Printer(["before", "after"])
+
+
+@stored("actors")
+def test_a_handlers_sends_keep_their_headers_and_are_stored_once(working):
+    """The release could not deliver the second send, because its target was closed."""
+
+    def received(session, count):
+        until(lambda: len(working.client.history(session, last=9)) >= count, f"{session} has {count} messages")
+        return [(one.sender, one.body, one.headers) for one in working.client.history(session, last=9)]
+
+    ack = working.client.send("relay-1", b"today", headers={"to": "relayed"})
+    assert exactly(state_of(working, "relay-1", after=ack)) == exactly({"total": Decimal("1.0")})
+    headers = {"via": "relay-1", "to": "relayed"}
+    assert received("relayed", 2) == [("@shop/relay-1", body, headers) for body in (b"delivered", b"today")]
+    working.client.delete("http-blocked")
+    working.command("handlers", "retry", "shop", "relay-2")
+    assert received("http-blocked", 1) == [("@shop/relay-2", b"refused", {"via": "relay-2", "to": "http-blocked"})]
+
+
+@stored("actors")
+def test_actors_are_listed_and_a_forgotten_one_starts_anew(working):
+    ids = golden_actors.app.ids(working.client, Account)
+    assert {*ids} - {"waiting"} == {"ann", "busy", "Zoë/李\n", "debtor", "paused", "paid", "unpaid"}
+    assert call(working, Account, "Zoë/李\n", "deposit", Decimal(1)) == 8
+    with pytest.raises(NoResult):
+        result(working, Account, "forgotten", "deposit", 1)
+    assert call(working, Account, "forgotten", "deposit", Decimal(1)) == 1
+    assert working.client.heads(["Account/forgotten"]) == {"Account/forgotten": 2}
+
+
+@stored("actors")
+def test_schedules_that_are_due_fire_once_and_the_repeating_ones_continue(opened):
+    """The call to "early" precedes the app's first start, and the app skips such calls."""
+
+    def assert_rung(id, labels):
+        def rung():
+            return sorted(opened.state(alarms, f"Alarm/{id}").rung)
+
+        until(lambda: len(rung()) >= len(labels), lambda: f"{labels} have rung, not only {rung()}")
+        call(opened, Alarm, id, "snooze", 1000 * DAY_S)  # A call waits for the timers that were due before it.
+        assert rung() == sorted(labels)
+
+    due = ["fired", "after", "at", "every", "daily", "cron", "snoozed"]
+    with opened.worker("golden_actors:alarms"):
+        assert_rung("set", due)
+        assert_rung("early", [])
+        assert_rung("waiting", ["cron"])
+        opened.client.actor(Alarm, "set").ring.unschedule("daily")  # Otherwise it would ring again before "cron" does.
+    with opened.worker("golden_actors:alarms", now_s=golden.SOON_AFTER_S + DAY_S):
+        assert_rung("set", [*due, "every", "cron"])
+        assert_rung("waiting", ["cron", "cron"])
+
+
+@stored("actors")
+def test_the_catalogue_describes_a_class_whose_workers_have_not_run_since(opened):
+    [till] = opened.report("classes", "Till")["classes"]
+    sell, report = till["methods"]["sell"], till["methods"]["report"]
+    assert (till["group"], till["doc"], sell["doc"]) == ("retired", "Adds up sales.", "Return the new total.")
+    assert ([*sell["parameters"]], sell["required"]) == (["line", "count"], ["line"])
+    assert (sell["is_read_only"], report["is_read_only"]) == (False, True)
+    assert opened.state(retired, "Till/main") == Till(Decimal("5.00"))
+    assert opened.report("state", "Till", "main")["state"] == {"total": "5.00"}
+    refused = opened.system.run("call", "Till", "main", "sell", '{"line": {"item": "tea"}}', "--no-wait")
+    assert "price" in refused.stderr
+    assert opened.report("call", "Till", "main", "sell", '{"line": {"item": "tea", "price": "1"}}', "--no-wait")["seq"] == 2

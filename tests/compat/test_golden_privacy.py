@@ -55,6 +55,8 @@ def test_the_privacy_check_detects_each_kind_of_private_data(name, content):
 def test_expected_json_contains_no_private_data(release):
     """Each release must also have all its archives."""
     record = (golden.FOLDER / release / "expected.json").read_bytes()
-    assert private_details("expected.json", record) == []
+    # The limited token is no secret: `test_golden.py` shows that it is derived from the fake token.
+    limited_token = json.loads(record).get("facts", {}).get("limited token", "")
+    assert private_details("expected.json", record.replace(limited_token.encode(), b"")) == []
     parts = {"data", "outbox", "export"} | ({"backup"} & set(json.loads(record)["features"]))
     assert {path.name for path in ARCHIVES if path.parent.name == release} == {f"{part}.tar.xz" for part in parts}

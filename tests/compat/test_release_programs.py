@@ -13,7 +13,8 @@ IMPORT_AND_LIST_FILES = """
 import importlib, sys
 for program in sys.argv[1:]:
     importlib.import_module(program)
-print(*(module.__file__ for name, module in sys.modules.items() if name.startswith("trilogue.")), sep="\\n")
+modules = [vars(module) for name, module in sys.modules.items() if name.startswith("trilogue.")]
+print(*(module["__file__"] for module in modules if "__file__" in module), sep="\\n")
 """
 
 

@@ -57,7 +57,9 @@ class Golden(NamedTuple):
     cursor: dict[str, Any]
     """A cursor in the outbox: its "name", its "session", and the "next" seq that it must deliver."""
     features: list[str]
-    """The optional features that the release could store: "edits", "writes", "handlers", "backup"."""
+    """The optional features that the release could store, such as "edits" or "actors". Each is a method of the scenario."""
+    facts: dict[str, Any]
+    """What the scenario recorded about those features, such as a cursor's text."""
 
     @property
     def data(self) -> Path:
@@ -77,6 +79,15 @@ class Golden(NamedTuple):
         return self.root / "backup"
 
 
+def releases_with(*features: str) -> list[str]:
+    """Return the releases that stored these features, those with the most features first.
+
+    A release thus has the same index in every list. pytest needs that to run all tests of one release on one fixture.
+    """
+    stored = {release: set(_record_of(release)["features"]) for release in RELEASES}
+    return sorted((one for one in RELEASES if stored[one].issuperset(features)), key=lambda one: -len(stored[one]))
+
+
 def unpack(release: str, root: Path, parts: Iterable[str] = ("data", "outbox", "export")) -> Golden:
     """Unpack these parts ("data", "outbox", "export", "backup") of a release's files into `root`."""
     for part in parts:
@@ -90,7 +101,7 @@ def unpack(release: str, root: Path, parts: Iterable[str] = ("data", "outbox", "
                 else:
                     _write_sparse(content, path)
                 path.chmod(member.mode)
-    record = json.loads((FOLDER / release / "expected.json").read_bytes(), object_hook=_decode_bytes)
+    record = {"facts": {}} | _record_of(release)
     record["sessions"] = {name: [Sent(*one) for one in messages] for name, messages in record["sessions"].items()}
     record["keys"] = [Keyed(*one) for one in record["keys"]]
     record["unsent"] = [tuple(one) for one in record["unsent"]]
@@ -106,6 +117,10 @@ def clock(directory: Path, now_s: int = SOON_AFTER_S) -> Path:
         f"import time\n\ntime.time_ns = lambda real=time.time_ns: real() + {shift_ns}\n"
     )
     return directory
+
+
+def _record_of(release: str) -> dict[str, Any]:
+    return json.loads((FOLDER / release / "expected.json").read_bytes(), object_hook=_decode_bytes)
 
 
 def _decode_bytes(value: dict[str, Any]) -> Any:

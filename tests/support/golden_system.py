@@ -1,0 +1,73 @@
+"""The current code, running on a release's golden files."""
+
+import json
+import os
+import subprocess
+import sys
+from contextlib import ExitStack, contextmanager
+
+import golden
+from local_system.system import COMMAND_TIMEOUT_S, LocalSystem
+from trilogue.client import SyncClient
+
+
+class Opened:
+    """A running system and its files. `heads` holds each session's head before any test appended to it."""
+
+    def __init__(self, system, files, cleanup):
+        self.system, self.files, self._cleanup = system, files, cleanup
+        self.client = cleanup.enter_context(self.connect("reader"))
+        self.heads = self.client.heads(files.sessions)
+        self._running = set()
+
+    def connect(self, sender, token=golden.TOKEN, **options):
+        address = ",".join(self.system.run_file()["addresses"])
+        return SyncClient(sender, address=address, token=token, connect_timeout_s=COMMAND_TIMEOUT_S, **options)
+
+    def command(self, *arguments):
+        """Run a `trilogue` command that must succeed, and return its output."""
+        done = self.system.run(*map(str, arguments))
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
+    def report(self, *arguments):
+        """Run a `trilogue` command with `--json`, and return its report whatever the exit code."""
+        done = self.system.run(*map(str, arguments), "--json")
+        assert done.stdout, done.stderr
+        return json.loads(done.stdout)
+
+    def state(self, app, session, after=0):
+        return app.state(self.client, session, after=after, timeout_s=COMMAND_TIMEOUT_S)
+
+    @contextmanager
+    def worker(self, target, now_s=None):
+        """Run a worker of the app "MODULE:NAME" inside the block. With `now_s`, its clock differs from the system's."""
+        environment = dict(self.system.environment)
+        if now_s is not None:
+            clock = golden.clock(self.system.root / f"clock-{now_s}", now_s)
+            environment["PYTHONPATH"] = f"{clock}{os.pathsep}{environment['PYTHONPATH']}"
+        command = [sys.executable, "-m", "trilogue.cluster", "handlers", "run", target, "--data", str(self.system.data)]
+        with subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL) as worker:
+            try:
+                yield
+            finally:
+                worker.kill()
+
+    def keep_running(self, target):
+        """Run one worker of this app until the system ends."""
+        if target not in self._running:
+            self._running.add(target)
+            self._cleanup.enter_context(self.worker(target))
+
+
+@contextmanager
+def started(release, directory, *other_parts):
+    """Unpack these parts of a release's files, and start a system on `directory` with its clock at `SOON_AFTER_S`."""
+    with ExitStack() as cleanup:
+        system = LocalSystem(golden.PARTITIONS)
+        cleanup.callback(system.end)
+        files = golden.unpack(release, system.root, (directory, *other_parts))
+        system.data = system.root / directory
+        system.environment["PYTHONPATH"] += f"{os.pathsep}{golden.clock(system.root / 'clock')}"
+        system.up()
+        yield Opened(system, files, cleanup)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -105,22 +106,27 @@ def upgrade_in_place(machines: Machines, machine: int) -> None:
 
 
 @pytest.mark.guarantee("G1", "G2", "G3", "G5")
-def test_a_cluster_of_the_previous_release_is_upgraded_machine_by_machine_under_load() -> None:
-    """Use both upgrade procedures. The sender keeps the previous release's client until the end."""
+@pytest.mark.parametrize("release", [releases.PREVIOUS, releases.LATEST])
+def test_a_cluster_of_an_earlier_release_is_upgraded_machine_by_machine_under_load(release: str) -> None:
+    """Use both upgrade procedures. The sender keeps the release's code until the end, as do the actors' caller and worker."""
     with Machines(3) as machines:
         for machine in machines.addresses:
-            loaded_code.watch(releases.install(releases.PREVIOUS, machines.code(machine)))
+            loaded_code.watch(releases.install(release, machines.code(machine)))
             machines.start_ray(machine)
         machines.up(1, "--partitions", "2")
         sender = Sender(machines, 2)
+        caller = None if release == releases.PREVIOUS else Sender(machines, 2, "steady_caller")
         running = [until_installed_code_runs(machines)]
         for machine, upgrade in ((3, upgrade_drained), (1, upgrade_in_place), (2, upgrade_drained)):
             upgrade(machines, machine)
             running.append(until_installed_code_runs(machines))
             print(f"machine {machine}, {upgrade.__name__}: the longest wait for an ack was {sender.until_acked():.2f} s")
+            if caller:
+                print(f"machine {machine}, {upgrade.__name__}: the longest wait for a result was {caller.until_acked():.2f} s")
         old, new = running[0], running[-1]
         assert old != new
         assert running == [old, old | new, old | new, new]
+        calls = caller and caller.check()  # This cannot wait until the end, because `down` stops the worker.
 
         machines.trilogue(1, "down")  # The current `up` must also accept the files that the upgrade left on each machine.
         machines.up(1)
@@ -128,4 +134,9 @@ def test_a_cluster_of_the_previous_release_is_upgraded_machine_by_machine_under_
         result = sender.check()
         print(f"{result['messages']} messages were checked")
         assert result["wrong"] == []
+        if calls:
+            print(f"{calls['calls']} calls were checked")
+            assert calls["wrong"] == []
+            state = json.loads(machines.trilogue(1, "state", "Counter", "all"))
+            assert state == {"count": calls["calls"], "total": calls["total"]}
         machines.trilogue(1, "verify")

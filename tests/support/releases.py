@@ -9,10 +9,23 @@ import tomllib
 from pathlib import Path
 
 REPOSITORY = Path(__file__).parents[2]
-FIRST, PREVIOUS = "fd2d941", "8c22d5b"
+FIRST = "fd2d941"
+PREVIOUS = "8c22d5b"
+"""The last release without durable actors, headers, batches, patterns, imports and retention rules."""
+LATEST = "df470a4"
 PROGRAMS = {
     FIRST: ("golden_scenario", "make_eventful_stores"),
     PREVIOUS: ("golden_scenario", "golden_app", "make_agent_threads", "local_system.bare_actor", "local_system.steady_sender"),
+    LATEST: (
+        "golden_scenario",
+        "golden_app",
+        "golden_actor_scenario",
+        "golden_dataset",
+        "golden_thread",
+        "pickled_group",
+        "local_system.steady_sender",
+        "local_system.steady_caller",
+    ),
 }
 """The test programs that run on each release's code. They may import only what that release and the current code both have.
 

@@ -121,6 +121,8 @@ class Machines:
         where = ["--head", f"--port={RAY_PORT}"] if machine == 1 else [f"--address={self.ray_address}"]
         if machine == 1:
             where += [f"--include-dashboard={self._jobs}", "--dashboard-host=0.0.0.0", f"--temp-dir={self.root}/disk/ray"]
+            # Without this file, the head asks cloud metadata services for its provider, even if usage statistics are off.
+            (self.root / "disks" / "1" / "home" / "ray_bootstrap_config.yaml").write_text("provider: {type: local}\n")
         start = [
             "-m", "ray.scripts.scripts", "start", *where, f"--node-ip-address={self.addresses[machine]}", "--num-cpus=1",
             f"--object-store-memory={OBJECT_STORE_BYTES}", "--disable-usage-stats", "--include-log-monitor=false", *options,
@@ -219,11 +221,14 @@ def until_apart(machines: Machines, watcher: int = 1) -> None:
 
 
 class Sender:
-    """A program on a machine that sends continuously, and finally reads everything back (see ``steady_sender``)."""
+    """A program on a machine that sends continuously, and finally reads everything back (see ``steady_sender``).
 
-    def __init__(self, machines: Machines, machine: int) -> None:
-        command = [SCRIPT, "run", str(machine), sys.executable, "-m", "local_system.steady_sender", str(machines.data)]
-        self._log = machines.root / "steady.log"
+    The program ``steady_caller`` calls durable actors instead. Its acks are the calls' results.
+    """
+
+    def __init__(self, machines: Machines, machine: int, program: str = "steady_sender") -> None:
+        command = [SCRIPT, "run", str(machine), sys.executable, "-m", f"local_system.{program}", str(machines.data)]
+        self._log = machines.root / f"{program}.log"
         self._process = subprocess.Popen(
             command, env=machines.environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE,
             stderr=self._log.open("ab"), text=True,
@@ -252,7 +257,7 @@ class Sender:
         return dict(longest["longest_s"]), float(longest["late_s"])
 
     def check(self) -> dict[str, Any]:
-        """Stop the program and return {"messages": number sent, "wrong": anomalies}."""
+        """Stop the program and return its report: "wrong" lists the anomalies, and "messages" or "calls" is the number sent."""
         result = self.ask("check")
         self._process.wait(COMMAND_TIMEOUT_S)
         return result

@@ -6,6 +6,7 @@ directions. So a class that has moved still reports its former module, and that 
 
 from __future__ import annotations
 
+import inspect
 import sys
 from importlib import import_module
 from types import ModuleType
@@ -48,5 +49,7 @@ def register_former_modules() -> None:
 def pickled_by_former_path(cls: C) -> C:
     """Make a moved class pickle under the path at which earlier releases find it."""
     [former] = [former for former, names in _MOVED.items() if cls.__name__ in names]
-    cls.__module__ = f"{_PACKAGE}.{former}"
+    # Ray pickles a bound method by its function, which has a module of its own.
+    for one in (cls, *filter(inspect.isfunction, vars(cls).values())):
+        one.__module__ = f"{_PACKAGE}.{former}"
     return cls

@@ -18,6 +18,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from guarantees import GUARANTEES
+from ray_home import quiet_home
 from redis_server import new_server, redis_binary  # noqa: F401  (fixtures for all test levels)
 from selection import is_selected
 from sizes import CI_EXAMPLES, FULL_EXAMPLES
@@ -103,6 +104,15 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     limit_s = item.config.getoption("start_within")
     if limit_s is not None and time.monotonic() - BEGAN_S > limit_s:
         pytest.skip(f"the {limit_s:g} s of --start-within are over")
+
+
+@pytest.fixture(scope="session", autouse=True)
+def own_home(tmp_path_factory: pytest.TempPathFactory) -> Generator[None, None, None]:
+    """Keep the tests out of the user's home directory, and keep Ray from contacting other hosts."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("HOME", quiet_home(tmp_path_factory.mktemp("home")))
+        patch.setenv("RAY_USAGE_STATS_ENABLED", "0")
+        yield
 
 
 class RayIsRefused:

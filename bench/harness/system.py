@@ -43,6 +43,7 @@ from trilogue.cluster.on_ray.head import (
     members,
     short_temp_dir,
 )
+from trilogue.cluster.on_ray.ray_start import without_unused_processes
 from trilogue.cluster.on_ray.startup import clean
 from trilogue.cluster.status import gather, healthy
 from trilogue.cluster.status_types import AnyActorStatus, SystemStatus
@@ -262,16 +263,17 @@ def simulated_nodes(count: int, directory: Path) -> Iterator[None]:
         nodes = Cluster()
         ends.callback(nodes.shutdown)
         try:
-            for _ in range(count):
-                nodes.add_node(
-                    wait=True,
-                    node_ip_address="127.0.0.1",
-                    num_cpus=1,
-                    object_store_memory=OBJECT_STORE_BYTES,
-                    include_dashboard=False,
-                    include_log_monitor=False,
-                    temp_dir=str(temp_dir),
-                )
+            with without_unused_processes():
+                for _ in range(count):
+                    nodes.add_node(
+                        wait=True,
+                        node_ip_address="127.0.0.1",
+                        num_cpus=1,
+                        object_store_memory=OBJECT_STORE_BYTES,
+                        include_dashboard=False,
+                        include_log_monitor=False,
+                        temp_dir=str(temp_dir),
+                    )
             ray.init(address=nodes.address, namespace=RAY_NAMESPACE, log_to_driver=False, logging_level=logging.ERROR)
         except Exception as error:
             raise LaunchError(f"{count} Ray nodes did not start: {' '.join(str(error).split())[:300]}") from None

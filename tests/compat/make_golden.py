@@ -11,6 +11,7 @@ from pathlib import Path
 import golden
 import releases
 from local_system.system import directory_on_disk
+from ray_home import quiet_home
 
 PARTS = ("data", "outbox", "export", "backup")
 
@@ -23,7 +24,7 @@ def run_scenario(commit, scratch):
     clock = golden.clock(scratch / "clock", golden.WRITTEN_AT_S)
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("TRILOGUE_", "RAY_"))}
     environment["PYTHONPATH"] = os.pathsep.join(map(str, (code, clock, Path(golden.__file__).parent)))
-    environment |= {"XDG_STATE_HOME": str(scratch / "state"), "RAY_USAGE_STATS_ENABLED": "0"}
+    environment |= {"HOME": quiet_home(scratch), "XDG_STATE_HOME": str(scratch / "state"), "RAY_USAGE_STATS_ENABLED": "0"}
     environment["LOGNAME"] = "operator"  # A command sends under the user's name.
     scenario = Path(__file__).with_name("golden_scenario.py")
     subprocess.run([sys.executable, scenario, "store", root], env=environment, check=True)

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from local_system.waiting import eventually
+from ray_home import quiet_home
 from redis_server import missing
 from trilogue.bench.harness.redis_process import find_server
 
@@ -85,7 +86,10 @@ def new_user(tmp_path_factory: pytest.TempPathFactory) -> Newcomer:
     base = tmp_path_factory.mktemp("newcomer")
     kept = {key: value for key, value in os.environ.items() if not key.startswith(("RAY_", "TRILOGUE_", "XDG_"))}
     path = f"{Path(sys.executable).parent}{os.pathsep}{kept.get('PATH', '')}"
-    return Newcomer(base, {**kept, "HOME": str(base), "XDG_STATE_HOME": str(base / "state"), "PATH": path})
+    return Newcomer(
+        base,
+        {**kept, "HOME": quiet_home(base), "RAY_USAGE_STATS_ENABLED": "0", "XDG_STATE_HOME": str(base / "state"), "PATH": path},
+    )
 
 
 @pytest.fixture

@@ -22,6 +22,7 @@ import pytest
 
 from local_system.system import COMMAND_TIMEOUT_S, UP_TIMEOUT_S, directory_on_disk
 from local_system.waiting import eventually
+from ray_home import quiet_home
 
 SCRIPT = Path(__file__).parents[1] / "machines.sh"
 RAY_PORT = 6379
@@ -121,8 +122,7 @@ class Machines:
         where = ["--head", f"--port={RAY_PORT}"] if machine == 1 else [f"--address={self.ray_address}"]
         if machine == 1:
             where += [f"--include-dashboard={self._jobs}", "--dashboard-host=0.0.0.0", f"--temp-dir={self.root}/disk/ray"]
-            # Without this file, the head asks cloud metadata services for its provider, even if usage statistics are off.
-            (self.root / "disks" / "1" / "home" / "ray_bootstrap_config.yaml").write_text("provider: {type: local}\n")
+            quiet_home(self.root / "disks" / "1" / "home")
         start = [
             "-m", "ray.scripts.scripts", "start", *where, f"--node-ip-address={self.addresses[machine]}", "--num-cpus=1",
             f"--object-store-memory={OBJECT_STORE_BYTES}", "--disable-usage-stats", "--include-log-monitor=false", *options,

@@ -1,5 +1,18 @@
 """The SessionActor, which is either the writer of one partition or a spare.
 
-``actor`` is the process, ``reads`` serves read requests, ``readers`` serves subscriptions, ``lookups`` loads uncached session
-state from stores, ``mutation_requests`` serves mutations, ``retention`` deletes old messages, and ``log_time`` is the clock.
+``actor`` is the process, and ``router`` passes each message to its handler. Once the actor has recovered a partition's log, it
+builds the ``services``. They share one ``open_partition``, and each serves a few types of messages:
+
+    submissions         SUBMIT, WRITE, GIVE_UP
+    mutation_requests   RELAY, PLACE
+    reads               HISTORY, NEWEST, HEADS, HOLDERS, TRIM
+    readers             SUBSCRIBE, CREDIT, UNSUBSCRIBE
+    list_and_seek       LIST, SEEK
+    followers           FOLLOW
+    worker_feed         FEED, DISMISS
+    call_results        AWAIT
+    read_only_calls     QUERY, ANSWER
+
+``frame_cutter`` decides when to write a frame, ``lookups`` loads uncached session state from stores, ``retention`` deletes old
+messages, and ``log_time`` is the clock.
 """

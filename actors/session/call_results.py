@@ -9,8 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Sequence
-from operator import attrgetter
+from collections.abc import Sequence
 from typing import Any, Final
 
 from trilogue.actors.net.connection import Connection, Refused
@@ -25,12 +24,12 @@ from trilogue.actors.protocol.format.handler_sessions import (
     plain_name,
     results_in_commit,
 )
-from trilogue.actors.protocol.format.records import Run
+from trilogue.actors.protocol.format.records import Run, run_of
 from trilogue.actors.protocol.format.wire_messages import RETURNED
-from trilogue.actors.protocol.ids import check_session, partition_of
+from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.runtime.process import spawn
-from trilogue.actors.session.readers import Page
-from trilogue.actors.session.reads import Reads
+from trilogue.actors.session.open_partition import OpenPartition
+from trilogue.actors.session.router import UnknownShape
 
 LOOKUPS_AT_ONCE_MAX: Final = 32
 RETURNED_BYTES_MAX: Final = 1 << 20
@@ -38,27 +37,20 @@ RETURNED_BYTES_MAX: Final = 1 << 20
 
 
 class CallResults:
-    """Serves LISTEN and AWAIT for one partition.
+    """Serves the callers that wait for results in one partition.
 
     It must be given all committed runs, and every ack for a connection that has sent LISTEN.
     """
 
-    def __init__(
-        self,
-        partitions: int,
-        reads: Reads,
-        page: Page,
-        owns: Callable[[str], bool],
-        confirm_epoch: Callable[[], Awaitable[None]],
-    ) -> None:
-        self.waiters, self._confirm_epoch = ResultWaiters(attrgetter("writable")), confirm_epoch
-        self._partitions, self._reads, self._page, self._owns = partitions, reads, page, owns
+    def __init__(self, partition: OpenPartition, waiters: ResultWaiters) -> None:
+        self.waiters = waiters
+        self._partition = partition
 
-    def acked(self, connection: Connection, acks: Sequence[Sequence[Any]]) -> None:
+    def acked(self, connection: Any, acks: Sequence[Sequence[Any]]) -> None:
         """Register the connection as a waiter for the results of the acked calls. The connection must have sent LISTEN."""
         if (rights := connection.rights) is not None:
             may_read = rights.may("read")
-            acks = [ack for ack in acks if may_read(ack[0])]
+            acks = [(session, *rest) for session, *rest in acks if may_read(session)]
         if lookups := self.waiters.acked(connection, acks):
             self._look_up(connection, lookups)
 
@@ -70,8 +62,11 @@ class CallResults:
         for connection in {lookup.source for lookup in lookups}:
             self._look_up(connection, [lookup for lookup in lookups if lookup.source is connection])
 
-    def await_calls(self, connection: Connection, calls: list[Any]) -> None:
-        """Serve an AWAIT message. Raises `ProtocolError` if it is malformed."""
+    def await_calls(self, connection: Connection, message: list[Any]) -> None:
+        """Serve AWAIT."""
+        if [*map(type, message)] != [int, list]:
+            raise UnknownShape
+        _, calls = message
         lookups = []
         for call in calls:
             match call:
@@ -84,7 +79,7 @@ class CallResults:
 
     def _is_here(self, group: str, session: str) -> bool:
         try:
-            return bool(check_session(group)) and self._owns(check_session(session))
+            return bool(check_session(group)) and self._partition.owns(check_session(session))
         except InvalidSession:
             return False
 
@@ -105,12 +100,14 @@ class CallResults:
         connection, group, session, seqs = lookup
         if connection.closed:
             return
-        partition, name = partition_of(session, self._partitions), f"{group}/{plain_name(session)}"
-        commits, archive = (name_in_partition(kind + name, partition, self._partitions) for kind in (COMMITS, RESULTS))
+        number = self._partition.number
+        partitions = self._partition.partitions
+        commits = name_in_partition(f"{COMMITS}{group}/{plain_name(session)}", number, partitions)
+        archive = name_in_partition(f"{RESULTS}{group}/{plain_name(session)}", number, partitions)
         try:
             if max(seqs) > await self._head(session):  # Only the current writer can know that a call does not exist.
-                await self._confirm_epoch()
-                await self._reads.load([session], lambda heads: self._answer_absent(lookup, heads[0]))
+                await self._partition.log.confirm_epoch()
+                await self._partition.load([session], lambda heads: self._answer_absent(lookup, heads[0]))
             cursor, newest = await self._newest_commit(commits)
             older: Results = {}
             for seq in sorted(seq for seq in seqs if seq <= cursor):
@@ -130,17 +127,17 @@ class CallResults:
         _send(lookup.source, [(lookup.session, seq, None) for seq in absent])
 
     async def _head(self, session: str) -> int:
-        return await self._reads.load([session], lambda heads: heads[0])
+        return await self._partition.load([session], lambda heads: heads[0])
 
     async def _body(self, session: str, seq: int) -> bytes | int:
         """Return the body of a message, or the session's first available seq if the message was trimmed."""
-        page = await self._page(session, seq - 1, 1, 1)
+        page = await self._partition.page(session, seq - 1, 1, 1)
         if isinstance(page, int):
             return page
         if not page:
             raise Unavailable(f"a store did not return message {seq} of session {session!r}")
-        body: bytes = page[0][7][seq - page[0][4]]
-        return body
+        run = run_of(page[0])
+        return run.bodies[seq - run.first_seq]
 
     async def _newest_commit(self, commits: str) -> tuple[int, Results]:
         tried = 0
@@ -155,7 +152,8 @@ class CallResults:
 
         The newest entry is tried first, because most lookups need it.
         """
-        low, high = 1, await self._head(archive)
+        low = 1
+        high = await self._head(archive)
         found: Results = {}
         at = high
         while low <= high:
@@ -167,7 +165,8 @@ class CallResults:
             elif min(results) <= seq:
                 return results
             else:
-                found, high = results, at - 1
+                found = results
+                high = at - 1
             at = (low + high) // 2
         return found
 
@@ -188,4 +187,5 @@ def _send(connection: Connection, results: list[tuple[str, int, bytes | None]]) 
         size += 4 * len(session) + len(outcome or b"")
         if size >= RETURNED_BYTES_MAX or end == len(results):
             connection.send([RETURNED, results[first:end]])
-            first, size = end, 0
+            first = end
+            size = 0

@@ -13,41 +13,37 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import Callable
 from time import thread_time
 from typing import Any
 
 from trilogue.actors.net.connection import Connection
-from trilogue.actors.protocol.delivery.feeds import Feeds
 from trilogue.actors.protocol.delivery.pattern_pages import PageBuilder, PageQuery
 from trilogue.actors.protocol.errors import InvalidRange, Unavailable
 from trilogue.actors.protocol.format.wire_messages import SINCE, Code, MessageType
-from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.runtime.process import spawn
+from trilogue.actors.session.open_partition import OpenPartition
+from trilogue.actors.session.router import UnknownShape
 
 SLICE_S = 0.02
 """The most CPU time that is spent on building one page of messages. It is limited because acks must wait meanwhile."""
 
 
 class Followers:
-    """Serves the pattern readers of one partition. `last_cut` returns the last frame that has records."""
+    """Serves the pattern readers of one partition."""
 
-    def __init__(
-        self,
-        limits: Limits,
-        log: ReplicatedLog,
-        feeds: Callable[[], Feeds],
-        last_cut: Callable[[], int],
-        has_lease: Callable[[], bool],
-    ) -> None:
-        self._limits, self._log, self._feeds, self._last_cut, self._has_lease = limits, log, feeds, last_cut, has_lease
+    def __init__(self, partition: OpenPartition) -> None:
+        self._partition = partition
+        self._limits = partition.limits
+        self._log = partition.log
         self._loop = asyncio.get_running_loop()
         self._commit = asyncio.Event()
         self._requests = Counter[object]()  # by the token's name, or by connection for the system's own token
 
-    def serve(self, connection: Connection, request: int, item: Any) -> None:
-        """Serve a FOLLOW request. Raises `ProtocolError` if it is malformed."""
+    def follow(self, connection: Connection, request: int, arguments: list[Any]) -> None:
+        """Serve FOLLOW."""
+        if len(arguments) != 1:
+            raise UnknownShape
+        [item] = arguments
         rights = connection.rights
         asker = rights.name if rights is not None else connection
         query = PageQuery.of(item).bounded(self._limits.history_bytes_max, rights.read if rights is not None else None)
@@ -69,7 +65,7 @@ class Followers:
         try:
             await self._check(query)
             page = await self._next_page(connection, query) if query.size_bytes else None
-            connection.reply(request, [min(self._log.committed, self._last_cut()), page])
+            connection.reply(request, [self._partition.last_frame_with_records, page])
         except InvalidRange as error:
             connection.refuse(request, Code.INVALID_RANGE, str(error))
         except Unavailable as error:
@@ -90,14 +86,15 @@ class Followers:
 
     async def _next_page(self, connection: Connection, query: PageQuery) -> list[Any] | None:
         """Wait for a page with entries, for at most `feed_wait_ms`. Return None if the reader must ask a store."""
+        partition = self._partition
         may_serve = await self._await_turn(connection, query.position.frame)
-        deadline, began_s = self._loop.time() + self._limits.feed_wait_ms / 1000, thread_time()
+        deadline = self._loop.time() + self._limits.feed_wait_ms / 1000
+        began_s = thread_time()
         builder = PageBuilder(query, lambda: thread_time() < began_s + SLICE_S)
         while True:
-            if builder.position.frame >= self._last_cut():
+            if builder.position.frame >= partition.sequencer.last_cut:
                 builder.pass_over(self._log.committed)
-            now_ms = int(self._loop.time() * 1000)
-            is_served = self._feeds().fill(builder, self._log.committed, now_ms, may_serve=may_serve)
+            is_served = partition.feeds.fill(builder, self._log.committed, partition.now_ms(), may_serve=may_serve)
             connection.spend(0, thread_time() - began_s)
             if not is_served:
                 return builder.page if builder.position != query.position else None
@@ -113,7 +110,9 @@ class Followers:
     async def _await_turn(self, connection: Connection, frame: int) -> bool:
         """Wait until the connection is writable, and return whether the runs after `frame` may be served (rule 3)."""
         await connection.drained()
-        if (has_lease := self._has_lease()) or frame >= min(self._log.committed, self._last_cut()):
+        partition = self._partition
+        has_lease = partition.tails.has_lease(partition.time.now_us())
+        if has_lease or frame >= partition.last_frame_with_records:
             return has_lease
         try:
             await self._log.confirm_epoch()

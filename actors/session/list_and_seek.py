@@ -15,57 +15,81 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections import OrderedDict
-from collections.abc import Callable
-from typing import Any, Final
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
 
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.server import respond_later
 from trilogue.actors.protocol.errors import InvalidRange, ProtocolError, Unavailable, VersionMismatch
-from trilogue.actors.protocol.format.wire_messages import SINCE, Code, MessageType
+from trilogue.actors.protocol.format.wire_messages import SINCE, MessageType
 from trilogue.actors.protocol.ids import check_session
-from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.messages import SessionInfo
 from trilogue.actors.protocol.name_filter import check_listing, just_after
-from trilogue.actors.replication.replicated_log import ReplicatedLog
+from trilogue.actors.session.open_partition import OpenPartition
+from trilogue.actors.session.router import UnknownShape
 
 TICKETS_MAX: Final = 4_096
 
 
-class Finding:
-    """Serves one SessionActor's searches. `now_us` returns the log time."""
+class _Selection(NamedTuple):
+    """The sessions that a LIST request asks for (`NameFilter`)."""
 
-    def __init__(self, log: ReplicatedLog, limits: Limits, now_us: Callable[[], int]) -> None:
-        self._log, self._limits, self._now_us = log, limits, now_us
+    pattern: str
+    prefix: str
+    readable: Sequence[str] | None
+
+
+class SessionSearch:
+    """Lists one partition's sessions, and finds their seqs at a given time."""
+
+    def __init__(self, partition: OpenPartition) -> None:
+        self._partition = partition
+        self._limits = partition.limits
         self._tickets: OrderedDict[int, str] = OrderedDict()
 
-    def on_request(self, connection: Connection, message_type: int, request: int, arguments: list[Any]) -> None:
-        """Serve a request. Raises `ProtocolError` if it is malformed."""
-        match message_type, arguments:
-            case _, [int(partition), *_] if partition != self._log.partition:
-                connection.refuse(request, Code.NOT_HERE, f"partition {partition} is not here: look it up again")
-            case MessageType.LIST, [int(), str(pattern), str(prefix), None | [*_] as readable, str(after), int(ticket), int(n)]:
+    def list_sessions(self, connection: Connection, request: int, arguments: list[Any]) -> None:
+        """Serve LIST."""
+        match self._after_partition(arguments):
+            case [str(pattern), str(prefix), None | [*_] as readable, str(after), int(ticket), int(count)]:
                 if not all(type(one) is str for one in readable or ()):
                     raise ProtocolError("a pattern of a LIST request has an unknown shape")
-                selection = [pattern, prefix, readable if connection.rights is None else [*connection.rights.read]]
-                respond_later(connection, request, lambda: self._list(connection, selection, after, ticket, n))
-            case MessageType.SEEK, [int(), [*sessions], int(time_us), bool(is_age)]:
+                selection = _Selection(pattern, prefix, readable if connection.rights is None else [*connection.rights.read])
+                respond_later(connection, request, lambda: self._list(connection, selection, after, ticket, count))
+            case _:
+                raise UnknownShape
+
+    def seek(self, connection: Connection, request: int, arguments: list[Any]) -> None:
+        """Serve SEEK."""
+        match self._after_partition(arguments):
+            case [[*sessions], int(time_us), bool(is_age)]:
                 respond_later(connection, request, lambda: self._seek(sessions, time_us, is_age))
             case _:
-                raise ProtocolError(f"request {message_type} to a SessionActor has an unknown shape")
+                raise UnknownShape
 
-    async def _list(self, connection: Connection, selection: list[Any], after: str, ticket: int, count: int) -> list[Any]:
-        check_listing(selection[0], selection[1], after)
+    def _after_partition(self, arguments: list[Any]) -> list[Any]:
+        """Check that the first argument names this partition, and return the others."""
+        match arguments:
+            case [int(number), *others]:
+                self._partition.check_number(number)
+                return others
+        raise UnknownShape
+
+    async def _list(self, connection: Connection, selection: _Selection, after: str, ticket: int, count: int) -> list[Any]:
+        check_listing(selection.pattern, selection.prefix, after)
         if count < 1:
             raise InvalidRange(f"a LIST request must ask for 1 session or more, not {count}")
         clock = asyncio.get_running_loop().time
-        began_s, start = clock(), max(just_after(after) if after else "", self._tickets.pop(ticket, ""))
+        began_s = clock()
+        start = max(just_after(after) if after else "", self._tickets.pop(ticket, ""))
         found, start = await self._ask(MessageType.NAMES, *selection, start, count)
         if start is None:
             return [found, None]
-        if found and start == just_after(found[-1][0]):
+        if found and start == just_after(SessionInfo(*found[-1]).session):
             return [found, 0]
         if connection.principal is not None and connection.rights is not None:
             connection.principal.budget.spend(connection.rights, clock(), work_s=clock() - began_s)
-        self._tickets[ticket := 1 + secrets.randbits(62)] = start
+        ticket = 1 + secrets.randbits(62)
+        self._tickets[ticket] = start
         if len(self._tickets) > TICKETS_MAX:
             self._tickets.popitem(last=False)
         return [found, ticket]
@@ -74,11 +98,11 @@ class Finding:
         if not 0 < len(sessions) <= self._limits.subscribe_sessions_max or time_us < 0:
             raise InvalidRange(f"SEEK needs 1 to {self._limits.subscribe_sessions_max} sessions, and a time of 0 or more")
         names = [*map(check_session, sessions)]
-        time_us = max(0, self._now_us() - time_us) if is_age else time_us
+        time_us = max(0, self._partition.time.now_us() - time_us) if is_age else time_us
         return [time_us, await self._ask(MessageType.TIMES, names, time_us)]
 
     async def _ask(self, message_type: MessageType, *items: Any) -> Any:
-        log = self._log
+        log = self._partition.log
         try:
             return await log.ask(message_type, log.partition, log.committed, *items)
         except Unavailable:

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 from collections.abc import Callable
 
-from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.records import ClockJumps
 from trilogue.actors.protocol.limits import Limits
@@ -17,12 +15,25 @@ from trilogue.actors.runtime.clocks import boot_us
 
 
 class LogTime:
-    """The log-time clock. Call `begin` once the end of the log is known, then `run`."""
+    """The log-time clock. It resumes from the time of the log's last record, its clock jumps, and the stores' `reading`.
 
-    def __init__(self, log: ReplicatedLog, limits: Limits, notify: Callable[[ClockJumps], None]) -> None:
-        """`notify` receives a `ClockJumps` record, and must append it to the log ahead of any later submission."""
-        self._log, self._limits, self._notify = log, limits, notify
-        self._clock = LogClock(0, (), ClockReading(0), boot_us(), limits)
+    `notify` receives a `ClockJumps` record, and must append it to the log ahead of any later submission. Once it can, call
+    `synchronize` with the time of `reading`, and then `run`.
+    """
+
+    def __init__(
+        self,
+        log: ReplicatedLog,
+        limits: Limits,
+        last_us: int,
+        jumps: Times,
+        reading: ClockReading,
+        notify: Callable[[ClockJumps], None],
+    ) -> None:
+        self._log = log
+        self._limits = limits
+        self._notify = notify
+        self._clock = LogClock(last_us, jumps, reading, boot_us(), limits)
 
     def now_us(self) -> int:
         """Return the current log time in µs."""
@@ -36,15 +47,6 @@ class LogTime:
     def ahead_s(self) -> float:
         """Seconds by which log time is ahead of the stores' clocks."""
         return round(self._clock.ahead_us(boot_us()) / 1_000_000, 1)
-
-    async def begin(self, last_us: int, jumps: Times) -> int:
-        """Resume from the end of the log, given the time of its last record and its recorded clock jumps.
-
-        Returns the stores' time. The caller passes that time to `synchronize` as soon as clock jumps can be logged.
-        """
-        reading = await retry_until(math.inf, self._log.read_clocks)
-        self._clock = LogClock(last_us, jumps, reading, boot_us(), self._limits)
-        return reading.clock_us
 
     def synchronize(self, clock_us: int) -> None:
         """Adjust to the stores' time `clock_us`, and log a clock jump if there was one."""

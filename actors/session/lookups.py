@@ -41,6 +41,7 @@ from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.runtime.process import end_process, spawn
 
 PAGE_NAMES_MAX: Final = 1_024
+_STATE_TYPES: Final = [int, dict, bool, dict, bool]
 
 
 class Lookups:
@@ -52,15 +53,6 @@ class Lookups:
         self._log, self._notify, self._now_us = log, notify, now_us
         self._turn_states_max, self._wait_s = limits.turn_states_max, limits.states_wait_ms / 1000
         self._last: asyncio.Task[None] | None = None
-
-    async def time_at_end(self, upto: int, waits: Callable[[str], None]) -> tuple[int, Times]:
-        """Return the last record's time in µs, and the log's clock jumps. `upto` is the last frame, which must be committed."""
-        last_stored_at_us, covered, _, jumps = await retry_until(
-            math.inf, partial(self._ask, upto, []), lambda error: waits(str(error))
-        )
-        if covered != upto:
-            _end(covered)
-        return last_stored_at_us, jumps
 
     def look_up(self, order: LookupEffect, names: UncachedNames) -> None:
         """Execute the lookup in the background. If a page of inherited session names is due, also load it into `names`."""
@@ -96,7 +88,7 @@ class Lookups:
         found, clock = dict[str, StoredSessionState](), asyncio.get_running_loop().time
         with contextlib.suppress(Unavailable):
             while asked:
-                _, covered, states, _ = await retry_until(clock() + self._wait_s, partial(self._ask, upto, asked))
+                _, covered, states, _ = await retry_until(clock() + self._wait_s, partial(_ask, self._log, upto, asked))
                 if covered > self._log.committed:
                     _end(covered)
                 require(covered >= upto and 0 < len(states) <= len(asked), "a store returns the requested states")
@@ -104,16 +96,28 @@ class Lookups:
                 asked = asked[len(states) :]
         return found
 
-    async def _ask(self, upto: int, asked: list[SessionStateQuery]) -> tuple[int, int, list[StoredSessionState], Times]:
-        answer = await self._log.ask(MessageType.STATES, self._log.partition, upto, asked)
-        match answer:
-            case [int(last_stored_at_us), int(covered), list(states), list(jumps)]:
-                return last_stored_at_us, covered, list(map(_parse_session_state, states)), jumps
-        raise ProtocolError("a store's response to STATES has an unknown shape")
+
+async def time_at_end(log: ReplicatedLog, upto: int, waits: Callable[[str], None]) -> tuple[int, Times]:
+    """Return the last record's time in µs, and the log's clock jumps. `upto` is the last frame, which must be committed."""
+    last_stored_at_us, covered, _, jumps = await retry_until(
+        math.inf, partial(_ask, log, upto, []), lambda error: waits(str(error))
+    )
+    if covered != upto:
+        _end(covered)
+    return last_stored_at_us, jumps
+
+
+async def _ask(
+    log: ReplicatedLog, upto: int, asked: list[SessionStateQuery]
+) -> tuple[int, int, list[StoredSessionState], Times]:
+    match await log.ask(MessageType.STATES, log.partition, upto, asked):
+        case [int(last_stored_at_us), int(covered), list(states), list(jumps)]:
+            return last_stored_at_us, covered, list(map(_parse_session_state, states)), jumps
+    raise ProtocolError("a store's response to STATES has an unknown shape")
 
 
 def _parse_session_state(item: Any) -> StoredSessionState:
-    if type(item) is list and [*map(type, item[:5])] == [int, dict, bool, dict, bool]:
+    if type(item) is list and [*map(type, item[: len(_STATE_TYPES)])] == _STATE_TYPES:
         last_seq, last_n, whole, keys, keys_whole, *more = item
         known_keys = {key: KnownKey(*known) for key, known in keys.items()}
         return StoredSessionState(last_seq, last_n, whole, known_keys, keys_whole, *map(Properties._make, more))

@@ -9,19 +9,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from itertools import count
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 from trilogue.actors.net.connection import Connection
-from trilogue.actors.protocol.errors import InvalidSession, ProtocolError, Unavailable
+from trilogue.actors.protocol.errors import ProtocolError, Unavailable
 from trilogue.actors.protocol.format.handler_sessions import COMMITS, name_in_partition, plain_name
 from trilogue.actors.protocol.format.wire_messages import SINCE, Code, MessageType
-from trilogue.actors.protocol.ids import check_session, partition_of
-from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.runtime.process import guarded, spawn
 from trilogue.actors.runtime.tasks import Timer
-from trilogue.actors.session.reads import Reads
+from trilogue.actors.session.open_partition import OpenPartition
+from trilogue.actors.session.router import UnknownShape
 
 RELAYED_CALLS_MAX: Final = 65_536
 
@@ -35,52 +34,42 @@ class _Query(NamedTuple):
 
 
 class ReadOnlyCalls:
-    """Serves QUERY and ANSWER for one partition.
+    """Serves QUERY and ANSWER for one partition."""
 
-    `worker_of` takes a group, and returns the connection to that group's worker for this partition.
-    """
-
-    def __init__(
-        self,
-        limits: Limits,
-        partitions: int,
-        reads: Reads,
-        owns: Callable[[str], bool],
-        confirm_epoch: Callable[[], Awaitable[None]],
-        worker_of: Callable[[str], Any],
-    ) -> None:
-        self._limits, self._partitions, self._reads, self._owns = limits, partitions, reads, owns
-        self._confirm_epoch, self._worker_of = confirm_epoch, worker_of
+    def __init__(self, partition: OpenPartition) -> None:
+        self._partition = partition
+        self._limits = partition.limits
         self._waiting: list[_Query] = []  # Bounded by each connection's limit on requests in progress.
         self._relayed: dict[int, tuple[Connection, _Query]] = {}  # {ticket: (worker, query)}
         self._tickets = count(1)
         self._timer = Timer(guarded(self.review))
 
-    def query(self, caller: Connection, request: int, group: str, session: str, body: bytes) -> None:
-        """Serve a QUERY request."""
-        try:
-            check_session(group)
-            is_here = self._owns(check_session(session))
-        except InvalidSession as error:
-            caller.refuse(request, Code.INVALID_SESSION, str(error))
-            return
-        if not is_here:
-            caller.refuse(request, Code.NOT_HERE, f"session {session!r} is not in this partition: look it up again")
-        elif len(body) > self._limits.body_bytes_max:
+    def query(self, caller: Connection, request: int, arguments: list[Any]) -> None:
+        """Serve QUERY."""
+        if [*map(type, arguments)] != [str, str, bytes]:
+            raise UnknownShape
+        session, group, body = arguments
+        check_session(group)
+        self._partition.check_session(session)
+        if len(body) > self._limits.body_bytes_max:
             caller.refuse(request, Code.MESSAGE_TOO_LARGE, f"a call's arguments exceed {self._limits.body_bytes_max:,} bytes")
-        else:
-            if not self._waiting:
-                spawn(self._relay_waiting(), "read-only calls")
-            caller.owes(1)
-            self._waiting.append(_Query(caller, request, group, session, body))
-
-    def answer(self, worker: Connection, ticket: int, outcome: bytes) -> None:
-        """Pass a worker's ANSWER on to the caller. Raises `ProtocolError` if the call was relayed to another worker."""
-        if (relayed := self._relayed.get(ticket)) is None:
             return
-        if relayed[0] is not worker:
+        if not self._waiting:
+            spawn(self._relay_waiting(), "read-only calls")
+        caller.owes(1)
+        self._waiting.append(_Query(caller, request, group, session, body))
+
+    def answer(self, worker: Connection, message: list[Any]) -> None:
+        """Pass a worker's ANSWER on to the caller. Raises `ProtocolError` if the call was relayed to another worker."""
+        if [*map(type, message)] != [int, int, bytes]:
+            raise UnknownShape
+        _, ticket, outcome = message
+        if ticket not in self._relayed:
+            return
+        asked_worker, query = self._relayed[ticket]
+        if asked_worker is not worker:
             raise ProtocolError("an ANSWER names a call that was relayed to another worker")
-        query = self._relayed.pop(ticket)[1]
+        del self._relayed[ticket]
         if query.caller.writable:
             query.caller.reply(query.request, outcome)
         else:
@@ -98,8 +87,8 @@ class ReadOnlyCalls:
     async def _relay_waiting(self) -> None:
         while queries := self._waiting[: self._limits.subscribe_sessions_max]:
             try:
-                await self._confirm_epoch()
-                numbers = await self._reads.load([*map(self._commits_of, queries)], lambda heads: heads)
+                await self._partition.log.confirm_epoch()
+                numbers = await self._partition.heads([*map(self._commits_of, queries)])
                 refusals = [*map(self._relay, queries, numbers)]
             except Unavailable as error:
                 refusals = [str(error)] * len(queries)
@@ -111,12 +100,16 @@ class ReadOnlyCalls:
             self._timer.after(self._limits.feed_tick_ms / 1000)
 
     def _commits_of(self, query: _Query) -> str:
-        partition = partition_of(query.session, self._partitions)
-        return name_in_partition(f"{COMMITS}{query.group}/{plain_name(query.session)}", partition, self._partitions)
+        name = f"{COMMITS}{query.group}/{plain_name(query.session)}"
+        return name_in_partition(name, self._partition.number, self._partition.partitions)
+
+    def _worker_of(self, group: str) -> Connection | None:
+        """Return the connection to the group's worker that owns this partition, if there is one."""
+        return cast("Connection | None", self._partition.feeds.owner(group))
 
     def _relay(self, query: _Query, number: int) -> str:
         """Send the call to its worker and return "", or return why that is impossible now."""
-        worker: Connection | None = self._worker_of(query.group)
+        worker = self._worker_of(query.group)
         if worker is None:
             return f"{query.group} has no worker"
         if worker.version < SINCE[MessageType.QUERY]:

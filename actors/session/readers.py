@@ -1,10 +1,12 @@
-"""Delivers committed runs to subscriptions, as ``protocol.delivery.fan_out`` directs.
+"""Serves SUBSCRIBE, CREDIT and UNSUBSCRIBE, and delivers committed runs, as ``protocol.delivery.fan_out`` directs.
 
 A subscription that is behind catches up by reading stored messages, one *page* at a time. Rules:
 
 1. A page read is retried while no store responds and a subscription still needs the page. After the read, the session's last
    readable seq is loaded again, so that no run committed in the meantime is missed.
-2. The response to SUBSCRIBE is sent before the first delivery.
+2. SUBSCRIBE is answered as soon as the last seqs of its sessions are known, and before the first delivery. The subscription
+   starts in the same event loop iteration, so it misses no run. Credit is accepted even before the subscription starts, because
+   a client need not wait for the response.
 3. Runs that go to many readers are serialized only once.
 4. While a socket's send buffer is full, its subscriptions get no live deliveries. Once the buffer drains, they catch up by
    reading pages.
@@ -14,10 +16,10 @@ A subscription that is behind catches up by reading stored messages, one *page* 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Iterable
 from functools import partial
 from itertools import islice
-from typing import Any
+from typing import Any, Final, NamedTuple
 
 import msgpack
 
@@ -37,31 +39,36 @@ from trilogue.actors.protocol.delivery.fan_out import (
     SourceUnblockedEvent,
     SubscribedEvent,
 )
-from trilogue.actors.protocol.errors import InvalidRange, Unavailable
+from trilogue.actors.protocol.errors import InvalidRange, ProtocolError, Unavailable, UsageError
 from trilogue.actors.protocol.format.headers import HEADERS_SINCE
-from trilogue.actors.protocol.format.records import Run, run_of, unpack_record, without_headers
+from trilogue.actors.protocol.format.records import SESSION, Run, message_count, run_of, unpack_record, without_headers
 from trilogue.actors.protocol.format.wire_messages import DELIVER, SINCE, Code, MessageType
-from trilogue.actors.protocol.limits import LAGGING_PLACES_MAX, Limits
-from trilogue.actors.protocol.sequencing.message_cache import Tails
-from trilogue.actors.runtime.counters import Counts
+from trilogue.actors.protocol.limits import LAGGING_PLACES_MAX
 from trilogue.actors.runtime.process import spawn
+from trilogue.actors.session.open_partition import OpenPartition
+from trilogue.actors.session.reads import check_read
+from trilogue.actors.session.router import UnknownShape
 
-Page = Callable[[str, int, int, int], Awaitable[list[Any] | int]]
-"""Reads a page: (session, after, messages, bytes) -> raw records, or the first available seq if the range was trimmed."""
+CREDIT_END: Final = 1 << 32
+_DELIVER: Final = pack_item(DELIVER)
 
-Load = Callable[[list[str], Callable[[list[int]], None]], Awaitable[None]]
-"""Takes (sessions, then). Loads the sessions, and calls `then` with the last readable seq of each (`Reads.load`)."""
+
+class _Subscribe(NamedTuple):
+    """A SUBSCRIBE request for the connection's subscription `number`."""
+
+    connection: Connection
+    number: int
+    request: int
 
 
 class Readers:
     """Serves all subscriptions of one partition."""
 
-    def __init__(self, limits: Limits, counts: Counts, load: Load, page: Page, tails: Tails) -> None:
-        self._tails = tails
-        self.now_us: Callable[[], int] = int  # `Reads` sets this to the log clock, which decides if the cache may be used
-        self._limits, self._counts, self._load, self._page = limits, counts, load, page
-        self._page_again_s = limits.page_again_ms / 1000
+    def __init__(self, partition: OpenPartition) -> None:
+        self._partition = partition
+        self._limits = limits = partition.limits
         self._subscriptions = PartitionSubscriptions(limits.page_messages_max, limits.page_bytes_max, limits.credit_bytes_max)
+        self._beginning: set[_Subscribe] = set()  # requests whose sessions are being looked up
         self._draining: set[Connection] = set()
 
     @property
@@ -69,24 +76,93 @@ class Readers:
         """The number of subscribed sessions, counted once per subscription."""
         return self._subscriptions.count()
 
-    def lag(self, head_of: Callable[[str], int]) -> int:
+    def lag(self) -> int:
         """Return a lower bound on the number of committed messages not yet sent to their subscriptions."""
+        head_of = self._partition.sequencer.head_of
         return sum(max(1, head_of(session) - at) for session, at in islice(self._subscriptions.behind(), LAGGING_PLACES_MAX))
 
-    def open(self, connection: Connection, number: int, messages: int, size_bytes: int) -> None:
-        """Open a subscription or add credit to it. `follow` adds its sessions later. Raises `InvalidRange`."""
-        limits, subscriptions = self._limits, self._subscriptions
-        low = 0 if subscriptions.has(connection, number) else 1
+    # ------------------------------------------------------------------ from clients
+
+    def subscribe(self, connection: Connection, request: int, arguments: list[Any]) -> None:
+        """Serve SUBSCRIBE."""
+        match arguments:
+            case [int(number), list(sessions), int(messages), int(size_bytes)]:
+                places = self._places(sessions)
+                self._open(connection, number, messages, size_bytes)
+                asked = _Subscribe(connection, number, request)
+                self._beginning.add(asked)
+                connection.owes(1)
+                spawn(self._begin(asked, places), "a subscription")
+            case _:
+                raise UnknownShape
+
+    def credit(self, connection: Connection, message: list[Any]) -> None:
+        """Serve CREDIT."""
+        match message:
+            case [_, int(number), int(messages), int(size_bytes)] if _is_credit(messages, size_bytes):
+                self._run(self._subscriptions.handle(CreditEvent(connection, number, messages, size_bytes)))
+            case _:
+                raise UnknownShape
+
+    def unsubscribe(self, connection: Connection, message: list[Any]) -> None:
+        """Serve UNSUBSCRIBE."""
+        match message:
+            case [_, int(number)]:
+                self.forget(connection, number)
+            case _:
+                raise UnknownShape
+
+    def forget(self, connection: Connection, number: int | None = None) -> None:
+        """Remove one of the connection's subscriptions, or all if `number` is None, including those that have not started."""
+        self._beginning -= {one for one in self._beginning if one.connection is connection and number in (None, one.number)}
+        self._subscriptions.forget(connection, number)
+
+    def _places(self, sessions: list[Any]) -> dict[str, int | None]:
+        """Validate the sessions of a SUBSCRIBE. Map each to the seq after which delivery starts (None: new messages only)."""
+        if not 0 < len(sessions) <= self._limits.subscribe_sessions_max:
+            raise InvalidRange(f"SUBSCRIBE must name 1 to {self._limits.subscribe_sessions_max} sessions, not {len(sessions)}")
+        places: dict[str, int | None] = {}
+        for item in sessions:
+            if type(item) is not list or len(item) != 2:
+                raise ProtocolError("a session to follow has an unknown shape")
+            session, after = item
+            check_read(self._partition, session, 0 if after is None else after, 1)
+            if session in places:
+                raise InvalidRange(f"a subscription names session {session!r} twice")
+            places[session] = after
+        return places
+
+    def _open(self, connection: Connection, number: int, messages: int, size_bytes: int) -> None:
+        """Open a subscription or add credit to it. `_follow` adds its sessions later. Raises `InvalidRange`."""
+        limits = self._limits
+        low = 0 if self._subscriptions.has(connection, number) else 1
         if not low <= messages <= limits.credit_messages_max or not low <= size_bytes <= limits.credit_bytes_max:
             most = f"{limits.credit_messages_max} messages and {limits.credit_bytes_max} bytes"
             raise InvalidRange(f"a credit of {messages} messages and {size_bytes} bytes is outside the range {low} to {most}")
-        self._run(subscriptions.handle(SubscribedEvent(connection, number, [], messages, size_bytes)))
+        self._run(self._subscriptions.handle(SubscribedEvent(connection, number, [], messages, size_bytes)))
 
-    def follow(self, connection: Connection, request: int, number: int, places: list[tuple[str, int, int]]) -> None:
+    async def _begin(self, asked: _Subscribe, places: dict[str, int | None]) -> None:
+        def loaded(heads: list[int]) -> None:
+            if asked not in self._beginning:
+                raise InvalidRange(f"subscription {asked.number} was closed while its sessions were being loaded")
+            begins = zip(places.items(), heads, strict=True)
+            self._follow(asked, [(session, head if after is None else after, head) for (session, after), head in begins])
+
+        try:
+            await self._partition.load([*places], loaded)
+        except UsageError as error:
+            self._refuse(asked, Code.INVALID_RANGE, str(error))
+        except Unavailable as error:
+            self._refuse(asked, Code.UNAVAILABLE, str(error))
+        self._beginning.discard(asked)
+        asked.connection.owes(-1)
+
+    def _follow(self, asked: _Subscribe, places: list[tuple[str, int, int]]) -> None:
         """Respond to SUBSCRIBE and subscribe to `places`, each (session, after, last readable seq). Raises `InvalidRange`."""
-        limits, subscriptions = self._limits, self._subscriptions
-        if subscriptions.count(connection) + len(places) > limits.subscriptions_per_connection_max:
-            raise InvalidRange(f"one connection may follow at most {limits.subscriptions_per_connection_max} sessions")
+        connection, number, request = asked
+        subscriptions = self._subscriptions
+        if subscriptions.count(connection) + len(places) > self._limits.subscriptions_per_connection_max:
+            raise InvalidRange(f"one connection may follow at most {self._limits.subscriptions_per_connection_max} sessions")
         if (principal := connection.principal) is not None and (rights := connection.rights) is not None:
             most = rights.subscriptions_max
             if sum(map(subscriptions.count, principal.connections)) + len(places) > most:
@@ -97,27 +173,20 @@ class Readers:
         connection.reply(request, [after for _, after, _ in places])
         self._run(subscriptions.handle(SubscribedEvent(connection, number, places, 0, 0)))
 
-    def refuse(self, connection: Connection, request: int, number: int, code: Code, text: str) -> None:
-        """Refuse a SUBSCRIBE request."""
-        self._subscriptions.refused(connection, number)
-        connection.refuse(request, code, text)
+    def _refuse(self, asked: _Subscribe, code: Code, text: str) -> None:
+        self._subscriptions.refused(asked.connection, asked.number)
+        asked.connection.refuse(asked.request, code, text)
 
-    def credit(self, connection: Connection, number: int, messages: int, size_bytes: int) -> None:
-        """Add credit to a subscription."""
-        self._run(self._subscriptions.handle(CreditEvent(connection, number, messages, size_bytes)))
-
-    def forget(self, connection: Connection, number: int | None = None) -> None:
-        """Remove one of the connection's subscriptions, or all of them if `number` is None."""
-        self._subscriptions.forget(connection, number)
+    # ------------------------------------------------------------------ delivery
 
     def deliver(self, runs: list[Run]) -> None:
-        """Deliver newly committed runs to the subscriptions of their sessions."""
+        """Deliver newly committed runs, which may be plain tuples, to the subscriptions of their sessions."""
         subscriptions = self._subscriptions
         if subscriptions.empty:
             return
         followed: dict[str, list[Run]] = {}
         for run in runs:
-            session = run[1]  # `run` may be a plain tuple
+            session = run[SESSION]
             if subscriptions.follows(session):
                 followed.setdefault(session, []).append(run_of(run))
         for of_session in followed.values():
@@ -129,25 +198,28 @@ class Readers:
         for connection, number in self._subscriptions.followers(session):
             assert isinstance(connection, Connection)
             if not connection.writable:
-                self.forget(connection, number)
+                self._subscriptions.forget(connection, number)
                 connection.send([MessageType.ENDED, number, Code.OVERLOADED, f"session {session!r} has changed"])
             elif connection.version >= SINCE[MessageType.RELAY]:
                 connection.send([MessageType.CHANGED, number, session])
 
     def _run(self, effects: Iterable[Effect]) -> None:
-        packed_runs, packed = None, b""
+        packed = b""
+        packed_runs = None  # the runs that `packed` holds, if other readers can share it (rule 3)
         refunds: list[CreditEvent] = []
         for effect in effects:
             if isinstance(effect, Deliver):
                 connection = effect.source
                 assert isinstance(connection, Connection)
                 if connection.version < HEADERS_SINCE and (size := sum(sum(map(len, run.headers)) for run in effect.runs)):
-                    packed_runs, packed = None, pack_item(without_headers(effect.runs))
+                    packed = pack_item(without_headers(effect.runs))
+                    packed_runs = None
                     refunds += [CreditEvent(connection, number, 0, size) for number in effect.subscriptions]
                 elif effect.runs is not packed_runs:
-                    packed_runs, packed = effect.runs, pack_item(effect.runs)
+                    packed = pack_item(effect.runs)
+                    packed_runs = effect.runs
                 connection.send_packed(pack_items(_DELIVER, pack_item(effect.subscriptions), packed))
-                self._counts.messages_out += len(effect.subscriptions) * sum([len(run[7]) for run in effect.runs])
+                self._partition.counts.messages_out += len(effect.subscriptions) * message_count(effect.runs)
                 if not connection.writable and connection not in self._draining:
                     self._draining.add(connection)
                     self._subscriptions.handle(SourceBlockedEvent(connection))
@@ -181,24 +253,26 @@ class Readers:
         self._run(self._subscriptions.handle(SourceUnblockedEvent(connection)))
 
     async def _read_page(self, page: ReadPage) -> None:
+        partition = self._partition
         session, after = page.session, page.after
         while self._subscriptions.awaits(session, after):
             try:
-                hit = self._tails.read(session, after, page.messages, page.size_bytes, self.now_us())
+                hit = partition.tails.read(session, after, page.messages, page.size_bytes, partition.time.now_us())
                 cached = [*map(msgpack.unpackb, hit.runs)] if hit else None
-                raw = cached or await self._page(session, after, page.messages, page.size_bytes)
+                raw = cached or await partition.page(session, after, page.messages, page.size_bytes)
                 if isinstance(raw, int):
                     self._run(self._subscriptions.handle(PageTrimmedEvent(session, after, raw)))
                     return
                 runs = [run for run in map(unpack_record, raw) if isinstance(run, Run)]
-                await self._load([session], partial(self._page_read, session, after, runs))
+                await partition.load([session], partial(self._page_read, session, after, runs))
                 return
             except (Unavailable, Refused):
-                await asyncio.sleep(self._page_again_s)
+                await asyncio.sleep(self._limits.page_again_ms / 1000)
         self._subscriptions.handle(PageReadEvent(session, after, [], after))  # no subscription needs the page any more
 
     def _page_read(self, session: str, after: int, runs: list[Run], heads: list[int]) -> None:
         self._run(self._subscriptions.handle(PageReadEvent(session, after, runs, heads[0])))
 
 
-_DELIVER = pack_item(DELIVER)
+def _is_credit(messages: int, size_bytes: int) -> bool:
+    return min(messages, size_bytes) >= 0 and 0 < max(messages, size_bytes) < CREDIT_END

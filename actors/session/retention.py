@@ -32,9 +32,7 @@ from trilogue.actors.protocol.format.records import EXPIRY, FLOOR, Expiry, Expir
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import HIDDEN, RESERVED
 from trilogue.actors.protocol.retention_policy import RetentionPolicy, RetentionRule, rules_of
-from trilogue.actors.replication.replicated_log import ReplicatedLog
-from trilogue.actors.session.log_time import LogTime
-from trilogue.actors.session.reads import Note
+from trilogue.actors.session.open_partition import OpenPartition
 
 logger = logging.getLogger(__name__)
 
@@ -64,13 +62,15 @@ def expiry_rules(upto: int, results_upto: int, own: Sequence[ExpiryRule] = ()) -
 class Retention:
     """Enforces retention for the partition that this process owns."""
 
-    def __init__(self, config: SessionConfig, log: ReplicatedLog, note: Note, time: LogTime) -> None:
+    def __init__(self, partition: OpenPartition, config: SessionConfig) -> None:
         self._policy = RetentionPolicy()
         self._logged: Sequence[int] = ()  # the watermarks that were last logged; cleared when the policy changes
         self.change(config)
         self._interval_s = config.limits.retention_look_ms / 1000
         self._results_us = config.limits.key_honoured_ms * 1000
-        self._log, self._note, self._time = log, note, time
+        self._partition = partition
+        self._log = partition.log
+        self._time = partition.time
         self.floor = 0  # All ordinary messages up to this frame are deleted.
         self.waits_for: list[str] = []  # The stores that must be upgraded before retention continues (rule 4).
 
@@ -107,7 +107,7 @@ class Retention:
         has_risen = any(now > before for now, before in zip_longest(uptos, self._logged, fillvalue=0))
         if has_risen and policy == self._policy and self._log.allow_record(EXPIRY):
             self._logged = uptos
-            await self._note(Expiry(EXPIRY, rules, self._time.now_us()))
+            await self._partition.append(Expiry(EXPIRY, rules, self._time.now_us()))
             self.floor = max(self.floor, min(0 if one.kept else one.upto for one in (*own, rules[-1])))
 
     async def _watermarks(self, policy: RetentionPolicy) -> tuple[list[ExpiryRule], tuple[ExpiryRule, ...]]:
@@ -145,7 +145,7 @@ class Retention:
             return
         upto = await self._last_expired(committed, self._limits_of_others(policy))
         if upto > self.floor and policy == self._policy:
-            await self._note(LowWatermark(FLOOR, upto, self._time.now_us()))
+            await self._partition.append(LowWatermark(FLOOR, upto, self._time.now_us()))
             self.floor = upto
 
     async def _last_expired(self, upto: int, limits: tuple[int, int], rules: Sequence[ExpiryRule] = ()) -> int:

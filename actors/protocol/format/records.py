@@ -10,7 +10,7 @@ numbers n = first_n + k and seq = first_seq + k. The kinds are:
     KEYED [6, …, [key or None …]]                       a RUN, plus the idempotency key of each message
     TRIM  [5, session, before, stored_at_us]            removes the session's messages below the seq `before`
     FLOOR [4, upto, stored_at_us]                       a low watermark: removes all messages in frames up to `upto`
-    LEAPS [8, [[from_us, to_us] …], stored_at_us]       the log's current list of clock jumps (``log_clock``)
+    JUMPS [8, [[from_us, to_us] …], stored_at_us]       the log's current list of clock jumps (``log_clock``)
     GONE  [7, session, sender_id, first_n, first_seq, stored_at_us, count, [[k, key, digest] …]]   what remains of a trimmed
                                                         run, with its unexpired keys (``compacted_frame``), or the seqs
                                                         before an imported session's first message (``placements``)
@@ -31,7 +31,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import count, repeat
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgpack
 
@@ -56,6 +56,19 @@ KINDS_SINCE = {EXPIRY: 7}
 """The record kinds that older stores cannot read, with the wire version that introduced each."""
 EDITS = {RUN: "", REPLACED: "replaced", ERASED: "erased"}
 """Maps each kind of run that readers receive to its value of `Message.edit`."""
+
+# The positions of a run's items. Hot paths index runs with these, because they get plain arrays, and converting each to a `Run`
+# would cost more than the work itself. Other records that have a kind, a session or a sender have them at the same positions.
+KIND: Final = 0
+SESSION: Final = 1
+SENDER_ID: Final = 2
+FIRST_N: Final = 3
+FIRST_SEQ: Final = 4
+STORED_AT_US: Final = 5
+SENT_AT_US: Final = 6
+BODIES: Final = 7
+RUN_FIELDS: Final = 8
+"""The length of a `Run`. A record with keys or headers is longer."""
 
 
 class Run(NamedTuple):
@@ -309,6 +322,11 @@ def run_of(item: Sequence[Any]) -> Run:
 def without_headers(runs: Iterable[Sequence[Any]]) -> list[Any]:
     """Remove the headers from runs that are sent to readers, for a peer that is older than `HEADERS_SINCE`."""
     return [run[:8] for run in runs]
+
+
+def message_count(runs: Iterable[Sequence[Any]]) -> int:
+    """Return the total number of messages in these runs, which may be plain arrays."""
+    return sum([len(run[BODIES]) for run in runs])
 
 
 def size_of(run: Run) -> int:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Hashable
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import InvalidKey, ProtocolError
 from trilogue.actors.protocol.format.headers import check_packed
@@ -206,42 +206,68 @@ Effect = (
     | RevisionChangedEffect
 )
 
-_BYTES, _INTS = {bytes}, {int}
+SUBMITTED_FIELDS: Final = 5
+"""The length of a submitted run without keys or headers. An abandoned number has fewer items."""
+SUBMITTED_BODIES: Final = 4
+SUBMITTED_KEYS: Final = 5
+SUBMITTED_HEADERS: Final = 6
+"""The positions of a submitted run's columns (`SubmittedEvent`). A run with headers also has keys, which may all be None."""
+
+_BYTES = {bytes}
+_INTS = {int}
+_UNKNOWN_SHAPE = "a submitted run has an unknown shape"
 
 
 def check_runs(runs: list[Any], limits: Limits) -> bool:
     """Validate the shape of submitted runs, but not their names. Return whether any has keys or headers.
 
-    Raises `ProtocolError`.
+    Raises `ProtocolError`. This is the hot path, so a run without keys or headers is checked without further calls.
     """
-    run_messages_max, keyed = limits.run_messages_max, False
+    run_messages_max = limits.run_messages_max
+    keyed = False
     for run in runs:
-        if type(run) is list and len(run) in (5, 6, 7):
-            session, sender_id, first_n, sent_at_us, bodies = run if len(run) == 5 else run[:5]
-            if (
-                type(session) is str and type(sender_id) is str and type(first_n) is int and first_n > 0
-                and type(sent_at_us) is list and type(bodies) is list and 0 < len(bodies) == len(sent_at_us) <= run_messages_max
-                and (
-                    type(bodies[0]) is bytes and type(sent_at_us[0]) is int if len(bodies) == 1  # 3x faster than the sets
-                    else {*map(type, bodies)} == _BYTES and {*map(type, sent_at_us)} == _INTS
-                )
-            ):  # fmt: skip
-                if len(run) == 5:
-                    continue
-                keyed = True
-                if all(type(column) is list and len(column) == len(bodies) for column in run[5:]):
-                    if len(run) == 6 or run[5].count(None) < len(bodies):
-                        _check_keys(run[5], limits)
-                    if len(run) == 7:
-                        check_packed(run[6])
-                    continue
-        raise ProtocolError("a submitted run has an unknown shape")
+        if type(run) is not list:
+            raise ProtocolError(_UNKNOWN_SHAPE)
+        if is_plain := len(run) == SUBMITTED_FIELDS:
+            session, sender_id, first_n, sent_at_us, bodies = run
+        elif len(run) - 1 in (SUBMITTED_KEYS, SUBMITTED_HEADERS):
+            session, sender_id, first_n, sent_at_us, bodies = run[:SUBMITTED_FIELDS]
+        else:
+            raise ProtocolError(_UNKNOWN_SHAPE)
+        if type(session) is not str or type(sender_id) is not str or type(first_n) is not int or first_n <= 0:
+            raise ProtocolError(_UNKNOWN_SHAPE)
+        if type(sent_at_us) is not list or type(bodies) is not list or not len(bodies) == len(sent_at_us) <= run_messages_max:
+            raise ProtocolError(_UNKNOWN_SHAPE)
+        if len(bodies) == 1:  # three times as fast as the sets below
+            if type(bodies[0]) is not bytes or type(sent_at_us[0]) is not int:
+                raise ProtocolError(_UNKNOWN_SHAPE)
+        elif {*map(type, bodies)} != _BYTES or {*map(type, sent_at_us)} != _INTS:  # An empty run fails here too.
+            raise ProtocolError(_UNKNOWN_SHAPE)
+        if not is_plain:
+            _check_keys_and_headers(run, len(bodies), limits)
+            keyed = True
     return keyed
+
+
+def has_keys(run: list[Any]) -> bool:
+    """Return whether a submitted run uses idempotency keys. A column of None that only precedes the headers does not count."""
+    if len(run) > SUBMITTED_HEADERS:
+        return bool(run[SUBMITTED_KEYS].count(None) < len(run[SUBMITTED_KEYS]))
+    return len(run) > SUBMITTED_KEYS
+
+
+def _check_keys_and_headers(run: list[Any], count: int, limits: Limits) -> None:
+    if not all(type(column) is list and len(column) == count for column in run[SUBMITTED_FIELDS:]):
+        raise ProtocolError(_UNKNOWN_SHAPE)
+    if has_keys(run):
+        _check_keys(run[SUBMITTED_KEYS], limits)
+    if len(run) > SUBMITTED_HEADERS:
+        check_packed(run[SUBMITTED_HEADERS])
 
 
 def _check_keys(keys: list[Any], limits: Limits) -> None:
     if len(keys) > limits.keyed_run_messages_max:
-        raise ProtocolError("a submitted run has an unknown shape")
+        raise ProtocolError(_UNKNOWN_SHAPE)
     try:
         for key in keys:
             if key is not None:

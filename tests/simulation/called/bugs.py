@@ -48,9 +48,9 @@ BUGS = {
         (("older = await self._archived(archive, seq)", "older = early[seq]"),),
     ),
     "a lookup gives up on a trimmed commit": Bug(27, CallResults, "_newest_commit", "tried = head", "break"),
-    "a lookup reads only the newest archive": Bug(5, CallResults, "_archived", "found, high = results, at - 1", "break"),
+    "a lookup reads only the newest archive": Bug(5, CallResults, "_archived", "found = results", "break"),
     "an absent call is reported after its ack": Bug(
-        44, CallResults, "_find", "await self._reads.load([session], lambda heads: self._answer_absent(lookup, heads[0]))",
+        44, CallResults, "_find", "await self._partition.load([session], lambda heads: self._answer_absent(lookup, heads[0]))",
         "head = await self._head(session); await self._newest_commit(commits); self._answer_absent(lookup, head)",
     ),
 }  # fmt: skip

@@ -15,7 +15,7 @@ from trilogue.actors.protocol.delivery import pattern_pages
 from trilogue.actors.protocol.format import watermarks
 from trilogue.actors.protocol.format.records import ExpiryRule, Run, part_of
 from trilogue.actors.session import retention
-from trilogue.actors.session.list_and_seek import Finding
+from trilogue.actors.session.list_and_seek import SessionSearch
 from trilogue.actors.session.log_time import LogTime
 from trilogue.actors.store import pattern_scan
 from trilogue.client import Client
@@ -29,7 +29,7 @@ def _ends_early(self: Any, span: Any, stored: Any = PatternSource.stored) -> Any
     return stored(self, span._replace(last=span.last - 5))
 
 
-def _seeks_later(self: Any, sessions: Any, time_us: int, is_age: bool, seek: Any = Finding._seek) -> Any:
+def _seeks_later(self: Any, sessions: Any, time_us: int, is_age: bool, seek: Any = SessionSearch._seek) -> Any:
     return seek(self, sessions, time_us + 1, is_age)
 
 
@@ -60,7 +60,7 @@ FEATURE_BUGS: dict[str, tuple[str, Patch]] = {
     "a writer ignores new rules": ("deleted", (retention.Retention, "change", _keeps_first_rules)),
     "retention does nothing": ("kept", (retention.Retention, "keeps_all", True)),
     "new rules replace the old watermarks": ("returned", (watermarks, "_supersedes", lambda *_: True)),
-    "a search starts too late": ("since", (Finding, "_seek", _seeks_later)),
+    "a search starts too late": ("since", (SessionSearch, "_seek", _seeks_later)),
     "a listing shows deleted sessions": ("listing", FINDING_BUGS["a listing shows deleted sessions"]),
     "a batch is sent as single messages": ("partial", (Client, "send_batch", _sends_one_by_one)),
     "a repeated key is stored again": ("seqs", (Client, "send", lambda self, session, body, **_: self.post(session, body))),

@@ -1,6 +1,6 @@
 """The client-facing half of a simulated SessionActor: the product's `Sequencer` and `PartitionSubscriptions`, with glue code.
 
-It has no rules of its own. It handles events and effects as `session.actor`, `lookups`, `reads` and `readers` do, without
+It has no rules of its own. It handles events and effects as the modules of `actors.session` do, without
 sockets.
 """
 

@@ -137,8 +137,7 @@ def test_takeover_waits_until_a_store_has_indexed_exactly_the_inherited_log(hurr
 
     def clock(stores: Stores) -> tuple[int, Times]:
         with asyncio.Runner() as runner:
-            lookups = Lookups(cast(ReplicatedLog, stores), LIMITS, lambda _: None, lambda: 7)
-            return runner.run(lookups.time_at_end(5, waits.append))
+            return runner.run(lookups.time_at_end(cast(ReplicatedLog, stores), 5, waits.append))
 
     assert clock(Stores(Unavailable("no store yet"), [123, 5, [], [[1, 2]]])) == (123, [[1, 2]])
     assert waits == ["no store yet"]

@@ -65,7 +65,8 @@ async def now(client: Client) -> str:
 
 async def expire_everything(system: System) -> None:
     for actor in system.session_actors:
-        await actor._note(Expiry(EXPIRY, retention.expiry_rules(actor._log.committed, 0), actor._time.now_us()))
+        partition = actor._services.partition
+        await partition.append(Expiry(EXPIRY, retention.expiry_rules(partition.log.committed, 0), partition.time.now_us()))
 
 
 @pytest.fixture

@@ -1,0 +1,222 @@
+"""The state of a partition whose log this SessionActor has recovered, and the operations that its services share. Rules:
+
+1. A store reads only the frames that this writer knows to be committed.
+2. At most `loads_at_once_max` requests wait for uncached sessions at once. Further requests for uncached sessions are queued.
+3. A record that removes messages waits until the previous writer can no longer serve them from its cache (rule 5 of
+   ``message_cache``).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable, Iterable
+from typing import Any, NamedTuple, TypeVar
+
+from trilogue.actors.config import SessionConfig
+from trilogue.actors.net.connection import Connection, Refused
+from trilogue.actors.net.request_strategies import retry_until
+from trilogue.actors.net.server import Server
+from trilogue.actors.protocol.delivery.feeds import Feeds
+from trilogue.actors.protocol.errors import Unavailable, UsageError
+from trilogue.actors.protocol.format.headers import HEADERS_SINCE
+from trilogue.actors.protocol.format.records import ClockJumps, Numbered, Run, Unnumbered, unpack_record
+from trilogue.actors.protocol.format.wire_messages import LARGE_BODIES_SINCE, Code, MessageType
+from trilogue.actors.protocol.ids import check_session
+from trilogue.actors.protocol.sequencing.message_cache import LEASE_WAIT_S, Tails
+from trilogue.actors.protocol.sequencing.sequencer import Sequencer
+from trilogue.actors.protocol.sequencing.sequencer_events import (
+    Effect,
+    Event,
+    HeadsRequestedEvent,
+    LogRecordEvent,
+    LookupResultEvent,
+)
+from trilogue.actors.protocol.timing.log_clock import ClockReading, Times
+from trilogue.actors.replication.replicated_log import ReplicatedLog
+from trilogue.actors.session.frame_cutter import FrameCutter
+from trilogue.actors.session.log_time import LogTime
+from trilogue.actors.session.lookups import Lookups, time_at_end
+from trilogue.actors.session.router import NotHere
+
+T = TypeVar("T")
+
+
+class LogEnd(NamedTuple):
+    """Where a new writer continues the log that it has recovered."""
+
+    upto: int  # the last frame
+    last_us: int  # the time of the last record, or 0 if there is none
+    jumps: Times
+    clocks: ClockReading  # the stores' current time
+
+
+async def read_log_end(log: ReplicatedLog, upto: int, waits: Callable[[str], None]) -> LogEnd:
+    """Ask the stores about the log that ends at frame `upto`, until they respond. `waits` gets the reason for a delay."""
+    last_us, jumps = await time_at_end(log, upto, waits)
+    return LogEnd(upto, last_us, jumps, await retry_until(math.inf, log.read_clocks))
+
+
+class OpenPartition:
+    """One partition's log, clock, sequencer, cache and feed. `run_effects` executes the sequencer's effects.
+
+    Each session's state is loaded from a store on first use.
+    """
+
+    def __init__(
+        self,
+        config: SessionConfig,
+        log: ReplicatedLog,
+        server: Server,
+        end: LogEnd,
+        run_effects: Callable[[Iterable[Effect]], None],
+    ) -> None:
+        self.number = log.partition
+        self.partitions = config.partitions
+        self.limits = limits = config.limits
+        self.counts = server.counts
+        self.log = log
+        self.run_effects = run_effects
+        self.time = LogTime(log, limits, end.last_us, end.jumps, end.clocks, self._log_jumps)
+        self.tails = Tails()
+        self.sequencer = Sequencer(
+            self.number,
+            self.partitions,
+            limits,
+            committed=end.upto,
+            last_stored_at_us=end.last_us,
+            jumps=end.jumps,
+            has_old_stores=self._has_old_stores,
+            tails=self.tails,
+            headers_refusal=self._headers_refusal,
+        )
+        self.cutter = FrameCutter(self.sequencer, log, server, limits)
+        self.lookups = Lookups(log, limits, self._looked_up, self.time.now_us)
+        self.feeds = Feeds(self.number, limits)
+        self._loop = asyncio.get_running_loop()
+        self._loading = asyncio.Semaphore(limits.loads_at_once_max)
+        self._lease_ends_s = self._loop.time() + LEASE_WAIT_S if end.last_us else 0.0  # in event loop time (rule 3)
+
+    def now_ms(self) -> int:
+        """Return the event loop's time, which the feed's timeouts use."""
+        return int(self._loop.time() * 1000)
+
+    # ------------------------------------------------------------------ what is served here
+
+    def owns(self, session: str) -> bool:
+        """Return whether the session belongs to this partition."""
+        return self.sequencer.owns(session)
+
+    def check_session(self, session: Any) -> None:
+        """Raise `InvalidSession` if the name is invalid, or `NotHere` if the session belongs to another partition."""
+        if not self.sequencer.owns(check_session(session)):
+            raise NotHere(f"session {session!r} is not in this partition: look it up again")
+
+    def check_number(self, partition: int) -> None:
+        """Raise `NotHere` if `partition` is another partition."""
+        if partition != self.number:
+            raise NotHere(f"partition {partition} is not here: look it up again")
+
+    # ------------------------------------------------------------------ writing
+
+    def handle(self, event: Event) -> None:
+        """Pass an event to the sequencer, and execute its effects."""
+        self.run_effects(self.sequencer.handle(event))
+
+    async def append(self, record: Unnumbered) -> None:
+        """Append the record to the log, and wait until it is committed."""
+        await self.outlast_lease()
+        committed: asyncio.Future[None] = self._loop.create_future()
+        self.handle(LogRecordEvent(committed, record))
+        self.cutter.schedule_cut()
+        await committed
+
+    def lease_left_s(self) -> float:
+        """Return how long the previous writer may still serve reads from its cache. The result is negative after that."""
+        return self._lease_ends_s - self._loop.time()
+
+    async def outlast_lease(self) -> None:
+        """Wait until messages may be removed (rule 3)."""
+        if (wait_s := self.lease_left_s()) > 0:
+            await asyncio.sleep(wait_s)
+
+    def _log_jumps(self, record: ClockJumps) -> None:
+        """Append a clock-jump record without waiting for its commit. All later submissions are ordered after it."""
+        self.handle(LogRecordEvent(self._loop.create_future(), record))
+        self.cutter.schedule_cut()
+
+    def _looked_up(self, event: LookupResultEvent) -> None:
+        """Process the submissions that waited for this lookup, and send them immediately if possible."""
+        self.handle(event)
+        self.cutter.cut_soon()
+
+    def _has_old_stores(self) -> bool:
+        return 0 < self.log.stores_version < LARGE_BODIES_SINCE
+
+    def _headers_refusal(self) -> Code:
+        """Return the code with which to refuse a message that has headers, or `Code.OK` to accept it. After `Code.OK`, stores
+        that are too old to read headers are no longer used."""
+        if self.log.allow_version(HEADERS_SINCE):
+            return Code.OK
+        return Code.UNAVAILABLE if self.log.why_waiting() else Code.TOO_OLD
+
+    # ------------------------------------------------------------------ reading
+
+    @property
+    def last_frame_with_records(self) -> int:
+        """The last committed frame that may have records. Any committed frames after it are empty."""
+        return min(self.log.committed, self.sequencer.last_cut)
+
+    async def load(self, sessions: list[str], then: Callable[[list[int]], T]) -> T:
+        """Call `then` with each session's last readable seq, and return its result. Raises `Unavailable` if no store responds.
+
+        `then` runs in the event loop iteration in which the seqs become known.
+        """
+        self.counts.lookups += len(sessions)
+        if self.sequencer.hot_heads(sessions) is not None:
+            return await self._load(sessions, then)
+        async with self._loading:
+            return await self._load(sessions, then)
+
+    def _load(self, sessions: list[str], then: Callable[[list[int]], T]) -> asyncio.Future[T]:
+        done: asyncio.Future[T] = self._loop.create_future()
+
+        def loaded(heads: list[int] | None) -> None:
+            if done.done():
+                return
+            if heads is None:
+                done.set_exception(Unavailable("no store could be asked for a session's last seq: ask again"))
+                return
+            try:
+                done.set_result(then(heads))
+            except UsageError as error:
+                done.set_exception(error)
+
+        self.handle(HeadsRequestedEvent(loaded, sessions))
+        return done
+
+    async def heads(self, sessions: list[str]) -> list[int]:
+        """Return each session's last readable seq. Raises `Unavailable` if no store responds."""
+        return await self.load(sessions, lambda heads: heads)
+
+    async def page(self, session: str, after: int, limit: int, size_bytes: int) -> list[Any] | int:
+        """Read the runs after seq `after` from a store, as arrays. Return the first available seq if they were trimmed."""
+        page: list[Any] | int = await self.log.ask(
+            MessageType.RUNS, self.number, self.log.committed, session, after, limit, size_bytes
+        )
+        return page
+
+    async def originals(
+        self, asker: Connection, session: str, sender_id: str, first_n: int, last_n: int
+    ) -> list[Numbered] | None:
+        """Read a sender's records with the numbers `first_n` to `last_n`. Return None if no store responds."""
+        try:
+            async with asker.turn():
+                raw = await self.log.ask(
+                    MessageType.RECALL, self.number, self.log.committed, session, sender_id, first_n, last_n
+                )
+        except (Unavailable, Refused):
+            return None
+        records = [record for record in map(unpack_record, raw) if not isinstance(record, Unnumbered)]
+        asker.spend(sum(sum(map(len, one.bodies)) for one in records if isinstance(one, Run)))
+        return records

@@ -1,0 +1,64 @@
+"""Passes each message that a SessionActor receives to the handler of its type.
+
+A handler of a one-way message gets the whole message. A handler of a request gets the request's id and its arguments, and must
+respond exactly once. Before it has changed anything, it may instead raise `UsageError` or `NotHere`, which refuses the request.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from trilogue.actors.net.connection import Connection, OnMessage
+from trilogue.actors.protocol.errors import InvalidSession, UsageError
+from trilogue.actors.protocol.format.wire_messages import Code, MessageType
+
+OnRequest = Callable[[Connection, int, list[Any]], None]
+
+
+class UnknownShape(Exception):
+    """A handler does not recognize the items of its message."""
+
+
+class NotHere(Exception):
+    """A request names a session or a partition that another SessionActor serves."""
+
+
+class MessageRouter:
+    """The handlers of one SessionActor. `unserved` gets each message that has no handler, or an `UnknownShape`."""
+
+    def __init__(self, unserved: OnMessage) -> None:
+        self._unserved = unserved
+        self._one_way: dict[int, OnMessage] = {}
+        self._requests: dict[int, OnRequest] = {}
+
+    def add(self, one_way: Mapping[MessageType, OnMessage], requests: Mapping[MessageType, OnRequest]) -> None:
+        """Serve these types of messages from now on."""
+        self._one_way |= {int(message_type): handler for message_type, handler in one_way.items()}
+        self._requests |= {int(message_type): handler for message_type, handler in requests.items()}
+
+    def route(self, connection: Connection, message: list[Any]) -> None:
+        """Handle one message. Raises `ProtocolError` if it is malformed."""
+        message_type = message[0]
+        try:
+            if (on_message := self._one_way.get(message_type)) is not None:
+                on_message(connection, message)
+            elif (on_request := self._requests.get(message_type)) is not None:
+                _serve(on_request, connection, message)
+            else:
+                self._unserved(connection, message)
+        except UnknownShape:
+            self._unserved(connection, message)
+
+
+def _serve(on_request: OnRequest, connection: Connection, message: list[Any]) -> None:
+    if len(message) < 2 or not isinstance(request := message[1], int):
+        raise UnknownShape
+    try:
+        on_request(connection, request, message[2:])
+    except InvalidSession as error:
+        connection.refuse(request, Code.INVALID_SESSION, str(error))
+    except UsageError as error:
+        connection.refuse(request, Code.INVALID_RANGE, str(error))
+    except NotHere as error:
+        connection.refuse(request, Code.NOT_HERE, str(error))

@@ -1,0 +1,150 @@
+"""Builds an open partition and its services, and connects them.
+
+This module says which service gets each type of message, each effect of the sequencer, each commit and each closed connection.
+A service takes the `OpenPartition`, and knows no other service.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from trilogue.actors.config import SessionConfig
+from trilogue.actors.net.connection import Connection
+from trilogue.actors.net.server import Server
+from trilogue.actors.protocol.delivery.result_waiters import ResultWaiters
+from trilogue.actors.protocol.format.records import STORED_AT_US, Run, message_count
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.sequencing.sequencer_events import (
+    AckedEffect,
+    Effect,
+    HeadsLoadedEffect,
+    LookupEffect,
+    MutationDecidedEffect,
+    ReadableEffect,
+    RecordCommittedEffect,
+    RefusedEffect,
+    RevisionChangedEffect,
+)
+from trilogue.actors.replication.replicated_log import ReplicatedLog
+from trilogue.actors.runtime.process import spawn
+from trilogue.actors.session.call_results import CallResults
+from trilogue.actors.session.followers import Followers
+from trilogue.actors.session.list_and_seek import SessionSearch
+from trilogue.actors.session.mutation_requests import MutationRequests
+from trilogue.actors.session.open_partition import LogEnd, OpenPartition
+from trilogue.actors.session.read_only_calls import ReadOnlyCalls
+from trilogue.actors.session.readers import Readers
+from trilogue.actors.session.reads import Reads
+from trilogue.actors.session.retention import Retention
+from trilogue.actors.session.router import MessageRouter
+from trilogue.actors.session.submissions import Submissions
+from trilogue.actors.session.worker_feed import WorkerFeed
+
+_REVISIONS = RecordCommittedEffect, RevisionChangedEffect
+
+
+class PartitionServices:
+    """Everything that exists only while a partition is open. `waiters` is older, because a caller may send LISTEN earlier."""
+
+    def __init__(self, config: SessionConfig, log: ReplicatedLog, server: Server, end: LogEnd, waiters: ResultWaiters) -> None:
+        self.partition = partition = OpenPartition(config, log, server, end, self._run_effects)
+        self.readers = Readers(partition)
+        self.retention = Retention(partition, config)
+        self._submissions = Submissions(partition)
+        self._mutations = MutationRequests(partition)
+        self._reads = Reads(partition)
+        self._search = SessionSearch(partition)
+        self._followers = Followers(partition)
+        self._worker_feed = WorkerFeed(partition)
+        self._results = CallResults(partition, waiters)
+        self._read_only_calls = ReadOnlyCalls(partition)
+
+    def add_routes(self, router: MessageRouter) -> None:
+        """Have the router pass the partition's messages to their services."""
+        router.add(
+            one_way={
+                MessageType.SUBMIT: self._submissions.submit,
+                MessageType.GIVE_UP: self._submissions.give_up,
+                MessageType.CREDIT: self.readers.credit,
+                MessageType.UNSUBSCRIBE: self.readers.unsubscribe,
+                MessageType.AWAIT: self._results.await_calls,
+                MessageType.ANSWER: self._read_only_calls.answer,
+            },
+            requests={
+                MessageType.WRITE: self._submissions.write,
+                MessageType.RELAY: self._mutations.relay,
+                MessageType.PLACE: self._mutations.place,
+                MessageType.HISTORY: self._reads.history,
+                MessageType.NEWEST: self._reads.newest,
+                MessageType.HEADS: self._reads.heads,
+                MessageType.HOLDERS: self._reads.holders,
+                MessageType.TRIM: self._reads.trim,
+                MessageType.SUBSCRIBE: self.readers.subscribe,
+                MessageType.LIST: self._search.list_sessions,
+                MessageType.SEEK: self._search.seek,
+                MessageType.FOLLOW: self._followers.follow,
+                MessageType.FEED: self._worker_feed.feed,
+                MessageType.DISMISS: self._worker_feed.dismiss,
+                MessageType.QUERY: self._read_only_calls.query,
+            },
+        )
+
+    def committed(self, upto: int) -> None:
+        """Handle a commit: send acks, deliver to readers and workers, and propose the next frames."""
+        partition = self.partition
+        effects = partition.sequencer.committed(upto)
+        if partition.feeds.is_kept:
+            self._extend_feed(upto, effects)
+        self._run_effects(effects)
+        if partition.sequencer.waiting_bytes:
+            partition.cutter.schedule_cut()
+
+    def lost(self, connection: Connection) -> None:
+        """Forget a closed connection."""
+        self.readers.forget(connection)
+        self._worker_feed.lost(connection)
+        self._read_only_calls.review()
+
+    def _extend_feed(self, upto: int, effects: list[Effect]) -> None:
+        """Pass a commit to workers and pattern readers. Reorder its effects, so that its runs are delivered before its acks."""
+        effects.sort(key=lambda effect: not isinstance(effect, ReadableEffect))
+        runs = effects[0].runs if effects and isinstance(effects[0], ReadableEffect) else ()
+        self._worker_feed.committed(upto, runs)
+        if any(isinstance(effect, _REVISIONS) for effect in effects):
+            self.partition.feeds.revised(upto)
+        self._followers.wake()
+
+    def _run_effects(self, effects: Iterable[Effect]) -> None:
+        for effect in effects:
+            if isinstance(effect, AckedEffect):
+                self._submissions.acked(effect)
+                if effect.source in self._results.waiters.listeners:
+                    self._results.acked(effect.source, effect.acks)
+            elif isinstance(effect, ReadableEffect):
+                self._readable(effect.runs)
+            elif isinstance(effect, RefusedEffect):
+                self._submissions.refused(effect)
+            elif isinstance(effect, MutationDecidedEffect):
+                self._mutations.decided(effect)
+            elif isinstance(effect, RevisionChangedEffect):
+                self.readers.changed(effect.session)
+            elif isinstance(effect, LookupEffect):
+                self.partition.counts.cold_lookups += len(effect.asked)
+                self.partition.lookups.look_up(effect, self.partition.sequencer.uncached_names)
+            elif isinstance(effect, HeadsLoadedEffect):
+                effect.waiter(effect.heads)
+            elif isinstance(effect, RecordCommittedEffect):
+                if not effect.waiter.done():
+                    effect.waiter.set_result(None)
+            else:
+                spawn(self._submissions.recall(effect.retry), "recall")
+
+    def _readable(self, runs: list[Run]) -> None:
+        """Deliver newly committed runs, and count their messages. All messages are counted with the first run's latency."""
+        if self._results.waiters.actors:
+            self._results.committed(runs)
+        self.readers.deliver(runs)
+        partition = self.partition
+        messages = message_count(runs)
+        partition.counts.messages_in += messages
+        partition.counts.waited(max(0, partition.time.now_us() - runs[0][STORED_AT_US]) / 1e6, messages)

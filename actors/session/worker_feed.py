@@ -1,0 +1,62 @@
+"""Serves handler workers' FEED and DISMISS requests, as ``protocol.delivery.feeds`` directs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from trilogue.actors.net.connection import Connection
+from trilogue.actors.protocol.delivery.feeds import FeedResponse, WorkerSlot
+from trilogue.actors.protocol.format.records import Run
+from trilogue.actors.runtime.process import aligned_delay_s, guarded
+from trilogue.actors.runtime.tasks import Timer
+from trilogue.actors.session.open_partition import OpenPartition
+from trilogue.actors.session.router import UnknownShape
+
+_FEED_TYPES = [[above, str, str, int, int] for above in (int, type(None))]
+
+
+class WorkerFeed:
+    """Sends one partition's newly committed runs to the workers that own it."""
+
+    def __init__(self, partition: OpenPartition) -> None:
+        self._partition = partition
+        self._feeds = partition.feeds
+        self._timer = Timer(guarded(self._tick))
+
+    def feed(self, connection: Connection, request: int, arguments: list[Any]) -> None:
+        """Serve FEED."""
+        if [*map(type, arguments)] not in _FEED_TYPES:
+            raise UnknownShape
+        above, group, worker, place, places = arguments
+        if places <= 0:
+            raise UnknownShape
+        partition = self._partition
+        slot = WorkerSlot(group, worker, place, places)
+        self._respond(self._feeds.ask(connection, request, slot, above, partition.log.committed, partition.now_ms()))
+
+    def dismiss(self, connection: Connection, request: int, arguments: list[Any]) -> None:
+        """Serve DISMISS."""
+        match arguments:
+            case [str(group), bool(alone)]:
+                self._respond(self._feeds.dismiss(group, connection if alone else None, self._partition.now_ms()))
+                connection.reply(request, None)
+            case _:
+                raise UnknownShape
+
+    def committed(self, upto: int, runs: Sequence[Run]) -> None:
+        """Add the runs of the frames up to `upto` to the feed. Call this only while the feed is in use (`Feeds.is_kept`)."""
+        self._respond(self._feeds.committed(upto, runs, self._partition.now_ms()))
+
+    def lost(self, connection: Connection) -> None:
+        """Hand the partition to other workers if its owners were on this closed connection."""
+        self._respond(self._feeds.lost(connection, self._partition.now_ms()))
+
+    def _tick(self) -> None:
+        self._respond(self._feeds.tick(self._partition.now_ms()))
+
+    def _respond(self, responses: list[FeedResponse]) -> None:
+        for connection, request, turn, upto, pages in responses:
+            connection.reply(request, [turn, upto, pages])
+        if self._feeds.is_kept and not self._timer.is_set:
+            self._timer.after(aligned_delay_s(self._partition.limits.feed_tick_ms / 1000))

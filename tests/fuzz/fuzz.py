@@ -21,7 +21,15 @@ from types import FunctionType
 
 HERE = Path(__file__).parent
 INSTRUMENTED = {
-    "hello": ("actors.net.connection", "actors.net.framing", "actors.net.handshake", "actors.net.tls"),
+    "hello": (
+        "actors.net.authentication",
+        "actors.net.byte_stream",
+        "actors.net.connection",
+        "actors.net.frame_reader",
+        "actors.net.framing",
+        "actors.net.handshake",
+        "actors.net.tls",
+    ),
     "principal": (
         "actors.net.server",
         "actors.session",

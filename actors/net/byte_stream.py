@@ -1,0 +1,126 @@
+"""The bytes under a connection's wire frames: its socket, and TLS if it is enabled.
+
+Received bytes are set aside until the stream is started, and while a thread works on the TLS handshake. A peer that is not
+authenticated may send only `stranger_bytes_max` of them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import sys
+from collections.abc import Callable
+from concurrent.futures import Executor
+from typing import Final
+
+from trilogue.actors.net.addresses import join_address
+from trilogue.actors.net.framing import pack
+from trilogue.actors.net.handshake import TLS_ONLY
+from trilogue.actors.net.tls import Tls
+from trilogue.actors.net.tokens import Trust
+from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.actors.protocol.format.wire_messages import GOODBYE
+from trilogue.actors.protocol.limits import MIB, Limits
+
+WRITE_BUFFER_BYTES_HIGH: Final = 4 * MIB
+TLS_PREAMBLE: Final = pack([GOODBYE, TLS_ONLY])
+
+
+class ByteStream:
+    """One connection's transport. Bytes that were set aside are passed to `on_data` later, as if they had just arrived."""
+
+    __slots__ = ("_early_bytes", "_limits", "_on_data", "_tls_executor", "_tls_work", "set_aside", "tls", "transport")
+
+    def __init__(self, limits: Limits, on_data: Callable[[bytes], None]) -> None:
+        self.transport: asyncio.Transport | None = None
+        self.tls: Tls | None = None
+        self.set_aside: bytearray | None = None  # None while received bytes can be handled at once
+        self._limits = limits
+        self._on_data = on_data
+        self._early_bytes = 0  # encrypted bytes received before authentication
+        self._tls_executor: Executor | None = None
+        self._tls_work: asyncio.Future[None] | None = None
+
+    def attach(self, transport: asyncio.Transport) -> str:
+        """Configure a new transport, and return the peer's address, or "" if it is unknown."""
+        self.transport = transport
+        self.set_aside = bytearray()
+        transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES_HIGH)
+        raw = transport.get_extra_info("socket")
+        if raw is not None and raw.family in (socket.AF_INET, socket.AF_INET6):
+            raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            _enable_keepalive(raw, self._limits.dead_peer_ms)
+        if not (name := transport.get_extra_info("peername")):
+            return ""
+        host, port, *_ = name
+        return join_address(host, port)
+
+    def start(self, trust: Trust, tls_executor: Executor | None, *, accepts: bool) -> Callable[[bytes], object]:
+        """Begin TLS if `trust` has it, and return the function that sends bytes. Raises `NotAuthorized`."""
+        assert self.transport is not None
+        if not trust.tls:
+            return self.transport.write
+        self._tls_executor = tls_executor
+        self.tls = Tls(trust.tls, self.transport.write, TLS_PREAMBLE, accepts=accepts, mutual=trust.mutual)
+        return self.tls.send
+
+    def keep(self, data: bytes) -> bool:
+        """Add to the bytes that are set aside, and return whether they are within the limit."""
+        assert self.set_aside is not None
+        self.set_aside += data
+        return len(self.set_aside) <= self._limits.stranger_bytes_max
+
+    def catch_up(self) -> None:
+        """Pass on the bytes that were set aside, and stop setting bytes aside."""
+        kept = self.set_aside
+        self.set_aside = None
+        if kept:
+            self._on_data(bytes(kept))
+
+    def decrypt_early(self, tls: Tls, data: bytes) -> bytes:
+        """Like `Tls.take`, for a peer that is not authenticated yet. Raises `NotAuthorized` or `ProtocolError`."""
+        self._early_bytes += len(data)
+        if self._early_bytes > self._limits.stranger_bytes_max:
+            raise ProtocolError("the peer sent too many bytes before authenticating")
+        if self._tls_executor is None or not data or not tls.is_handshaking:
+            return tls.take(data)
+        self.set_aside = bytearray()
+        self._tls_work = asyncio.get_running_loop().run_in_executor(self._tls_executor, tls.prepare, data)
+        self._tls_work.add_done_callback(self._prepared)
+        return b""
+
+    def _prepared(self, _: object) -> None:
+        kept = self.set_aside
+        self.set_aside = None
+        self._on_data(b"")  # This collects the thread's result.
+        if kept:
+            self._on_data(bytes(kept))
+
+    def set_reading(self, wanted: bool) -> None:
+        """Start or stop reading from the socket."""
+        transport = self.transport
+        if transport is None:
+            return
+        if wanted and not transport.is_reading():
+            transport.resume_reading()
+        elif not wanted and transport.is_reading():
+            transport.pause_reading()
+
+    def end(self) -> None:
+        """Cancel a TLS handshake that waits for its thread, and free OpenSSL's buffers before the next garbage collection."""
+        self.tls = None
+        if self._tls_work is not None:
+            self._tls_work.cancel()
+
+
+def _enable_keepalive(raw: socket.socket, silent_ms: int) -> None:
+    """Make the kernel close the connection when the peer's machine stops responding.
+
+    A busy peer process does not trigger this, because its kernel still responds. Outside Linux, detection takes minutes.
+    """
+    if sys.platform != "linux":
+        return
+    raw.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, max(1, silent_ms // 2000))
+    raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
+    raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, silent_ms)

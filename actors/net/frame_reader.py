@@ -1,0 +1,214 @@
+"""Splits a connection's bytes into messages, and decides when each is handled. Rules:
+
+1. Oversized wire frames are refused. Until the peer is authenticated, the size limit is `handshake_bytes_max`.
+2. A connection handles at most `turn_frames_max` wire frames or `turn_bytes` per event loop iteration. The remaining wire
+   frames wait for the next iteration, and the socket is not read until then.
+3. The accepting side *holds back* a peer's wire frames while the peer does not read its responses, has too many requests in
+   flight, or is over its rate limits. The connecting side never holds back wire frames, so the two sides cannot deadlock.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from time import thread_time
+from typing import Any, Protocol
+
+from zlib_ng.zlib_ng import crc32
+
+from trilogue.actors.net.byte_stream import ByteStream
+from trilogue.actors.net.frame_writer import FrameWriter
+from trilogue.actors.net.framing import MARK, PREFIX_BYTES, unpack_message, unpack_prefix, wrong_mark
+from trilogue.actors.protocol.errors import ProtocolError, TrilogueError, VersionMismatch
+from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.runtime.counters import Counts
+
+
+class Receiver(Protocol):
+    """The part of `Connection` that its reader uses."""
+
+    peer: str
+    closed: bool
+    writable: bool
+    answers_max: int
+
+    def receive(self, message: list[Any]) -> None: ...
+    def fail(self, error: TrilogueError) -> None: ...
+    def spend(self, size_bytes: int, work_s: float = 0.0) -> None: ...
+    def rate_limit_wait_s(self) -> float: ...
+
+
+class FrameReader:
+    """The receiving side of a connection. `may_hold_back` is true on the accepting side."""
+
+    __slots__ = (
+        "_buffer",
+        "_bytes_max",
+        "_counts",
+        "_is_behind",
+        "_is_held",
+        "_is_limited",
+        "_is_paused",
+        "_is_trusted",
+        "_limits",
+        "_loop",
+        "_may_hold_back",
+        "_owed",
+        "_receiver",
+        "_stream",
+        "_writer",
+        "must_yield",
+    )
+
+    def __init__(
+        self,
+        receiver: Receiver,
+        stream: ByteStream,
+        writer: FrameWriter,
+        limits: Limits,
+        counts: Counts,
+        *,
+        may_hold_back: bool,
+    ) -> None:
+        self.must_yield = False  # whether the next wire frame must wait for the next loop iteration
+        self._receiver = receiver
+        self._stream = stream
+        self._writer = writer
+        self._limits = limits
+        self._counts = counts
+        self._may_hold_back = may_hold_back
+        self._loop = asyncio.get_running_loop()
+        self._buffer = bytearray()
+        self._bytes_max = limits.handshake_bytes_max
+        self._is_trusted = False  # the peer has proved that it has all rights
+        self._is_limited = False  # the peer has rate limits
+        self._owed = 0  # responses that the peer still awaits
+        self._is_behind = False  # buffered wire frames are waiting (rule 2 or 3)
+        self._is_held = False  # buffered wire frames are held back (rule 3)
+        self._is_paused = False
+
+    def admit(self, bytes_max: int, *, is_limited: bool) -> None:
+        """Accept wire frames of up to `bytes_max` from the peer, which is now authenticated."""
+        self._bytes_max = bytes_max
+        self._is_trusted = not is_limited
+        self._is_limited = is_limited
+        self.must_yield = is_limited
+
+    def feed(self, data: bytes) -> None:
+        """Handle the messages that these bytes complete, or keep them for later."""
+        if self._buffer or self._is_limited:
+            self._buffer += data
+            if not self._is_behind:
+                self._take_buffered()
+        else:
+            used = self._take(memoryview(data))
+            if used < len(data) and not self._receiver.closed:
+                self._buffer += data[used:]
+        if self._is_behind:
+            self._update_reading()
+
+    def _take_buffered(self) -> None:
+        receiver = self._receiver
+        began_s = thread_time() if self._is_limited else None
+        with memoryview(self._buffer) as view:
+            used = self._take(view)
+        if began_s is not None:
+            receiver.spend(used, thread_time() - began_s)
+        # Replace the buffer: it cannot be resized while an exception or a profiler holds a view of it.
+        if receiver.closed:
+            self._buffer = bytearray()
+        elif used:
+            self._buffer = self._buffer[used:]
+
+    def _take(self, view: memoryview) -> int:
+        """Handle the complete wire frames in `view`, up to the limits for one loop iteration. Return the bytes consumed."""
+        receiver = self._receiver
+        writer = self._writer
+        frames_left = self._limits.turn_frames_max
+        size = len(view)
+        offset = 0
+        self.must_yield = False
+        try:
+            while size - offset >= PREFIX_BYTES and not receiver.closed:
+                mark, length, crc = unpack_prefix(view, offset)
+                if mark != MARK or length > self._bytes_max:
+                    raise self._prefix_error(mark, length)
+                end = offset + PREFIX_BYTES + length
+                # With `must_yield`, stop reading even if this wire frame is incomplete, or uvloop reads up to 8 MB more.
+                if size < end and not self.must_yield:
+                    break
+                if self.must_yield or not frames_left or offset >= self._limits.turn_bytes:
+                    self._end_turn()
+                    break
+                # The hot path makes no call here: a peer that none of these tests concerns is never held back.
+                if (self._owed or self._is_limited or not receiver.writable) and self._holds_back():
+                    break
+                payload = view[end - length : end]
+                if crc32(payload) != crc:
+                    raise ProtocolError("a frame fails its CRC")
+                frames_left -= 1
+                offset = end
+                writer.batches_responses = end < size
+                receiver.receive(unpack_message(payload, self._is_trusted))
+        except (ProtocolError, VersionMismatch) as error:
+            receiver.fail(error)
+        writer.batches_responses = False
+        if writer.batch:
+            writer.flush()
+        return offset
+
+    def _prefix_error(self, mark: int, length: int) -> TrilogueError:
+        if mark != MARK:
+            return wrong_mark(mark, self._receiver.peer)
+        return ProtocolError(f"a frame of {length} bytes: {self._bytes_max} at most")
+
+    # ------------------------------------------------------------------ turns and back-pressure
+
+    def _end_turn(self) -> None:
+        """Leave the remaining wire frames for the next loop iteration (rule 2)."""
+        self._is_behind = True
+        self._loop.call_soon(self._resume_frames)
+
+    def _holds_back(self) -> bool:
+        """Return whether back-pressure delays the peer's next wire frame (rule 3), and set `_is_held` if so."""
+        receiver = self._receiver
+        if not self._may_hold_back:
+            return False
+        if receiver.writable and self._owed < receiver.answers_max:
+            if not self._is_limited:
+                return False
+            if not (wait_s := receiver.rate_limit_wait_s()):
+                self.must_yield = True  # charge this wire frame to the peer's rate limits before handling the next
+                return False
+            self._loop.call_later(wait_s + 0.001, self._resume_frames)
+        self._is_behind = True
+        self._is_held = True
+        self._counts.held_back += 1
+        return True
+
+    def owes(self, answers: int) -> None:
+        """Add `answers` (may be negative) to the number of responses that this side still owes the peer (rule 3)."""
+        self._owed += answers
+        if answers < 0 and self._is_held and self._owed == self._receiver.answers_max - 1:
+            self.release()
+
+    def release(self) -> None:
+        """Look at the wire frames that are held back again, because the reason may be gone."""
+        if self._is_held:
+            self._loop.call_soon(self._resume_frames)
+
+    def _resume_frames(self) -> None:
+        """Handle the wire frames left over from an earlier loop iteration."""
+        self._is_behind = False
+        self._is_held = False
+        if not self._receiver.closed:
+            self._take_buffered()
+            self._update_reading()
+
+    def set_paused(self, is_paused: bool) -> None:
+        """Stop or resume reading the socket. The wire frames that have already arrived are still handled."""
+        self._is_paused = is_paused
+        self._update_reading()
+
+    def _update_reading(self) -> None:
+        if not self._receiver.closed:
+            self._stream.set_reading(not self._is_paused and not self._is_behind)

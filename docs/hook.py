@@ -139,7 +139,7 @@ def _subclasses(error: type, depth: int) -> Iterator[tuple[int, type]]:
 
 
 def settings() -> Iterator[str]:
-    comments = {name: rest for base in reversed(client.Limits.__mro__[:-1]) for name, *rest in _field_comments(base)}
+    comments = {name: (section, explanation) for name, section, explanation in _field_comments(client.Limits)}
     sections: dict[str, list[str]] = {}
     for field in dataclasses.fields(client.Limits):
         section, explanation = comments[field.name]
@@ -156,7 +156,7 @@ def settings() -> Iterator[str]:
 
 
 def _field_comments(cls: type) -> Iterator[tuple[str, str, str]]:
-    """Yield the name, section and explanation of each field that `cls` itself defines.
+    """Yield the name, section and explanation of each field of `cls`.
 
     A comment after an empty line starts a section. Other comments explain the field on the same line or below them.
     """

@@ -24,7 +24,7 @@ CHANGES = (
     # Objects passed through Ray.
     ("actors/config.py", "    credentials: Credentials = NOBODY\n", f"    credentials: Credentials = NOBODY\n{FIELD}"),
     ("actors/config.py", "    keep_bytes: int = 0\n", f"    keep_bytes: int = 0\n{FIELD}"),
-    ("actors/protocol/limits/partitions.py", "    writer_ping_ms: int", "    phase_ms: int = 7\n    writer_ping_ms: int"),
+    ("actors/protocol/limits.py", "    writer_ping_ms: int", "    phase_ms: int = 7\n    writer_ping_ms: int"),
     ("cluster/files.py", "    credentials: Credentials = NOBODY\n", f"    credentials: Credentials = NOBODY\n{FIELD}"),
     ("cluster/files.py", "    later: Mapping[str, Any] =", f"{FIELD}    later: Mapping[str, Any] ="),
     ("actors/store/actor.py", '"version": VERSION,', SHOWN),

@@ -16,8 +16,7 @@ costs at most `attempts_max(D)` attempts.
 
 from __future__ import annotations
 
-from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.limits.retry_delays import RECONNECT_JITTER, RECONNECT_MS, REGISTER_JITTER, RETRY_JITTER, RETRY_MS
+from trilogue.actors.protocol.limits import RECONNECT_JITTER, RECONNECT_MS, REGISTER_JITTER, RETRY_JITTER, RETRY_MS, Limits
 
 
 def retry_after_s(tries: int, jitter: float = 0.0) -> float:

@@ -7,7 +7,7 @@ import itertools
 from hypothesis import given
 from hypothesis import strategies as st
 
-from trilogue.actors.protocol.limits.retry_delays import RECONNECT_MS
+from trilogue.actors.protocol.limits import RECONNECT_MS
 from trilogue.actors.protocol.timing.backoff import ReconnectPacer, attempts_max, reconnect_after_s, retry_after_s
 
 

@@ -26,7 +26,8 @@ def printable_text(text: str, escape: Callable[[str], str] = _python_escape) -> 
     """Return the text with `escape` applied to each character that controls a terminal, ends a line or hides text."""
 
     def shown(match: re.Match[str]) -> str:
-        found, start = match[0], match.start()
+        found = match[0]
+        start = match.start()
         if len(found) > 1 or found in _VISIBLE_SIGNS or unicodedata.category(found) not in _UNSAFE_CATEGORIES:
             return found
         return found if found in _JOINERS and start and _takes_joiner(text[start - 1]) else escape(found)

@@ -166,7 +166,8 @@ _NAMES: Final = (
 )
 _NAMES_BETWEEN: Final = "SELECT session FROM parts WHERE segment = ? AND session >= ? AND session < ? ORDER BY session LIMIT ?"
 _REVISED_BETWEEN: Final = _NAMES_BETWEEN.replace("parts", "properties")
-NAME_ROWS_FIRST, NAME_ROWS_MAX = 16, 1024
+NAME_ROWS_FIRST = 16
+NAME_ROWS_MAX = 1024
 LEVELS_MAX: Final = 3
 SLICE_ROWS: Final = 128
 MERGE_ROWS: Final = 1024
@@ -175,12 +176,14 @@ FREE_SHARE: Final = 4
 """The file is shrunk when more than 1 / FREE_SHARE of its pages are free."""
 FREE_PAGES_MIN: Final = 64
 SHRUNK_PAGES: Final = 16
-_TABLES: Final = {"parts": "session, first_seq, at, last_seq, entries, crc",
-                  "senders": "session, sender_id, first_n, last_n, first_seq, at, crc",
-                  "keys": "session, key, seq, stored_at_us, digest, crc",
-                  "trims": "session, before, crc",
-                  "properties": "session, revision, says, crc",
-                  "edits": "session, seq, erases, revision, frame, start, size, record_crc, crc"}  # fmt: skip
+_TABLES: Final = {
+    "parts": "session, first_seq, at, last_seq, entries, crc",
+    "senders": "session, sender_id, first_n, last_n, first_seq, at, crc",
+    "keys": "session, key, seq, stored_at_us, digest, crc",
+    "trims": "session, before, crc",
+    "properties": "session, revision, says, crc",
+    "edits": "session, seq, erases, revision, frame, start, size, record_crc, crc",
+}
 _INSERTS: Final = {
     table: f"INSERT INTO {table} VALUES (?{', ?' * (columns.count(',') + 1)})" for table, columns in _TABLES.items()
 }
@@ -299,7 +302,9 @@ class DiskIndex:
     def _filters_of(self, partition: int) -> tuple[int, list[SegmentFilter]]:
         """Return (frame index, Bloom filters). The filters cover the partition's segments that follow that frame."""
         filters = [one for one in self.filters if one.partition == partition]
-        upto, below, found = 0, 0, list[SegmentFilter]()
+        upto = 0
+        below = 0
+        found: list[SegmentFilter] = []
         for segment in (one for one in self.segments if one.partition == partition):
             if not filters or below < filters[0].after:
                 upto = segment.upto
@@ -318,14 +323,16 @@ class DiskIndex:
 
         Normally the sessions with index entries are listed. With `by_properties`, those with stored `Properties` are listed.
         """
-        count, query = NAME_ROWS_FIRST, _REVISED_BETWEEN if by_properties else _NAMES_BETWEEN
+        count = NAME_ROWS_FIRST
+        query = _REVISED_BETWEEN if by_properties else _NAMES_BETWEEN
         while rows := self.database.execute(query, (segment, low, high, count)).fetchall():
             names = [name for (name,) in dict.fromkeys(rows)]
             yield from names
             if len(rows) < count:
                 return
             # Continue after the last name found. Read more rows next time if this query found many distinct names.
-            low, count = just_after(names[-1]), max(NAME_ROWS_FIRST, min(2 * len(names), NAME_ROWS_MAX))
+            low = just_after(names[-1])
+            count = max(NAME_ROWS_FIRST, min(2 * len(names), NAME_ROWS_MAX))
 
     def newest_part(self, segments: list[int], session: str) -> IndexPart | None:
         """Return the session's last `IndexPart` in these segments, or None if it has none."""
@@ -410,11 +417,14 @@ class DiskIndex:
 
     def use(self, segments: list[Segment]) -> None:
         """Replace the list of live segments."""
-        self.segments, self._filled, self._filtered = sorted(segments, key=lambda one: one.upto), {}, {}
+        self.segments = sorted(segments, key=lambda one: one.upto)
+        self._filled = {}
+        self._filtered = {}
 
     def add_filter(self, new: Filter, most: int) -> None:
         """Add the filter of a newly written segment, keeping only the newest `most` filters."""
-        self.filters, self._filtered = [*self.filters, new][-most:], {}
+        self.filters = [*self.filters, new][-most:]
+        self._filtered = {}
 
     def properties(self, partition: int, segments: list[int], session: str) -> Properties:
         """Return the session's newest properties in these segments."""
@@ -527,7 +537,8 @@ class DiskIndexWriter:
 
     def __init__(self, disk_index: DiskIndex, limits: Limits) -> None:
         self._disk_index = disk_index
-        self._merge_at_once, self._filters_max = limits.index_merge_segments_max, limits.index_filters_max
+        self._merge_at_once = limits.index_merge_segments_max
+        self._filters_max = limits.index_filters_max
         self._key_honoured_us = limits.key_honoured_ms * 1000
         self._database = disk_index.database
         there = {id for table in _TABLES for id in self._ids_in(table)}
@@ -699,11 +710,13 @@ def _transaction(database: sqlite3.Connection) -> Iterator[None]:
 
 def _sorted(names: Iterable[str]) -> Generator[None, None, list[str]]:
     """Sort the names in small steps. Inserting in sorted order writes each page of the file only once."""
-    all_names, some = iter(names), list[list[str]]()
+    all_names = iter(names)
+    some: list[list[str]] = []
     while part := sorted(islice(all_names, SORTED_AT_ONCE)):
         some.append(part)
         yield
-    ordered, merged = list[str](), merge(*some)
+    ordered: list[str] = []
+    merged = merge(*some)
     while part := list(islice(merged, SORTED_AT_ONCE)):
         ordered += part
         yield
@@ -715,14 +728,16 @@ def _list(ids: Iterable[int]) -> str:
 
 
 def _part_rows(segment: int, session: str, entry: RecentSession) -> Iterator[tuple[Any, ...]]:
-    entries, whole = entry.entries, entry.part
+    entries = entry.entries
+    whole = entry.part
     for first in range(0, len(whole), PART_ENTRIES):
         start, end = first * ENTRY_BYTES, (first + PART_ENTRIES) * ENTRY_BYTES
         some = bytes(entries[start:end])
         if end < len(entries):
             last_seq = seq_at(entries, end) - 1
         else:
-            last_seq, some = entry.last_seq, some + entry.last_stored_at_us.to_bytes(8, "little", signed=True)
+            last_seq = entry.last_seq
+            some = some + entry.last_stored_at_us.to_bytes(8, "little", signed=True)
         head = whole.place(first)
         key = session, head.first_seq, head.at, last_seq
         yield (segment, *key, some, part_crc(*key, some))
@@ -736,7 +751,8 @@ def _sender_rows(segment: int, session: str, entry: RecentSession) -> Iterator[t
         else:
             groups = [(number, array("I", group)) for number, group in groupby(own, lambda k: k // PART_ENTRIES)]
         for number, numbers in groups:
-            first, head = whole.place(numbers[0]), whole.place(number * PART_ENTRIES)
+            first = whole.place(numbers[0])
+            head = whole.place(number * PART_ENTRIES)
             last_n = first.last_n if len(numbers) == 1 else whole.place(numbers[-1]).last_n
             row = sender_id, first.first_n, last_n, head.first_seq, head.at
             yield (segment, session, *row, crc_of(session, *row))

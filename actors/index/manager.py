@@ -125,7 +125,8 @@ class IndexManager:
 
     def _take_until_full(self, index: PartitionIndex, upto: int, read_frame: ReadFrame, deadline: float) -> None:
         """Index at least one frame, and more while time and memory allow."""
-        recent, clock = index.recent, self._clock
+        recent = index.recent
+        clock = self._clock
         full_bytes = self._limits.index_recent_bytes_max - self._recent_bytes() + recent.size_bytes
         while True:
             index.catch_up(recent.upto + 1, read_frame)
@@ -170,7 +171,8 @@ class IndexManager:
             if self._flush is None:
                 index = self._writing or max(self.indexes.values(), key=lambda one: one.recent.size_bytes)
                 recent = index.leaving or index.leave()
-                self._writing, self._flush = index, self._segments.flush(index.partition, recent)
+                self._writing = index
+                self._flush = self._segments.flush(index.partition, recent)
             while self._clock() < deadline:
                 if next(self._flush, self) is self:
                     assert self._writing is not None
@@ -202,7 +204,9 @@ class IndexManager:
     def _on_write_error(self, error: sqlite3.OperationalError) -> None:
         if not self.write_error:
             logger.warning("the index cannot be written: %s; will retry", error)
-        self.write_error, self._flush, self._tried_at = str(error), None, self._clock()
+        self.write_error = str(error)
+        self._flush = None
+        self._tried_at = self._clock()
 
     # ------------------------------------------------------------------ the compactor's counts
 

@@ -116,7 +116,8 @@ class PartitionIndex:
         assert self.leaving is None
         self.leaving = self.recent
         self.recent = Recent(self.leaving.upto, self.leaving.last_stored_at_us, self.leaving.watermarks, self.leaving.jumps)
-        self.recent.changes, self.leaving.changes = self.leaving.changes, []  # Keep unread changes for the compactor.
+        self.recent.changes = self.leaving.changes  # Keep unread changes for the compactor.
+        self.leaving.changes = []
         return self.leaving
 
     def left(self) -> None:
@@ -149,7 +150,8 @@ class PartitionIndex:
         return [self.recent.last_stored_at_us, self.upto, found, self.recent.jumps]
 
     def _state(self, session: str, asked: list[str], keys: list[str], senders_max: int) -> list[Any]:
-        disk_index, memory = self._disk_index, self._in_memory(session)
+        disk_index = self._disk_index
+        memory = self._in_memory(session)
         segments = disk_index.segments_with(self.partition, session)
         last_n = disk_index.senders(segments, session, senders_max + 1)
         for entry in memory:
@@ -238,7 +240,8 @@ class PartitionIndex:
 
         The properties are searched too, because a session that was created without messages has no index entries.
         """
-        end, disk_index = ABOVE_ALL_NAMES, self._disk_index
+        end = ABOVE_ALL_NAMES
+        disk_index = self._disk_index
         sources: list[Iterable[str]] = [(name for name, _ in self.names_between(start, end))]
         in_memory = filter(None, (self.leaving, self.recent))
         sources += (nsmallest(count + 1, (name for name in one.properties if name >= start)) for one in in_memory)
@@ -276,7 +279,8 @@ class PartitionIndex:
         If the first requested message is trimmed, return the first available seq instead.
         """
         found: list[Run] = []
-        size, next_seq = 0, after + 1
+        size = 0
+        next_seq = after + 1
         trimmed, floor = self.removed(session)
         if next_seq < trimmed:
             return self.first_available(session)
@@ -315,7 +319,8 @@ class PartitionIndex:
             if number >= PIECES_AT_LEAST and not may_continue(size):
                 break
             trimmed, floor = self.removed(session)
-            heads, gone = tuple(_heads_of(session, *shape) for shape in _RUN_SHAPES), _heads_of(session, GONE, 8)
+            heads = tuple(_heads_of(session, *shape) for shape in _RUN_SHAPES)
+            gone = _heads_of(session, GONE, 8)
             last_edited = self.last_edited(session)
             for location in self._locations_from(session, after + 1):
                 if location.first_seq <= after and not inside:
@@ -387,7 +392,8 @@ class PartitionIndex:
 
         Superseded edits do not slow the search.
         """
-        found, before = dict[int, EditEntry](), first + count
+        found: dict[int, EditEntry] = {}
+        before = first + count
         while before > first and (entry := self._edit_below(session, (before, 0, 0))) and entry.seq >= first:
             found[before := entry.seq] = entry
         return found
@@ -412,7 +418,9 @@ class PartitionIndex:
 
         Return (the resulting runs, their message count, the size of the edits). The size exceeds `room` if the run was cut.
         """
-        bodies, size, count = dict[int, bytes | None](), 0, len(run.bodies)
+        bodies: dict[int, bytes | None] = {}
+        size = 0
+        count = len(run.bodies)
         for seq in filter(edits.__contains__, range(run.first_seq, run.first_seq + count)):
             size += edits[seq].size + 2 * RECORD_OVERHEAD_BYTES
             if size > room:
@@ -441,11 +449,13 @@ class PartitionIndex:
     def edits(self, after: tuple[str, int], above: int | None, may_continue: MayContinue, read: ReadRecord) -> list[Any]:
         """Build the EDITS response. For trimmed messages, only erasures are included."""
         entries = self.edits_behind(after, 0, after[0]) if above is None else self.edits_behind(after, above)
-        found, size = list[Edit](), 0
+        found: list[Edit] = []
+        size = 0
         for session, entry in entries:
             if found and not may_continue(size):
                 return [found, after]
-            after, seq = (session, entry.revision), entry.seq
+            after = (session, entry.revision)
+            seq = entry.seq
             counts = entry.revision > 0 and entry.frame_index > (above or 0) and self._in_force(session, seq, 1)[seq] == entry
             if counts and (entry.erases or seq >= self.first_available(session)):
                 found.append(self._edit(session, entry, read))
@@ -484,7 +494,8 @@ class PartitionIndex:
 
     def frames_of_deleted(self, session: str) -> Iterator[int]:
         """Yield each frame that held a body of the session's deleted messages. The index may change during iteration."""
-        upto, seq = self.deleted_upto(session), 1
+        upto = self.deleted_upto(session)
+        seq = 1
         while seq <= upto and (locations := [*islice(self._locations_from(session, seq), EDITS_AT_ONCE)]):
             yield from dict.fromkeys(one.frame_index for one in locations if one.first_seq <= upto)
             seq = locations[-1].first_seq + locations[-1].messages
@@ -527,7 +538,8 @@ class PartitionIndex:
         earlier watermarks instead of the current ones.
         """
         watermarks = watermarks or self.watermarks
-        before, floor = self.trimmed(session), watermarks.floor
+        before = self.trimmed(session)
+        floor = watermarks.floor
         for _, upto, kept in watermarks.rules_of(session) if watermarks.expiries else ():
             if kept:
                 before = max(before, self._first_after(session, upto) - kept)
@@ -541,7 +553,8 @@ class PartitionIndex:
         The predicate needs no SQL query: it returns True for every session if the on-disk index may hold a trim or an edit in
         this frame or a later one. Earlier ones cannot affect the frame. The predicate is valid until the index changes.
         """
-        disk_index, (floor, expiries) = self._disk_index, self.watermarks
+        disk_index = self._disk_index
+        floor, expiries = self.watermarks
         revising = {*disk_index.filled("trims", self.partition), *disk_index.filled("edits", self.partition)}
         reached = [floor, *(rule.upto for rules in expiries for rule in rules)]
         if frame <= max(reached + [one.upto for one in disk_index.segments if one.id in revising]):
@@ -572,17 +585,21 @@ class PartitionIndex:
 
         The function may miss trims that are indexed after this call.
         """
-        floor_of, removed = cache(self.watermarks.floor_of), cache(self.removed)
+        floor_of = cache(self.watermarks.floor_of)
+        removed = cache(self.removed)
 
         def is_gone(frame_index: int, item: list[Any]) -> bool:
-            session, first_seq, bodies = item[1], item[4], item[7]
+            session = item[1]
+            first_seq = item[4]
+            bodies = item[7]
             return frame_index <= floor_of(session) or bool(first_seq + len(bodies) <= removed(session)[0])
 
         return is_gone
 
     def take_changes(self) -> list[TrimOrEdit]:
         """Return and clear the trims and edits indexed since the last call."""
-        changes, self.recent.changes = self.recent.changes, []
+        changes = self.recent.changes
+        self.recent.changes = []
         return changes
 
     def trimmed_sessions(self, after: str, count: int) -> list[tuple[str, int]]:
@@ -596,7 +613,8 @@ class PartitionIndex:
         if no records remain.
         """
         found: list[tuple[int, int]] = []
-        locations, floor = list(islice(self._locations_from(session, first), count)), self.watermarks.floor_of(session)
+        locations = list(islice(self._locations_from(session, first), count))
+        floor = self.watermarks.floor_of(session)
         for location in locations:
             first = location.first_seq + location.messages
             if first > before:

@@ -106,7 +106,8 @@ class RecentSession:
 
     def numbers(self, sender_id: str, first_n: int, last_n: int) -> Iterator[RecordLocation]:
         """Return the locations of the sender's records whose `n` is between `first_n` and `last_n`."""
-        own, part = self.senders.get(sender_id, ()), self.part
+        own = self.senders.get(sender_id, ())
+        part = self.part
         start = max(0, bisect_right(own, first_n, key=lambda k: part.place(k).first_n) - 1)
         end = bisect_left(own, last_n + 1, key=lambda k: part.place(k).first_n)
         return (location for location in map(part.place, own[start:end]) if location.last_n >= first_n)
@@ -164,12 +165,18 @@ class Recent:
 
     def take(self, frame: bytes, last_seq_before: LastSeq, trimmed_before: TrimmedBefore) -> None:
         """Index the next frame. This is the index's hot path, so plain message runs are handled without a function call."""
-        at, payload = records_at(frame), payload_of_records(frame)
+        at = records_at(frame)
+        payload = payload_of_records(frame)
         unpacker = msgpack.Unpacker(raw=False, max_buffer_size=len(frame), read_size=len(frame))
         unpacker.feed(payload)
-        unpack, tell = unpacker.unpack, unpacker.tell
-        sessions, sender_crcs, frame_index, size = self.sessions, self._sender_crcs, self.upto + 1, 0
-        count, compacted = unpacker.read_array_header(), is_compacted(frame)
+        unpack = unpacker.unpack
+        tell = unpacker.tell
+        sessions = self.sessions
+        sender_crcs = self._sender_crcs
+        frame_index = self.upto + 1
+        size = 0
+        count = unpacker.read_array_header()
+        compacted = is_compacted(frame)
         end = tell()
         for _ in range(count):
             item = unpack()
@@ -187,7 +194,10 @@ class Recent:
             elif isinstance(record, TrimmedRun):
                 _, session, sender_id, first_n, first_seq, _, messages, _ = record
             else:
-                session, sender_id, first_n, messages = record.session, record.sender_id, record.n, 0
+                session = record.session
+                sender_id = record.sender_id
+                first_n = record.n
+                messages = 0
                 known = sessions.get(session)
                 first_seq = (known.last_seq if known is not None else last_seq_before(session)) + 1
             entry = sessions.get(session)

@@ -30,7 +30,8 @@ def list_sessions(
 ) -> list[Any]:
     """Build the NAMES response: up to `count` selected sessions from the name `start` on, and where to continue."""
     found: list[list[Any]] = []
-    is_selected, examined = wanted.predicate(), 0
+    is_selected = wanted.predicate()
+    examined = 0
     for low, high in wanted.ranges(start):
         if examined and not may_continue(examined):
             return [found, low]
@@ -46,7 +47,8 @@ def list_sessions(
 
 def _describe(index: PartitionIndex, session: str, segments: list[int], read: ReadRecord) -> list[Any] | None:
     """Return [session, first_seq, last_seq, the last message's time or None], or None if the session does not exist."""
-    part, first_seq = index.newest_part(session, segments), index.first_available(session)
+    part = index.newest_part(session, segments)
+    first_seq = index.first_available(session)
     if part is None:
         raise DiskIndexDamaged(f"session {session!r} has a name in the index, but no entries")
     if first_seq > part.last_seq:
@@ -71,7 +73,8 @@ def find_times(
         if found and not may_continue(len(found)):
             break
         part = index.newest_part(session)
-        first_seq, last_seq = index.first_available(session), part.last_seq if part is not None else 0
+        first_seq = index.first_available(session)
+        last_seq = part.last_seq if part is not None else 0
         found.append([first_seq, _first_since(index, session, first_seq, last_seq + 1, time_us, read), last_seq])
     return found
 

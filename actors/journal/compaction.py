@@ -97,8 +97,10 @@ class Compaction:
         self.freed_bytes = 0
         self.gaps = 0
         """The number of GAP records written in place of unreadable data. `moves` lists every frame that was kept."""
-        self._medium, self._identity = medium, identity
-        self._left_of, self._is_held = left_of, is_held
+        self._medium = medium
+        self._identity = identity
+        self._left_of = left_of
+        self._is_held = is_held
         self._draft: Draft | None = None
 
     def write(self) -> Iterator[None]:

@@ -219,7 +219,9 @@ def control_bytes(record: ControlRecord) -> int:
 
 def encode_control(record: ControlRecord, *, log_id: int, segment: int, offset: int) -> bytes:
     """Encode the record for the given segment and offset."""
-    flags, partition, epoch = FLAGS[type(record)], 0, 0
+    flags = FLAGS[type(record)]
+    partition = 0
+    epoch = 0
     if isinstance(record, FenceRecord | JoinRecord):
         partition, epoch = record.partition, record.epoch
     elif isinstance(record, FillRecord):

@@ -90,9 +90,12 @@ class Journal:
         Raises `NewerFormat` (nothing was changed), `DirectoryUnusable` (older format, or no space for a new log), `Unavailable`
         or `JournalBroken`.
         """
-        numbers, lost = medium.segments(), medium.next_incarnation
+        numbers = medium.segments()
+        lost = medium.next_incarnation
         if identity.incarnation == 0:
-            identity, numbers, lost = _begin(medium, identity, numbers), numbers or [1], 0
+            identity = _begin(medium, identity, numbers)
+            numbers = numbers or [1]
+            lost = 0
         scanner = Scanner(medium, identity, replay, summaries)
         tail = scanner.run(numbers)
         no_room = None
@@ -161,7 +164,8 @@ class Journal:
             violated("a closed journal is not appended to")
         if self._stopped is not None:
             raise self._stopped.with_traceback(None)
-        total, controls = 0, []
+        total = 0
+        controls = []
         for entry in entries:
             # Control records are tuples, so len() would count their fields instead of their bytes.
             if isinstance(entry, tuple):
@@ -175,7 +179,8 @@ class Journal:
         if self._must_roll or self._offset + total + CLOSED_BYTES > self._medium.capacity:
             self._roll(total)
         buffers: Sequence[Any] = self._encoded(entries) if controls or are_copies else entries
-        number, at = self._number, self._offset
+        number = self._number
+        at = self._offset
         positions = []
         for buffer in buffers:
             size = len(buffer)
@@ -192,7 +197,8 @@ class Journal:
         self._offset += total
         self.bytes_written += total
         self.full = False
-        self._fences, self._joins = in_force, joins
+        self._fences = in_force
+        self._joins = joins
         return positions
 
     def _encoded(self, entries: Sequence[Copied]) -> list[Buffer]:
@@ -213,7 +219,8 @@ class Journal:
 
         A fence or JOIN that is older than the current one is a bug, and raises an error.
         """
-        in_force, joins = dict(self._fences), dict(self._joins)
+        in_force = dict(self._fences)
+        joins = dict(self._joins)
         for record in controls:
             if not isinstance(record, FenceRecord | JoinRecord):
                 continue
@@ -232,7 +239,8 @@ class Journal:
 
     def _roll(self, total: int) -> None:
         """Start a new segment with the current fences and room for `total` bytes."""
-        number, end = self._number + 1, self._offset
+        number = self._number + 1
+        end = self._offset
         try:
             if not self._must_roll:
                 closed = encode_control(SegmentClosed(), log_id=self.identity.log_id, segment=self._number, offset=end)
@@ -250,7 +258,8 @@ class Journal:
             raise
         self._must_roll = False
         self._older_bytes += end
-        self._number, self._offset = number, len(head)
+        self._number = number
+        self._offset = len(head)
 
     def _make_ready(self, *, cut: bool) -> None:
         """Truncate any torn write. If the store's incarnation was raised, append a record of that to the log."""

@@ -30,8 +30,14 @@ class _Frames:
     __slots__ = ("committed_upto", "crc", "crcs", "epoch", "epochs", "index", "offsets", "sizes")
 
     def __init__(self, index: int, crc: int, epoch: int) -> None:
-        self.index, self.crc, self.epoch, self.committed_upto = index, crc, epoch, 0
-        self.epochs, self.crcs, self.offsets, self.sizes = array("Q"), array("I"), array("Q"), array("I")
+        self.index = index
+        self.crc = crc
+        self.epoch = epoch
+        self.committed_upto = 0
+        self.epochs = array("Q")
+        self.crcs = array("I")
+        self.offsets = array("Q")
+        self.sizes = array("I")
 
     def add(self, header: Header, offset: int, size: int) -> None:
         self.epochs.append(header.epoch)
@@ -46,7 +52,8 @@ class ReplayBatch:
     """Consecutive intact frames of one segment, collected for replay. `states` must not change before `take` is called."""
 
     def __init__(self, segment: int, states: Mapping[int, PartitionState]) -> None:
-        self._segment, self._states = segment, states
+        self._segment = segment
+        self._states = states
         self._behind: dict[int, _Frames] = {}
         self._below: dict[int, _Frames] = {}
 
@@ -81,7 +88,9 @@ class ReplayBatch:
             return False
         if header.epoch < frames.epoch or header.committed_upto >= index:
             return False
-        frames.index, frames.crc, frames.epoch = index, header.header_crc, header.epoch
+        frames.index = index
+        frames.crc = header.header_crc
+        frames.epoch = header.epoch
         frames.add(header, offset, size)
         return True
 
@@ -95,7 +104,8 @@ class ReplayBatch:
 
     def filled(self, header: Header, offset: int, size: int) -> bool:
         """Add a verified, backfilled frame if it directly precedes the partition's chain (rule 1). Return True if added."""
-        state, index = self._states.get(header.partition), header.index
+        state = self._states.get(header.partition)
+        index = header.index
         if state is None or index <= (state.older[-1].last if state.older else 0):
             return False
         frames = self._below.get(header.partition)
@@ -105,7 +115,8 @@ class ReplayBatch:
             frames = self._below[header.partition] = _Frames(state.base - 1, state.base_prev, 0)
         if index != frames.index or header.header_crc != frames.crc or header.committed_upto >= index:
             return False
-        frames.index, frames.crc = index - 1, header.prev_crc
+        frames.index = index - 1
+        frames.crc = header.prev_crc
         frames.add(header, offset, size)
         return True
 
@@ -121,7 +132,8 @@ class ReplayBatch:
                 for items in (frames.epochs, frames.crcs, frames.offsets, frames.sizes):
                     items.reverse()
                 found.append(FramesFilled(self._found(partition, frames.index + 1, frames.crc, frames)))
-        self._behind, self._below = {}, {}
+        self._behind = {}
+        self._below = {}
         return found
 
     def _found(self, partition: int, first: int, prev_crc: int, frames: _Frames) -> FramesFound:

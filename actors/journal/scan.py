@@ -461,7 +461,9 @@ class Scanner:
 
     def _take_frame(self, offset: int, header: Header, position: Position, payload: memoryview | None) -> None:
         """Replay a frame of a partition's chain. `payload` is None if it is unreadable."""
-        state, partition, index = self._partition(header.partition), header.partition, header.index
+        state = self._partition(header.partition)
+        partition = header.partition
+        index = header.index
         if problem := state.problem(header):
             # If the store needs this frame, it was backfilled, and the header of its enclosing FILL record is damaged.
             if payload is not None and state.wants(header):
@@ -501,12 +503,17 @@ class Scanner:
             self._settled.add(run.partition)
             self.replay(run)
             return
-        prev_crc, last = run.prev_crc, len(run.crcs) - 1
+        prev_crc = run.prev_crc
+        last = len(run.crcs) - 1
         for k, (epoch, crc, offset, size) in enumerate(zip(run.epochs, run.crcs, run.offsets, run.sizes, strict=True)):
             header = _NO_FRAME._replace(
-                partition=run.partition, epoch=epoch, index=run.first + k, prev_crc=prev_crc, header_crc=crc,
+                partition=run.partition,
+                epoch=epoch,
+                index=run.first + k,
+                prev_crc=prev_crc,
+                header_crc=crc,
                 committed_upto=run.committed_upto if k == last else 0,
-            )  # fmt: skip
+            )
             self._take_frame(offset, header, Position(run.segment, offset, size), _NONE)
             prev_crc = crc
 
@@ -539,7 +546,9 @@ class Scanner:
 
     def _take_fill(self, header: Header, position: Position, payload: memoryview) -> None:
         """Replay a backfilled frame. It is known to belong in the log, so it replaces any other frame with its index."""
-        partition, state, index = header.partition, self._partition(header.partition), header.index
+        partition = header.partition
+        state = self._partition(header.partition)
+        index = header.index
         if index >= state.base and state.crc_at(index) != header.header_crc:
             state.pass_over(index + 1, header.header_crc)
             self.replay(ChainBroken(partition, index + 1, header.header_crc))

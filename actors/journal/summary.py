@@ -35,7 +35,9 @@ from trilogue.actors.protocol.format.compacted_frame import FLAG_COMPACTED, head
 from trilogue.actors.protocol.format.frames import ANY_FRAME_BYTES, HEADER_BYTES, Header, check_payload, decode_header
 
 FORMAT: Final = 3
-FRAMES, CONTROL, FILL = 0, 1, 2
+FRAMES = 0
+CONTROL = 1
+FILL = 2
 _STEP_BYTES: Final = 256 * 1024
 _STEP_RECORDS: Final = 64
 
@@ -139,7 +141,11 @@ def summarise(medium: Medium, number: int, identity: Identity) -> Iterator[None]
     """Read a closed segment and write its summary, in small steps. Raises `Corrupt` if it is damaged."""
     making = _SummaryBuilder(number)
     file = SegmentReader(medium, number)
-    offset, last_offset, head_crc, last_crc, end = 0, 0, 0, 0, 0
+    offset = 0
+    last_offset = 0
+    head_crc = 0
+    last_crc = 0
+    end = 0
     step = 0
     for offset, header, data in records_in(file, identity.log_id):
         try:
@@ -152,7 +158,9 @@ def summarise(medium: Medium, number: int, identity: Identity) -> Iterator[None]
         except ProtocolError as error:
             raise file.damaged(offset, str(error)) from None
         head_crc = head_crc or header.header_crc
-        last_offset, last_crc, end = offset, header.header_crc, offset + header.frame_bytes
+        last_offset = offset
+        last_crc = header.header_crc
+        end = offset + header.frame_bytes
         making.records += 1
         step += 1 + header.frame_bytes * _STEP_RECORDS // _STEP_BYTES
         if step >= _STEP_RECORDS:

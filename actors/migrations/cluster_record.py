@@ -26,9 +26,13 @@ def _add_urls(fields: Fields, data: Path) -> Fields:
 def _absorb_places(fields: Fields, data: Path) -> Fields:
     try:
         places = json.loads((data / PLACES_FILE).read_bytes())
-        hosts, ports, directories = dict(places["hosts"]), dict(places["ports"]), dict(places["directories"])
+        hosts = dict(places["hosts"])
+        ports = dict(places["ports"])
+        directories = dict(places["directories"])
     except FileNotFoundError:
-        hosts, ports, directories = {}, {}, {}
+        hosts = {}
+        ports = {}
+        directories = {}
     except (OSError, ValueError, KeyError, TypeError):
         raise DirectoryUnusable(
             f"{data / PLACES_FILE} cannot be read: restore it; it says which machine has which store"

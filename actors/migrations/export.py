@@ -107,7 +107,8 @@ def json_manifest_is_valid(location: Location, json_paths: set[str], parquet_pat
 
 
 def _leave_json_layout(migration: Migration, manifest: Fields) -> Fields:
-    location, files = migration.location, manifest["files"]
+    location = migration.location
+    files = manifest["files"]
 
     def check_alone() -> None:
         """Raise if another export has changed or removed the manifest. This works even where there are no file locks."""
@@ -130,7 +131,8 @@ def _leave_json_layout(migration: Migration, manifest: Fields) -> Fields:
 
 
 def _add_headers(migration: Migration, manifest: Fields) -> Fields:
-    location, files = migration.location, manifest["files"]
+    location = migration.location
+    files = manifest["files"]
     if (before := location.read(migration.manifest_path)) is None:
         return manifest  # The previous step has just converted the JSON layout, and has already added `headers`.
 
@@ -236,7 +238,8 @@ def _update_columns(migration: Migration, path: str, check_alone: Callable[[], N
 
 def _rewrite(migration: Migration, path: str, check_alone: Callable[[], None]) -> None:
     """Rewrite one data file, one row group at a time (rule 3). Raises `_UnreadableFile`."""
-    location, schema = migration.location, migration.schema
+    location = migration.location
+    schema = migration.schema
     if location.system.get_file_info(f"{location.root}/{path}").type == fs.FileType.NotFound:
         return  # Users may delete data files after loading them elsewhere. An export does not need them to continue.
     with location.system.open_input_file(f"{location.root}/{path}") as source:
@@ -256,7 +259,8 @@ def _rewrite(migration: Migration, path: str, check_alone: Callable[[], None]) -
             )
 
         def verify(written: Any) -> None:
-            copy, count = pq.ParquetFile(written), original.num_row_groups
+            copy = pq.ParquetFile(written)
+            count = original.num_row_groups
             if copy.num_row_groups != count or not all(_same_rows(copy.read_row_group(k), row_group(k)) for k in range(count)):
                 raise TrilogueError(
                     f"the copy of {path} in {location.name} differs from it: check the storage, then export again"
@@ -278,7 +282,8 @@ def _same_rows(first: pa.Table, second: pa.Table) -> bool:
 
 def _remove_folder(location: Location) -> None:
     """Remove the files of the JSON layout, manifest first. The folder is kept if it contains other files."""
-    system, folder = location.system, f"{location.root}/{FOLDER}"
+    system = location.system
+    folder = f"{location.root}/{FOLDER}"
     if system.get_file_info(folder).type != fs.FileType.Directory:
         return
     _sync(location, location.root)  # Make the new manifest's folder durable before the old manifest is removed.

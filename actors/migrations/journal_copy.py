@@ -75,7 +75,8 @@ class JournalCopy:
     """
 
     def __init__(self, medium: Medium, identity: Identity) -> None:
-        self._medium, self._identity = medium, identity
+        self._medium = medium
+        self._identity = identity
         self._journal = Journal.create(medium, identity)
         self._written = _Fingerprint()
         self._fences: dict[int, FenceRecord] = {}
@@ -99,7 +100,8 @@ class JournalCopy:
     def _flush(self) -> None:
         if self._batch:
             self._journal.copy(self._batch)
-        self._batch, self._batch_bytes = [], 0
+        self._batch = []
+        self._batch_bytes = 0
 
     def verify(self, progress: Progress) -> None:
         """Replay the new journal as at startup. Raises `DirectoryUnusable` unless it holds exactly the added entries."""

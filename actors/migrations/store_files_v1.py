@@ -161,7 +161,8 @@ class _OldScanner(Scanner):
 
     def __init__(self, medium: FilesMedium, identity: Identity, copy: JournalCopy, progress: Progress) -> None:
         super().__init__(medium, identity, self._copy_entry)
-        self._copy, self._progress = copy, progress
+        self._copy = copy
+        self._progress = progress
         self._numbers = medium.segments()
         self._file: SegmentReader | None = None
         self._copied_incarnation = 0

@@ -76,7 +76,8 @@ class _Connections:
     """Sends commands to the node that has their key, over one connection for each node. Raises `ServerUnusable`."""
 
     def __init__(self, store: StoreLocation) -> None:
-        self._store, self._place = store, parse_redis_url(store.url)
+        self._store = store
+        self._place = parse_redis_url(store.url)
         self.key = store_key(store.cluster, store.name)
         self.server = self._reach(self.key)
         self._by_node = {self.server.link.place: self.server.link}
@@ -122,10 +123,14 @@ class _OldLog:
     def __init__(
         self, connections: _Connections, store: StoreLocation, identity: Identity, partition: int, witnessed: tuple[int, ...]
     ) -> None:
-        self._connections, self._log_id, self._partition, self._witnessed = connections, store.log_id, partition, witnessed
+        self._connections = connections
+        self._log_id = store.log_id
+        self._partition = partition
+        self._witnessed = witnessed
         head, self._key = _keys_of(store, identity, partition)
         end, chain = connections.request(head, "HMGET", head, "end", "chain")
-        self.end, self._last_chain = int(end or 0), int(chain or 0)
+        self.end = int(end or 0)
+        self._last_chain = int(chain or 0)
         self.offset = self._chain = 0
         self.is_damaged = end is None
         self.has_witnessed_point = witnessed == (0, 0)
@@ -147,7 +152,8 @@ class _OldLog:
 
     def entries(self) -> Iterator[tuple[int, _Entry]]:
         """Yield each entry with the incarnation under which it was written."""
-        incarnation, follows_gap = 1, False
+        incarnation = 1
+        follows_gap = False
         for stored in self.stored_entries():
             try:
                 entry = self._decode(stored)
@@ -235,7 +241,8 @@ def _delete(connections: _Connections, key: str) -> None:
 def migrate(store: StoreLocation, identity: Identity, progress: Progress) -> None:
     """Write the store's segments, and replace its identity. The caller holds the directory's lock."""
     witnessed_incarnation, points = _read_witness(store, identity) or (0, [()] * store.partitions)
-    place, owner = parse_redis_url(store.url), uuid.uuid4().hex
+    place = parse_redis_url(store.url)
+    owner = uuid.uuid4().hex
     with (
         contextlib.closing(_Connections(store)) as connections,
         contextlib.closing(
@@ -246,7 +253,8 @@ def migrate(store: StoreLocation, identity: Identity, progress: Progress) -> Non
         medium.read_identity()
         medium.lock(None)
         logs = [_OldLog(connections, store, identity, partition, point) for partition, point in enumerate(points)]
-        copy, copied_incarnation = JournalCopy(medium, identity), 1
+        copy = JournalCopy(medium, identity)
+        copied_incarnation = 1
         total_bytes = max(1, sum(log.end for log in logs))
         # The new journal has one incarnation record for all partitions, so copy the entries in order of their incarnation.
         for count, (incarnation, entry) in enumerate(heapq.merge(*(log.entries() for log in logs), key=itemgetter(0))):

@@ -35,7 +35,8 @@ async def _connect(
     address: str, trust: Trust, token: str, on_message: OnMessage, on_closed: OnClosed, limits: Limits
 ) -> Connection:
     host, port = split_address(address)
-    is_established, created = False, list[Connection]()
+    is_established = False
+    created: list[Connection] = []
 
     def closed(connection: Connection, reason: str) -> None:
         if is_established:

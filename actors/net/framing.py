@@ -68,7 +68,9 @@ def _unpack_untrusted(payload: memoryview) -> Any:
 
 def wrong_mark(mark: int, peer: str) -> ProtocolError | VersionMismatch:
     """Return the error for a wire frame that does not start with the expected magic and framing version (`MARK`)."""
-    magic, framing, zero = mark & 0xFFFF, mark >> 16 & 0xFF, mark >> 24
+    magic = mark & 0xFFFF
+    framing = mark >> 16 & 0xFF
+    zero = mark >> 24
     if magic != MAGIC or zero:
         return ProtocolError(f"wrong magic {magic:#06x}: this is not the trilogue protocol")
     older = f"at {peer}" if framing < FRAMING else f"on the side that uses framing {FRAMING}"

@@ -62,7 +62,8 @@ class Handshake:
         self.rights: Rights | None = None
         self.accepting = info is not None
         self._oldest = oldest
-        self._trust, self._info = Trust.of(trust), info
+        self._trust = Trust.of(trust)
+        self._info = info
         self._token = token  # on the accepting side, the system token that the peer's token was derived from
         self._nonce = secrets.token_bytes(NONCE_BYTES)
         self._peer_nonce = b""
@@ -104,7 +105,8 @@ class Handshake:
         token, rights, _ = self._proved(message)
         if rights != self.rights:
             raise NotAuthorized("the new token has different rights: connect again")
-        self._token, self.rights = token, rights
+        self._token = token
+        self.rights = rights
 
     def _on_challenge(self, message: list[Any], send: Send, peer: str) -> None:
         match message:

@@ -28,7 +28,9 @@ class MemoryListener:
     """Accepts connections at a free `port`, in the running event loop."""
 
     def __init__(self, new_protocol: Callable[[], asyncio.Protocol]) -> None:
-        self.new_protocol, self.loop, self.context = new_protocol, asyncio.get_running_loop(), copy_context()
+        self.new_protocol = new_protocol
+        self.loop = asyncio.get_running_loop()
+        self.context = copy_context()
         self.port = next(port for port in _ports if _listeners.setdefault(port, self) is self)
 
     def close(self) -> None:
@@ -42,7 +44,9 @@ def connect_in_memory(new_protocol: Callable[[], Protocol], port: int) -> Protoc
     if (listener := _listeners.get(port)) is None:
         raise ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
     ours, theirs = _Transport(asyncio.get_running_loop(), port), _Transport(listener.loop, 0)
-    ours.other, theirs.other, theirs.context = theirs, ours, listener.context.copy()
+    ours.other = theirs
+    theirs.other = ours
+    theirs.context = listener.context.copy()
     theirs.soon(lambda: theirs.begin(listener.new_protocol()))
     ours.begin(protocol := new_protocol())
     return protocol
@@ -55,7 +59,8 @@ class _Transport(asyncio.Transport):
 
     def __init__(self, loop: asyncio.AbstractEventLoop, peer_port: int) -> None:
         super().__init__({"peername": (HOST, peer_port)})
-        self._loop, self.context = loop, copy_context()
+        self._loop = loop
+        self.context = copy_context()
         self._inbox: deque[bytes | None] = deque()  # None marks the end of the stream.
         self._written_bytes = self._read_bytes = 0
         self._is_closing = self._is_paused = self._is_full = False

@@ -59,8 +59,12 @@ class Server:
         self._tls_executor = ThreadPoolExecutor(1, thread_name_prefix="trilogue-handshakes")
         self._greeting = Timer(self._greet_suspect)
         self._principals: dict[str, Principal] = {}
-        self._trust, self._info, self._limits = Trust.of(trust), info, limits
-        self._on_message, self._on_opened, self._on_closed = on_message, on_opened, on_closed
+        self._trust = Trust.of(trust)
+        self._info = info
+        self._limits = limits
+        self._on_message = on_message
+        self._on_opened = on_opened
+        self._on_closed = on_closed
         self._server: asyncio.Server | in_memory.MemoryListener | None = None
         self._timer = Timer(self._check_tokens)
 
@@ -125,7 +129,8 @@ class Server:
 
     def refusal_reason(self, connection: Connection) -> str:
         """Return an error message if admitting this authenticated peer would exceed a connection limit, otherwise ""."""
-        rights, most = connection.rights, self._limits.connections_max
+        rights = connection.rights
+        most = self._limits.connections_max
         if rights is not None:
             most -= most // 4
             principal = self._principals.get(rights.name)
@@ -159,7 +164,9 @@ class Server:
             self._count_failure(connection.machine)
 
     def _count_failure(self, machine: str) -> None:
-        limits, failed, now_s = self._limits, self._failed_upto_s, asyncio.get_running_loop().time()
+        limits = self._limits
+        failed = self._failed_upto_s
+        now_s = asyncio.get_running_loop().time()
         upto_s = max(failed.pop(machine, 0.0), now_s) + limits.failure_ms / 1000
         failed[machine] = min(upto_s, now_s + 2 * limits.suspect_ms / 1000)
         if len(failed) > limits.strangers_max:
@@ -181,7 +188,9 @@ class Server:
     # ------------------------------------------------------------------ rights and tokens
 
     def _check(self, connection: Connection, message: list[Any]) -> None:
-        rights, principal, requests = connection.rights, connection.principal, requests_in(message)
+        rights = connection.rights
+        principal = connection.principal
+        requests = requests_in(message)
         assert rights is not None
         assert principal is not None
         if requests > self._limits.heads_sessions_max:
@@ -196,7 +205,8 @@ class Server:
             raise ProtocolError(refusal)
 
     def _check_tokens(self) -> None:
-        tokens, now_s = self._trust.tokens(), asyncio.get_running_loop().time()
+        tokens = self._trust.tokens()
+        now_s = asyncio.get_running_loop().time()
         for connection in [*self.connections]:
             connection.check_token(tokens)
         self._principals = {name: one for name, one in self._principals.items() if one.connections or one.budget.owed_s(now_s)}

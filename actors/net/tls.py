@@ -27,7 +27,11 @@ from trilogue.actors.text_files import TextFileError, read_text
 
 logger = logging.getLogger(__name__)
 
-AUTHORITY, CERTIFICATE, KEY, NAME_FILE = FILES = "ca.crt", "tls.crt", "tls.key", "name"
+AUTHORITY = "ca.crt"
+CERTIFICATE = "tls.crt"
+KEY = "tls.key"
+NAME_FILE = "name"
+FILES = AUTHORITY, CERTIFICATE, KEY, NAME_FILE
 NAME: Final = "trilogue"
 RECORD_BYTES: Final = 16_384
 HOW: Final = "TRILOGUE_TLS_DIR, or tls="
@@ -42,8 +46,10 @@ class Tls:
         self, directory: str, write: Callable[[bytes], object], preamble: bytes = b"", *, accepts: bool, mutual: bool = False
     ) -> None:
         context, name = _context(directory, accepts, mutual)
-        self._directory, self._write = directory, write
-        self._in, self._out = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._directory = directory
+        self._write = write
+        self._in = ssl.MemoryBIO()
+        self._out = ssl.MemoryBIO()
         self._ssl = context.wrap_bio(self._in, self._out, accepts, None if accepts else name)
         self._awaited = b"" if accepts else preamble
         self._early: list[bytes] | None = []  # data queued until the TLS handshake completes
@@ -82,7 +88,8 @@ class Tls:
         if awaited := self._awaited:
             if data[: len(awaited)] != awaited[: len(data)]:
                 raise NotAuthorized(f"the system speaks no TLS: start it with --tls DIR, or name no certificates here ({HOW})")
-            data, self._awaited = data[len(awaited) :], awaited[len(data) :]
+            self._awaited = awaited[len(data) :]
+            data = data[len(awaited) :]
         self._in.write(data)
         parts: list[bytes] = []
         try:
@@ -90,7 +97,8 @@ class Tls:
                 raise self._error
             if self._early is not None:
                 self._ssl.do_handshake()
-                early, self._early = self._early, None
+                early = self._early
+                self._early = None
                 for one in early:
                     self.send(one)
             while self._in.pending:
@@ -100,7 +108,8 @@ class Tls:
         except ssl.SSLWantReadError:
             pass
         except ssl.SSLError as error:
-            self._has_failed, self._error = True, None
+            self._has_failed = True
+            self._error = None
             raise self._explained(error) from None
         finally:
             if self._out.pending:  # this includes any alert that reports the error to the peer
@@ -108,7 +117,8 @@ class Tls:
         return b"".join(parts)
 
     def _explained(self, error: ssl.SSLError) -> TrilogueError:
-        own, reason = Path(self._directory), str(getattr(error, "reason", "closed")).lower().replace("_", " ")
+        own = Path(self._directory)
+        reason = str(getattr(error, "reason", "closed")).lower().replace("_", " ")
         if isinstance(error, ssl.SSLCertVerificationError):
             what = f"{own / AUTHORITY} does not vouch for the other side's certificate ({error.verify_message})"
             return NotAuthorized(f"{what}: use the system's own authority, and renew what has expired")
@@ -124,14 +134,19 @@ def check_actors_files(directory: str, mutual: bool) -> None:
     """Raise `NotAuthorized` unless two actors using this directory can complete a TLS handshake."""
     _load(Path(directory), True, mutual)
     there, back = list[bytes](), list[bytes]()
-    acceptor, connector = Tls(directory, back.append, accepts=True, mutual=mutual), Tls(directory, there.append, accepts=False)
+    acceptor = Tls(directory, back.append, accepts=True, mutual=mutual)
+    connector = Tls(directory, there.append, accepts=False)
     while there or back:
-        acceptor.take(there.pop(0)) if there else connector.take(back.pop(0))
+        if there:
+            acceptor.take(there.pop(0))
+        else:
+            connector.take(back.pop(0))
 
 
 def _context(directory: str, accepts: bool, mutual: bool) -> tuple[ssl.SSLContext, str]:
     """Return the SSL context for the current certificate files, and the name that the actors' certificate must have."""
-    key, marks = (directory, accepts, mutual), [_mark(os.path.join(directory, name)) for name in FILES]
+    key = (directory, accepts, mutual)
+    marks = [_mark(os.path.join(directory, name)) for name in FILES]
     known = _contexts.get(key)
     if known is None or known[0] != marks:
         try:

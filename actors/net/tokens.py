@@ -67,9 +67,11 @@ class Trust:
 def read_token(path: str | Path) -> str:
     """Return the contents of a token file. Raises `NotAuthorized`."""
     try:
-        text, why = read_text(path).strip(), "it is empty"
+        text = read_text(path).strip()
+        why = "it is empty"
     except (OSError, ValueError) as error:
-        text, why = "", getattr(error, "strerror", "it is not text")
+        text = ""
+        why = getattr(error, "strerror", "it is not text")
     if not text:
         name = "that was named" if PREFIX in str(path) else path  # do not print a token that was passed as a path
         raise NotAuthorized(f"the token file {name} cannot be read: {why}; use the one that `trilogue up` wrote")
@@ -120,7 +122,8 @@ def check_rights(rights: Rights) -> Rights:
         if not isinstance(patterns, list | tuple) or not all(type(one) is str and one for one in patterns):
             raise UsageError(f'{name}={patterns!r}: give a list of patterns, such as ["room-*"]')
     for name in (*BOUNDS, "expires_s"):
-        value, least = getattr(rights, name), int(name in BOUNDS)
+        value = getattr(rights, name)
+        least = int(name in BOUNDS)
         if type(value) is not int or not least <= value < 1 << 62:
             raise UsageError(f"{name}={value!r}: give a whole number, {least} or more")
     if type(rights.watch) is not bool:

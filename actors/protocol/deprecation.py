@@ -15,7 +15,8 @@ def warn_deprecated(what: str, advice: str) -> None:
     frame: FrameType | None = sys._getframe()
     level = 1
     while frame is not None and _is_internal(str(frame.f_globals.get("__name__"))):
-        frame, level = frame.f_back, level + 1
+        frame = frame.f_back
+        level = level + 1
     warnings.warn(f"{what} is deprecated: {advice}", FutureWarning, stacklevel=level)
 
 

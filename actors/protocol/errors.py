@@ -155,7 +155,9 @@ class UnexpectedSeq(TrilogueError):
 
     def __init__(self, session: str, expected_seq: int, last_seq: int) -> None:
         super().__init__(session, expected_seq, last_seq)
-        self.session, self.expected_seq, self.last_seq = session, expected_seq, last_seq
+        self.session = session
+        self.expected_seq = expected_seq
+        self.last_seq = last_seq
 
     def __str__(self) -> str:
         text = f"session {self.session!r} ends at seq {self.last_seq}, not at {self.expected_seq}, so nothing was changed"
@@ -283,7 +285,9 @@ class HistoryTrimmed(TrilogueError):
 
     def _initialize(self, session: str, first_gone: int, first_available: int, gone: Mapping[str, int] | None = None) -> None:
         super().__init__(session, first_gone, first_available)
-        self.session, self.first_gone, self.first_available = session, first_gone, first_available
+        self.session = session
+        self.first_gone = first_gone
+        self.first_available = first_available
         self.gone = dict(gone or {session: first_available})
 
     def __str__(self) -> str:

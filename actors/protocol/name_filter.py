@@ -73,7 +73,8 @@ def check_listing(pattern: object, prefix: object, after: object) -> None:
         if not isinstance(text, str):
             raise InvalidSession(f"{what} must be a str, not {type(text).__name__}")
         try:
-            size, most = len(text.encode()), PATTERN_BYTES_MAX if what == "pattern" else SESSION_BYTES_MAX
+            size = len(text.encode())
+            most = PATTERN_BYTES_MAX if what == "pattern" else SESSION_BYTES_MAX
         except UnicodeEncodeError:
             raise InvalidSession(f"{what} is not valid UTF-8: {text[:80]!r} holds a lone surrogate") from None
         if size > most:

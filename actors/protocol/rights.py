@@ -174,7 +174,8 @@ class Budget:
     """
 
     def __init__(self, limits: Limits, burst_ms: int = 0) -> None:
-        self._burst_s, self._time_share = (burst_ms or limits.principal_burst_ms) / 1000, limits.principal_time_percent / 100
+        self._burst_s = (burst_ms or limits.principal_burst_ms) / 1000
+        self._time_share = limits.principal_time_percent / 100
         self._used_upto_s = [0.0, 0.0, 0.0]
 
     def spend(self, rights: Rights, now_s: float, *, requests: int = 0, size_bytes: int = 0, work_s: float = 0.0) -> None:

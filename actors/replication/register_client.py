@@ -88,7 +88,10 @@ class RegisterClient:
         """`founders` are the stores of the first voter set (`founders_of`). `others` returns further stores to ask for the
         current voter set. Create a new client after each process start, so that no ballot number is used twice."""
         require(founders, "a register has founders")
-        self._founders, self._connection_of, self._limits, self._others = tuple(founders), connection_of, limits, others
+        self._founders = tuple(founders)
+        self._connection_of = connection_of
+        self._limits = limits
+        self._others = others
         self._voter_sets = KnownVoterSets()
         self._ballots = Ballots(uuid.uuid4().hex)
         self._problems: dict[str, str] = {}

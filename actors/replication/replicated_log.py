@@ -82,7 +82,9 @@ class ReplicatedLog:
     """The log of one partition. Call `start`, then `take`, then `propose` whenever `next_index` is not 0."""
 
     def __init__(self, config: SessionConfig, book: AddressBook, owner: LogOwner, own_address: Callable[[], str]) -> None:
-        self._config, self._owner, self._own_address = config, owner, own_address
+        self._config = config
+        self._owner = owner
+        self._own_address = own_address
         self._limits = config.limits
         self._links = StoreLinks(config, book, guarded(self._message), self._up, self._lost)
         self._register = RegisterClient(
@@ -262,7 +264,8 @@ class ReplicatedLog:
     async def confirm_epoch(self) -> None:
         """Ask the stores to confirm that this writer is still current, and raise `Unavailable` if they do not. Success means
         that no newer writer had committed a frame when this method was called."""
-        links, epoch = self._links.by_key, self.epoch
+        links = self._links.by_key
+        epoch = self.epoch
         keys = self._log.confirmers if self._log is not None else []
         if not keys or not all(key in links for key in keys):
             raise Unavailable(f"partition {self.partition} waits for {self.why_waiting() or 'a store'}")
@@ -364,7 +367,8 @@ class ReplicatedLog:
                 case _:
                     requests.run(effect)
         if attempt.log is not None and self._log is None:
-            self._log, self.epoch = attempt.log, attempt.epoch
+            self._log = attempt.log
+            self.epoch = attempt.epoch
             self.reached("tail")
         if self._log is not None:
             self.machines = self._log.machines
@@ -387,11 +391,13 @@ class ReplicatedLog:
 
     async def _tick(self, attempt: PartitionWriter) -> None:
         limits = self._limits
-        due, last_index = 0.0, 0
+        due = 0.0
+        last_index = 0
         while attempt is self._attempt:
             self._send_tick(attempt)
             self._note()
-            log, now = self._log, time.monotonic()
+            log = self._log
+            now = time.monotonic()
             if log is None:
                 await asyncio.sleep(limits.takeover_tick_ms / 1000)
                 continue
@@ -417,7 +423,8 @@ class ReplicatedLog:
         return not resting.done()
 
     def _end_rest(self) -> None:
-        resting, self._resting = self._resting, None
+        resting = self._resting
+        self._resting = None
         if resting is not None and self._attempt is not None:
             resting.set_result(None)
             self._send_tick(self._attempt)
@@ -430,7 +437,8 @@ class ReplicatedLog:
     def _warm_stores(self, log: LogWriter) -> list[str]:
         """Return the stores that must keep their index up to date, so that the next writer can query them without delay. Stores
         on two machines are chosen, because one machine may be lost together with this writer."""
-        links, first_on = self._links.by_key, dict[str, str]()
+        links = self._links.by_key
+        first_on: dict[str, str] = {}
         for key in log.whole:
             if key in links:
                 first_on.setdefault(links[key].machine, key)
@@ -438,7 +446,8 @@ class ReplicatedLog:
 
     async def _backfill_damage(self, store: str) -> None:
         """Backfill a store's corrupt frames from the other stores."""
-        requests, log = self._requests, self._log
+        requests = self._requests
+        log = self._log
         if requests is not None and log is not None:
             with contextlib.suppress(Unavailable, Refused, KeyError):
                 await requests.refill(store, 1, [key for key in self._links.by_key if key != store])
@@ -461,7 +470,8 @@ class ReplicatedLog:
         if message[0] == STORED and len(message) == 5:  # the hot path: `case [int(), …]` would take 2 µs more
             _, partition, epoch, index, crc = message
             if type(partition) is int and type(epoch) is int and type(index) is int and type(crc) is int:
-                log, attempt = self._log, self._attempt
+                log = self._log
+                attempt = self._attempt
                 if log is None or attempt is None or log.changing or not attempt.recovered:
                     self._feed(FramesStoredEvent(store, epoch, index, crc))
                 elif upto := log.stored(store, epoch, index, crc):

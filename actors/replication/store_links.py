@@ -40,8 +40,12 @@ class StoreLinks:
         on_lost: Callable[[str], None],
     ) -> None:
         """`on_up` and `on_lost` are each called once per connection. `on_lost` receives the store's key."""
-        self._config, self._book, self._trust = config, book, trust_of(config)
-        self._on_message, self._on_up, self._on_lost = on_message, on_up, on_lost
+        self._config = config
+        self._book = book
+        self._trust = trust_of(config)
+        self._on_message = on_message
+        self._on_up = on_up
+        self._on_lost = on_lost
         self.by_key: dict[str, Connection] = {}  # `by_key` and `keys` are read-only outside this class
         self.keys: dict[Connection, str] = {}
         self.last_lost: dict[str, str] = {}  # store name -> the store's key when its connection was last lost
@@ -99,7 +103,8 @@ class StoreLinks:
         return True
 
     async def _keep_connected(self, store: str) -> None:
-        limits, loop = self._config.limits, asyncio.get_running_loop()
+        limits = self._config.limits
+        loop = asyncio.get_running_loop()
         asking: asyncio.Task[None] | None = None
         asked_s = loop.time()
         while store in self._wanted:
@@ -107,7 +112,8 @@ class StoreLinks:
                 await self._look_up(store)
                 asked_s = loop.time()
             elif loop.time() - asked_s >= limits.store_ask_ray_ms / 1000 and (asking is None or asking.done()):
-                asking, asked_s = spawn(self._look_up(store), f"address of {store}"), loop.time()
+                asking = spawn(self._look_up(store), f"address of {store}")
+                asked_s = loop.time()
             if store not in self._addresses:
                 await asyncio.sleep(limits.store_find_ms / 1000)
                 continue
@@ -121,7 +127,8 @@ class StoreLinks:
             key = member.key
             self.by_key[key] = self._by_name[store] = connection
             self.keys[connection] = key
-            self._members[key], self._versions[store] = member, connection.version
+            self._members[key] = member
+            self._versions[store] = connection.version
             self._problems.pop(store, None)
             self._on_up(member)
             self._problems[store] = await lost

@@ -98,8 +98,12 @@ class StoreRequests:
     def __init__(
         self, order: WriterIdentity, limits: Limits, links: StoreLinks, register: RegisterClient, owner: RequestsOwner
     ) -> None:
-        self._order, self._attempt = order, order.attempt
-        self._limits, self._links, self._register, self._owner = limits, links, register, owner
+        self._order = order
+        self._attempt = order.attempt
+        self._limits = limits
+        self._links = links
+        self._register = register
+        self._owner = owner
         self.stuck = ""  # why backfill is blocked; empty if it is not
 
     def run(self, effect: Any) -> None:
@@ -131,7 +135,8 @@ class StoreRequests:
             self._notify(RecordReadEvent(found.version, record))
 
     async def _compare_and_set(self, wanted: WriteRecordEffect) -> None:
-        key, data = record_key(self._order.partition), encode_record(wanted.record)
+        key = record_key(self._order.partition)
+        data = encode_record(wanted.record)
         outcome = await self._register_response(lambda: self._register.compare_and_set(key, wanted.version, data))
         if outcome is not None:
             self._owner.reached("claimed")
@@ -209,18 +214,24 @@ class StoreRequests:
 
         Stops at a frame that no store can currently supply. Raises an error if the store is lost.
         """
-        partition, target, fetched = self._order.partition, self._links.by_key[store], dict[tuple[int, int], bytes]()
+        partition = self._order.partition
+        target = self._links.by_key[store]
+        fetched: dict[tuple[int, int], bytes] = {}
         sources = list(sources)
         base, index, crc = await target.request(MessageType.LACKS, partition)
-        clock, limits, are_small = asyncio.get_running_loop().time, self._limits, False
+        clock = asyncio.get_running_loop().time
+        limits = self._limits
+        are_small = False
         while index >= first > 0 and self._is_current():
-            began_s, committed = clock(), self._committed()
+            began_s = clock()
+            committed = self._committed()
             frame = fetched.pop((index, crc), None) or await self._fetch(index, crc, first, sources, fetched, are_small)
             frame = frame or await self._replaced(index, crc, store)
             if frame is None:
                 break
             self.stuck = ""
-            lacked, frames = (index, crc), self._with_predecessors(frame, fetched)
+            lacked = (index, crc)
+            frames = self._with_predecessors(frame, fetched)
             if not self._links.may_send(target, frames):
                 break
             writer = self._attempt.epoch, self._order.writer
@@ -245,7 +256,8 @@ class StoreRequests:
     def _with_predecessors(self, frame: bytes, fetched: dict[tuple[int, int], bytes]) -> list[bytes]:
         """Return `frame` and the fetched frames just before it, up to the size of one write. Sending them together lets the
         store sync once for all of them."""
-        frames, room = [frame], self._limits.frame_bytes_target - len(frame)
+        frames = [frame]
+        room = self._limits.frame_bytes_target - len(frame)
         while True:
             header = header_of(frames[-1], len(frames[-1]))
             below = fetched.get((header.index - 1, header.prev_crc))
@@ -276,7 +288,8 @@ class StoreRequests:
     async def _replaced(self, index: int, crc: int, store: str) -> bytes | None:
         """Build a placeholder for a frame that is lost on all stores. Return None if an unreachable store may still have the
         frame. Also return None if no store's index knows the frame's seqs: without them, a seq could be assigned twice."""
-        partition, log = self._order.partition, self._attempt.log
+        partition = self._order.partition
+        log = self._attempt.log
         if log is None:
             return None
         connected = {member.store for member in self._links.members}

@@ -40,10 +40,14 @@ class EventLog(RotatingFileHandler):
         self._kinds: dict[tuple[str, int], tuple[float, int]] = {}  # by call site: start of the current minute, event count
 
     def emit(self, record: logging.LogRecord) -> None:
-        kind, now_s, left_out = (record.pathname, record.lineno), monotonic(), 0
+        kind = (record.pathname, record.lineno)
+        now_s = monotonic()
+        left_out = 0
         began_s, count = self._kinds.get(kind, (now_s, 0))
         if now_s - began_s >= 60:
-            began_s, count, left_out = now_s, 0, count - LOG_REPEATS_MAX
+            left_out = count - LOG_REPEATS_MAX
+            began_s = now_s
+            count = 0
         self._kinds[kind] = began_s, count + 1
         if count >= LOG_REPEATS_MAX:
             return
@@ -64,11 +68,13 @@ class EventLog(RotatingFileHandler):
 
 def begin_logs(data: str, system: str, actor: str) -> None:
     """Route this process's output from the `trilogue` logger to the actor's event log."""
-    directory, logger = Path(data, "logs"), logging.getLogger("trilogue")
+    directory = Path(data, "logs")
+    logger = logging.getLogger("trilogue")
     with contextlib.suppress(OSError):
         directory.mkdir(mode=0o700, exist_ok=True)
     about.update(system=system, actor=actor)
-    logger.handlers, logger.propagate = [EventLog(directory, actor)], False
+    logger.handlers = [EventLog(directory, actor)]
+    logger.propagate = False
     logger.setLevel(logging.INFO)
 
 
@@ -89,7 +95,8 @@ def read_own_logs(after: str, level: int, last: int) -> list[Event]:
 
 def read_logs(directory: Path, after: str, level: int, last: int) -> list[Event]:
     """Return the newest `last` events, oldest first. Only events later than `after` and of at least `level` are included."""
-    events, last = list[Event](), min(last, LOG_EVENTS_MAX)
+    events: list[Event] = []
+    last = min(last, LOG_EVENTS_MAX)
     for path in directory.glob("*.jsonl*"):
         with contextlib.suppress(OSError):
             newer = takewhile(lambda event: event["time"] > after, _newest_first(path.read_bytes()))

@@ -32,7 +32,9 @@ BUSY_CORES = 0.1  # CPU use, in cores, above which a process is busy
 BUSY_WINDOW_S = 5.0  # interval over which CPU use is averaged
 REUSED_BUFFER_BYTES_MAX = 8 * 1024 * 1024
 FREE_HEAP_BYTES_MAX = 16 * 1024 * 1024  # Free memory at the top of a heap is returned to the kernel above this size.
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # These parameters are defined in glibc's malloc.h.
+# These parameters are defined in glibc's malloc.h.
+_M_TRIM_THRESHOLD = -1
+_M_MMAP_THRESHOLD = -3
 Arguments = TypeVarTuple("Arguments")
 
 

@@ -73,7 +73,8 @@ class Timer:
     __slots__ = ("_callback", "_handle", "_when")
 
     def __init__(self, callback: Callable[[], object]) -> None:
-        self._callback, self._when = callback, 0.0
+        self._callback = callback
+        self._when = 0.0
         self._handle: asyncio.TimerHandle | None = None
 
     def at(self, when: float) -> None:

@@ -50,8 +50,11 @@ class Lookups:
     def __init__(
         self, log: ReplicatedLog, limits: Limits, notify: Callable[[LookupResultEvent], None], now_us: Callable[[], int]
     ) -> None:
-        self._log, self._notify, self._now_us = log, notify, now_us
-        self._turn_states_max, self._wait_s = limits.turn_states_max, limits.states_wait_ms / 1000
+        self._log = log
+        self._notify = notify
+        self._now_us = now_us
+        self._turn_states_max = limits.turn_states_max
+        self._wait_s = limits.states_wait_ms / 1000
         self._last: asyncio.Task[None] | None = None
 
     def look_up(self, order: LookupEffect, names: UncachedNames) -> None:
@@ -85,7 +88,8 @@ class Lookups:
 
     async def _ask_for_all(self, upto: int, asked: list[SessionStateQuery]) -> dict[str, StoredSessionState]:
         """Return the states of these sessions. The result is partial if the stores stop responding."""
-        found, clock = dict[str, StoredSessionState](), asyncio.get_running_loop().time
+        found: dict[str, StoredSessionState] = {}
+        clock = asyncio.get_running_loop().time
         with contextlib.suppress(Unavailable):
             while asked:
                 _, covered, states, _ = await retry_until(clock() + self._wait_s, partial(_ask, self._log, upto, asked))

@@ -78,7 +78,8 @@ class Retention:
         """Apply new retention settings."""
         policy = RetentionPolicy(rules_of(config.keep_rules), config.keep_s, config.keep_bytes)
         if policy != self._policy:
-            self._policy, self._logged = policy, ()
+            self._policy = policy
+            self._logged = ()
 
     @property
     def keeps_all(self) -> bool:
@@ -112,13 +113,16 @@ class Retention:
 
     async def _watermarks(self, policy: RetentionPolicy) -> tuple[list[ExpiryRule], tuple[ExpiryRule, ...]]:
         """Return the user's rules with their current watermarks, and the full list of rules for the next `Expiry` record."""
-        committed, own = self._log.committed, list[ExpiryRule]()
+        committed = self._log.committed
+        own: list[ExpiryRule] = []
         for rule in policy.rules:
             own.append(ExpiryRule(rule.pattern, 0, rule.last))
             if not rule.is_forever:
                 upto = await self._last_expired(committed, self._limits_of(rule), expiry_rules(0, 0, own)[:-1])
                 own[-1] = own[-1]._replace(upto=upto)
-        rules, upto, results_upto = expiry_rules(0, 0, own), 0, 0
+        rules = expiry_rules(0, 0, own)
+        upto = 0
+        results_upto = 0
         if policy.keep_s or policy.keep_bytes:
             upto = await self._last_expired(committed, self._limits_of_others(policy), rules)
         if upto:

@@ -81,7 +81,10 @@ class Acceptor:
         self, path: Path, database: sqlite3.Connection, acceptor: str, voter_sets: KnownVoterSets, limits: Limits
     ) -> None:
         self.id = acceptor
-        self._path, self._database, self._voter_sets, self._limits = path, database, voter_sets, limits
+        self._path = path
+        self._database = database
+        self._voter_sets = voter_sets
+        self._limits = limits
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="acceptor")
         self._waiting: list[tuple[_Work, asyncio.Future[Any]]] = []
         self._busy = False
@@ -184,10 +187,14 @@ class Acceptor:
                 voter_set = voter_set_from(number, acceptors)
                 return lambda: self._found(voter_set)
             case [MessageType.PREPARE, asked, name, n, proposer]:
-                number, key, ballot = check_number(asked), check_key(name), ballot_from([n, proposer])
+                number = check_number(asked)
+                key = check_key(name)
+                ballot = ballot_from([n, proposer])
                 return lambda: self._prepare(number, key, ballot)
             case [MessageType.ACCEPT, asked, name, n, proposer, fields]:
-                number, key, ballot = check_number(asked), check_key(name), ballot_from([n, proposer])
+                number = check_number(asked)
+                key = check_key(name)
+                ballot = ballot_from([n, proposer])
                 value = value_from(fields, data_bytes_max)
                 return lambda: self._accept(number, key, ballot, value)
         raise ProtocolError(f"an acceptor knows no request {message_type} of this shape")
@@ -206,7 +213,8 @@ class Acceptor:
         """Run all queued requests in one transaction, and repeat until the queue is empty."""
         try:
             while self._waiting:
-                jobs, self._waiting = self._waiting, []
+                jobs = self._waiting
+                self._waiting = []
                 results: list[Any] = [self._over for _ in jobs]
                 if self._over is None:
                     works = [work for work, _ in jobs]

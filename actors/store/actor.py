@@ -456,8 +456,12 @@ class StoreActor:
     def _flush_now(self) -> None:
         """Write all pending entries with one write and one `fdatasync`, then send the responses."""
         self._flush_is_due = False
-        buffers, writes, responses = self._buffers, self._writes, self._tells
-        self._buffers, self._writes, self._tells = [], [], []
+        buffers = self._buffers
+        writes = self._writes
+        responses = self._tells
+        self._buffers = []
+        self._writes = []
+        self._tells = []
         journal = self._journal
         assert journal is not None
         began_s = monotonic()

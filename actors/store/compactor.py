@@ -70,10 +70,14 @@ class Compactor:
         """`compacted` is called with the number of each compacted segment. `found_bad` is called with (partition, index,
         reason) for each damaged frame."""
         self.segments_compacted = 0
-        self._journal, self._held, self._places, self._indexes = journal, held, held.places, indexes
+        self._journal = journal
+        self._held = held
+        self._places = held.places
+        self._indexes = indexes
         self._key_honoured_us = limits.key_honoured_ms * 1000
         self._sizes: dict[int, int] = {}  # Caches the sizes of closed segments.
-        self._compacted, self._found_bad = compacted, found_bad
+        self._compacted = compacted
+        self._found_bad = found_bad
         self.damaged = {damage.segment for damage in journal.damage}
         """The segments that contain unreadable data. Any thread may add to this set."""
         # `_counted` maps a partition to the (frame index, watermarks) up to which its trims were counted.
@@ -84,7 +88,8 @@ class Compactor:
         self._jobs_done = 0
         self._noted: tuple[int, int] | None = None  # (jobs done, newest index segment) when the counts were last saved
         self._job: Generator[None] | None = None
-        self._erase_every_s, self._erase_at_s = limits.erase_every_ms / 1000, 0.0
+        self._erase_every_s = limits.erase_every_ms / 1000
+        self._erase_at_s = 0.0
         self._erasing: set[int] = set()  # The segments that are now being compacted to remove erased bodies (rule 4).
 
     @property
@@ -296,7 +301,8 @@ class Compactor:
         if damaged and all(map(self._held.is_whole, self._held.partitions())):
             return min(damaged)
         if (waiting := self.to_erase()) and monotonic() >= self._erase_at_s:
-            self._erasing, self._erase_at_s = waiting, monotonic() + self._erase_every_s
+            self._erasing = waiting
+            self._erase_at_s = monotonic() + self._erase_every_s
         if ready := self._erasing.intersection(closed):
             return min(ready)
         counts = ((one, gone % HAS_ERASED) for one, gone in self._gone_bytes.items() if one in closed)
@@ -321,7 +327,8 @@ class Compactor:
         self._erasing = self._erasing - {segment}
 
     def _rewrite(self, segment: int, gone_bytes: int) -> Generator[None]:
-        journal, erases = self._journal, bool(gone_bytes & HAS_ERASED)
+        journal = self._journal
+        erases = bool(gone_bytes & HAS_ERASED)
         compaction = journal.compaction(segment, self._left_of(erases), self._is_record_at)
         moves = compaction.moves
         try:
@@ -389,7 +396,8 @@ class Compactor:
         gone: dict[int, Callable[[int, list[Any]], bool]] = {}
 
         def left_of(partition: int, frame_index: int, location: Position, frame: bytes) -> bytes:
-            index, is_held = self._indexes.indexes.get(partition), self._is_record_at(partition, frame_index, location)
+            index = self._indexes.indexes.get(partition)
+            is_held = self._is_record_at(partition, frame_index, location)
             if index is None or not (is_held or erases):
                 return frame
             if frame_index > min(index.upto, self._held.committed_upto(partition)):
@@ -398,7 +406,8 @@ class Compactor:
                 return frame
             if partition not in gone:
                 gone[partition] = index.gone()
-            is_gone, recent = gone[partition], index.recent
+            is_gone = gone[partition]
+            recent = index.recent
             keys_from_us = expiry_cutoff_us(recent.jumps, recent.last_stored_at_us, wall_us(), self._key_honoured_us)
             erased = index.erased_or_deleted if erases else index.erased
             return compact_frame(frame, lambda item: is_held and is_gone(frame_index, item), keys_from_us, erased)

@@ -90,7 +90,8 @@ class StoreContents:
             if isinstance(entry, FrameUnreadable):
                 state.partition(partition).bad.add(entry.header.index)
         elif isinstance(entry, FramesFound):
-            partition, first = entry.partition, entry.first
+            partition = entry.partition
+            first = entry.first
             state.partition(partition).take_run(first, entry.prev_crc, entry.committed_upto, entry.epochs, entry.crcs)
             self._positions_of(partition).take_run(first, entry.segment, entry.offsets, entry.sizes)
         elif isinstance(entry, FrameFilled):
@@ -98,14 +99,16 @@ class StoreContents:
             state.replay_fill(entry.header)
             self._fill(partition, entry.header.index, entry.position, state.partition(partition).base)
         elif isinstance(entry, FramesFilled):
-            run, held = entry.frames, state.partition(entry.frames.partition)
+            run = entry.frames
+            held = state.partition(entry.frames.partition)
             held.fill_run(run.first, run.prev_crc, run.committed_upto, run.epochs, run.crcs)
             self._positions_of(run.partition).fill_run(run.segment, run.offsets, run.sizes, held.base)
             self._note_filled(run.partition, run.segment)
         elif isinstance(entry, FenceRecord):
             state.replay_fence(entry.partition, Fence(entry.epoch, entry.writer, entry.address))
         elif isinstance(entry, JoinRecord):
-            partition, fence = entry.partition, Fence(entry.epoch, entry.writer, entry.address)
+            partition = entry.partition
+            fence = Fence(entry.epoch, entry.writer, entry.address)
             kept = state.replay_join(partition, fence, entry.number, entry.first, entry.prev_crc, entry.intervals)
             if kept is not None:
                 self._positions_of(partition).join(entry.first, kept, state.partition(partition).base)

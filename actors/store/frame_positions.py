@@ -79,7 +79,8 @@ class PackedPositions:
     def move(self, at: int, was: int, now: int, size: int) -> None:
         """Set the packed position and size of entry `at`, provided that its position is still `was`."""
         if self._where[at] == was:
-            self._where[at], self._sizes[at] = now, size
+            self._where[at] = now
+            self._sizes[at] = size
 
     def move_row(self, at: int, frames: MovedFrames) -> bool:
         """Apply the new positions of consecutive frames, starting at entry `at`.
@@ -107,7 +108,8 @@ class PackedPositions:
         """Replace the position of entry `at`."""
         segment, offset, size = position
         self._check(segment, offset, size)
-        self._where[at], self._sizes[at] = segment << _OFFSET_BITS | offset // ALIGNMENT, size // ALIGNMENT
+        self._where[at] = segment << _OFFSET_BITS | offset // ALIGNMENT
+        self._sizes[at] = size // ALIGNMENT
 
     def _check(self, segment: int, offset: int, size: int) -> None:
         """Report an invariant violation if the position does not fit the packed representation."""
@@ -194,7 +196,8 @@ class FramePositions:
                     held[0].move(held[1], was, now, size)
 
     def _held(self, index: int) -> tuple[PackedPositions, int] | None:
-        first, places = self.base, self._chain
+        first = self.base
+        places = self._chain
         if index < first:
             at = bisect_right(self._older, index, key=lambda piece: piece[0]) - 1
             if at < 0:
@@ -295,7 +298,9 @@ class FramePositions:
                 if at <= start < at + len(places)
             ]
             require([(at, at + len(places) - 1) for at, places in self._older] == kept, "the kept frames have no positions")
-            self.base, self._chain, self.last_index = first, PackedPositions(), first - 1
+            self.base = first
+            self._chain = PackedPositions()
+            self.last_index = first - 1
             self._settle(base)
 
     def fill(self, index: int, position: Position, base: int) -> None:
@@ -334,7 +339,8 @@ class FramePositions:
         """Merge the frame range `_older[at]` with the following range if the two are adjacent."""
         if at + 1 == len(self._older):
             return
-        (first, places), (behind_first, behind) = self._older[at], self._older[at + 1]
+        first, places = self._older[at]
+        behind_first, behind = self._older[at + 1]
         if first + len(places) != behind_first:
             return
         if len(places) < len(behind):
@@ -351,6 +357,7 @@ class FramePositions:
             require(first + len(places) == self.base, "frames below {} have no positions", self.base)
             if first < base:
                 self._older.append((first, places.part(0, base - first)))
-                first, places = base, places.part(base - first, len(places))
+                places = places.part(base - first, len(places))
+                first = base
             self._chain.put_before(places)
             self.base = first

@@ -68,10 +68,13 @@ class PatternScan:
     def __init__(
         self, index: PartitionIndex, read: ReadRecord, query: PageQuery, baseline: Sequence[int], has_time: Callable[[], bool]
     ) -> None:
-        self._index, self._read, self._query = index, read, query
+        self._index = index
+        self._read = read
+        self._query = query
         self._builder = PageBuilder(query, has_time)
         self._baseline_frame = baseline[0] if baseline else 0
-        self._removed, self._first_available = cache(index.removed), cache(index.first_available)
+        self._removed = cache(index.removed)
+        self._first_available = cache(index.first_available)
         self._removed_at_baseline = cache(partial(index.removed, watermarks=_watermarks_at(baseline, index.watermarks)))
         self._last_edited = cache(index.last_edited)
 
@@ -93,7 +96,8 @@ class PatternScan:
         return (run,)
 
     def _revised(self, frame: int, run: Run | TrimmedRun, skip: int) -> Iterable[Run | Gap | int]:
-        session, first = run.session, run.first_seq + skip
+        session = run.session
+        first = run.first_seq + skip
         end = run.first_seq + (run.messages if isinstance(run, TrimmedRun) else len(run.bodies))
 
         def first_kept(before: int, floor: int) -> int:

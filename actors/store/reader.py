@@ -151,7 +151,8 @@ class StoreReader:
             case MessageType.OUTLINE, [int(partition), int(index), int(crc)]:
                 return lambda: self._outline(partition, index, crc)
             case MessageType.STATES, [int(partition), int(upto), list(asked)]:
-                sessions, senders_max = list(map(_parse_state_query, asked)), self._limits.senders_answered_max
+                sessions = list(map(_parse_state_query, asked))
+                senders_max = self._limits.senders_answered_max
                 page_bytes = self._limits.history_bytes_max
                 return lambda: self._ask(
                     partition, upto, lambda index, _: index.states(_within_time_slice(sessions), senders_max, page_bytes)
@@ -170,7 +171,8 @@ class StoreReader:
             ):
                 return lambda: self._ask(partition, upto, lambda index, _: self._old(index, upto, before_us, size, shape))
             case MessageType.RECORDS, [int(partition), int(upto), list(asked)]:
-                pieces, page_bytes = [*map(HistoryRange.of, asked)], self._limits.history_bytes_max
+                pieces = [*map(HistoryRange.of, asked)]
+                page_bytes = self._limits.history_bytes_max
                 return lambda: self._ask(
                     partition, upto, lambda index, read: index.records(pieces, _size_and_time_limit(page_bytes), read)
                 )
@@ -180,7 +182,8 @@ class StoreReader:
                     partition, upto, lambda index, _: index.sessions(above, most, _size_and_time_limit(most))
                 )
             case MessageType.EDITS, [int(partition), int(upto), str(session), int(revision), int() | None as frame]:
-                place, page_bytes = (session, min(revision, SEQ_END)), self._limits.page_bytes_max
+                place = (session, min(revision, SEQ_END))
+                page_bytes = self._limits.page_bytes_max
                 return lambda: self._ask(
                     partition, upto, lambda index, read: index.edits(place, frame, _size_and_time_limit(page_bytes), read)
                 )
@@ -217,15 +220,21 @@ class StoreReader:
 
     def keep_warm(self, partition: int, warm: bool) -> None:
         """Record whether this store is the first that the partition's next writer would query (rule 4)."""
-        (self._warm.add if warm else self._warm.discard)(partition)
+        if warm:
+            self._warm.add(partition)
+        else:
+            self._warm.discard(partition)
 
     async def keep_up(self) -> None:
         """Run background work in an endless loop to keep the indexes up to date (rule 4)."""
-        clock, pacing = asyncio.get_running_loop().time, Pacing()
-        syncs, wrote_at = self._journal.fdatasyncs, clock()
+        clock = asyncio.get_running_loop().time
+        pacing = Pacing()
+        syncs = self._journal.fdatasyncs
+        wrote_at = clock()
         while True:
             if self._journal.fdatasyncs != syncs:
-                syncs, wrote_at = self._journal.fdatasyncs, clock()
+                syncs = self._journal.fdatasyncs
+                wrote_at = clock()
             quiet_s = clock() - wrote_at
             busy = quiet_s < QUIET_S
             done = await self.answer(partial(self.work_slice, busy=busy, rest=quiet_s >= REST_S))
@@ -264,13 +273,15 @@ class StoreReader:
 
     def _indexing_order(self, *, busy: bool) -> list[int]:
         """Return the partitions to index: first those that a request is waiting for, then the least recently indexed."""
-        asked, warm = self._awaited, self._warm
+        asked = self._awaited
+        warm = self._warm
         due = [p for p in list(self._places) if not busy or p in warm or p in asked or self._lags(p)]
         return sorted(due, key=lambda partition: (partition not in asked, self._turns.get(partition, 0)))
 
     def _invalidate_summary(self, number: int) -> None:
         if number <= self._summarised:
-            self._summarised, self._summary = number - 1, None
+            self._summarised = number - 1
+            self._summary = None
 
     def _summarise(self, deadline: float) -> bool:
         """Summarise closed segments until the deadline. Return True if more work remains."""
@@ -357,7 +368,8 @@ class StoreReader:
 
     def _scan(self, query: PageQuery, last: int, baseline: list[int], index: PartitionIndex, read: ReadRecord) -> list[Any]:
         """Build the SCAN response."""
-        partition, deadline = index.partition, monotonic() + STATES_SLICE_S
+        partition = index.partition
+        deadline = monotonic() + STATES_SLICE_S
         if partition not in self._places:
             return [[], query.position]
         ahead = ReadAhead(self._journal, self._places[partition], last)
@@ -370,7 +382,8 @@ class StoreReader:
         `shape` identifies the retention rule. If `shape` is empty, the writer will trim all sessions up to the result (a FLOOR
         record). That would delete handlers' states, so a partition that holds any gets its current watermark back.
         """
-        partition, floor = index.partition, index.watermarks.upto_of(shape)
+        partition = index.partition
+        floor = index.watermarks.upto_of(shape)
         if not shape and (partition in self._protected or index.has_internal_sessions()):
             if partition not in self._protected:
                 logger.warning("retention in partition %d waits until its SessionActor is upgraded, to keep states", partition)
@@ -380,7 +393,8 @@ class StoreReader:
             return floor
         expired = self._expired.get((partition, len(shape)))
         if expired is None:
-            places, frame_bytes_max = self._places[partition], self._limits.frame_bytes_max
+            places = self._places[partition]
+            frame_bytes_max = self._limits.frame_bytes_max
             expired = RetentionSearch(places, partial(self._frame, partition), frame_bytes_max)
             self._expired[partition, len(shape)] = expired
         return expired.upto(floor, upto, before_us, bytes_max, monotonic() + OLD_SLICE_S)
@@ -439,7 +453,8 @@ class ReadAhead:
 
     def __init__(self, journal: Journal, places: FramePositions, upto: int = 0) -> None:
         self.upto = upto  # The last frame that may be read.
-        self._journal, self._places = journal, places
+        self._journal = journal
+        self._places = places
         self._frames: dict[int, bytes] = {}
         self._read_upto = 0
 

@@ -23,7 +23,9 @@ class RetentionSearch:
     """Finds the frames of one partition that exceed the retention limits."""
 
     def __init__(self, places: FramePositions, read_frame: ReadFrame, frame_bytes_max: int) -> None:
-        self._places, self._frame, self._frame_bytes_max = places, read_frame, frame_bytes_max
+        self._places = places
+        self._frame = read_frame
+        self._frame_bytes_max = frame_bytes_max
         self._nothing = 0, 0  # (a, b): frames a + 1 to b are known to have no messages.
 
     def upto(self, floor: int, upto: int, before_us: int, bytes_max: int, deadline: float) -> int:
@@ -51,7 +53,8 @@ class RetentionSearch:
     def _last_with_messages(self, old: int, floor: int, deadline: float) -> int:
         behind, upto = self._nothing
         top = upto if behind < old <= upto else old
-        at, found = old, False
+        at = old
+        found = False
         while at > floor and not found:
             if behind < at <= upto:
                 at = behind

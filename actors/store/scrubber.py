@@ -57,7 +57,8 @@ class FramesOnDisk:
 
     def stored(self, partition: int, frame_index: int) -> ScrubTarget | None:
         """Return the committed frame at `frame_index`, or None."""
-        state, places = self._states.get(partition), self._places.get(partition)
+        state = self._states.get(partition)
+        places = self._places.get(partition)
         if state is None or places is None or not state.base <= frame_index <= state.committed_upto:
             return None
         crc, position = state.crc_at(frame_index), places.at(frame_index)
@@ -78,7 +79,8 @@ class Round:
         self._frames = frames
         self._bytes_per_s = limits.scrub_bytes_per_s
         self._round_s = limits.scrub_round_ms / 1000
-        self._partition, self._frame_index = -1, 0
+        self._partition = -1
+        self._frame_index = 0
         self._began_s: float | None = None
         self._due_s = 0.0
 
@@ -108,7 +110,9 @@ class Round:
         if self._partition >= 0:
             self.finished += 1
         self._due_s = max(self._began_s + self._round_s, now_s + cost / self._bytes_per_s)
-        self._partition, self._frame_index, self._began_s = -1, 0, None
+        self._partition = -1
+        self._frame_index = 0
+        self._began_s = None
         return taken
 
     def _next(self) -> ScrubTarget | None:
@@ -117,7 +121,8 @@ class Round:
                 after = self._frame_index if partition == self._partition else 0
                 target = self._frames.following(partition, after)
                 if target is not None:
-                    self._partition, self._frame_index = partition, target.key.frame_index
+                    self._partition = partition
+                    self._frame_index = target.key.frame_index
                     return target
         return None
 

@@ -52,7 +52,9 @@ class FilesMedium:
         self.capacity = 0
         self.next_incarnation = 0  # This backend never reports data loss, because the startup scan detects it in the files.
         self.is_remote = False
-        self._segment, self._fd, self._path = 0, -1, directory
+        self._segment = 0
+        self._fd = -1
+        self._path = directory
         self._kept: dict[int, tuple[int, Path]] = {}  # segment -> (descriptor, path), in order of opening
         self._kept_lock = threading.Lock()
 
@@ -151,7 +153,8 @@ class FilesMedium:
     def resume(self, segment: int, end: int, *, cut: bool) -> None:
         """Truncate the file if `cut` is set, and preallocate space up to the full segment size."""
         self.close()
-        self._segment, self._path = segment, segment_path(self.directory, segment)
+        self._segment = segment
+        self._path = segment_path(self.directory, segment)
         self._fd = os.open(self._path, os.O_RDWR)
         self.capacity = os.fstat(self._fd).st_size
         if cut:
@@ -224,7 +227,10 @@ class FilesMedium:
             os.close(fd)
             raise JournalBroken(f"{what}: {error.strerror}; {_ENDS}") from error
         self._close_last()
-        self._segment, self._fd, self._path, self.capacity = segment, fd, path, capacity
+        self._segment = segment
+        self._fd = fd
+        self._path = path
+        self.capacity = capacity
 
     def draft(self, segment: int) -> FileDraft:
         """Start a new version of the segment in a temporary file."""
@@ -248,7 +254,8 @@ class FilesMedium:
     def _close_last(self) -> None:
         if self._fd >= 0:
             os.close(self._fd)
-            self._fd, self._segment = -1, 0
+            self._fd = -1
+            self._segment = 0
 
 
 class FileDraft:
@@ -256,7 +263,8 @@ class FileDraft:
 
     def __init__(self, directory: Path, segment: int, replaced: Callable[[], None]) -> None:
         """`replaced` is called after the rename to close the old file's descriptors, so that its disk space is freed."""
-        self._directory, self._replaced = directory, replaced
+        self._directory = directory
+        self._replaced = replaced
         self._path = segment_path(directory, segment)
         self._temporary = self._path.with_name(self._path.name + ".tmp")
         self._file = self._temporary.open("w+b")

@@ -12,7 +12,9 @@ class MemoryDraft:
     """A new version of a closed segment, buffered in memory. The `replace` callback stores it atomically."""
 
     def __init__(self, source: Source, segment: int, replace: Callable[[int, bytearray], None]) -> None:
-        self._source, self._segment, self._replace = source, segment, replace
+        self._source = source
+        self._segment = segment
+        self._replace = replace
         self._data = bytearray()
 
     def write(self, data: bytes) -> None:

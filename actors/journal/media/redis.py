@@ -191,8 +191,10 @@ class RedisMedium:
         self.capacity = 0
         self.next_incarnation = 0
         self.is_remote = True
-        self._address, self._timeout_ms = address, limits.redis_timeout_ms
-        self._owner, self._jump = owner, jump
+        self._address = address
+        self._timeout_ms = limits.redis_timeout_ms
+        self._owner = owner
+        self._jump = jump
         self._key = store_key(cluster, name)
         self._identity: Identity | None = None  # After a possible data loss, None until the incarnation has been raised.
         self._segment = self._changes = 0
@@ -234,7 +236,8 @@ class RedisMedium:
         if response != 1:
             raise ServerUnusable(f"{self.name}: {_text(response)}: wait, or stop the other process")
         changes, segments = self._reads.ask("HMGET", self._key, "changes", "segments")
-        self._changes, self._segment = int(changes), int(segments)
+        self._changes = int(changes)
+        self._segment = int(segments)
         self._identity = known if not self.next_incarnation else None
 
     def _compare(self, known: Identity, owner: str, changes: int) -> None:
@@ -257,7 +260,8 @@ class RedisMedium:
     def write_identity(self, identity: Identity) -> None:
         """Replace the store's identity on the Redis server, and then in the local `witness.json`."""
         self._change(IDENTIFY, "", encode_identity(identity))
-        self._store, self._identity = identity.store, identity
+        self._store = identity.store
+        self._identity = identity
         self._write_witness(self._known())
 
     def _write_witness(self, witness: Witness) -> None:
@@ -320,7 +324,8 @@ class RedisMedium:
             self._change(APPEND, key, self._changes, offset, changes, segment, b"".join(buffers))
             self._changes = changes
             if segment != self._segment:
-                self._segment, self.capacity = segment, max(self.segment_bytes, total + following)
+                self._segment = segment
+                self.capacity = max(self.segment_bytes, total + following)
 
     def _change(self, script: str, segment_key: str, *arguments: Word) -> None:
         """Run a script on the append connection. Raises `JournalFull` or `JournalBroken`."""
@@ -521,7 +526,8 @@ class UnusableStoreWatcher:
     ) -> None:
         witness = read_witness(directory)
         self._known = witness.nodes if witness is not None else ()
-        self._key, self._name = store_key(cluster, name), name
+        self._key = store_key(cluster, name)
+        self._name = name
         self._reach = address, credentials, self._key.encode(), limits.redis_timeout_ms
         self._server: CheckedRedisServer | None = None
         self._seen: Any = None
@@ -564,7 +570,8 @@ def remove_store(address: RedisAddress, credentials: Credentials, cluster: str, 
     """
     key = store_key(cluster, name)
     link = CheckedRedisServer.reach(address, credentials, key.encode(), DEFAULT_LIMITS.redis_timeout_ms).link
-    removed, cursor = 0, b"0"
+    removed = 0
+    cursor = b"0"
     try:
         while True:
             response = link.ask("SCAN", cursor, "MATCH", f"{key}*", "COUNT", KEYS_AT_ONCE)

@@ -78,7 +78,8 @@ class RedisConnection:
         }
         if place.tls:
             options |= {**_authority(place.ca_file), "ssl_cert_reqs": "required", "ssl_check_hostname": True}
-        self._connection: Any = (SSLConnection if place.tls else Connection)(**options)
+        connection_class = SSLConnection if place.tls else Connection
+        self._connection: Any = connection_class(**options)
         self._open = False
 
     def ask(self, *command: Word) -> Any:
@@ -111,7 +112,8 @@ class RedisConnection:
                 return RedisErrorReply("LOADING", _line(error))
             raise
         except exceptions.ResponseError as error:
-            code, line = _code(error), self._without_secrets(_line(error))
+            code = _code(error)
+            line = self._without_secrets(_line(error))
             return RedisErrorReply(code, f"{code} {line}" if code in ("MOVED", "ASK") else line)
 
     def _without_secrets(self, text: str) -> str:
@@ -173,7 +175,9 @@ class CheckedRedisServer:
     """
 
     def __init__(self, link: RedisConnection, promise: RedisServerInfo, nodes: Sequence[RedisClusterNode]) -> None:
-        self.link, self.promise, self.nodes = link, promise, tuple(nodes)
+        self.link = link
+        self.promise = promise
+        self.nodes = tuple(nodes)
 
     @classmethod
     def reach(
@@ -336,7 +340,8 @@ def sync_problem(response: object) -> str:
     """Given the response to `GET_SYNC_SETTINGS`, return the setting to fix, or "" if the server syncs before responding."""
     words = [word.decode(errors="replace") for word in response] if isinstance(response, list) else []
     settings = dict(zip(words[::2], words[1::2], strict=False))
-    fsync, skips = settings.get("appendfsync"), settings.get("no-appendfsync-on-rewrite")
+    fsync = settings.get("appendfsync")
+    skips = settings.get("no-appendfsync-on-rewrite")
     if fsync is None or skips is None:
         return "it does not show how it syncs: allow this user `CONFIG GET`"
     if fsync == "everysec":

@@ -152,7 +152,8 @@ class _SubscriptionPosition:
     __slots__ = ("at", "over", "reserved_bytes", "reserved_messages", "session", "subscription", "waits")
 
     def __init__(self, subscription: _Subscription, session: str, after: int) -> None:
-        self.subscription, self.session = subscription, session
+        self.subscription = subscription
+        self.session = session
         self.at = after  # the last seq that was sent
         self.waits = False  # True while a page read for this position is in flight or queued.
         self.over = False
@@ -163,7 +164,8 @@ class _Subscription:
     __slots__ = ("behind", "messages", "number", "pages", "positions", "size_bytes", "source")
 
     def __init__(self, source: Source, number: int) -> None:
-        self.source, self.number = source, number
+        self.source = source
+        self.number = number
         self.messages = self.size_bytes = 0  # the remaining credit
         self.pages = 0  # the number of page reads in flight
         self.positions: dict[str, _SubscriptionPosition] = {}
@@ -174,7 +176,8 @@ class PartitionSubscriptions:
     """All subscriptions of one partition."""
 
     def __init__(self, page_messages_max: int, page_bytes_max: int, credit_bytes_max: int) -> None:
-        self._page_messages_max, self._page_bytes_max = page_messages_max, page_bytes_max
+        self._page_messages_max = page_messages_max
+        self._page_bytes_max = page_bytes_max
         self._credit_bytes_max = credit_bytes_max  # Applies to each subscription, and so limits the size of a `Deliver`.
         self._all: dict[Source, dict[int, _Subscription]] = {}
         self._counts: dict[Source, int] = {}  # the number of sessions that each connection subscribes to
@@ -292,7 +295,9 @@ class PartitionSubscriptions:
         """Deliver newly committed runs to up-to-date subscriptions. This is the fan-out hot path, at 0.2 µs per reader."""
         first_seq = runs[0].first_seq
         last_seq = runs[-1].first_seq + len(runs[-1].bodies) - 1
-        count, size, blocked = last_seq - first_seq + 1, sum(map(cost_bytes, runs)), self._blocked
+        count = last_seq - first_seq + 1
+        size = sum(map(cost_bytes, runs))
+        blocked = self._blocked
         groups: dict[Source, list[int]] = {}
         slow: list[_Subscription] = []
         for position in self._by_session.get(runs[0].session, {}).values():

@@ -101,7 +101,8 @@ class Feeds:
 
     def __init__(self, partition: int, limits: Limits) -> None:
         self.groups: dict[str, dict[Hashable, _Follower]] = {}
-        self._partition, self._limits = partition, limits
+        self._partition = partition
+        self._limits = limits
         self.is_kept = False  # whether any worker or pattern reader uses the feed
         self._commits: deque[_Commit] = deque()
         self._bytes = 0
@@ -116,12 +117,15 @@ class Feeds:
         self._keep(committed)
         followers = self.groups.setdefault(slot.group, {})
         one = followers.get(source) or followers.setdefault(source, _Follower(source, slot, committed))
-        one.request, one.above, one.since_ms = request, above, now_ms
+        one.request = request
+        one.above = above
+        one.since_ms = now_ms
         return self._answers(followers, now_ms)
 
     def committed(self, upto: int, runs: Iterable[Sequence[Any]], now_ms: int) -> list[FeedResponse]:
         """Add newly committed runs from the frames up to `upto`. Call this only while the feed is in use (`is_kept`)."""
-        after, self._committed = self._committed, upto
+        after = self._committed
+        self._committed = upto
         if not (new_runs := in_feed(runs)):
             return []
         if now_ms < self._followed_until_ms:
@@ -129,7 +133,8 @@ class Feeds:
             pages = [chunk.runs for chunk in chunks]
             size_bytes = sum([len(chunk.runs) + len(chunk.sessions) + 2 * PAGE_OVERHEAD_BYTES for chunk in chunks])
         else:
-            chunks, pages = [], [pack_records(new_runs)]
+            chunks = []
+            pages = [pack_records(new_runs)]
             size_bytes = len(pages[0]) + PAGE_OVERHEAD_BYTES
         self._commits.append(_Commit(after, upto, pages, chunks, size_bytes))
         self._bytes += size_bytes
@@ -156,7 +161,8 @@ class Feeds:
         """
         self._keep(committed)
         self._followed_until_ms = now_ms + 2 * self._limits.feed_wait_ms
-        above, room = builder.position.frame, self._limits.history_bytes_max
+        above = builder.position.frame
+        room = self._limits.history_bytes_max
         commits = [*islice(takewhile(lambda one: one.upto > above, reversed(self._commits)), COMMITS_BEHIND_MAX + 1)]
         if above < self._dropped or len(commits) > COMMITS_BEHIND_MAX:
             return False
@@ -179,7 +185,8 @@ class Feeds:
     def tick(self, now_ms: int) -> list[FeedResponse]:
         """Return the responses that are due at `now_ms`, and release the feed if nobody uses it any more."""
         if not self.groups and now_ms >= self._followed_until_ms:
-            self.is_kept, self._bytes = False, 0
+            self.is_kept = False
+            self._bytes = 0
             self._commits.clear()
         return [fed for followers in self.groups.values() for fed in self._answers(followers, now_ms)]
 
@@ -197,7 +204,8 @@ class Feeds:
 
     def _keep(self, committed: int) -> None:
         if not self.is_kept:
-            self.is_kept, self._dropped = True, committed
+            self.is_kept = True
+            self._dropped = committed
         self._committed = committed
 
     def _answers(self, followers: dict[Hashable, _Follower], now_ms: int) -> list[FeedResponse]:
@@ -213,12 +221,16 @@ class Feeds:
             if has_update or is_on != one.is_on or one.ends or now_ms - one.since_ms >= self._limits.feed_wait_ms:
                 turn = FeedOwnership.ON if is_on else FeedOwnership.END if one.ends else FeedOwnership.OFF
                 answers.append(FeedResponse(one.source, one.request, turn, upto, pages))
-                one.request, one.since_ms, one.is_on, one.has_lost = None, now_ms, is_on, False
+                one.request = None
+                one.since_ms = now_ms
+                one.is_on = is_on
+                one.has_lost = False
         return answers
 
     def _first(self, followers: list[_Follower], now_ms: int) -> _Follower:
         """Return the worker that should own the partition (rules 1 and 2)."""
-        silent_ms, partition = now_ms - self._limits.feed_silent_ms, self._partition
+        silent_ms = now_ms - self._limits.feed_silent_ms
+        partition = self._partition
         ranks = [
             (one.ends or (one.request is None and one.since_ms <= silent_ms), (one.slot.place - partition) % one.slot.places)
             for one in followers
@@ -231,13 +243,15 @@ class Feeds:
 
     def _above(self, one: _Follower) -> tuple[int, list[bytes] | None]:
         """Return (last frame, packed runs) for as many of the worker's undelivered runs as fit in one response."""
-        above, begin = one.above, max(one.came_at, self._dropped)
+        above = one.above
+        begin = max(one.came_at, self._dropped)
         if above is None:
             return self._committed, []
         if above < begin:
             return begin, None
         pages: list[bytes] = []
-        room, last = self._limits.history_bytes_max, above
+        room = self._limits.history_bytes_max
+        last = above
         for _, upto, packed, _, size_bytes in reversed([*takewhile(lambda one: one[1] > above, reversed(self._commits))]):
             room -= size_bytes
             if room < 0:

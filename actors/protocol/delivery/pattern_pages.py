@@ -141,10 +141,12 @@ class PageBuilder:
 
     def __init__(self, query: PageQuery, has_time: Callable[[], bool]) -> None:
         """The page ends early once `has_time` returns False."""
-        self.position, self.has_time = query.position, has_time
+        self.position = query.position
+        self.has_time = has_time
         self.entries: list[tuple[int, int, Run | Gap | bytes]] = []
         self.size_bytes = 0
-        self._bytes_max, self._matches = query.size_bytes, _matcher((*map(tuple, query.filters),))
+        self._bytes_max = query.size_bytes
+        self._matches = _matcher((*map(tuple, query.filters),))
 
     def add(self, upto: int, runs: Iterable[Run | TrimmedRun], current: Current = _unchanged) -> bool:
         """Add `runs`, which come from the frames `position.frame` + 1 to `upto`. Return False if the page has ended."""
@@ -155,15 +157,19 @@ class PageBuilder:
 
     def add_chunks(self, upto: int, chunks: Iterable[Chunk]) -> bool:
         """Like `add`, for packed runs."""
-        (frame, skip), counted, is_first = self.position, 0, True
+        frame, skip = self.position
+        counted = 0
+        is_first = True
         for chunk in chunks:
-            start, counted = counted, counted + chunk.messages
+            start = counted
+            counted = counted + chunk.messages
             if counted <= skip:
                 continue
             if not is_first and not self.has_time():
                 self.position = LogPosition(frame, start)
                 return False
-            is_first, matches = False, [*map(self._matches, unpack_items(chunk.sessions))]
+            is_first = False
+            matches = [*map(self._matches, unpack_items(chunk.sessions))]
             if not any(matches):
                 continue
             size_bytes = len(chunk.runs) + MESSAGE_OVERHEAD_BYTES * chunk.messages
@@ -180,7 +186,8 @@ class PageBuilder:
 
     def _add_matches(self, runs: Iterable[tuple[list[Any], object]], counted: int) -> None:
         """Add the runs that match the filters. All of `runs` must lie after the position, and must fit the page."""
-        frame, entries = self.position.frame, self.entries
+        frame = self.position.frame
+        entries = self.entries
         for item, is_match in runs:
             if is_match:
                 entries.append((frame, counted, run := run_of(item)))
@@ -194,8 +201,10 @@ class PageBuilder:
         `counted` is the number of messages between frame `position.frame` and these runs. If the page does not end, return
         `counted` plus the messages in these runs.
         """
-        (frame, skip), taken = self.position, 0
-        matches, entries = self._matches, self.entries
+        frame, skip = self.position
+        taken = 0
+        matches = self._matches
+        entries = self.entries
         for run in runs:
             if run.session.startswith(HIDDEN):
                 continue

@@ -90,8 +90,10 @@ class PermitTable:
         in_flight = max(0, one.granted - declared.received)
         if not one.wanted or declared.held + in_flight < one.held:
             one.ticket = next(self._tickets)
-        one.cap, one.heard_ms = declared.cap, self._listened_ms
-        one.held, one.wanted = declared.held + in_flight, max(0, declared.wanted - in_flight)
+        one.cap = declared.cap
+        one.heard_ms = self._listened_ms
+        one.held = declared.held + in_flight
+        one.wanted = max(0, declared.wanted - in_flight)
         if not may_grant or self._grants_from_ms is None or now_ms < self._grants_from_ms:
             return []
         return self._grant(declared.name, [one for one in holders.values() if self._counts(one)])
@@ -101,7 +103,8 @@ class PermitTable:
         for name, holders in [*self._holders.items()]:
             for worker, one in [*holders.items()]:
                 if one.source == source:
-                    one.source, one.wanted = None, 0
+                    one.source = None
+                    one.wanted = 0
                 if one.source is None and not self._counts(one):
                     del holders[worker]
             if not holders:
@@ -115,6 +118,10 @@ class PermitTable:
         given: dict[_Holder, int] = {}
         while free > 0 and (waiting := [one for one in holders if one.wanted]):
             one = min(waiting, key=lambda one: (one.held, one.ticket))
-            one.held, one.wanted, one.granted, one.ticket = one.held + 1, one.wanted - 1, one.granted + 1, next(self._tickets)
-            given[one], free = given.get(one, 0) + 1, free - 1
+            one.held = one.held + 1
+            one.wanted = one.wanted - 1
+            one.granted = one.granted + 1
+            one.ticket = next(self._tickets)
+            given[one] = given.get(one, 0) + 1
+            free = free - 1
         return [Grant(one.source, name, permits) for one, permits in given.items()]

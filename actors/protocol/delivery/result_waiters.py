@@ -46,7 +46,8 @@ class _AwaitedActor:
     __slots__ = ("group", "is_sorted", "late", "session", "waiters")
 
     def __init__(self, group: str, session: str) -> None:
-        self.group, self.session = group, session
+        self.group = group
+        self.session = session
         self.waiters: dict[int, list[Hashable]] = {}  # The sources that wait, by seq.
         self.late: set[int] | None = None  # The seqs that have a late waiter.
         self.is_sorted = True
@@ -71,7 +72,8 @@ class ResultWaiters:
 
     def acked(self, source: Hashable, acks: Iterable[Sequence[Any]]) -> list[ResultLookup]:
         """Make a source wait for the results of its newly acked calls. Return lookups for calls stored earlier (rule 3)."""
-        groups, lookups = self.listeners[source], list[ResultLookup]()
+        groups = self.listeners[source]
+        lookups: list[ResultLookup] = []
         for session, _, _, count, first_seq, duplicate in acks:
             group = groups.get(session.partition("/")[0])
             if group is None or not first_seq:
@@ -97,7 +99,8 @@ class ResultWaiters:
                 if source not in (sources := actor.waiters.setdefault(seq, [])):
                     sources.append(source)
                     self._counts[source] += 1
-                    actor.late, actor.is_sorted = actor.late or set(), False
+                    actor.late = actor.late or set()
+                    actor.is_sorted = False
                     actor.late.add(seq)
                     new.append(seq)
         return [ResultLookup(source, group, session, new)] if new else []
@@ -137,14 +140,16 @@ class ResultWaiters:
     def _resolve(self, actor: _AwaitedActor, commit: bytes, returned: Returned, lookups: list[ResultLookup]) -> None:
         cursor, results = results_in_commit(commit)
         if not actor.is_sorted:
-            actor.waiters, actor.is_sorted = dict(sorted(actor.waiters.items())), True
+            actor.waiters = dict(sorted(actor.waiters.items()))
+            actor.is_sorted = True
         handled = []
         for seq in actor.waiters:
             if seq > cursor:
                 break
             handled.append(seq)
         for seq in handled:
-            outcome, is_late = results.get(seq), actor.late is not None and seq in actor.late
+            outcome = results.get(seq)
+            is_late = actor.late is not None and seq in actor.late
             for source in actor.waiters.pop(seq):
                 if (outcome is None and is_late) or not self._can_receive(source):
                     self._counts[source] -= 1

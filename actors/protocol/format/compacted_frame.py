@@ -93,7 +93,9 @@ def items_of(frame: bytes | memoryview) -> Iterator[tuple[list[Any], int, int]]:
         count = unpacker.read_array_header()
         end = unpacker.tell()
         for _ in range(count):
-            item, start, end = unpacker.unpack(), end, unpacker.tell()
+            item = unpacker.unpack()
+            start = end
+            end = unpacker.tell()
             yield item, at + start, end - start
     except (ValueError, msgpack.exceptions.UnpackException) as error:
         raise ProtocolError(f"a frame's payload cannot be decoded as records: {error}") from None
@@ -132,13 +134,16 @@ def compact_frame(
     or an edit. Both receive the record as an array. Idempotency keys stored since `keys_from_us` are kept.
     """
     parts: list[bytes | memoryview] = []
-    view, saved, erases = memoryview(frame), 0, False
+    view = memoryview(frame)
+    saved = 0
+    erases = False
     for item, offset, size in items_of(frame):
         left = item
         if item[0] in (RUN, KEYED):
             keys = keys_of(item) if item[5] >= keys_from_us else []
             if some := [seq - item[4] for seq in erased(item) if type(item[7][seq - item[4]]) is bytes]:
-                left, erases = [*item], True
+                left = [*item]
+                erases = True
                 for k in some:
                     left[7][k] = digest_of(item[7][k]).hex() if keys and keys[k] is not None else ""
                     if headers_of(item):
@@ -147,7 +152,8 @@ def compact_frame(
                 keyed = [[k, key, digest_of(item[7][k])] for k, key in enumerate(keys) if key is not None]
                 left = [GONE, *item[1:6], len(item[7]), keyed]
         elif item[0] == EDIT and type(item[5]) is bytes and erased(item):
-            left, erases = [*item[:5], ""], True
+            left = [*item[:5], ""]
+            erases = True
         parts.append(view[offset : offset + size] if left is item else pack_records(left))
         saved += size - len(parts[-1])
     if not saved and not erases:
@@ -169,9 +175,16 @@ def encode_at_location(frame: bytes, segment: int, offset: int) -> bytes:
 def _encode(header: bytes, payload: bytes, segment: int, offset: int) -> bytes:
     inner = decode_header(header, 0, ANY_FRAME_BYTES)
     data, _ = encode_frame(
-        log_id=inner.log_id, partition=inner.partition, epoch=inner.epoch, index=offset, prev_crc=0, count=segment,
-        committed_upto=0, payload=payload, flags=FLAG_COMPACTED,
-    )  # fmt: skip
+        log_id=inner.log_id,
+        partition=inner.partition,
+        epoch=inner.epoch,
+        index=offset,
+        prev_crc=0,
+        count=segment,
+        committed_upto=0,
+        payload=payload,
+        flags=FLAG_COMPACTED,
+    )
     return data
 
 
@@ -182,9 +195,15 @@ def lost_frame(above: Header, crc: int, prev_crc: int, records: list[list[Any]])
     a suitable value in the last field (the payload's CRC) gives the header any desired CRC.
     """
     header, _ = encode_frame(
-        log_id=above.log_id, partition=above.partition, epoch=above.epoch, index=above.index - 1, prev_crc=prev_crc,
-        count=len(records), committed_upto=0, payload=b"",
-    )  # fmt: skip
+        log_id=above.log_id,
+        partition=above.partition,
+        epoch=above.epoch,
+        index=above.index - 1,
+        prev_crc=prev_crc,
+        count=len(records),
+        committed_upto=0,
+        payload=b"",
+    )
     fields = header[: HEADER_BYTES - 8]
     wanted = crc ^ 0xFFFFFFFF
     for _ in range(4):  # Undo the CRC steps for the last field's four bytes, to solve for that field's value.

@@ -77,9 +77,21 @@ def encode_frame(
 ) -> tuple[bytes, int]:
     """Return the encoded frame and its `header_crc`, which becomes the next frame's `prev_crc`."""
     head = _HEADER.pack(
-        MAGIC, VERSION, CODEC_MSGPACK, flags, log_id, partition, epoch, index,
-        prev_crc, count, len(payload), committed_upto, crc32(payload), 0,
-    )[:-4]  # fmt: skip
+        MAGIC,
+        VERSION,
+        CODEC_MSGPACK,
+        flags,
+        log_id,
+        partition,
+        epoch,
+        index,
+        prev_crc,
+        count,
+        len(payload),
+        committed_upto,
+        crc32(payload),
+        0,
+    )[:-4]
     crc = crc32(head)
     return b"".join((head, _CRC.pack(crc), payload, bytes(-len(payload) % ALIGNMENT))), crc
 

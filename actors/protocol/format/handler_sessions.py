@@ -50,7 +50,8 @@ def results_in_commit(body: bytes) -> tuple[int, Results]:
     """Return the cursor and the results of a commit. Return (0, {}) if the body is not a commit."""
     try:
         fields = msgpack.unpackb(body, strict_map_key=False)
-        cursor, results = fields[0], fields[RESULTS_FIELD] if len(fields) > RESULTS_FIELD else {}
+        cursor = fields[0]
+        results = fields[RESULTS_FIELD] if len(fields) > RESULTS_FIELD else {}
     except (ValueError, TypeError, LookupError, msgpack.UnpackException):
         return 0, {}
     return (cursor, results) if type(cursor) is int and type(results) is dict else (0, {})

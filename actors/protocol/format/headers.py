@@ -34,7 +34,8 @@ class HeadedBody:
     __slots__ = ("body", "headers")
 
     def __init__(self, body: bytes, headers: bytes) -> None:
-        self.body, self.headers = body, headers
+        self.body = body
+        self.headers = headers
 
     def __len__(self) -> int:
         return len(self.body) + len(self.headers)

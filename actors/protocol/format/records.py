@@ -372,7 +372,8 @@ def messages_in(session: str, raw: Iterable[Any]) -> tuple[list[Message], bool]:
     Raises `ValueError` or `TypeError` if the arrays are not runs of this session.
     """
     messages: list[Message] = []
-    next_seq, dense = 0, True
+    next_seq = 0
+    dense = True
     known_id = sender = ""
     for item in raw:
         try:  # The fast path is tuned for chats, which have few senders, and mostly runs of one message without headers.
@@ -416,7 +417,9 @@ def part_of(run: Run, first_seq: int, count: int) -> Run:
 
 def edited(run: Run, bodies: Mapping[int, bytes | None]) -> list[Run]:
     """Apply the edits `bodies` ({seq: new body}) to a run, and return the resulting runs as readers receive them."""
-    runs, at, end = list[Run](), run.first_seq, run.first_seq + len(run.bodies)
+    runs: list[Run] = []
+    at = run.first_seq
+    end = run.first_seq + len(run.bodies)
     for seq, body in sorted(bodies.items()):
         if at < seq:
             runs.append(part_of(run, at, seq - at))

@@ -60,7 +60,8 @@ class Watermarks(NamedTuple):
         `shape` is the list of rules up to and including that rule, each as (pattern, number of newest messages kept). The
         preceding rules are needed because they affect which messages the rule removes.
         """
-        wanted, count = tuple(map(tuple, shape)), len(shape)
+        wanted = tuple(map(tuple, shape))
+        count = len(shape)
         return max(
             [self.floor, *(rules[count - 1].upto for rules in self.expiries if count and _shape(rules[:count]) == wanted)]
         )
@@ -76,7 +77,8 @@ class Watermarks(NamedTuple):
             for rules in self.expiries
             for k, rule in enumerate(rules)
         )
-        found, reached = list[range](), self.floor
+        found: list[range] = []
+        reached = self.floor
         for before, upto in moves:
             if frames := range(max(before, reached) + 1, upto + 1):
                 found.append(frames)

@@ -149,7 +149,10 @@ class Proposal:
     def __init__(self, key: str, operation: Operation, voter_sets: KnownVoterSets, ballots: Ballots, pinned: int = 0) -> None:
         require((key == VOTER_SET_KEY) == (pinned > 0), "an operation must be pinned if and only if its key is VOTER_SET_KEY")
         require(voter_sets.newest is not None, "a register that was not founded")
-        self._key, self._operation, self._voter_sets, self._ballots = key, operation, voter_sets, ballots
+        self._key = key
+        self._operation = operation
+        self._voter_sets = voter_sets
+        self._ballots = ballots
         self._pinned = pinned
         self._ask = 0
         self._phase = _ProposalPhase.IDLE
@@ -214,7 +217,9 @@ class Proposal:
 
     def _new_request(self) -> int:
         self._ask += 1
-        self._votes, self._failed, self._conflict = {}, set(), False
+        self._votes = {}
+        self._failed = set()
+        self._conflict = False
         return self._ask
 
     def _again(self) -> list[Effect]:
@@ -232,9 +237,11 @@ class Proposal:
             elif is_first(self._here):
                 if not isinstance(self._operation, Restore):
                     return self._again()
-                value, in_force = Value(self._operation.version, self._operation.data, False), False
+                value = Value(self._operation.version, self._operation.data, False)
+                in_force = False
             elif self._carried is not None and self._carried[0] == self._here:
-                value, in_force = self._carried[1], False
+                value = self._carried[1]
+                in_force = False
             else:
                 self._enter(self._here - 1)
                 return self.start()
@@ -263,7 +270,8 @@ class Proposal:
 
         If `then` is None, continue under the next voter set instead of finishing.
         """
-        self._value, self._then = new, then
+        self._value = new
+        self._then = then
         if new == old and in_force:
             return self._conclude()
         if self._phase is _ProposalPhase.LOOK:

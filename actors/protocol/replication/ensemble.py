@@ -48,7 +48,8 @@ class EnsembleChange:
         self.number = number  # numbers the JOIN requests of an epoch; a store refuses a number below its latest
         self.members = members
         self.fresh = fresh  # keys of the stores that must join
-        self.first, self.prev_crc = first, prev_crc  # the first frame that the new stores receive, and its predecessor's CRC
+        self.first = first  # the first frame that the new stores receive
+        self.prev_crc = prev_crc  # the CRC of that frame's predecessor
         self.began_ms = began_ms
         self.record: PartitionRecord | None = None  # the new record, set when the compare-and-set is sent
 
@@ -61,7 +62,8 @@ class SlowReplicaDetector:
 
     def __init__(self, patience_ms: int, forgiven_after_ms: int, silent: Iterable[tuple[str, int]]) -> None:
         self.slow: dict[str, int] = {}  # {store key: time in ms at which it was marked slow}
-        self._patience_ms, self._forgiven_after_ms = patience_ms, forgiven_after_ms
+        self._patience_ms = patience_ms
+        self._forgiven_after_ms = forgiven_after_ms
         self._lagging: tuple[frozenset[str], int] = (frozenset(), 0)
         self._silent = dict(silent)  # connected replicas that have not responded to the fence: {key: since when, in ms}
 

@@ -102,7 +102,10 @@ class LogWriter:
         self.has_room = len(tail) < limits.frames_in_flight_max  # True if another frame may be proposed now.
         self.connected: tuple[str, ...] = ()  # the stores that receive frames: fenced replicas and joined stores
         self.changing = False  # True while an ensemble change waits for responses from stores.
-        self._log_id, self._partition, self._limits, self._options = log_id, partition, limits, options
+        self._log_id = log_id
+        self._partition = partition
+        self._limits = limits
+        self._options = options
         self._last_crc = tail[-1].crc if tail else committed_crc
         self._committed_crc = committed_crc
         # The last commit that was announced to the stores. It starts as UNKNOWN, so that each epoch sends at least one frame.
@@ -299,7 +302,9 @@ class LogWriter:
 
     def _on_up(self, member: Replica, machine: str) -> list[Effect]:
         key = member.key
-        self._up[key], self._machines[key], self._up_since_ms[key] = member, machine or key, self._now_ms
+        self._up[key] = member
+        self._machines[key] = machine or key
+        self._up_since_ms[key] = self._now_ms
         self._bad.pop(key, None)
         self._pace.forgive(key)
         if key in self._votes:
@@ -395,7 +400,8 @@ class LogWriter:
         return member.key in self._met or is_replaced(member, self._up) or self._now_ms >= self._limits.member_grace_ms
 
     def _on_joined(self, event: JoinedEvent) -> list[Effect]:
-        change, store = self._change, event.store
+        change = self._change
+        store = event.store
         if change is None or change.number != event.number or store not in change.fresh or store not in self._up:
             return []
         held = {entry.frame_index: entry.crc for entry in event.answer.tail}
@@ -410,7 +416,8 @@ class LogWriter:
         change = self._change
         if change is None or change.record is not None:
             return []
-        votes, joining = self._votes, self._joining
+        votes = self._votes
+        joining = self._joining
         if any(key not in votes for key in change.fresh):
             if any(joining.get(key, UNKNOWN) < self.open_at for key in change.fresh):
                 if self.last_index - change.first >= self._limits.join_frames_max:
@@ -427,7 +434,8 @@ class LogWriter:
         return [WriteRecordEffect(self.version, record)]
 
     def _drop_change(self) -> None:
-        change, self._change = self._change, None
+        change = self._change
+        self._change = None
         self.changing = False
         assert change is not None
         for key in change.fresh:
@@ -438,13 +446,16 @@ class LogWriter:
     def _on_settled(self, event: RecordWriteResultEvent) -> list[Effect]:
         if event.text:
             return [WriterStoppedEffect(event.text)]
-        change, self._change = self._change, None
+        change = self._change
+        self._change = None
         self.changing = False
-        merge, self._merge = self._merge, None
+        merge = self._merge
+        self._merge = None
         record = merge if merge is not None else change.record if change is not None else None
         require(record is not None, "a compare-and-set is settled that was never asked for")
         assert record is not None
-        self.record, self.version = record, event.version
+        self.record = record
+        self.version = event.version
         inside = {member.key for member in self.members}
         for key in [key for key in self._votes if key not in inside]:
             del self._votes[key]
@@ -465,7 +476,8 @@ class LogWriter:
                 return []
             base = self._bases.get(key, ranges[-1].first)
             if base > older.first:
-                holders, exact = {m.store for m in older.members}, {m.key for m in older.members}
+                holders = {m.store for m in older.members}
+                exact = {m.key for m in older.members}
                 # After a data loss, a source store may lack frames or hold superseded frames, so the receiver checks CRCs.
                 sources = tuple(
                     sorted((k for k, m in self._up.items() if m.store in holders and k != key), key=lambda k: k not in exact)

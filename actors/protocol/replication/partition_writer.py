@@ -188,8 +188,13 @@ class PartitionCreation:
         limits: Limits,
     ) -> None:
         self.epoch = 0
-        self._log_id, self._partition, self._writer, self._address = log_id, partition, writer, address
-        self._stores, self._options, self._limits = stores, options, limits
+        self._log_id = log_id
+        self._partition = partition
+        self._writer = writer
+        self._address = address
+        self._stores = stores
+        self._options = options
+        self._limits = limits
         self._up: dict[str, Replica] = {}  # by store name
         self._views: dict[str, StoreView] = {}  # by store key
         self._record: PartitionRecord | None = None  # set when the partition record is sent to the register

@@ -149,8 +149,12 @@ class Takeover:
         self, *, log_id: int, partition: int, writer: str, address: str, options: ReplicationOptions, limits: Limits
     ) -> None:
         self.epoch = 0
-        self._log_id, self._partition, self._writer, self._address = log_id, partition, writer, address
-        self._options, self._limits = options, limits
+        self._log_id = log_id
+        self._partition = partition
+        self._writer = writer
+        self._address = address
+        self._options = options
+        self._limits = limits
         self._phase = _TakeoverPhase.READ
         self._up: dict[str, Replica] = {}
         self._machines: dict[str, str] = {}  # the machine of each connected store
@@ -200,7 +204,8 @@ class Takeover:
         """Process one event and return the resulting effects."""
         match event:
             case StoreUpEvent(member, machine):
-                self._up[member.key], self._machines[member.key] = member, machine
+                self._up[member.key] = member
+                self._machines[member.key] = machine
                 return self._on_up(member)
             case StoreLostEvent(store):
                 self._up.pop(store, None)
@@ -231,7 +236,8 @@ class Takeover:
                 return []  # The event is meant for a different phase.
 
     def _enter(self, phase: _TakeoverPhase) -> None:
-        self._phase, self._since_ms = phase, self._now_ms
+        self._phase = phase
+        self._since_ms = self._now_ms
 
     def _end(self, text: str) -> list[Effect]:
         self._phase = _TakeoverPhase.DONE
@@ -259,7 +265,8 @@ class Takeover:
         if record is None:
             self._phase = _TakeoverPhase.DONE
             return [NoRecordEffect()]
-        self._version, self._record = version, record
+        self._version = version
+        self._record = record
         self._enter(_TakeoverPhase.LISTEN)
         return [QueryHeartbeatEffect(member.key) for member in self._reachable()]
 
@@ -291,7 +298,8 @@ class Takeover:
         heard = [self._heard[key] for key in reachable if key in self._heard]
         if not heard or any(map(self._is_recent, heard)):
             return []
-        silent, since_ms = [key for key in reachable if key not in self._heard], self._since_ms
+        silent = [key for key in reachable if key not in self._heard]
+        since_ms = self._since_ms
         machine = self._record.address.rpartition(":")[0].strip("[]")
         if machine and silent == [key for key in reachable if self._machines[key] == machine]:
             since_ms = min(since_ms, self._now_ms - min(one.silent_ms for one in heard))

@@ -39,7 +39,8 @@ class PendingWrite:
     __slots__ = ("_left", "_places", "asker", "outcomes", "request")
 
     def __init__(self, asker: Any, request: int, runs: list[list[Any]]) -> None:
-        self.asker, self.request = asker, request
+        self.asker = asker
+        self.request = request
         self.outcomes: list[Any] = [None] * len(runs)  # each has the shape of `Written`
         self._places = {(run[0], run[1]): k for k, run in enumerate(runs)}
         self._left = sum([len(run[4]) for run in runs])
@@ -48,7 +49,10 @@ class PendingWrite:
 
     def take(self, answer: AckedEffect | RefusedEffect) -> bool:
         """Record a response, and return whether all runs now have an outcome."""
-        self._acked(answer.acks) if isinstance(answer, AckedEffect) else self._refused(answer.refusals)
+        if isinstance(answer, AckedEffect):
+            self._acked(answer.acks)
+        else:
+            self._refused(answer.refusals)
         return not self._left
 
     def _acked(self, acks: Iterable[tuple[str, str, int, int, int, int]]) -> None:

@@ -79,7 +79,9 @@ class Tails:
         sessions_max: int = TAILS_SESSIONS_MAX,
         messages_min: int = TAIL_MESSAGES_MIN,
     ) -> None:
-        self._bytes_max, self._session_bytes_max, self._sessions_max = bytes_max, session_bytes_max, sessions_max
+        self._bytes_max = bytes_max
+        self._session_bytes_max = session_bytes_max
+        self._sessions_max = sessions_max
         self._messages_min = messages_min
         self._tails: OrderedDict[str, SessionTail] = OrderedDict()  # least recently read first
         self._confirmed_us = 0  # the log time at which the last committed run was numbered
@@ -142,10 +144,12 @@ class Tails:
         """Prepend a store's page to the cache entry `tail`. The page must have been requested after `admit` returned `tail`."""
         if self._tails.get(session) is not tail:
             return
-        after, size_bytes = tail.bounds[0], 0
+        after = tail.bounds[0]
+        size_bytes = 0
         runs, bounds = list[bytes](), list[int]()
         for run in reversed(page):
-            first_seq, count = run[4], len(run[7])
+            first_seq = run[4]
+            count = len(run[7])
             if first_seq > after:
                 continue
             if first_seq + count <= after or tail.size_bytes + size_bytes > self._session_bytes_max:
@@ -155,26 +159,31 @@ class Tails:
             )
             bounds.append(after := first_seq - 1)
             size_bytes += len(runs[-1]) + RUN_OVERHEAD_BYTES
-        tail.runs[:0], tail.bounds[:0] = runs[::-1], bounds[::-1]
+        tail.runs[:0] = runs[::-1]
+        tail.bounds[:0] = bounds[::-1]
         self._grow(tail, size_bytes)
         self._evict()
 
     def extend(self, runs: Sequence[Run]) -> None:
         """Append newly committed runs, which may be plain tuples, to their sessions' cache entries."""
-        tails, self._confirmed_us = self._tails, runs[-1][5]
+        tails = self._tails
+        self._confirmed_us = runs[-1][5]
         if not tails:
             return
         for run in runs:
             tail = tails.get(run[1])
             if tail is None:
                 continue
-            first_seq, count = run[4], len(run[7])
+            first_seq = run[4]
+            count = len(run[7])
             if first_seq != tail.bounds[-1] + 1:
                 violated("the tail of session {!r} has a gap at seq {}", run[1], first_seq)
             head = first_seq + count - 1
             if count > tail.depth:
                 self.size_bytes -= tail.size_bytes
-                tail.runs, tail.bounds, tail.size_bytes = [], [head - tail.depth], 0
+                tail.runs = []
+                tail.bounds = [head - tail.depth]
+                tail.size_bytes = 0
                 packed = _pack(part_of(run_of(run), head - tail.depth + 1, tail.depth))
             else:
                 packed = _pack(run)

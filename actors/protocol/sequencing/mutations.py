@@ -179,10 +179,15 @@ def mutation_of(item: Any, limits: Limits) -> Mutation:
         if mutation.action == LOOK:
             return Mutation(mutation.session)
         if (
-            LOOK < mutation.action <= REPLACE and has_epochs(mutation.sender_id) and 0 < mutation.n <= _N_MAX
-            and 0 <= mutation.sent_at_us < TIME_END_US and mutation.size_bytes <= limits.body_bytes_max
-            and len(kind := mutation.content_type) <= CONTENT_TYPE_BYTES_MAX and kind.isascii() and kind.isprintable()
-        ):  # fmt: skip
+            LOOK < mutation.action <= REPLACE
+            and has_epochs(mutation.sender_id)
+            and 0 < mutation.n <= _N_MAX
+            and 0 <= mutation.sent_at_us < TIME_END_US
+            and mutation.size_bytes <= limits.body_bytes_max
+            and len(kind := mutation.content_type) <= CONTENT_TYPE_BYTES_MAX
+            and kind.isascii()
+            and kind.isprintable()
+        ):
             return mutation
     raise ProtocolError("a mutation has an unknown shape")
 
@@ -190,9 +195,10 @@ def mutation_of(item: Any, limits: Limits) -> Mutation:
 def _check_batch_shape(mutation: Mutation) -> None:
     if (
         (mutation.action, mutation.body, mutation.headers, mutation.closes) != (APPEND, None, b"", False)
-        or split_number(mutation.n)[1] or len(mutation.batch) > BATCH_MESSAGES_MAX
+        or split_number(mutation.n)[1]
+        or len(mutation.batch) > BATCH_MESSAGES_MAX
         or not all(type(one) is list and [*map(type, one)] == [bytes, bytes] for one in mutation.batch)
-    ):  # fmt: skip
+    ):
         raise ProtocolError("a batch has an unknown shape")
     check_packed([headers for _, headers in mutation.batch])
 
@@ -208,7 +214,8 @@ def decide(
     if outcome := _refusal(mutation, before):
         return before._replace(outcome=outcome), []
     records: list[tuple[Any, ...]] = [(SKIP, session, sender_id, n, now_us)]
-    seq, revision = 0, properties.revision + 1
+    seq = 0
+    revision = properties.revision + 1
     if action == DELETE:
         properties = Properties(after=head, life=properties.life + 1, revision=revision)
         records.append((TRIM, session, head + 1, now_us))
@@ -217,7 +224,8 @@ def decide(
         records.append((EDIT, session, mutation.seq, revision, now_us, body))
     else:
         if bodies := mutation.bodies:
-            seq, head = head + 1, head + len(bodies)
+            seq = head + 1
+            head = head + len(bodies)
             records = [(RUN, session, sender_id, n, seq, now_us, [sent_at_us] * len(bodies), bodies)]
             if mutation.has_headers:
                 records[0] += ([headers for _, headers in mutation.batch] or [mutation.headers],)
@@ -230,7 +238,8 @@ def decide(
 
 
 def _refusal(mutation: Mutation, now: MutationResult) -> MutationOutcome | None:
-    action, properties = mutation.action, now.properties
+    action = mutation.action
+    properties = now.properties
     if mutation.life not in (ANY, properties.life):
         return MutationOutcome.OTHER_LIFE
     if mutation.n <= now.last_n:
@@ -265,7 +274,8 @@ def resolve_duplicate(mutation: Mutation, duplicate: MutationResult, originals: 
     An original that was trimmed or erased cannot be compared, so it counts as equal. Equal bodies with the same send time mean
     that the caller has lost the first response. The caller then gets a success, as if its mutation had just been stored.
     """
-    bodies, other = mutation.bodies, duplicate._replace(outcome=MutationOutcome.OTHER_BODY)
+    bodies = mutation.bodies
+    other = duplicate._replace(outcome=MutationOutcome.OTHER_BODY)
     runs = [one for one in originals if isinstance(one, Run | TrimmedRun)]
     if not bodies:
         return duplicate if isinstance(originals[0], Skip) else other

@@ -128,11 +128,14 @@ class Sequencer:
         self._states = SessionStates(limits, committed)
         # The names of sessions that may exist but are not cached. The shell adds the names from the inherited log.
         self.uncached_names = self._states.uncached
-        self._partition, self._partitions, self._limits = partition, partitions, limits
+        self._partition = partition
+        self._partitions = partitions
+        self._limits = limits
         self._key_honoured_us = limits.key_honoured_ms * 1000
         self._run_bytes_max = limits.submit_bytes_max + limits.body_bytes_max + 64 * KIB
         self._small_body_bytes_max = min(limits.body_bytes_max, SMALL_BODY_BYTES_MAX)
-        self._has_old_stores, self._headers_refusal = has_old_stores, headers_refusal
+        self._has_old_stores = has_old_stores
+        self._headers_refusal = headers_refusal
         self._waiting: list[tuple[Any, ...]] = []
         self._waiting_from: list[Source] = []
         self._waiting_sizes: list[int] = []  # an upper bound on each record's size in a frame, in bytes
@@ -219,7 +222,9 @@ class Sequencer:
         refusals: list[RunRefusal] = []
         effects: list[Effect] = []
         hot, awaited = self._states.hot, self._states.awaited
-        waiting, waiting_from, sizes = self._waiting, self._waiting_from, self._waiting_sizes
+        waiting = self._waiting
+        waiting_from = self._waiting_from
+        sizes = self._waiting_sizes
         number = self._cut_records + len(waiting)
         small_bytes_max = self._small_body_bytes_max
         stored_at_us = self._last_stored_at_us
@@ -290,7 +295,8 @@ class Sequencer:
         session, sender_id, first_n, sent_at_us, bodies, keys = run[:6]
         contents = joined(bodies, run[6]) if len(run) > 6 else bodies
         now_us = self._last_stored_at_us = max(now_us, self._last_stored_at_us)
-        states, refusals = self._states, list[RunRefusal]()
+        states = self._states
+        refusals: list[RunRefusal] = []
         state = states.hot.get(session)
         unknown = state is None or sender_id not in state.last_n or session in states.awaited
         if state is None or unknown or states.lacks(state, keys):
@@ -302,9 +308,14 @@ class Sequencer:
         last_n = state.last_n[sender_id]
         if (known := min(len(bodies), last_n - first_n + 1)) > 0:
             effects += self._retry(Retry(source, session, sender_id, first_n, bodies[:known]))
-            first_n, sent_at_us, bodies, keys = first_n + known, sent_at_us[known:], bodies[known:], keys[known:]
+            first_n = first_n + known
+            sent_at_us = sent_at_us[known:]
+            bodies = bodies[known:]
+            keys = keys[known:]
             contents = contents[known:]
-        expected, at, end = last_n + 1, 0, 0
+        expected = last_n + 1
+        at = 0
+        end = 0
         while at < len(bodies) and first_n + at == expected:
             known_keys = state.keys or {}
             end = new_upto(keys, at, known_keys, over_us)
@@ -319,7 +330,8 @@ class Sequencer:
                 new = [session, sender_id, expected, sent_at_us[at:end], contents[at:end]]
                 effects += self.submit(source, [new], now_us)
                 numbered = self._finish_run(state, keys[at:]) if len(self._waiting) > before else 0
-                at, expected = (at + numbered if numbered == end - at else end), expected + numbered
+                at = at + numbered if numbered == end - at else end
+                expected = expected + numbered
                 continue
             original = known_keys[keys[at]]
             if digest_of(bodies[at]) != original.digest:
@@ -328,34 +340,44 @@ class Sequencer:
                 at += 1
                 break
             self._number(source, state, (ALIAS, session, sender_id, expected, original.seq, now_us, original.digest))
-            at, expected = at + 1, expected + 1
+            at = at + 1
+            expected = expected + 1
         if at < len(bodies):
             refusals.append(gap_or_closed_refusal(session, sender_id, first_n + at, len(bodies) - at, expected))
         return [*effects, RefusedEffect(source, refusals)] if refusals else effects
 
     def mutate(self, source: Source, mutation: Mutation, now_us: int) -> list[Effect]:
         """Apply or refuse a mutation whose names have already been validated."""
-        states, session, sender_id = self._states, mutation.session, mutation.sender_id
-        state, size = states.find(session), mutation.size_bytes + 3 * RECORD_OVERHEAD_BYTES
+        states = self._states
+        session = mutation.session
+        sender_id = mutation.sender_id
+        state = states.find(session)
+        size = mutation.size_bytes + 3 * RECORD_OVERHEAD_BYTES
         if state is None or session in states.awaited or (sender_id and not state.whole and sender_id not in state.last_n):
             states.park(session, sender_id, source, mutation, size)
             return [*states.ask()]
         now_us = self._last_stored_at_us = max(now_us, self._last_stored_at_us)
         answer, records = decide(mutation, state.last_seq, state.last_n.get(sender_id, 0), state.properties, now_us)
         if records and mutation.size_bytes > self.body_bytes_max:
-            answer, records = MutationResult(MutationOutcome.TOO_LARGE, 0, state.last_seq, properties=state.properties), []
+            answer = MutationResult(MutationOutcome.TOO_LARGE, 0, state.last_seq, properties=state.properties)
+            records = []
         if records and mutation.has_headers and (code := self._headers_refusal()):
             outcome = MutationOutcome.TOO_OLD if code.final else MutationOutcome.UNAVAILABLE
-            answer, records = MutationResult(outcome, 0, state.last_seq, properties=state.properties), []
+            answer = MutationResult(outcome, 0, state.last_seq, properties=state.properties)
+            records = []
         if records:
             if sender_id not in state.last_n:
                 states.add_sender(session, sender_id)
-            state.last_seq, state.last_n[sender_id], state.properties = answer.head, answer.last_n, answer.properties
+            state.last_seq = answer.head
+            state.last_n[sender_id] = answer.last_n
+            state.properties = answer.properties
         return self._log_decision(state, records, size, MutationDecidedEffect(source, mutation, answer))
 
     def place(self, source: Source, placement: Placement, now_us: int) -> list[Effect]:
         """Apply or refuse a validated placement. The response is a `MutationDecidedEffect` with a placeholder mutation."""
-        states, session, size = self._states, placement.session, placement.size_bytes
+        states = self._states
+        session = placement.session
+        size = placement.size_bytes
         state = states.find(session)
         unknown = [one for one in placement.sender_ids if state is None or not (state.whole or one in state.last_n)]
         if state is None or unknown or session in states.awaited:
@@ -371,7 +393,8 @@ class Sequencer:
             if sender_id not in state.last_n:
                 states.add_sender(session, sender_id)
             state.last_n[sender_id] = n
-        state.last_seq, state.properties = decision.answer.head, decision.answer.properties
+        state.last_seq = decision.answer.head
+        state.properties = decision.answer.properties
         return self._log_decision(
             state, decision.records, size, MutationDecidedEffect(source, Mutation(session), decision.answer)
         )
@@ -509,8 +532,10 @@ class Sequencer:
                 effects += [effect for mutation in items for effect in self.mutate(source, mutation, event.now_us)]
             elif kind is Placement:
                 effects += [effect for placement in items for effect in self.place(source, placement, event.now_us)]
+            elif kind is SubmittedEvent:
+                effects += self.submit_any(source, items, event.now_us)
             else:
-                effects += (self.submit_any if kind is SubmittedEvent else self._give_up)(source, items, event.now_us)
+                effects += self._give_up(source, items, event.now_us)
         effects += states.loaded(ready)
         self._evict()
         return [*effects, *states.ask()]
@@ -545,14 +570,20 @@ class Sequencer:
             violated("a frame is cut out of order, or from nothing")
         target = self._limits.frame_bytes_target
         if self.waiting_bytes <= target:
-            self._waiting, self._waiting_from, self._waiting_sizes, self.waiting_bytes = [], [], [], 0
+            self._waiting = []
+            self._waiting_from = []
+            self._waiting_sizes = []
+            self.waiting_bytes = 0
         else:
-            at, size = 0, 0
+            at = 0
+            size = 0
             for size in accumulate(self._waiting_sizes):
                 at += 1
                 if size >= target:
                     break
-            self._waiting, self._waiting_from, self._waiting_sizes = records[at:], sources[at:], self._waiting_sizes[at:]
+            self._waiting = records[at:]
+            self._waiting_from = sources[at:]
+            self._waiting_sizes = self._waiting_sizes[at:]
             self.waiting_bytes -= size
             records, sources = records[:at], sources[:at]
         self._last_cut = index
@@ -564,7 +595,8 @@ class Sequencer:
         """Handle the commit of all frames up to `upto`: return their acks and make their runs readable."""
         effects: list[Effect] = []
         readable: list[Run] = []
-        sessions, in_frames = self._states.hot, self._in_frames
+        sessions = self._states.hot
+        in_frames = self._in_frames
         self._committed = max(upto, self._committed)
         while in_frames and in_frames[0][0] <= upto:
             _, records, sources = in_frames.popleft()

@@ -74,7 +74,8 @@ class _Waiter:
     __slots__ = ("held", "missing", "over", "sessions", "waiter")
 
     def __init__(self, waiter: Any, sessions: list[str]) -> None:
-        self.waiter, self.sessions = waiter, sessions
+        self.waiter = waiter
+        self.sessions = sessions
         self.missing = 0
         self.over = False
         self.held: list[SessionState] = []
@@ -166,7 +167,8 @@ class SessionStates:
         while self.to_ask and room > 1:
             session = self.to_ask.popleft()
             awaited = self.awaited[session]
-            senders, keys = [*awaited.senders][: room - 1], [*awaited.keys]  # The others go in a later lookup.
+            senders = [*awaited.senders][: room - 1]  # The others go in a later lookup.
+            keys = [*awaited.keys]
             if keys:
                 keys = keys[: max(room - 1 - len(senders), room // 2)]
                 senders = senders[: room - 1 - len(keys)]
@@ -348,7 +350,8 @@ class SessionStates:
     def evict(self, committed_records: int, committed_upto: int) -> None:
         """Evict session states until all counts are 1/16 below their limits. The margin keeps evictions rare, and with them the
         increases of `covers_upto` (rule 3)."""
-        limits, hot = self._limits, self.hot
+        limits = self._limits
+        hot = self.hot
         sessions = limits.sessions_hot_max - limits.sessions_hot_max // 16
         senders = limits.senders_hot_max - limits.senders_hot_max // 16
         keys = limits.keys_hot_max - limits.keys_hot_max // 16

@@ -30,7 +30,8 @@ class UncachedNames:
     """
 
     def __init__(self, new_per_page: int) -> None:
-        self._new_per_page, self._new = new_per_page, 0
+        self._new_per_page = new_per_page
+        self._new = 0
         self._words = array("Q")  # Allocated with the first name.
         self._next_start: str | None = ""  # The name at which the next page starts, or None once all pages have arrived.
         self._is_reading = False
@@ -59,14 +60,16 @@ class UncachedNames:
         self._new += new_sessions
         if self._next_start is None or self._is_reading or self._new < self._new_per_page:
             return None
-        self._new, self._is_reading = self._new - self._new_per_page, True
+        self._new = self._new - self._new_per_page
+        self._is_reading = True
         return self._next_start
 
     def page_read(self, sessions: Iterable[str], next_start: str | None) -> None:
         """Add a page of inherited names. `next_start` is the name at which the next page starts. After a failed read, pass no
         names, and set `next_start` to the start of the failed page."""
         self.add(sessions)
-        self._next_start, self._is_reading = next_start, False
+        self._next_start = next_start
+        self._is_reading = False
 
 
 def word_and_mask(name: str) -> tuple[int, int]:

@@ -133,7 +133,8 @@ class FrameChain:
     def __init__(
         self, first: int, prev_crc: int, crcs: TwoEndedArray[int] | None = None, epochs: TwoEndedArray[int] | None = None
     ) -> None:
-        self.first, self.prev_crc = first, prev_crc
+        self.first = first
+        self.prev_crc = prev_crc
         self.crcs: TwoEndedArray[int] = crcs if crcs is not None else TwoEndedArray(array("I"))
         self.epochs: TwoEndedArray[int] = epochs if epochs is not None else TwoEndedArray(array("Q"))
 
@@ -167,16 +168,26 @@ class FrameChain:
         """Prepend `piece`, whose frames directly precede this chain's, in time proportional only to the length of `piece`."""
         self.crcs.put_before(piece.crcs)
         self.epochs.put_before(piece.epochs)
-        self.first, self.prev_crc = piece.first, piece.prev_crc
+        self.first = piece.first
+        self.prev_crc = piece.prev_crc
 
 
 class PartitionState:
     """One store's state for one partition: the frames that it holds, and the writer that it obeys."""
 
     __slots__ = (
-        "bad", "certain", "chain", "committed_upto", "fence", "joins", "last_crc", "last_epoch", "last_index", "older",
+        "bad",
+        "certain",
+        "chain",
+        "committed_upto",
+        "fence",
+        "joins",
+        "last_crc",
+        "last_epoch",
+        "last_index",
+        "older",
         "own_from",
-    )  # fmt: skip
+    )
 
     def __init__(self, *, certain: bool) -> None:
         self.fence = UNFENCED
@@ -269,8 +280,10 @@ class PartitionState:
 
     def problem(self, header: Header) -> str:
         """Return the reason why the frame cannot be accepted next (rule 2), or an empty string if it can."""
-        chain, index = self.chain, header.index
-        at, length = index - chain.first, len(chain.crcs)
+        chain = self.chain
+        index = header.index
+        at = index - chain.first
+        length = len(chain.crcs)
         if at < 0 or index < 1:
             return f"frame {index} lies below the base {chain.first}"
         if at > length:
@@ -297,7 +310,9 @@ class PartitionState:
 
     def take(self, header: Header) -> None:
         """Add a frame, superseding any frames at or after its index. A frame that violates rule 2 breaks an invariant."""
-        epoch, index, committed_upto = header.epoch, header.index, header.committed_upto
+        epoch = header.epoch
+        index = header.index
+        committed_upto = header.committed_upto
         if index != self.last_index + 1:
             self._supersede(header)
         elif header.prev_crc != self.last_crc:
@@ -309,7 +324,9 @@ class PartitionState:
         chain = self.chain
         chain.crcs.append(header.header_crc)
         chain.epochs.append(epoch)
-        self.last_index, self.last_crc, self.last_epoch = index, header.header_crc, epoch
+        self.last_index = index
+        self.last_crc = header.header_crc
+        self.last_epoch = epoch
         if index < self.own_from:
             self.own_from = index
         if committed_upto > self.committed_upto:
@@ -331,7 +348,9 @@ class PartitionState:
             self._supersede(_FIRST._replace(index=first, prev_crc=prev_crc, epoch=epochs[0], header_crc=crcs[0]))
         chain.crcs.put_behind(TwoEndedArray(crcs))
         chain.epochs.put_behind(TwoEndedArray(epochs))
-        self.last_index, self.last_crc, self.last_epoch = chain.last, crcs[-1], epochs[-1]
+        self.last_index = chain.last
+        self.last_crc = crcs[-1]
+        self.last_epoch = epochs[-1]
         self.own_from = min(self.own_from, first)
         self.committed_upto = max(self.committed_upto, committed_upto)
 
@@ -371,7 +390,9 @@ class PartitionState:
             if max(piece.first, start) <= min(piece.last, end)
         ]
         self.chain = FrameChain(first, prev_crc)
-        self.last_index, self.last_crc, self.last_epoch = first - 1, prev_crc, 0
+        self.last_index = first - 1
+        self.last_crc = prev_crc
+        self.last_epoch = 0
         self.own_from = NOTHING_YET
         kept = [(piece.first, piece.last) for piece in self.older]
         self.bad = {index for index in self.bad if any(start <= index <= end for start, end in kept)}
@@ -424,13 +445,15 @@ class PartitionState:
 
     def absorb(self) -> None:
         """Move frames from `older` into the chain once no gap separates them from its first frame (rule 6)."""
-        chain, older = self.chain, self.older
+        chain = self.chain
+        older = self.older
         while older and older[-1].last == chain.first - 1 and older[-1].last_crc == chain.prev_crc:
             chain.put_before(older.pop())
             self.last_epoch = chain.epochs.last
 
     def _put_older(self, header: Header) -> None:
-        older, index = self.older, header.index
+        older = self.older
+        index = header.index
         at = self._piece_from(index)
         if at >= 0 and older[at].last >= index:  # A different frame has this index, so remove it.
             piece = older[at]

@@ -170,7 +170,9 @@ class StoreState:
         checked = self._checked(event)
         effects: list[Effect] = []
         for header, frame in checked:
-            index, crc, last = header.index, header.header_crc, state.last_index
+            index = header.index
+            crc = header.header_crc
+            last = state.last_index
             if index != last + 1:
                 if index <= last and state.crc_at(index) == crc and index >= state.base:
                     continue
@@ -189,7 +191,8 @@ class StoreState:
 
     def _checked(self, event: AppendRequestEvent | BackfillRequestEvent) -> list[tuple[Header, bytes]]:
         """Validate all frames and return (header, frame) pairs. Raises `ProtocolError` if a frame does not belong here."""
-        log_id, frame_bytes_max = self._log_id, self._limits.frame_bytes_max
+        log_id = self._log_id
+        frame_bytes_max = self._limits.frame_bytes_max
         checked = []
         decode = decode_frame if isinstance(event, AppendRequestEvent) else header_of  # Backfilled frames may be compacted.
         for frame in event.frames:

@@ -48,7 +48,8 @@ def _step_s(steps_ms: tuple[int, ...], failures: int) -> float:
 
 def attempts_max(unanswered_s: float) -> int:
     """Return the maximum number of connection attempts that one client makes in `unanswered_s` seconds without a response."""
-    attempts, at = 1, 0.0
+    attempts = 1
+    at = 0.0
     while True:
         at += reconnect_after_s(attempts, 1.0)
         if at > unanswered_s + 1e-9:
@@ -72,7 +73,8 @@ class ReconnectPacer:
 
     def began(self, now: float, jitter: float) -> None:
         """Record the start of an attempt. `jitter` applies to the delay that follows it."""
-        self._began_at, self._jitter = now, jitter
+        self._began_at = now
+        self._jitter = jitter
         self._unanswered += 1
 
     def answered(self) -> None:

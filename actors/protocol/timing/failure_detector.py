@@ -38,7 +38,8 @@ class AwakeTime:
 
     def pass_to(self, now_ms: int) -> int:
         """Advance to `now_ms`. Return how many ms the process was stalled since the previous update."""
-        passed, self._now_ms = now_ms - self._now_ms, now_ms
+        passed = now_ms - self._now_ms
+        self._now_ms = now_ms
         counted = min(passed, self._gap_ms_max + self._rest_ms)
         self._rest_ms = 0
         self.ms += counted
@@ -49,13 +50,21 @@ class FailureDetector:
     """Tracks the heartbeats of one peer, which normally sends one every `sign_every_ms`."""
 
     __slots__ = (
-        "_delay_ms", "_delay_ms_before", "_heard_ms", "_longest_ms", "_period_ms", "_remembered_ms", "_sign_every_ms",
+        "_delay_ms",
+        "_delay_ms_before",
+        "_heard_ms",
+        "_longest_ms",
+        "_period_ms",
+        "_remembered_ms",
+        "_sign_every_ms",
         "_silent_ms",
-    )  # fmt: skip
+    )
 
     def __init__(self, silent_ms: int, sign_every_ms: int, limits: Limits, now_ms: float) -> None:
-        self._silent_ms, self._sign_every_ms = silent_ms, sign_every_ms
-        self._longest_ms, self._remembered_ms = limits.silence_longest_ms, limits.silence_remembered_ms
+        self._silent_ms = silent_ms
+        self._sign_every_ms = sign_every_ms
+        self._longest_ms = limits.silence_longest_ms
+        self._remembered_ms = limits.silence_remembered_ms
         self._heard_ms = self._period_ms = now_ms
         self._delay_ms = self._delay_ms_before = 0.0  # the longest heartbeat delays in the current and the previous period
 
@@ -66,7 +75,8 @@ class FailureDetector:
         if now_ms - self._period_ms >= self._remembered_ms:
             is_recent = now_ms - self._period_ms < 2 * self._remembered_ms
             self._delay_ms_before = self._delay_ms if is_recent else 0.0
-            self._delay_ms, self._period_ms = 0.0, now_ms
+            self._delay_ms = 0.0
+            self._period_ms = now_ms
         if delay_ms > self._delay_ms:
             self._delay_ms = delay_ms
 

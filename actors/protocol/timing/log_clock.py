@@ -70,7 +70,8 @@ class SteadyClock:
     """A machine's wall clock with short-lived jumps filtered out."""
 
     def __init__(self, wall_us: int, boot_us: int, limits: Limits) -> None:
-        self._stands_us, self._tolerance_us = limits.clock_stands_ms * 1000, limits.clock_tolerance_ms * 1000
+        self._stands_us = limits.clock_stands_ms * 1000
+        self._tolerance_us = limits.clock_tolerance_ms * 1000
         self._unset_before_us = limits.clock_unset_before_ms * 1000
         self._offset_us = wall_us - boot_us
         self._accepted_jump = 0, 0
@@ -89,13 +90,15 @@ class SteadyClock:
         if abs(offset_us - self._offset_us) <= self._tolerance_us:
             self._pending_jump = None
         elif boot_us + self._offset_us < self._unset_before_us:  # The clock is being set for the first time.
-            self._offset_us, self._pending_jump = offset_us, None
+            self._offset_us = offset_us
+            self._pending_jump = None
         elif self._pending_jump is None or abs(offset_us - self._pending_jump[0]) > self._tolerance_us:
             self._pending_jump = offset_us, boot_us
         elif boot_us - self._pending_jump[1] >= self._stands_us:
             if self.jump_us > 0:
                 self._accepted_jump = boot_us + self._offset_us, boot_us + offset_us
-            self._offset_us, self._pending_jump = offset_us, None
+            self._offset_us = offset_us
+            self._pending_jump = None
         return ClockReading(boot_us + self._offset_us, *self._accepted_jump)
 
 
@@ -148,7 +151,9 @@ class LogClock:
 
     def _follow(self, log_us: int, clock_us: int, boot_us: int) -> None:
         """Set the log time to `log_us`, and follow the stores' clocks from there."""
-        self._log_us, self._boot_us, self._offset_us = log_us, boot_us, clock_us - boot_us
+        self._log_us = log_us
+        self._boot_us = boot_us
+        self._offset_us = clock_us - boot_us
         self._ahead_us = log_us - clock_us
         unexplained_us = self._ahead_us - sum(to_us - from_us for from_us, to_us in self._jumps)
         if unexplained_us > self._tolerance_us:

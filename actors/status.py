@@ -118,7 +118,7 @@ class IndexStatus(TypedDict):
 
     indexed_upto: dict[int, int]  # by partition
     memory_bytes: int
-    catalogue_bytes: int  # the size of the disk index
+    catalogue_bytes: int  # the size of the disk index; scripts rely on this name
     segments: int
     rebuilds: int
     trouble: str

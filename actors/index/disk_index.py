@@ -271,7 +271,8 @@ class DiskIndex:
         if self.database.execute("SELECT mark FROM identity").fetchall() != [(mark,)]:
             raise DiskIndexDamaged("it belongs to another store")
         for row in self.database.execute("SELECT * FROM segments ORDER BY upto"):
-            segment = Segment._make((*row[:-2], row[-1]))
+            *columns, _crc, packed_expiries = row  # `expiries` was added to the table after its CRC.
+            segment = Segment._make((*columns, packed_expiries))
             if segment.row != row:
                 raise DiskIndexDamaged("a segment fails its CRC")
             self.segments.append(segment)
@@ -296,7 +297,7 @@ class DiskIndex:
     def segments_with(self, partition: int, session: str) -> list[int]:
         """Return the ids of the segments that hold the session, oldest first. Rare false positives are possible."""
         upto, filters = self._filtered.get(partition) or self._filtered.setdefault(partition, self._filters_of(partition))
-        older = [row[0] for row in self.database.execute(_SEGMENTS_WITH, (partition, session, upto))] if upto else []
+        older = [id_ for (id_,) in self.database.execute(_SEGMENTS_WITH, (partition, session, upto))] if upto else []
         return older + candidate_segments(filters, session)
 
     def _filters_of(self, partition: int) -> tuple[int, list[SegmentFilter]]:
@@ -316,7 +317,7 @@ class DiskIndex:
     def names(self, partition: int, above: str, count: int) -> list[str]:
         """Return, from each index segment, the first `count` session names that sort after `above`. Names may repeat."""
         segments = [segment.id for segment in self.segments if segment.partition == partition]
-        return [row[0] for segment in segments for row in self.database.execute(_NAMES, (segment, above, count))]
+        return [name for segment in segments for (name,) in self.database.execute(_NAMES, (segment, above, count))]
 
     def names_between(self, segment: int, low: str, high: str, *, by_properties: bool = False) -> Iterator[str]:
         """Yield the segment's session names from `low` up to, but excluding, `high`, in order and each once.
@@ -358,7 +359,7 @@ class DiskIndex:
         for segment in reversed(segments):
             below = ABOVE_ALL_NAMES
             while len(found) < count and (row := self._one(_SENDER_BELOW, segment, session, below)):
-                below = row[0]
+                below, *_ = row
                 if below not in found:
                     found[below] = self._last_n(session, row)
         return found
@@ -378,7 +379,8 @@ class DiskIndex:
             for row in rows:
                 if self._last_n(session, row) < first_n:
                     continue
-                part = self._one(_ONE_PART, segment, session, row[3], row[4])
+                *_, first_seq, at, _ = row
+                part = self._one(_ONE_PART, segment, session, first_seq, at)
                 if part is None:
                     raise DiskIndexDamaged("a row of `senders` refers to a missing row of `parts`")
                 for location in self._part(session, part).places():
@@ -430,9 +432,10 @@ class DiskIndex:
         """Return the session's newest properties in these segments."""
         for segment in reversed(self.filled("properties", partition)):
             if segment in segments and (row := self._one(_PROPERTIES, segment, session)):
-                if crc_of(session, row[0]) != row[1]:
+                packed, crc = row
+                if crc_of(session, packed) != crc:
                     raise DiskIndexDamaged(f"the properties of session {session!r} fail their CRC")
-                return Properties(*msgpack.unpackb(row[0]))
+                return Properties(*msgpack.unpackb(packed))
         return NO_PROPERTIES
 
     def edits_below(self, partition: int, session: str, bound: tuple[int, ...]) -> list[EditEntry]:
@@ -458,10 +461,12 @@ class DiskIndex:
 
     def counted(self) -> bytes | None:
         """Return the compactor's counts of reclaimable bytes, as saved by `DiskIndexWriter.note_counted`, or None."""
-        row = self._one("SELECT says, crc FROM counted")
-        if row is not None and crc32(row[0]) != row[1]:
+        if (row := self._one("SELECT says, crc FROM counted")) is None:
+            return None
+        packed, crc = row
+        if crc32(packed) != crc:
             raise DiskIndexDamaged("the compactor's counts fail their CRC")
-        return row[0] if row is not None else None
+        return bytes(packed)
 
     def parts_behind(self, segments: list[int], session: str, at: int) -> Iterator[IndexPart]:
         """Yield the session's `IndexPart`s in these segments, starting at the `IndexPart` that covers log location `at`."""
@@ -483,7 +488,9 @@ class DiskIndex:
         for segment in segments:
             rows = self.database.execute(_SOME_KEYS, (segment, session, count + 1)).fetchall()
             whole = whole and len(rows) <= count
-            found.update((row[0], self._known_key(session, row)) for row in rows)
+            for row in rows:
+                key, *_ = row
+                found[key] = self._known_key(session, row)
         return found, whole
 
     @staticmethod
@@ -522,11 +529,10 @@ class DiskIndex:
 
     @staticmethod
     def _last_n(session: str, row: tuple[Any, ...]) -> int:
-        *values, crc = row
-        if crc_of(session, *values) != crc:
+        sender_id, first_n, last_n, first_seq, at, crc = row
+        if crc_of(session, sender_id, first_n, last_n, first_seq, at) != crc:
             raise DiskIndexDamaged(f"a sender's numbers in session {session!r} fail their CRC")
-        last_n: int = values[2]
-        return last_n
+        return int(last_n)
 
 
 # ---------------------------------------------------------------------- writing
@@ -548,8 +554,7 @@ class DiskIndexWriter:
 
     def _ids_in(self, table: str) -> Iterator[int]:
         found = 0
-        while (row := self._database.execute(f"SELECT min(segment) FROM {table} WHERE segment > {found}").fetchone())[0]:
-            found = row[0]
+        while found := self._database.execute(f"SELECT min(segment) FROM {table} WHERE segment > {found}").fetchone()[0]:
             yield found
 
     def _new_id(self) -> int:
@@ -574,7 +579,8 @@ class DiskIndexWriter:
         trims = ((segment.id, name, before, crc_of(name, before)) for name, before in sorted(recent.trims.items()))
         yield from self._insert("trims", trims)
         packed = ((name, one.revision, msgpack.packb(one)) for name, one in sorted(recent.properties.items()))
-        yield from self._insert("properties", ((segment.id, *row, crc_of(row[0], row[2])) for row in packed))
+        properties = ((segment.id, name, revision, says, crc_of(name, says)) for name, revision, says in packed)
+        yield from self._insert("properties", properties)
         edits = ((name, *entry) for name, entries in sorted(recent.edits.items()) for entry in entries)
         yield from self._insert("edits", ((segment.id, *row, crc_of(*row)) for row in edits))
         before = self._disk_index.newest(partition)
@@ -673,9 +679,9 @@ class DiskIndexWriter:
     def _end_of_slice(self, table: str, segments: list[int], after: str) -> str | None:
         """Return the session name that lies about `MERGE_ROWS` rows past the name `after`, or None if fewer rows remain."""
         ends = [
-            row[0]
+            session
             for segment in segments
-            for row in self._database.execute(
+            for (session,) in self._database.execute(
                 f"SELECT session FROM {table} WHERE segment = ? AND session > ? ORDER BY session LIMIT 1 OFFSET ?",
                 (segment, after, MERGE_ROWS // len(segments)),
             )

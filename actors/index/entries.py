@@ -20,6 +20,7 @@ from trilogue.actors.protocol.format.compacted_frame import NO_SENDER
 _ENTRY: Final = struct.Struct("<QQQIIII")
 ENTRY_BYTES: Final = _ENTRY.size
 _FIRST_SEQ: Final = struct.Struct("<Q")
+_FIRST_SEQ_FIELD: Final = 0  # in an unpacked entry
 POSITION_BITS: Final = 24  # Enough for any byte offset within a frame.
 
 _new = tuple.__new__
@@ -93,7 +94,7 @@ class IndexPart(NamedTuple):
         fields = _ENTRY.unpack_from(self.entries, at)
         at += ENTRY_BYTES
         end = seq_at(self.entries, at) if at < len(self.entries) else self.last_seq + 1
-        return _new(RecordLocation, (*fields, end - fields[0]))
+        return _new(RecordLocation, (*fields, end - fields[_FIRST_SEQ_FIELD]))
 
     def from_seq(self, seq: int) -> int:
         """Return the position of the last index entry that starts at or before `seq`, or 0 if there is none."""

@@ -67,7 +67,7 @@ class IndexManager:
 
     def begin_with(self, disk_index: DiskIndex) -> None:
         """Switch to this on-disk index and discard all in-memory state."""
-        self.catalogue = disk_index
+        self.disk_index = disk_index
         self._segments = DiskIndexWriter(disk_index, self._limits)
         self._writing: PartitionIndex | None = None
         self._flush: Job | None = None
@@ -78,23 +78,23 @@ class IndexManager:
 
     def close(self) -> None:
         """Close the on-disk index."""
-        self.catalogue.close()
+        self.disk_index.close()
 
     def of(self, partition: int) -> PartitionIndex:
         """Return the partition's index. The first call validates the on-disk index against the journal (rule 2)."""
         index = self.indexes.get(partition)
         if index is None:
-            newest = self.catalogue.newest(partition)
+            newest = self.disk_index.newest(partition)
             if newest is not None and self._crc_at(partition, newest.upto) != newest.frame_crc:
                 logger.warning("the index of partition %d does not match the journal: it is rebuilt", partition)
                 self._segments.forget(partition)
                 self._tidying = None
-            index = self.indexes[partition] = PartitionIndex(partition, self.catalogue)
+            index = self.indexes[partition] = PartitionIndex(partition, self.disk_index)
         return index
 
     def known(self, partition: int) -> PartitionIndex | None:
         """Like `of`, but never start a rebuild: return None if the index is not loaded and has no valid data on disk."""
-        newest = self.catalogue.newest(partition)
+        newest = self.disk_index.newest(partition)
         if partition not in self.indexes and (newest is None or self._crc_at(partition, newest.upto) != newest.frame_crc):
             return None
         return self.of(partition)
@@ -103,7 +103,7 @@ class IndexManager:
         """Discard all indexes, so that they are rebuilt from the journal (rule 3)."""
         logger.error("the index is rebuilt from the journal: %s", reason)
         self.rebuilds += 1
-        self.catalogue.close()
+        self.disk_index.close()
         if self._path is not None:
             with contextlib.suppress(OSError):
                 remove(self._path)
@@ -171,15 +171,15 @@ class IndexManager:
             if self._flush is None:
                 index = self._writing or max(self.indexes.values(), key=lambda one: one.recent.size_bytes)
                 recent = index.leaving or index.leave()
-                self._writing = index
                 self._flush = self._segments.flush(index.partition, recent)
+                self._writing = index
             while self._clock() < deadline:
                 if next(self._flush, self) is self:
                     assert self._writing is not None
                     self._writing.left()
                     self._writing = self._flush = None
                     self._wrote_at = self._clock()
-                    self.write_error = self.write_error if self.catalogue.path is None else ""
+                    self.write_error = self.write_error if self.disk_index.path is None else ""
                     break
         except sqlite3.OperationalError as error:
             self._on_write_error(error)
@@ -224,14 +224,14 @@ class IndexManager:
     def counted(self) -> tuple[dict[int, tuple[int, Watermarks]], dict[int, int]]:
         """Return the compactor's counts saved by `note_counted`, omitting those that no longer match the journal (rule 5)."""
         try:
-            values = self.catalogue.counted()
+            values = self.disk_index.counted()
         except (DiskIndexDamaged, sqlite3.Error) as damage:
             self.discard(damage)
             values = None
         rows, gone_bytes = msgpack.unpackb(values) if values is not None else ([], [])
         counted = {}
         for partition, upto, crc, floor, *expiries in rows:
-            newest = self.catalogue.newest(partition)
+            newest = self.disk_index.newest(partition)
             if crc == self._crc_at(partition, upto) and (newest is None or newest.upto <= upto):
                 counted[partition] = upto, Watermarks.of(floor, expiries[0] if expiries else ())  # Format 7 saved `floor` only.
         return counted, dict(gone_bytes)
@@ -243,8 +243,8 @@ class IndexManager:
         return {
             "indexed_upto": {partition: index.upto for partition, index in sorted(self.indexes.copy().items())},
             "memory_bytes": sum(index.size_bytes for index in self.indexes.copy().values()),
-            "catalogue_bytes": self.catalogue.size_bytes,
-            "segments": len(self.catalogue.segments),
+            "catalogue_bytes": self.disk_index.size_bytes,
+            "segments": len(self.disk_index.segments),
             "rebuilds": self.rebuilds,
             "trouble": self.write_error,
         }

@@ -30,11 +30,17 @@ from trilogue.actors.index.disk_index import DiskIndex, DiskIndexDamaged
 from trilogue.actors.index.entries import POSITION_BITS, EditEntry, IndexPart, RecordLocation
 from trilogue.actors.index.recent import Recent, RecentSession, TrimOrEdit
 from trilogue.actors.protocol.format.records import (
+    BODIES,
     EDIT,
     ERASED,
+    FIRST_SEQ,
     GONE,
     KEYED,
+    KIND,
     RUN,
+    RUN_FIELDS,
+    SENT_AT_US,
+    SESSION,
     SKIP,
     Numbered,
     Properties,
@@ -43,7 +49,7 @@ from trilogue.actors.protocol.format.records import (
     Unnumbered,
     edited,
     part_of,
-    run_of,
+    readable_run,
     unpack_record,
 )
 from trilogue.actors.protocol.format.watermarks import Watermarks
@@ -145,8 +151,9 @@ class PartitionIndex:
                 break
             state = self._state(session, senders, keys, senders_max)
             found.append(state)
-            size += STATE_ITEM_BYTES + sum(STATE_ITEM_BYTES + 4 * len(sender_id) for sender_id in state[1])
-            size += sum(KEY_ITEM_BYTES + 4 * len(key) for key in state[3])
+            _, last_n, _, known_keys, *_ = state
+            size += STATE_ITEM_BYTES + sum(STATE_ITEM_BYTES + 4 * len(sender_id) for sender_id in last_n)
+            size += sum(KEY_ITEM_BYTES + 4 * len(key) for key in known_keys)
         return [self.recent.last_stored_at_us, self.upto, found, self.recent.jumps]
 
     def _state(self, session: str, asked: list[str], keys: list[str], senders_max: int) -> list[Any]:
@@ -190,7 +197,7 @@ class PartitionIndex:
         for entry in memory:
             known_keys = entry.keys or {}
             found.update(known_keys if whole else {key: known_keys[key] for key in asked if key in known_keys})
-        return {key: [*known[:3]] for key, known in found.items()}, whole
+        return {key: [known.seq, known.stored_at_us, known.digest] for key, known in found.items()}, whole
 
     def _last_n(self, segments: list[int], memory: list[RecentSession], session: str, sender_id: str) -> int:
         for entry in reversed(memory):
@@ -340,8 +347,7 @@ class PartitionIndex:
                     edits := self._in_force(session, location.first_seq, location.messages)
                 ):
                     first, end = max(location.first_seq, after + 1), location.first_seq + location.messages
-                    item = msgpack.unpackb(record)
-                    run = part_of(run_of((RUN, *item[1:8], *item[8 + (item[0] == KEYED) :])), first, end - first)
+                    run = part_of(readable_run(msgpack.unpackb(record)), first, end - first)
                     runs, count, _ = self._edited(run, edits, DEFAULT_LIMITS.history_bytes_max - size - location.size, read)
                     record = b"".join(map(msgpack.packb, runs))
                     if first + count < end:
@@ -402,7 +408,7 @@ class PartitionIndex:
         """Yield the locations of the edits that replaced these messages' bodies. The index may change during iteration."""
         bound: tuple[int, ...] = before, 0, 0
         while (entry := self._edit_below(session, bound)) and entry.seq >= first:
-            bound = entry[:3]
+            bound = entry.seq, entry.erases, entry.revision
             if not entry.erases:
                 yield entry.place
 
@@ -433,7 +439,8 @@ class PartitionIndex:
 
     def with_edits(self, run: Run, room: int, read: ReadRecord) -> list[Run]:
         """Return a stored run with its edits applied. The run is cut short if the edits exceed `room` bytes."""
-        return self._edited(run, self._in_force(run.session, run.first_seq, len(run.bodies)), room, read)[0]
+        runs, _, _ = self._edited(run, self._in_force(run.session, run.first_seq, len(run.bodies)), room, read)
+        return runs
 
     def edits_behind(self, after: tuple[str, int], above: int = 0, last: str = ABOVE_ALL_NAMES) -> list[tuple[str, EditEntry]]:
         """Return the next page of edits in (session, revision) order, starting after the pair `after`.
@@ -441,14 +448,16 @@ class PartitionIndex:
         Edits in frames up to index `above` may be left out.
         """
         found = self._disk_index.edits_behind(self.partition, above, after, last, EDITS_AT_ONCE)
+        first, _ = after
         for memory in filter(None, (self.leaving, self.recent)):
-            names = [last] if after[0] == last else memory.edits
+            names = [last] if first == last else memory.edits
             found += ((name, one) for name in names for one in memory.edits.get(name, ()) if (name, one.revision) > after)
-        return nsmallest(EDITS_AT_ONCE, found, key=lambda one: (one[0], one[1].revision))
+        return nsmallest(EDITS_AT_ONCE, found, key=_edit_order)
 
     def edits(self, after: tuple[str, int], above: int | None, may_continue: MayContinue, read: ReadRecord) -> list[Any]:
         """Build the EDITS response. For trimmed messages, only erasures are included."""
-        entries = self.edits_behind(after, 0, after[0]) if above is None else self.edits_behind(after, above)
+        first, _ = after
+        entries = self.edits_behind(after, 0, first) if above is None else self.edits_behind(after, above)
         found: list[Edit] = []
         size = 0
         for session, entry in entries:
@@ -467,10 +476,14 @@ class PartitionIndex:
 
         If `item` is an edit of a trimmed message, that message counts as erased too.
         """
-        first, count = (item[2], 1) if item[0] == EDIT else (item[4], len(item[7]))
-        if item[0] == EDIT and first < self.first_available(item[1]):
-            return [first]
-        return [seq for seq, entry in self._in_force(item[1], first, count).items() if entry.erases]
+        session = item[SESSION]
+        if item[KIND] != EDIT:
+            edits = self._in_force(session, item[FIRST_SEQ], len(item[BODIES]))
+        elif (edited_seq := Edit._make(item).seq) < self.first_available(session):
+            return [edited_seq]
+        else:
+            edits = self._in_force(session, edited_seq, 1)
+        return [seq for seq, entry in edits.items() if entry.erases]
 
     def locations_to_erase(self, session: str, seq: int) -> Iterable[RecordLocation]:
         """Return the locations of all bodies that an erased message has ever had, or nothing if it is not erased."""
@@ -488,8 +501,8 @@ class PartitionIndex:
 
     def erased_or_deleted(self, item: list[Any]) -> list[int]:
         """Like `erased`, but include the messages that were deleted with their session."""
-        if item[0] != EDIT and item[4] <= self.deleted_upto(item[1]):
-            return [*range(item[4], item[4] + len(item[7]))]
+        if item[KIND] != EDIT and item[FIRST_SEQ] <= self.deleted_upto(item[SESSION]):
+            return [*range(item[FIRST_SEQ], item[FIRST_SEQ] + len(item[BODIES]))]
         return self.erased(item)
 
     def frames_of_deleted(self, session: str) -> Iterator[int]:
@@ -589,10 +602,11 @@ class PartitionIndex:
         removed = cache(self.removed)
 
         def is_gone(frame_index: int, item: list[Any]) -> bool:
-            session = item[1]
-            first_seq = item[4]
-            bodies = item[7]
-            return frame_index <= floor_of(session) or bool(first_seq + len(bodies) <= removed(session)[0])
+            session = item[SESSION]
+            if frame_index <= floor_of(session):
+                return True
+            before, _ = removed(session)
+            return bool(item[FIRST_SEQ] + len(item[BODIES]) <= before)
 
         return is_gone
 
@@ -647,8 +661,8 @@ class PartitionIndex:
                 if not isinstance(part, Run):
                     found.append(part)
                     continue
-                for run in edited(Run(*part[:8]), dict.fromkeys(self.erased([*part]))):
-                    found.append(TrimmedRun(GONE, *run[1:6], 1, []) if run.kind == ERASED else run)
+                for run in edited(Run._make(part[:RUN_FIELDS]), dict.fromkeys(self.erased([*part]))):
+                    found.append(TrimmedRun._make((GONE, *run[SESSION:SENT_AT_US], 1, [])) if run.kind == ERASED else run)
                     bytes_max -= sum(map(len, run.bodies))
                 if bytes_max <= 0:
                     break
@@ -682,3 +696,8 @@ def _numbers_of(record: Numbered, first_n: int, last_n: int) -> Numbered:
     first = max(first_n, record.first_n)
     last = min(last_n, record.first_n + len(record.bodies) - 1)
     return part_of(record, record.first_seq + first - record.first_n, last - first + 1)
+
+
+def _edit_order(edit: tuple[str, EditEntry]) -> tuple[str, int]:
+    session, entry = edit
+    return session, entry.revision

@@ -21,9 +21,11 @@ from trilogue.actors.index.entries import ENTRY_BYTES, EditEntry, IndexPart, Rec
 from trilogue.actors.protocol.format.compacted_frame import is_compacted, payload_of_records, records_at
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey, digest_of
 from trilogue.actors.protocol.format.records import (
-    GONE,
+    BODIES,
     KEYED,
+    KIND,
     RUN,
+    RUN_FIELDS,
     ClockJumps,
     Expiry,
     LowWatermark,
@@ -186,7 +188,8 @@ class Recent:
             if (stored_at_us := record.stored_at_us) > self.last_stored_at_us:
                 self.last_stored_at_us = stored_at_us
             if isinstance(record, Run):
-                _, session, sender_id, first_n, first_seq, _, _, bodies = record if len(record) == 8 else record[:8]
+                plain = record if len(record) == RUN_FIELDS else record[:RUN_FIELDS]
+                _, session, sender_id, first_n, first_seq, _, _, bodies = plain
                 messages = len(bodies)
             elif isinstance(record, Unnumbered):
                 size += self._take_unnumbered(record, (at + start, end - start, crc), trimmed_before)
@@ -212,14 +215,15 @@ class Recent:
             sender = sender_crcs.get(sender_id)
             if sender is None:
                 sender = sender_crcs[sender_id] = sender_id, sender_crc(sender_id)
+            shared_id, id_crc = sender  # All sessions share one copy of the id.
             own = entry.senders.get(sender_id)
             if own is None:
-                own = entry.senders[sender[0]] = array("I")
+                own = entry.senders[shared_id] = array("I")
                 size += SENDER_BYTES
             own.append(len(entry.entries) // ENTRY_BYTES)
-            entry.entries += pack_entry(first_seq, first_n, frame_index, at + start, end - start, crc, sender[1])
+            entry.entries += pack_entry(first_seq, first_n, frame_index, at + start, end - start, crc, id_crc)
             size += RECORD_BYTES
-            if item[0] != RUN or compacted:
+            if item[KIND] != RUN or compacted:
                 size += self._take_keys_and_erasures(entry, record, item, first_seq, compacted=compacted)
         self.upto = frame_index
         self.frame_crc = int.from_bytes(frame[at - 4 : at], "little")
@@ -230,10 +234,10 @@ class Recent:
     ) -> int:
         """Index a record's idempotency keys, and mark its bodiless messages as erased. Return the added memory in bytes."""
         size = 0
-        if item[0] == KEYED or (item[0] == GONE and item[7]):
+        if item[KIND] == KEYED or (isinstance(record, TrimmedRun) and record.keyed):
             size += entry.note_keys(first_seq, record.stored_at_us, _keyed(record, item))
-        if compacted and isinstance(record, Run) and str in map(type, item[7]):
-            seqs = [seq for seq, body in enumerate(item[7], first_seq) if type(body) is str]
+        if compacted and isinstance(record, Run) and str in map(type, item[BODIES]):
+            seqs = [seq for seq, body in enumerate(item[BODIES], first_seq) if type(body) is str]
             size += sum(self._take_edit(record.session, EditEntry(seq, 1, -seq, self.upto + 1)) for seq in seqs)
         return size
 

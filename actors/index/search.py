@@ -19,6 +19,7 @@ import msgpack
 from trilogue.actors.index.disk_index import DiskIndexDamaged
 from trilogue.actors.index.entries import RecordLocation
 from trilogue.actors.index.partition import MayContinue, PartitionIndex, ReadRecord
+from trilogue.actors.protocol.format.records import FIRST_SEQ, RUN_FIELDS, SESSION, STORED_AT_US
 from trilogue.actors.protocol.name_filter import NameFilter, just_after
 
 HEAD_BYTES: Final = 1024
@@ -86,7 +87,7 @@ def _first_since(index: PartitionIndex, session: str, low: int, high: int, time_
         middle = (low + high) // 2
         # If all stores have lost a run, its time reads as 0, which would mislead the search. Use the next run's time instead.
         timed = ((one, _stored_at_us(session, one, read)) for one in runs_from(middle))
-        location, stored_at_us = next((one for one in timed if one[1]), (None, 0))
+        location, stored_at_us = next(((one, at_us) for one, at_us in timed if at_us), (None, 0))
         if location is None:
             high = middle
         elif stored_at_us >= time_us:
@@ -101,7 +102,7 @@ def _stored_at_us(session: str, location: RecordLocation, read: ReadRecord) -> i
     unpacker = msgpack.Unpacker(max_buffer_size=HEAD_BYTES)
     unpacker.feed(read(session, location)[:HEAD_BYTES])
     items = unpacker.read_array_header()
-    head = [unpacker.unpack() for _ in range(6)] if items >= 8 else []
-    if not head or (head[1], head[4]) != (session, location.first_seq):
+    head = [unpacker.unpack() for _ in range(STORED_AT_US + 1)] if items >= RUN_FIELDS else []
+    if not head or (head[SESSION], head[FIRST_SEQ]) != (session, location.first_seq):
         raise DiskIndexDamaged(f"another record is where seq {location.first_seq} of session {session!r} should be")
-    return int(head[5])
+    return int(head[STORED_AT_US])

@@ -40,7 +40,6 @@ from trilogue.actors.protocol.format.frames import (
     MAGIC,
     Header,
     decode_header,
-    payload_of,
 )
 from trilogue.actors.protocol.invariants import require
 
@@ -119,8 +118,9 @@ class Compaction:
         since = 0
         for found in self._records(len(first) if own is not None else 0, should_end):
             if found is not None:
-                copy = self._copied(*found, at)
-                old_end = found[0] + len(found[2])
+                offset, header, data = found
+                copy = self._copied(offset, header, data, at)
+                old_end = offset + len(data)
             else:
                 copy = self._encoded(Gap(), at)
                 self.gaps += 1
@@ -156,7 +156,7 @@ class Compaction:
         """Return a segment's HEAD record, or None if it is unreadable or belongs to another store."""
         with contextlib.suppress(Corrupt, ProtocolError):
             found = record_at(SegmentReader(self._medium, number), self._identity.log_id, 0)
-            record = decode_control(found[0], payload_of(found[1], found[0]), segment=number, offset=0) if found else None
+            record = decode_control(found.header, found.payload, segment=number, offset=0) if found else None
             if isinstance(record, HeadRecord) and record.store == self._identity.store:
                 return record
         return None

@@ -110,7 +110,7 @@ class JoinRecord(NamedTuple):
     @property
     def fence(self) -> FenceRecord:
         """The `FenceRecord` that this join record implies."""
-        return FenceRecord(*self[:4])
+        return FenceRecord(self.partition, self.epoch, self.writer, self.address)
 
 
 class FillRecord(NamedTuple):
@@ -250,8 +250,8 @@ def decode_control(header: Header, payload: bytes | memoryview, *, segment: int,
     except (ValueError, msgpack.exceptions.UnpackException) as error:
         raise ProtocolError(f"a control record's payload is not msgpack: {error}") from None
     match header.flags, items:
-        case 1, [int(), str(), int(), int(), int(), bytes(original), bytes(end)]:
-            head = HeadRecord(*items[:5])
+        case 1, [int(version), str(store), int(incarnation), int(previous_bytes), int(fences), bytes(original), bytes(end)]:
+            head = HeadRecord(version, store, incarnation, previous_bytes, fences)
             return head._replace(original_bytes=int.from_bytes(original, "little"), end=int.from_bytes(end, "little"))
         case 1, [int(version), *_] if version != SEGMENT_FORMAT:
             return HeadRecord(version, "", 0, 0, 0)
@@ -284,10 +284,11 @@ def _payload(record: ControlRecord) -> bytes:
     if isinstance(record, FillRecord):
         return bytes(record.frame)
     if isinstance(record, JoinRecord):
-        items = list(record[2:])
+        _partition, _epoch, *items = record  # These two are in the header.
     elif isinstance(record, HeadRecord):
         # The end offsets have a fixed size, because compaction rewrites the HEAD record in place when it finishes.
-        items = [*record[:5], *(end.to_bytes(8, "little") for end in record[5:])]
+        *items, original_bytes, end = record
+        items += original_bytes.to_bytes(8, "little"), end.to_bytes(8, "little")
     else:
         items = [record.writer, record.address] if isinstance(record, FenceRecord) else list(record)
     packed: bytes = msgpack.packb(items, use_bin_type=True)

@@ -18,7 +18,7 @@ from trilogue.actors.journal.control_records import FLAG_FILL, FramesFilled, Fra
 from trilogue.actors.journal.medium import SegmentReader
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.compacted_frame import header_of
-from trilogue.actors.protocol.format.frames import HEADER_BYTES, Header, decode_frame, padded
+from trilogue.actors.protocol.format.frames import HEADER_BYTES, Header, decode_frame, padded, payload_bytes_in
 from trilogue.actors.protocol.storage.partition_state import PartitionState
 
 _RECORD_BYTES_MAX = 1024 * 1024  # Limits a record's length before its CRC is checked. Larger records need no batching.
@@ -62,7 +62,7 @@ class ReplayBatch:
         view = file.view
         try:
             while offset < end:
-                size = HEADER_BYTES + padded(int.from_bytes(view(offset, HEADER_BYTES)[44:48], "little"))
+                size = HEADER_BYTES + padded(payload_bytes_in(view(offset, HEADER_BYTES)))
                 if size > _RECORD_BYTES_MAX:
                     break
                 data = view(offset, size)

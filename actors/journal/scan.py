@@ -71,7 +71,7 @@ from trilogue.actors.journal.control_records import (
 )
 from trilogue.actors.journal.medium import BLOCK_BYTES, ZEROS, Identity, Medium, SegmentReader
 from trilogue.actors.journal.replay_batches import ReplayBatch
-from trilogue.actors.journal.summary import FILL, Summary, load_summary
+from trilogue.actors.journal.summary import FILL, ITEM_KIND, FoundRecord, Summary, load_summary
 from trilogue.actors.protocol.errors import Corrupt, DirectoryUnusable, NewerFormat, ProtocolError
 from trilogue.actors.protocol.format.compacted_frame import FLAG_COMPACTED, header_of, inner_of, payload_of_records
 from trilogue.actors.protocol.format.frames import (
@@ -88,6 +88,7 @@ from trilogue.actors.protocol.format.frames import (
 from trilogue.actors.protocol.storage.partition_state import Fence, PartitionState
 
 _MAGIC_BYTES = MAGIC.to_bytes(4, "little")
+_VERSION_AT = len(_MAGIC_BYTES)  # the offset of `Header.version`
 _NO_LOSS = (FLAG_COMPACTED, FLAG_FILL, FLAG_CLOSED, FLAG_GAP)  # Losing one of these records does not raise the incarnation.
 _NO_FRAME = Header._make([0] * len(Header._fields))
 _NO_HEADER = ZEROS[:HEADER_BYTES]
@@ -198,7 +199,7 @@ class Scanner:
             return _Segment(number, None, damage=Damage(number, 0, 0, str(error)))
         try:
             found = self._record(file, 0)
-            record = self._decode_head(found[0], payload_of(found[1], found[0]), number) if found is not None else None
+            record = self._decode_head(found.header, found.payload, number) if found is not None else None
         except (_UnreadableRecord, ProtocolError):
             record = None
         if not isinstance(record, HeadRecord) or found is None:
@@ -210,7 +211,7 @@ class Scanner:
             raise DirectoryUnusable(f"{text}: use the version that wrote it")
         if record.store != self.identity.store:
             return _Segment(number, None, damage=Damage(number, 0, file.size, f"it is a segment of store {record.store}"))
-        return _Segment(number, file, record, found[0].header_crc)
+        return _Segment(number, file, record, found.header.header_crc)
 
     def _decode_head(self, header: Header, payload: memoryview, number: int) -> ControlRecord:
         """Decode the first record of a segment. A migration overrides this to read an earlier format."""
@@ -260,7 +261,7 @@ class Scanner:
         self.incarnation = max(self.incarnation, head.incarnation)
         batch = ReplayBatch(number, self.partitions)
         for item in summary.items:
-            if not isinstance(item, FramesFound) and item[0] == FILL:
+            if not isinstance(item, FramesFound) and item[ITEM_KIND] == FILL:
                 _, offset, _, inner, size = item
                 header = decode_header(inner, 0, ANY_FRAME_BYTES)
                 if not batch.filled(header, offset + HEADER_BYTES, size):
@@ -271,9 +272,11 @@ class Scanner:
             try:
                 if isinstance(item, FramesFound):
                     self._take_run(item)
-                elif item[1]:  # Skip the HEAD at offset 0, which has already been read.
-                    data = memoryview(item[2])
-                    self._take(number, item[1], decode_header(data, 0, ANY_FRAME_BYTES), data)
+                    continue
+                _, offset, record = item
+                if offset:  # Skip the HEAD at offset 0, which has already been read.
+                    data = memoryview(record)
+                    self._take(number, offset, decode_header(data, 0, ANY_FRAME_BYTES), data)
             except _UnreadableRecord as unread:
                 self._lose(number, unread.offset, unread.behind, unread.what)
         self._take_batch(batch)
@@ -300,7 +303,7 @@ class Scanner:
                         break
                     raise _UnreadableRecord(offset, f"zeros where a record should be, but byte {nonzero} is not zero")
                 self._take(file.number, offset, *found)
-                offset += found[0].frame_bytes
+                offset += found.header.frame_bytes
             except _UnreadableRecord as unread:
                 if last and not self._was_on_disk(file, unread):
                     return offset, unread.what
@@ -399,7 +402,7 @@ class Scanner:
 
     # ------------------------------------------------------------------ records
 
-    def _record(self, file: SegmentReader, offset: int) -> tuple[Header, memoryview] | None:
+    def _record(self, file: SegmentReader, offset: int) -> FoundRecord | None:
         """Return the header and bytes of the intact record at `offset`, or None if the header is all zeros."""
         head = file.view(offset, HEADER_BYTES)
         if head == _NO_HEADER[: len(head)]:
@@ -408,7 +411,7 @@ class Scanner:
             header = decode_header(head, 0, ANY_FRAME_BYTES)
         except ProtocolError as error:
             if _is_newer(head):
-                version = head[4]
+                version = head[_VERSION_AT]
                 raise NewerFormat(f"{self.medium.name} holds a record of version {version}: upgrade this program") from None
             raise _UnreadableRecord(offset, str(error)) from None
         if header.log_id != self.identity.log_id:
@@ -419,7 +422,7 @@ class Scanner:
         except ProtocolError as error:
             belongs = self._belongs(file.number, offset, header)
             raise _UnreadableRecord(offset, str(error), header if belongs else None, is_stray=False) from None
-        return header, data
+        return FoundRecord(header, data)
 
     def _take(self, number: int, offset: int, header: Header, data: memoryview) -> None:
         """Replay an intact record, unless it is misplaced in the journal."""
@@ -572,6 +575,6 @@ def _whole(file: SegmentReader, offset: int, header: Header) -> bool:
 
 def _is_newer(head: memoryview) -> bool:
     """Return True if this is an intact header of a newer format version."""
-    if len(head) < HEADER_BYTES or head[:4] != _MAGIC_BYTES or head[4] <= VERSION:
+    if len(head) < HEADER_BYTES or head[:_VERSION_AT] != _MAGIC_BYTES or head[_VERSION_AT] <= VERSION:
         return False
     return crc32(head[: HEADER_BYTES - 4]) == int.from_bytes(head[HEADER_BYTES - 4 :], "little")

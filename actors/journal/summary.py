@@ -32,12 +32,21 @@ from trilogue.actors.journal.control_records import FLAG_FILL, FramesFound
 from trilogue.actors.journal.medium import Identity, Medium, SegmentReader
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError
 from trilogue.actors.protocol.format.compacted_frame import FLAG_COMPACTED, header_of, inner_of, records_at
-from trilogue.actors.protocol.format.frames import ANY_FRAME_BYTES, HEADER_BYTES, Header, check_payload, decode_header
+from trilogue.actors.protocol.format.frames import (
+    ANY_FRAME_BYTES,
+    HEADER_BYTES,
+    Header,
+    check_payload,
+    decode_header,
+    payload_of,
+)
 
 FORMAT: Final = 3
 FRAMES = 0
 CONTROL = 1
 FILL = 2
+ITEM_KIND = 0  # the position of one of these three values in each item of a summary
+_CRC_BYTES = 4
 _STEP_BYTES: Final = 256 * 1024
 _STEP_RECORDS: Final = 64
 
@@ -97,7 +106,7 @@ class _SummaryBuilder:
         frames = self._open.pop(partition, None)
         if frames is not None:
             arrays = [items.tobytes() for items in (frames.epochs, frames.crcs, frames.offsets, frames.sizes)]
-            self.items.append([FRAMES, *frames[:4], *arrays])
+            self.items.append([FRAMES, frames.partition, frames.first, frames.prev_crc, frames.committed_upto, *arrays])
 
     def done(self) -> list[Any]:
         for partition in list(self._open):
@@ -118,10 +127,22 @@ def records_in(file: SegmentReader, log_id: int) -> Iterator[tuple[int, Header, 
         if found is None:
             return
         yield offset, *found
-        offset += len(found[1])
+        offset += len(found.data)
 
 
-def record_at(file: SegmentReader, log_id: int, offset: int) -> tuple[Header, memoryview] | None:
+class FoundRecord(NamedTuple):
+    """A verified record of a segment. `data` is the whole record, including its header."""
+
+    header: Header
+    data: memoryview
+
+    @property
+    def payload(self) -> memoryview:
+        """The record's payload."""
+        return payload_of(self.data, self.header)
+
+
+def record_at(file: SegmentReader, log_id: int, offset: int) -> FoundRecord | None:
     """Return the header and bytes of the verified record at `offset`, or None after the last record. Raises `Corrupt`."""
     head = file.view(offset, HEADER_BYTES)
     if not any(head) and file.first_nonzero(offset) is None:
@@ -134,7 +155,7 @@ def record_at(file: SegmentReader, log_id: int, offset: int) -> tuple[Header, me
             raise ProtocolError(f"a record of log {header.log_id}")
     except ProtocolError as error:
         raise file.damaged(offset, str(error)) from None
-    return header, data
+    return FoundRecord(header, data)
 
 
 def summarise(medium: Medium, number: int, identity: Identity) -> Iterator[None]:
@@ -178,9 +199,9 @@ def load_summary(medium: Medium, file: SegmentReader, identity: Identity, head_c
     """Return a segment's summary, or None if it is missing or unusable (rule 2)."""
     with contextlib.suppress(OSError, ValueError, TypeError, Corrupt, msgpack.exceptions.UnpackException):
         data = summary_path(medium.directory, file.number).read_bytes()
-        if crc32(data[4:]) != int.from_bytes(data[:4], "little"):
+        if crc32(data[_CRC_BYTES:]) != int.from_bytes(data[:_CRC_BYTES], "little"):
             return None
-        values = msgpack.unpackb(memoryview(data)[4:], use_list=True, raw=False)
+        values = msgpack.unpackb(memoryview(data)[_CRC_BYTES:], use_list=True, raw=False)
         known = [FORMAT, identity.store, identity.log_id, file.number, head_crc, file.size, end]
         if values[: len(known)] != known:
             return None
@@ -190,7 +211,7 @@ def load_summary(medium: Medium, file: SegmentReader, identity: Identity, head_c
         except ProtocolError:
             return None
         if last.header_crc == last_crc:
-            return Summary(end, records, [_frames(file.number, item) if item[0] == FRAMES else item for item in items])
+            return Summary(end, records, [_frames(file.number, item) if item[ITEM_KIND] == FRAMES else item for item in items])
     return None
 
 

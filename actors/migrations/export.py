@@ -166,8 +166,8 @@ def migrate(migration: Migration, read_manifest: Callable[[], tuple[Fields, int]
     """
     location = migration.location
     with _lock_file_held(location):
-        if (stored := read_manifest()) is not None and stored[1] != migration.current_format:
-            manifest, found = stored
+        manifest, found = read_manifest() or ({}, migration.current_format)
+        if found != migration.current_format:
             steps = steps_between(STEPS, found, migration.current_format)
             assert steps is not None, found
             for step in steps:

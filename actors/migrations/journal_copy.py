@@ -91,7 +91,7 @@ class JournalCopy:
         elif isinstance(entry, JoinRecord | IncarnationRaised):
             self._written.add_record(entry)
         if isinstance(entry, FenceRecord | JoinRecord):
-            self._fences[entry.partition] = FenceRecord(*entry[:4])
+            self._fences[entry.partition] = entry.fence if isinstance(entry, JoinRecord) else entry
         self._batch.append(entry)
         self._batch_bytes += len(entry) if isinstance(entry, bytes) else control_bytes(entry)
         if self._batch_bytes >= BATCH_BYTES:

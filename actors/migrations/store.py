@@ -75,14 +75,17 @@ def migrate_stores(stores: Sequence[StoreLocation], progress: Callable[[str, str
                 locks.callback(try_lock(store.directory, allow_tmpfs=True).release)
                 store_files_v1.recover(store.directory)
                 if step := _next_step(store):
-                    step[0].check_space(store, step[1])
+                    migration, identity = step
+                    migration.check_space(store, identity)
                 present.append(store)
         for store in () if check_only else present:
             with _disk_errors(store):
                 while step := _next_step(store):
-                    step[0].migrate(store, step[1], partial(progress, store.name))
+                    migration, identity = step
+                    migration.migrate(store, identity, partial(progress, store.name))
                 if store.url and (found := _identity_of(store)):
-                    store_redis_v1.clean_up(store, found[1])
+                    _, identity = found
+                    store_redis_v1.clean_up(store, identity)
 
 
 def _identity_of(store: StoreLocation) -> tuple[int, Identity] | None:
@@ -95,9 +98,11 @@ def _identity_of(store: StoreLocation) -> tuple[int, Identity] | None:
 
 
 def _next_step(store: StoreLocation) -> tuple[_Migration, Identity] | None:
-    found = _identity_of(store)
-    steps = steps_between(REDIS_STEPS if store.url else FILE_STEPS, found[0], FORMAT) if found else None
-    return (steps[0].apply, found[1]) if found and steps else None
+    if not (found := _identity_of(store)):
+        return None
+    store_format, identity = found
+    steps = steps_between(REDIS_STEPS if store.url else FILE_STEPS, store_format, FORMAT)
+    return (steps[0].apply, identity) if steps else None
 
 
 @contextlib.contextmanager

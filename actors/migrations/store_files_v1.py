@@ -47,7 +47,7 @@ from trilogue.actors.journal.scan import Scanner, _Segment
 from trilogue.actors.journal.summary import record_at
 from trilogue.actors.migrations.journal_copy import JUMP_BITS, JournalCopy, Progress, StoreLocation
 from trilogue.actors.protocol.errors import Corrupt, DirectoryUnusable, ProtocolError
-from trilogue.actors.protocol.format.frames import Header, payload_of
+from trilogue.actors.protocol.format.frames import Header
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 
 BUILDING: Final = "migration.tmp"
@@ -81,7 +81,7 @@ def identity_in_log(store: StoreLocation) -> Identity | None:
     for number in reversed(medium.segments()):
         with contextlib.suppress(Corrupt, ProtocolError):
             if found := record_at(SegmentReader(medium, number), store.log_id, 0):
-                head = _decode_old_head(found[0], payload_of(found[1], found[0]), number)
+                head = _decode_old_head(found.header, found.payload, number)
                 return Identity(head.store, head.incarnation + 1 + secrets.randbits(JUMP_BITS), store.cluster, store.log_id)
     return None
 
@@ -150,9 +150,9 @@ def _decode_old_head(header: Header, payload: memoryview, number: int) -> HeadRe
         items = msgpack.unpackb(payload) if header.flags == FLAG_HEAD else None
     match items:
         case [1 | 2, str(), int(), int(), int()] | [2, str(), int(), int(), int(), bytes(), bytes()]:
-            return HeadRecord._make(
-                [SEGMENT_FORMAT, *items[1:5], *(int.from_bytes(end, "little") for end in items[5:] or (b"", b""))]
-            )
+            _, store, incarnation, previous_bytes, fences, *packed_ends = items
+            ends = (int.from_bytes(end, "little") for end in packed_ends)
+            return HeadRecord(SEGMENT_FORMAT, store, incarnation, previous_bytes, fences, *ends)
     raise ProtocolError("the first record of a segment has an unknown shape")
 
 

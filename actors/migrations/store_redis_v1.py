@@ -49,7 +49,14 @@ from trilogue.actors.journal.medium import Identity
 from trilogue.actors.migrations.journal_copy import JUMP_BITS, JournalCopy, Progress, StoreLocation
 from trilogue.actors.protocol.errors import ProtocolError, ServerUnusable
 from trilogue.actors.protocol.format.compacted_frame import FLAG_COMPACTED, header_of
-from trilogue.actors.protocol.format.frames import ANY_FRAME_BYTES, HEADER_BYTES, decode_frame, padded, payload_of
+from trilogue.actors.protocol.format.frames import (
+    ANY_FRAME_BYTES,
+    HEADER_BYTES,
+    decode_frame,
+    padded,
+    payload_bytes_in,
+    payload_of,
+)
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 
 PAGE_BYTES: Final = 128 * 1024
@@ -145,7 +152,7 @@ class _OldLog:
                 yield entry
                 is_compacted = entry[_FLAGS_AT] == FLAG_COMPACTED and len(entry) >= 2 * HEADER_BYTES
                 header = entry[HEADER_BYTES : 2 * HEADER_BYTES] if is_compacted else entry[:HEADER_BYTES]
-                self.offset += HEADER_BYTES + padded(int.from_bytes(header[44:48], "little"))
+                self.offset += HEADER_BYTES + padded(payload_bytes_in(header))
                 self._chain = crc32(header, self._chain)
                 self.has_witnessed_point |= (self.offset, self._chain) == self._witnessed
         self.is_damaged |= (self.offset, self._chain) != (self.end, self._last_chain)

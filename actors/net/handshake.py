@@ -126,14 +126,15 @@ class Handshake:
         """Verify the connecting side's proof of the token, and send this side's proof."""
         try:
             self._token, self.rights, own_proof = self._proved(message)
-            if message[1] < self._oldest:
-                raise VersionMismatch(self._too_old(peer, message[1]))
+            _, newest, *_ = message
+            if newest < self._oldest:
+                raise VersionMismatch(self._too_old(peer, newest))
         except NotAuthorized as error:
             send([1, str(error)])
             raise ProtocolError("a connection with a wrong token" if str(error) == WRONG_TOKEN else str(error)) from None
         if reason := refusal_reason():
             raise ProtocolError(reason)
-        self.version = min(message[1], self.version)
+        self.version = min(newest, self.version)
         send([0, own_proof, self._info])
 
     def _proved(self, answer: list[Any]) -> tuple[str, Rights | None, bytes]:

@@ -82,7 +82,7 @@ class Server:
             self._server = await asyncio.get_running_loop().create_server(
                 connection, host, port, backlog=self._limits.strangers_max
             )
-            port = self._server.sockets[0].getsockname()[1]
+            _, port, *_ = self._server.sockets[0].getsockname()
         self.address = join_address(host, port)
 
     async def close(self) -> None:
@@ -198,9 +198,9 @@ class Server:
         principal.budget.spend(rights, asyncio.get_running_loop().time(), requests=requests)
         if not (refusal := rights.refusal(message)):
             self._on_message(connection, message)
-        elif len(message) > 1 and type(message[1]) is int:
+        elif len(message) > 1 and type(request := message[1]) is int:
             logger.warning("%s is refused: %s", connection.peer, refusal)
-            connection.refuse(message[1], Code.FORBIDDEN, refusal)
+            connection.refuse(request, Code.FORBIDDEN, refusal)
         else:
             raise ProtocolError(refusal)
 

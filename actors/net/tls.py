@@ -36,7 +36,7 @@ NAME: Final = "trilogue"
 RECORD_BYTES: Final = 16_384
 HOW: Final = "TRILOGUE_TLS_DIR, or tls="
 
-_contexts: dict[tuple[str, bool, bool], tuple[list[object], ssl.SSLContext, str]] = {}
+_contexts: dict[tuple[str, bool, bool], tuple[list[object], tuple[ssl.SSLContext, str]]] = {}
 
 
 class Tls:
@@ -147,16 +147,16 @@ def _context(directory: str, accepts: bool, mutual: bool) -> tuple[ssl.SSLContex
     """Return the SSL context for the current certificate files, and the name that the actors' certificate must have."""
     key = (directory, accepts, mutual)
     marks = [_mark(os.path.join(directory, name)) for name in FILES]
-    known = _contexts.get(key)
-    if known is None or known[0] != marks:
+    loaded_marks, loaded = _contexts.get(key, (None, None))
+    if loaded is None or loaded_marks != marks:
         try:
-            _contexts[key] = marks, *_load(Path(directory), accepts, mutual)
+            loaded = _load(Path(directory), accepts, mutual)
         except NotAuthorized as error:
-            if known is None:
+            if loaded is None:
                 raise
-            _contexts[key] = marks, *known[1:]
             logger.warning("the former certificates stay in use: %s", error)
-    return _contexts[key][1:]
+        _contexts[key] = marks, loaded
+    return loaded
 
 
 def _mark(path: str) -> object:

@@ -56,7 +56,10 @@ class Trust:
     @property
     def rights(self) -> Rights | None:
         """The rights claimed by the newest token, or None if unrestricted. Raises `NotAuthorized` if they cannot be parsed."""
-        return rights_in(split_token(self.tokens()[0])[0]) if PREFIX in self.token else None
+        if PREFIX not in self.token:
+            return None
+        grant, _ = split_token(self.tokens()[0])
+        return rights_in(grant)
 
     def need_all_rights(self, what: str) -> None:
         """Raise `Forbidden` unless this is the system token. Call it first, so that a long operation is not refused halfway."""

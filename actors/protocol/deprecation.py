@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import sys
+import inspect
 import warnings
-from types import FrameType
 
 
 def warn_deprecated(what: str, advice: str) -> None:
@@ -12,11 +11,11 @@ def warn_deprecated(what: str, advice: str) -> None:
 
     The category is `FutureWarning`, because Python hides a `DeprecationWarning` everywhere except in `__main__`.
     """
-    frame: FrameType | None = sys._getframe()
+    frame = inspect.currentframe()
     level = 1
     while frame is not None and _is_internal(str(frame.f_globals.get("__name__"))):
         frame = frame.f_back
-        level = level + 1
+        level += 1
     warnings.warn(f"{what} is deprecated: {advice}", FutureWarning, stacklevel=level)
 
 

@@ -46,7 +46,8 @@ class NameFilter(NamedTuple):
     def ranges(self, start: str) -> list[NameRange]:
         """Return disjoint, ascending ranges that contain all selected names from `start` on."""
         own = (start, ABOVE_ALL_NAMES), _range_of(self.pattern), _starting_with(self.prefix)
-        low, high = max(one[0] for one in own), min(one[1] for one in own)
+        low = max(first for first, _ in own)
+        high = min(end for _, end in own)
         readable = [(low, high)] if self.readable is None else sorted(map(_range_of, self.readable))
         found: list[NameRange] = []
         for first, end in readable:

@@ -25,6 +25,7 @@ from trilogue.actors.protocol.ids import HIDDEN, POSITIONS, RESERVED, SESSION_BY
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, MIB, TIME_END_US, Limits
 from trilogue.actors.protocol.name_filter import matcher
 from trilogue.actors.protocol.sequencing.mutations import DELETE, LOOK, REPLACE, Mutation, mutation_of
+from trilogue.actors.protocol.sequencing.sequencer_events import SUBMITTED_TIMES
 
 NEEDS_ALL: Final = "use the system's own token (DATA/token)"
 
@@ -81,7 +82,7 @@ class Rights:
                 | [MessageType.RECORDS, _, _, _, [*items]]
                 | [MessageType.AWAIT, [*items]]
             ):
-                return self._refusal("read", (_first_two(item)[0] for item in items))
+                return self._refusal("read", (session for session, _ in map(_first_two, items)))
             case [MessageType.TRIM, _, session, _]:
                 return self._refusal("trim", [session])
             case [MessageType.WRITE, _, [*runs]]:
@@ -102,7 +103,8 @@ class Rights:
         session, sender_id = _first_two(run)
         if type(sender_id) is not str:
             raise ProtocolError("a sender's name has an unknown shape")
-        times = run[3] if len(run) > 3 and type(run[3]) is list else ()
+        has_times = len(run) > SUBMITTED_TIMES and type(run[SUBMITTED_TIMES]) is list
+        times = run[SUBMITTED_TIMES] if has_times else ()
         if not all(type(time_us) is int and 0 <= time_us < TIME_END_US for time_us in times):
             raise ProtocolError("a message has an invalid send time")
         if is_handler_id(sender_id):
@@ -159,7 +161,8 @@ class Rights:
 def _first_two(item: Any) -> tuple[Any, Any]:
     if type(item) is not list or len(item) < 2:
         raise ProtocolError("an item of a request has an unknown shape")
-    return item[0], item[1]
+    first, second, *_ = item
+    return first, second
 
 
 def requests_in(message: list[Any]) -> int:
@@ -176,17 +179,18 @@ class Budget:
     def __init__(self, limits: Limits, burst_ms: int = 0) -> None:
         self._burst_s = (burst_ms or limits.principal_burst_ms) / 1000
         self._time_share = limits.principal_time_percent / 100
-        self._used_upto_s = [0.0, 0.0, 0.0]
+        self._requests_upto_s = 0.0
+        self._bytes_upto_s = 0.0
+        self._work_upto_s = 0.0
 
     def spend(self, rights: Rights, now_s: float, *, requests: int = 0, size_bytes: int = 0, work_s: float = 0.0) -> None:
         """Charge the principal for requests, for bytes sent or received, and for `work_s` seconds of the actor's time."""
-        used_s = self._used_upto_s
         if requests:
-            used_s[0] = max(used_s[0], now_s) + requests / rights.requests_per_s
+            self._requests_upto_s = max(self._requests_upto_s, now_s) + requests / rights.requests_per_s
         if size_bytes:
-            used_s[1] = max(used_s[1], now_s) + size_bytes / rights.bytes_per_s
+            self._bytes_upto_s = max(self._bytes_upto_s, now_s) + size_bytes / rights.bytes_per_s
         if work_s:
-            used_s[2] = max(used_s[2], now_s) + work_s / self._time_share
+            self._work_upto_s = max(self._work_upto_s, now_s) + work_s / self._time_share
 
     def wait_s(self, now_s: float) -> float:
         """Return the seconds until the principal's next message may be read, or 0 if it may be read now."""
@@ -194,4 +198,4 @@ class Budget:
 
     def owed_s(self, now_s: float) -> float:
         """Return the seconds until the principal's budget is fully replenished."""
-        return max(0.0, max(self._used_upto_s) - now_s)
+        return max(0.0, max(self._requests_upto_s, self._bytes_upto_s, self._work_upto_s) - now_s)

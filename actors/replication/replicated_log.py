@@ -31,7 +31,7 @@ from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.net.request_strategies import first_response
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
 from trilogue.actors.protocol.format.records import KINDS_SINCE
-from trilogue.actors.protocol.format.wire_messages import APPEND, HEARTBEAT, STORED, Code, MessageType
+from trilogue.actors.protocol.format.wire_messages import APPEND, HEARTBEAT, STORED, Code, MessageType, StoreView
 from trilogue.actors.protocol.register.voter_set import VoterSet, founders_of
 from trilogue.actors.protocol.replication.ensemble import ReplicationOptions
 from trilogue.actors.protocol.replication.log_writer import LogWriter
@@ -273,7 +273,7 @@ class ReplicatedLog:
             links[key].request(MessageType.INSPECT, self.partition, timeout_ms=self._limits.member_lag_ms) for key in keys
         )
         views = await asyncio.gather(*requests, return_exceptions=True)
-        if not all(isinstance(view, list) and view[0] <= epoch for view in views):
+        if not all(isinstance(view, list) and StoreView(*view).epoch <= epoch for view in views):
             raise Unavailable(f"the stores do not confirm the writer of partition {self.partition}")
 
     async def where(self, known: dict[str, Any]) -> dict[str, Any]:
@@ -379,7 +379,7 @@ class ReplicatedLog:
         self._logged = log.record
         about.update(partition=self.partition, epoch=self.epoch)
         filling = "; older frames are being copied" if len(log.record.ranges) > 1 else ""
-        logger.info("writes to %s%s", ", ".join(self.ranges[-1][1]), filling)
+        logger.info("writes to %s%s", ", ".join(member.name for member in log.record.ranges[-1].members), filling)
 
     def _end(self, attempt: PartitionWriter, text: str) -> None:
         if attempt.log is not None:

@@ -27,7 +27,7 @@ from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import header_of, lost_frame
-from trilogue.actors.protocol.format.records import GONE
+from trilogue.actors.protocol.format.records import GONE, KIND, TrimmedRun
 from trilogue.actors.protocol.format.wire_messages import Code, FenceResponse, MessageType, StoreView
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.register.proposal import ValueWritten
@@ -312,11 +312,13 @@ class StoreRequests:
             )
             return None
         certain = [before for before, is_certain, _ in answers if is_certain]
-        before = Counter(certain or [before for before, *_ in answers if before is not None]).most_common(1)
+        votes = Counter(certain or [before for before, *_ in answers if before is not None])
+        prev_crc = max(votes, key=lambda before: votes[before], default=0)
         (above,) = await self._page(store, index + 1, index + 1)
-        lost = [f"{record[1]}: {record[4]} to {record[4] + record[6] - 1}" for record in records if record[0] == GONE]
+        gone = [TrimmedRun._make(record) for record in records if record[KIND] == GONE]
+        lost = [f"{run.session}: {run.first_seq} to {run.first_seq + run.messages - 1}" for run in gone]
         logger.error("partition %d: frame %d is lost on all stores, and with it the messages %s", partition, index, lost)
-        return lost_frame(header_of(above, len(above)), crc, before[0][0] if before else 0, records)
+        return lost_frame(header_of(above, len(above)), crc, prev_crc, records)
 
     async def _page(self, source: str, first: int, last: int, bytes_max: float = math.inf) -> list[bytes]:
         """Fetch frames `first` to `last` from the store `source`. Stop at a missing frame, or after exceeding `bytes_max`."""

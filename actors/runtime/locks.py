@@ -58,7 +58,7 @@ def lock_directory(directory: str | os.PathLike[str]) -> DirectoryLock:
             kind = filesystem_of(directory)
             if kind in _NETWORK_FILESYSTEMS or kind.startswith("fuse."):
                 descriptors.append(os.open(os.path.join(directory, ".lock"), os.O_RDWR | os.O_CREAT, 0o666))
-                fcntl.flock(descriptors[1], fcntl.LOCK_EX | fcntl.LOCK_NB)
+                fcntl.flock(descriptors[-1], fcntl.LOCK_EX | fcntl.LOCK_NB)
             lock = DirectoryLock(descriptors.copy())
             descriptors.clear()
             return lock
@@ -79,12 +79,12 @@ def holder_of(path: str | os.PathLike[str]) -> str:
         seen = os.stat(path)
         place = f"{os.major(seen.st_dev):02x}:{os.minor(seen.st_dev):02x}:{seen.st_ino}"
         locks = [line.split() for line in Path("/proc/locks").read_text().splitlines()]
-        for pid in (fields[4] for fields in locks if fields[1] != "->" and fields[5] == place):
+        for pid in (pid for _, kind, _, _, pid, locked, *_ in locks if kind != "->" and locked == place):  # "->" marks a waiter
             # Check that this process has the file open. The listed PID may have exited, leaving the lock to a child, and may
             # now belong to an unrelated process.
             if any(os.path.samestat(seen, opened.stat()) for opened in os.scandir(f"/proc/{pid}/fd")):
                 return f"process {pid}"
-    except (OSError, IndexError):
+    except (OSError, ValueError):
         pass
     return "another process"
 
@@ -99,6 +99,7 @@ def filesystem_of(path: str | os.PathLike[str]) -> str:
         return ""
     for line in lines:
         fields = line.split()
-        if fields[2] == number:
+        _, _, mounted, *_ = fields
+        if mounted == number:
             return fields[fields.index("-") + 1]
     return ""

@@ -73,14 +73,15 @@ def open_sqlite(
 
 def _format_of(database: sqlite3.Connection, kind: FileKind, path: Path | str | None) -> int:
     """Return the database's format, or 0 if it is empty. Raises `OtherFile` or `NewerFormat`."""
-    found = [database.execute(f"PRAGMA {name}").fetchone()[0] for name in ("application_id", "user_version")]
+    (application_id,) = database.execute("PRAGMA application_id").fetchone()
+    (found,) = database.execute("PRAGMA user_version").fetchone()
     (tables,) = database.execute("SELECT count(*) FROM sqlite_master").fetchone()
-    if not tables and found == [0, 0]:
+    if not tables and not application_id and not found:
         return 0
-    if found[0] != kind.application_id:
+    if application_id != kind.application_id:
         raise OtherFile("it is a database of another program")
-    if found[1] > (newest := max(kind.format, kind.extended_format)):
-        raise NewerFormat(f"{path} has format {found[1]}; this program knows formats up to {newest}: upgrade it")
-    if found[1] < kind.format - bool(kind.from_previous):
-        raise OlderFormat(f"it has format {found[1]}, and this program reads {kind.format}: use the version that wrote it")
-    return min(int(found[1]), kind.format)
+    if found > (newest := max(kind.format, kind.extended_format)):
+        raise NewerFormat(f"{path} has format {found}; this program knows formats up to {newest}: upgrade it")
+    if found < kind.format - bool(kind.from_previous):
+        raise OlderFormat(f"it has format {found}, and this program reads {kind.format}: use the version that wrote it")
+    return min(int(found), kind.format)

@@ -323,12 +323,14 @@ def _load(path: Path, database: sqlite3.Connection, cluster: str) -> tuple[str, 
     """Verify every row, and return the acceptor's id and its known voter sets."""
     checks = database.execute("PRAGMA quick_check(1)").fetchall()
     if checks != [("ok",)]:
-        raise _corrupt(path, str(checks[0][0]))
+        (problem,), *_ = checks
+        raise _corrupt(path, str(problem))
     rows = database.execute("SELECT id, cluster FROM acceptor").fetchall()
     if len(rows) != 1:
         raise _corrupt(path, f"it names {len(rows)} acceptors")
-    if rows[0][1] != cluster:
-        raise WrongCluster(f"{path} belongs to cluster {rows[0][1]}, not to {cluster}: give this cluster another directory")
+    [(acceptor_id, own_cluster)] = rows
+    if own_cluster != cluster:
+        raise WrongCluster(f"{path} belongs to cluster {own_cluster}, not to {cluster}: give this cluster another directory")
     voter_sets = KnownVoterSets()
     for number, data, crc in database.execute("SELECT number, charter, crc FROM charters ORDER BY number"):
         voter_set = decode_voter_set(data) if crc32(data) == crc else None
@@ -337,7 +339,7 @@ def _load(path: Path, database: sqlite3.Connection, cluster: str) -> tuple[str, 
         voter_sets.learn(voter_set)
     for number, key, data, crc in database.execute("SELECT charter, key, cell, crc FROM cells"):
         _cell_from(path, number, key, data, crc)
-    return rows[0][0], voter_sets
+    return acceptor_id, voter_sets
 
 
 def _cell_from(path: Path, number: int, key: str, data: bytes, crc: int) -> AcceptorCell:

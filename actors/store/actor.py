@@ -30,7 +30,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from time import monotonic
-from typing import Any
+from typing import Any, NamedTuple
 
 from trilogue.actors.config import StoreConfig, trust_of
 from trilogue.actors.host_checks import checkup
@@ -79,7 +79,15 @@ EPOCH_END = 1 << 63
 _APPEND_TYPES = [int, int, int, str, list]
 _HEARTBEAT_TYPES = [int, int, int, str, bool]
 _FRAMES_TYPES = {bytes}  # The set of item types in a valid list of frames. An empty list does not match.
+_ABOUT_A_PARTITION = MessageType.INSPECT, MessageType.LACKS, MessageType.HEARD
 _new = tuple.__new__
+
+
+class _Heard(NamedTuple):
+    """The connection and the failure detector of a partition's writer (rule 7)."""
+
+    link: Connection
+    detector: FailureDetector
 
 
 class StoreActor:
@@ -99,8 +107,7 @@ class StoreActor:
         self._writes: list[Write] = []
         self._tells: list[RespondEffect] = []
         self._flush_is_due = False
-        # Each partition's writer connection and failure detector (rule 7).
-        self._heard: dict[int, tuple[Connection, FailureDetector]] = {}
+        self._heard: dict[int, _Heard] = {}
         self._actors: dict[str, str] = {}  # name -> address, as last reported by a Supervisor
         self._indexes: IndexManager | None = None
         self._reader: StoreReader | None = None
@@ -198,7 +205,7 @@ class StoreActor:
         mark = f"{identity.store} {identity.log_id:x}"
         self._indexes = IndexManager(self._index_directory(journal), mark, self._held.crc_at, self._limits)
         for partition, state in self._held.state.partitions.items():
-            newest = self._indexes.catalogue.newest(partition)
+            newest = self._indexes.disk_index.newest(partition)
             if newest is not None:  # Indexed frames count as committed, even if all stores have since lost them.
                 state.committed_upto = max(state.committed_upto, newest.upto)
         self._reader = StoreReader(journal, self._held, self._indexes, self._found_bad, self._limits)
@@ -328,23 +335,28 @@ class StoreActor:
             connection.refuse(request, Code.UNAVAILABLE, f"{self._config.name} is not open: {self._state_text()}")
         elif message_type == MessageType.PARTITIONS:
             connection.reply(request, self._held.partitions())
-        elif message_type == MessageType.INSPECT and len(arguments) == 1 and arguments[0] in range(self._partitions):
-            connection.reply(request, list(self._held.state.view(arguments[0])))
-        elif message_type == MessageType.HEARD and len(arguments) == 1 and arguments[0] in range(self._partitions):
-            # The writer may have sent messages while this store was busy. Wait two loop iterations, so they are read first.
-            self._loop.call_soon(self._loop.call_soon, self._report_heartbeat, connection, request, arguments[0])
-        elif message_type == MessageType.LACKS and len(arguments) == 1 and arguments[0] in range(self._partitions):
-            connection.reply(request, self._held.state.lacks(arguments[0]))
+        elif message_type in _ABOUT_A_PARTITION and len(arguments) == 1 and arguments[0] in range(self._partitions):
+            self._report_partition(connection, message_type, request, *arguments)
         elif message_type in READS and (reader := self._reader) is not None:
             read = reader.reading(message_type, arguments, connection.rights.read if connection.rights is not None else None)
             if connection.version < HEADERS_SINCE:
                 read = partial(read_without_headers, read, message_type)
             if connection.principal is not None:
-                read = partial(self._read_for_principal, read, message_type, *arguments[:2])
+                partition, upto, *_ = arguments
+                read = partial(self._read_for_principal, read, message_type, partition, upto)
             is_bulk = message_type in (MessageType.RECORDS, MessageType.SCAN)
             respond_later(connection, request, lambda: reader.answer(read, connection if is_bulk else None))
         else:
             raise ProtocolError(f"a store knows no request {message_type} of this shape")
+
+    def _report_partition(self, connection: Connection, message_type: int, request: int, partition: int) -> None:
+        if message_type == MessageType.INSPECT:
+            connection.reply(request, list(self._held.state.view(partition)))
+        elif message_type == MessageType.LACKS:
+            connection.reply(request, self._held.state.lacks(partition))
+        else:
+            # The writer may have sent messages while this store was busy. Wait two loop iterations, so they are read first.
+            self._loop.call_soon(self._loop.call_soon, self._report_heartbeat, connection, request, partition)
 
     def _read_for_principal(self, read: Callable[[], Any], message_type: int, partition: int, upto: int) -> Any:
         """Serve a read for a token with restricted rights.
@@ -360,7 +372,7 @@ class StoreActor:
             return read()
         sessions, above = read()
         above = next((f"{prefix}\U0010ffff" for prefix in HIDDEN if above.startswith(prefix)), above)
-        return [[one for one in sessions if not one[0].startswith(HIDDEN)], above]
+        return [[[name, *seqs] for name, *seqs in sessions if not name.startswith(HIDDEN)], above]
 
     def _on_vote(self, connection: Connection, request: int, message_type: int, arguments: list[Any]) -> None:
         if self._acceptor is not None:
@@ -391,21 +403,22 @@ class StoreActor:
         """Record that the partition's writer has just sent a message over `link`."""
         now_ms = self._loop.time() * 1000
         heard = self._heard.get(partition)
-        if heard is not None and heard[0] is link:
-            heard[1].heard(now_ms)
+        if heard is not None and heard.link is link:
+            heard.detector.heard(now_ms)
         else:
             limits = self._limits
-            self._heard[partition] = link, FailureDetector(limits.writer_silent_ms, limits.writer_rest_ping_ms, limits, now_ms)
+            detector = FailureDetector(limits.writer_silent_ms, limits.writer_rest_ping_ms, limits, now_ms)
+            self._heard[partition] = _Heard(link, detector)
 
     def _report_heartbeat(self, connection: Connection, request: int, partition: int) -> None:
         """Respond to HEARD with [epoch, ms since the writer's last message, heartbeat timeout in ms]. The elapsed time is -1 if
         the writer is disconnected or has never connected."""
         epoch = self._held.state.partition(partition).fence.epoch
         heard = self._heard.get(partition)
-        if heard is None or heard[0].closed:
+        if heard is None or heard.link.closed:
             connection.reply(request, [epoch, -1, 0])
         else:
-            connection.reply(request, [epoch, heard[1].ms(self._loop.time() * 1000), heard[1].patience_ms])
+            connection.reply(request, [epoch, heard.detector.ms(self._loop.time() * 1000), heard.detector.patience_ms])
 
     def _route(self) -> dict[str, Any]:
         """Build the response to WHERE, with which a client finds each partition's writer. The response also lists all actors,

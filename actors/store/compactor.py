@@ -32,7 +32,7 @@ from trilogue.actors.journal.control_records import Position
 from trilogue.actors.journal.journal import Journal
 from trilogue.actors.protocol.errors import Corrupt, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import compact_frame, is_compacted, items_of
-from trilogue.actors.protocol.format.records import EDIT, GONE, KEYED, RUN
+from trilogue.actors.protocol.format.records import BODIES, EDIT, FIRST_SEQ, GONE, KEYED, KIND, RUN, SESSION, TrimmedRun
 from trilogue.actors.protocol.format.watermarks import NO_WATERMARKS, Watermarks
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.timing.log_clock import expiry_cutoff_us
@@ -170,7 +170,7 @@ class Compactor:
                 yield
         after = ""
         while counted is None and (some := index.trimmed_sessions(after, STEP_SESSIONS)):
-            after = some[-1][0]
+            after, _ = some[-1]
             for session, before in some:
                 yield from self._count_session(index, session, 1, before)
             yield
@@ -196,14 +196,15 @@ class Compactor:
             if (position := self._places[index.partition].at(frame_index)) is None:
                 continue
             for item, size in self._message_records(position):
-                session = item[1]
+                session = item[SESSION]
                 for _, upto, kept in rules_of(session):
                     if frame_index > upto or any(frame_index <= one.upto and one.kept <= kept for one in counted_of(session)):
                         continue
-                    if kept and item[0] != EDIT:
-                        end = item[4] + (item[6] if item[0] == GONE else len(item[7]))
-                        displaced[session] = displaced.get(session, (item[4] - kept,))[0], end - kept
-                    elif not kept and item[0] != GONE:
+                    if kept and item[KIND] != EDIT:
+                        messages = TrimmedRun._make(item).messages if item[KIND] == GONE else len(item[BODIES])
+                        first, _ = displaced.get(session, (item[FIRST_SEQ] - kept, 0))
+                        displaced[session] = first, item[FIRST_SEQ] + messages - kept
+                    elif not kept and item[KIND] != GONE:
                         self._note(position, size)
             if (read_bytes := read_bytes + position.size + FRAME_COST_BYTES) >= STEP_BYTES:
                 read_bytes = 0
@@ -222,7 +223,7 @@ class Compactor:
             frame = self._journal.read(position)
         except (Corrupt, Unavailable):
             return []
-        return [(item, size) for item, _, size in items_of(frame) if item[0] in (RUN, KEYED, GONE, EDIT)]
+        return [(item, size) for item, _, size in items_of(frame) if item[KIND] in (RUN, KEYED, GONE, EDIT)]
 
     def _count_erasures(self, index: PartitionIndex, segments: Container[int]) -> Iterator[None]:
         after = "", 0
@@ -236,7 +237,7 @@ class Compactor:
             yield from self._count_deletion(index, session, segments)
         last = ""
         while some := index.trimmed_sessions(last, STEP_SESSIONS):
-            last = some[-1][0]
+            last, _ = some[-1]
             for session, _ in some:
                 yield from self._count_deletion(index, session, segments)
 
@@ -286,7 +287,7 @@ class Compactor:
 
     def _note_counted(self) -> None:
         """Save the counts of reclaimable bytes. Call this only when all trims are counted and no compaction is running."""
-        now = self._jobs_done, max((segment.id for segment in self._indexes.catalogue.segments), default=0)
+        now = self._jobs_done, max((segment.id for segment in self._indexes.disk_index.segments), default=0)
         if now != self._noted and self._counted:
             counts = self._gone_bytes | self._postponed
             flagged = {segment: counts.get(segment, 0) | HAS_ERASED for segment in self.to_erase()}

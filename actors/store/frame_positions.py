@@ -167,8 +167,10 @@ class FramePositions:
     def at(self, index: int) -> Position | None:
         """Return the position of the frame at `index`, or None if the store does not hold it."""
         with self._lock:
-            held = self._held(index)
-            return held[0][held[1]] if held is not None else None
+            if (held := self._held(index)) is None:
+                return None
+            places, at = held
+            return places[at]
 
     def prepare(self, segment: int, moves: Iterable[tuple[int, int, int, int]]) -> Iterator[MovedFrames]:
         """Pack frame moves into small batches for `move`. Each move is (index, old offset, new offset, new size).
@@ -193,13 +195,18 @@ class FramePositions:
             for index, was, now, size in zip(*frames, strict=True):
                 held = self._held(index)
                 if held is not None:
-                    held[0].move(held[1], was, now, size)
+                    places, at = held
+                    places.move(at, was, now, size)
+
+    def _older_at(self, index: int) -> int:
+        """Return the place in `_older` of the last group that starts at or before frame `index`, or -1."""
+        return bisect_right(self._older, index, key=_first_index) - 1
 
     def _held(self, index: int) -> tuple[PackedPositions, int] | None:
         first = self.base
         places = self._chain
         if index < first:
-            at = bisect_right(self._older, index, key=lambda piece: piece[0]) - 1
+            at = self._older_at(index)
             if at < 0:
                 return None
             first, places = self._older[at]
@@ -309,17 +316,10 @@ class FramePositions:
             self._sums.clear()
             held = self._held(index)
             if held is not None:
-                held[0].put(held[1], position)
+                places, at = held
+                places.put(at, position)
             else:
-                at = bisect_right(self._older, index, key=lambda piece: piece[0]) - 1
-                if at >= 0 and index == self._older[at][0] + len(self._older[at][1]):
-                    self._older[at][1].append(position)
-                else:
-                    at += 1
-                    places = PackedPositions()
-                    places.append(position)
-                    self._older.insert(at, (index, places))
-                self._connect(at)
+                self._connect(self._add_older(index, position))
             self._settle(base)
 
     def fill_run(self, segment: int, offsets: array[int], sizes: array[int], base: int) -> None:
@@ -334,6 +334,19 @@ class FramePositions:
             self._chain.put_before(places)
             self.base -= len(places)
             self._settle(base)
+
+    def _add_older(self, index: int, position: Position) -> int:
+        """Add a frame to the group in `_older` that it continues, or to a new group. Return the group's place."""
+        at = self._older_at(index)
+        if at >= 0:
+            first, places = self._older[at]
+            if index == first + len(places):
+                places.append(position)
+                return at
+        places = PackedPositions()
+        places.append(position)
+        self._older.insert(at + 1, (index, places))
+        return at + 1
 
     def _connect(self, at: int) -> None:
         """Merge the frame range `_older[at]` with the following range if the two are adjacent."""
@@ -361,3 +374,8 @@ class FramePositions:
                 first = base
             self._chain.put_before(places)
             self.base = first
+
+
+def _first_index(group: tuple[int, PackedPositions]) -> int:
+    first, _ = group
+    return first

@@ -54,12 +54,13 @@ def _watermarks_at(baseline: Sequence[int], now: Watermarks) -> Watermarks:
     The baseline lists (key, watermark) for each retention rule. A retention rule that was added since then gets watermark 0.
     If one was dropped since then (``watermarks``, rule 3), the messages that it removed are reported as gaps.
     """
-    reached = dict(zip(baseline[2::2], baseline[3::2], strict=False))
+    _frame, floor, *pairs = baseline if len(baseline) > 1 else (0, 0)
+    reached = dict(zip(pairs[::2], pairs[1::2], strict=False))
     expiries = (
         tuple(rule._replace(upto=reached.get(key, 0)) for key, rule in zip(_keys_of(rules), rules, strict=True))
         for rules in now.expiries
     )
-    return Watermarks(baseline[1] if len(baseline) > 1 else 0, tuple(expiries))
+    return Watermarks(floor, tuple(expiries))
 
 
 class PatternScan:

@@ -442,9 +442,10 @@ def read_without_headers(read: Callable[[], Any], message_type: int) -> Any:
     if message_type == MessageType.RUNS and type(response) is list:
         return without_headers(response)
     if message_type == MessageType.RECORDS:
-        unpacker = msgpack.Unpacker(max_buffer_size=max(len(response[0]), 1))
-        unpacker.feed(response[0])
-        return [b"".join(msgpack.packb(item[:-1] if headers_of(item) else item) for item in unpacker), *response[1:]]
+        records, trimmed = response
+        unpacker = msgpack.Unpacker(max_buffer_size=max(len(records), 1))
+        unpacker.feed(records)
+        return [b"".join(msgpack.packb(item[:-1] if headers_of(item) else item) for item in unpacker), trimmed]
     return response
 
 
@@ -491,6 +492,8 @@ def _are_strings(items: Any) -> bool:
 def _parse_state_query(item: Any) -> SessionStateQuery:
     """Parse one item of a STATES request. Raises `ProtocolError` if it is malformed."""
     # Avoid `match`: it would cost the event loop 3 µs for each of thousands of items.
-    if type(item) is list and [*map(type, item)] == [str, list, list] and {*map(type, item[1] + item[2])} <= {str}:
-        return SessionStateQuery._make(item)
+    if type(item) is list and [*map(type, item)] == [str, list, list]:
+        query = SessionStateQuery._make(item)
+        if {*map(type, query.senders + query.keys)} <= {str}:
+            return query
     raise ProtocolError("an item of a STATES request has an unknown shape")

@@ -39,7 +39,7 @@ def imported(path: Path) -> set[str]:
 def test_protocol_is_pure(path: Path) -> None:
     """The protocol may import only the listed modules: no clock, randomness, files or event loop."""
     foreign = {name for name in imported(path) if not name.startswith("trilogue.actors.protocol")}
-    for_warnings = {"sys", "types", "warnings"} if path.name == "deprecation.py" else set()
+    for_warnings = {"inspect", "warnings"} if path.name == "deprecation.py" else set()
     assert {name.partition(".")[0] for name in foreign} <= ALLOWED_IN_PROTOCOL | for_warnings
 
 

@@ -127,7 +127,8 @@ class FilesMedium:
             kept = self._kept.get(segment)
             if kept is None:
                 if len(self._kept) >= KEPT_FILES_MAX:
-                    os.close(self._kept.pop(next(iter(self._kept)))[0])
+                    oldest, _ = self._kept.pop(next(iter(self._kept)))
+                    os.close(oldest)
                 path = segment_path(self.directory, segment)
                 kept = self._kept[segment] = self._open(path, offset), path
             return _read_all(*kept, offset, size)
@@ -135,7 +136,8 @@ class FilesMedium:
     def _close_kept(self) -> None:
         with self._kept_lock:
             while self._kept:
-                os.close(self._kept.popitem()[1][0])
+                _, (descriptor, _) = self._kept.popitem()
+                os.close(descriptor)
 
     @staticmethod
     def _open(path: Path, offset: int) -> int:

@@ -364,7 +364,8 @@ class RedisMedium:
         for response in waited:
             if isinstance(response, RedisErrorReply):
                 return f"{self.name}: {response.text}"
-            if response[0] < 1 or response[1] < self._address.replicas:
+            own_disks, replica_disks = response
+            if own_disks < 1 or replica_disks < self._address.replicas:
                 return f"{self.name}: its disk or its replicas' have not confirmed in time: {response}"
         return ""
 
@@ -463,6 +464,7 @@ class _Reads:
         """The caller must have just checked the settings of `server`, using another connection."""
         self.server = server
         self._reach = reach
+        self._address, *_ = reach
         self._open = False
         self._asking = threading.Lock()
 
@@ -474,7 +476,7 @@ class _Reads:
             except RedisConnectionLost as lost:
                 raise Unavailable(f"{lost}: try again") from None
         if isinstance(response, RedisErrorReply):
-            raise Unavailable(f"{self._reach[0].shown}: {response.text}: try again")
+            raise Unavailable(f"{self._address.shown}: {response.text}: try again")
         return response
 
     def ask_all(self, commands: Sequence[Command]) -> list[Any]:
@@ -528,6 +530,7 @@ class UnusableStoreWatcher:
         self._known = witness.nodes if witness is not None else ()
         self._key = store_key(cluster, name)
         self._name = name
+        self._address = address
         self._reach = address, credentials, self._key.encode(), limits.redis_timeout_ms
         self._server: CheckedRedisServer | None = None
         self._seen: Any = None
@@ -543,10 +546,11 @@ class UnusableStoreWatcher:
         if there is None or isinstance(there, RedisErrorReply):
             self.close()
             return ""
-        if there[0] is None:
-            return f"the keys of {self._name} were removed from {self._reach[0].shown}: it is a new store"
+        identity, _ = there
+        if identity is None:
+            return f"the keys of {self._name} were removed from {self._address.shown}: it is a new store"
         if self._seen is not None and there != self._seen:
-            return f"{self._reach[0].shown} has different data for {self._name}: the store is reopened"
+            return f"{self._address.shown} has different data for {self._name}: the store is reopened"
         self._seen = there
         return ""
 

@@ -201,7 +201,7 @@ class CheckedRedisServer:
             link = RedisConnection(place._replace(host=host, port=port), credentials, timeout_ms)
             try:
                 nodes, (host, port) = _locate(link, key, known if problem else ())
-                if (host, port) != link.place[:2]:
+                if (host, port) != (link.place.host, link.place.port):
                     link.close()
                     link = RedisConnection(place._replace(host=host, port=port), credentials, timeout_ms)
                 promise = inspect_redis_server(link, opening=opening)

@@ -368,7 +368,8 @@ class PartitionSubscriptions:
                 position.at += count
                 subscription.messages -= count
                 subscription.size_bytes -= size
-                groups.setdefault((subscription.source, position.at), ([], runs))[0].append(subscription.number)
+                numbers, _ = groups.setdefault((subscription.source, position.at), ([], runs))
+                numbers.append(subscription.number)
             position.waits = False
             if position.at < event.head:
                 self._fall_behind(position)

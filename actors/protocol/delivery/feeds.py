@@ -27,7 +27,7 @@ from itertools import islice, takewhile
 from typing import Any, Final, NamedTuple, TypeVar
 
 from trilogue.actors.protocol.delivery.pattern_pages import Chunk, PageBuilder, chunks_of
-from trilogue.actors.protocol.format.records import pack_records, unpack_items
+from trilogue.actors.protocol.format.records import SESSION, pack_records, unpack_items
 from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.protocol.limits import Limits
 
@@ -93,7 +93,7 @@ class _Follower:
 
 def in_feed(runs: Iterable[Record]) -> list[Record]:
     """Filter out the runs of internal `$trilogue/` sessions, except those that schedule handler timers (rule 5)."""
-    return [run for run in runs if not run[1].startswith(RESERVED) or run[1].startswith(ALARMS)]
+    return [run for run in runs if not run[SESSION].startswith(RESERVED) or run[SESSION].startswith(ALARMS)]
 
 
 class Feeds:
@@ -252,7 +252,7 @@ class Feeds:
         pages: list[bytes] = []
         room = self._limits.history_bytes_max
         last = above
-        for _, upto, packed, _, size_bytes in reversed([*takewhile(lambda one: one[1] > above, reversed(self._commits))]):
+        for _, upto, packed, _, size_bytes in reversed([*takewhile(lambda one: one.upto > above, reversed(self._commits))]):
             room -= size_bytes
             if room < 0:
                 return (last, pages) if pages else (upto, None)

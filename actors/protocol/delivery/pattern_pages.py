@@ -19,7 +19,18 @@ from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import ProtocolError
-from trilogue.actors.protocol.format.records import GONE, Run, TrimmedRun, pack_records, part_of, run_of, size_of, unpack_items
+from trilogue.actors.protocol.format.records import (
+    BODIES,
+    GONE,
+    SESSION,
+    Run,
+    TrimmedRun,
+    pack_records,
+    part_of,
+    run_of,
+    size_of,
+    unpack_items,
+)
 from trilogue.actors.protocol.ids import HIDDEN
 
 FILTERS_MAX: Final = 2
@@ -74,8 +85,8 @@ def chunks_of(runs: Sequence[Sequence[Any]]) -> list[Chunk]:
     chunks = []
     for first in range(0, len(runs), CHUNK_RUNS_MAX):
         some = [*runs[first : first + CHUNK_RUNS_MAX]]
-        messages = sum([len(run[7]) for run in some if not run[1].startswith(HIDDEN)])
-        chunks.append(Chunk(pack_records(some), pack_records([run[1] for run in some]), messages))
+        messages = sum([len(run[BODIES]) for run in some if not run[SESSION].startswith(HIDDEN)])
+        chunks.append(Chunk(pack_records(some), pack_records([run[SESSION] for run in some]), messages))
     return chunks
 
 
@@ -162,7 +173,7 @@ class PageBuilder:
         is_first = True
         for chunk in chunks:
             start = counted
-            counted = counted + chunk.messages
+            counted += chunk.messages
             if counted <= skip:
                 continue
             if not is_first and not self.has_time():
@@ -191,9 +202,9 @@ class PageBuilder:
         for item, is_match in runs:
             if is_match:
                 entries.append((frame, counted, run := run_of(item)))
-                self.size_bytes += size_of(run) + MESSAGE_OVERHEAD_BYTES * len(item[7])
-            if is_match or not item[1].startswith(HIDDEN):
-                counted += len(item[7])
+                self.size_bytes += size_of(run) + MESSAGE_OVERHEAD_BYTES * len(item[BODIES])
+            if is_match or not item[SESSION].startswith(HIDDEN):
+                counted += len(item[BODIES])
 
     def _add_runs(self, runs: Iterable[Run | TrimmedRun], counted: int, current: Current) -> int | None:
         """Add runs to the page. If the page ends among them, set `position` and return None.

@@ -48,9 +48,11 @@ class Grant(NamedTuple):
 
 def declaration_of(items: list[Any]) -> Declaration:
     """Parse a PERMITS message. Raises `ProtocolError`."""
-    if [*map(type, items)] != [str, bytes, int, int, int, int] or not 0 < items[2] <= CONCURRENCY_MAX or min(items[3:]) < 0:
-        raise ProtocolError("a PERMITS message has an unknown shape")
-    return Declaration(*items)
+    if [*map(type, items)] == [str, bytes, int, int, int, int]:
+        declared = Declaration(*items)
+        if 0 < declared.cap <= CONCURRENCY_MAX and min(declared.held, declared.wanted, declared.received) >= 0:
+            return declared
+    raise ProtocolError("a PERMITS message has an unknown shape")
 
 
 @dataclass(slots=True, eq=False)
@@ -118,10 +120,10 @@ class PermitTable:
         given: dict[_Holder, int] = {}
         while free > 0 and (waiting := [one for one in holders if one.wanted]):
             one = min(waiting, key=lambda one: (one.held, one.ticket))
-            one.held = one.held + 1
-            one.wanted = one.wanted - 1
-            one.granted = one.granted + 1
+            one.held += 1
+            one.wanted -= 1
+            one.granted += 1
             one.ticket = next(self._tickets)
             given[one] = given.get(one, 0) + 1
-            free = free - 1
+            free -= 1
         return [Grant(one.source, name, permits) for one, permits in given.items()]

@@ -22,6 +22,7 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.handler_sessions import COMMITS, plain_name, results_in_commit
+from trilogue.actors.protocol.format.records import BODIES, SESSION
 from trilogue.actors.protocol.ids import SESSION_BYTES_MAX
 
 WAITERS_MAX: Final = 65_536
@@ -110,9 +111,9 @@ class ResultWaiters:
         returned: Returned = {}
         lookups: list[ResultLookup] = []
         for run in runs:
-            name = run[1].rpartition("~")[0]
+            name = run[SESSION].rpartition("~")[0]
             if (actor := self.actors.get(name)) is not None:
-                for body in run[7]:
+                for body in run[BODIES]:
                     self._resolve(actor, body, returned, lookups)
                 if not actor.waiters:
                     del self.actors[name]

@@ -30,20 +30,30 @@ from trilogue.actors.protocol.format.frames import (
     decode_frame,
     decode_header,
     encode_frame,
+    payload_bytes_in,
 )
 from trilogue.actors.protocol.format.headers import HEADERS_SINCE
 from trilogue.actors.protocol.format.idempotency_keys import digest_of
 from trilogue.actors.protocol.format.records import (
+    BODIES,
     EDIT,
+    FIRST_N,
+    FIRST_SEQ,
     GONE,
     KEYED,
+    KIND,
     KINDS_SINCE,
     RUN,
+    SENDER_ID,
+    SENT_AT_US,
+    SESSION,
+    STORED_AT_US,
     headers_of,
     keys_of,
     pack_records,
     unpack_record,
 )
+from trilogue.actors.protocol.messages import Edit
 
 FLAG_COMPACTED: Final = 32
 NO_SENDER: Final = -1
@@ -79,7 +89,7 @@ def inner_of(outer: Header, payload: memoryview) -> Header:
 def payload_of_records(frame: bytes | memoryview) -> memoryview:
     """Return a zero-copy view of the packed records of an intact frame, compacted or not."""
     at = records_at(frame)
-    size = int.from_bytes(frame[44:48], "little") - (at - HEADER_BYTES)
+    size = payload_bytes_in(frame) - (at - HEADER_BYTES)
     return memoryview(frame)[at : at + size]
 
 
@@ -111,13 +121,13 @@ def last_stored(frame: bytes | memoryview) -> int | None:
 
 def holds_messages(frame: bytes | memoryview) -> bool:
     """Return whether an intact frame contains message bodies that compaction could remove."""
-    return any(item[0] in (RUN, KEYED, EDIT) for item, _, _ in items_of(frame))
+    return any(item[KIND] in (RUN, KEYED, EDIT) for item, _, _ in items_of(frame))
 
 
 def version_needed(frame: bytes | memoryview) -> int:
     """Return the lowest wire version of a store that can read an intact frame's records, or 0 if every store can."""
     items = (item for item, _, _ in items_of(frame))
-    return max((KINDS_SINCE.get(item[0], HEADERS_SINCE if headers_of(item) else 0) for item in items), default=0)
+    return max((KINDS_SINCE.get(item[KIND], HEADERS_SINCE if headers_of(item) else 0) for item in items), default=0)
 
 
 def compact_frame(
@@ -139,20 +149,22 @@ def compact_frame(
     erases = False
     for item, offset, size in items_of(frame):
         left = item
-        if item[0] in (RUN, KEYED):
-            keys = keys_of(item) if item[5] >= keys_from_us else []
-            if some := [seq - item[4] for seq in erased(item) if type(item[7][seq - item[4]]) is bytes]:
+        if item[KIND] in (RUN, KEYED):
+            first_seq = item[FIRST_SEQ]
+            bodies = item[BODIES]
+            keys = keys_of(item) if item[STORED_AT_US] >= keys_from_us else []
+            if some := [seq - first_seq for seq in erased(item) if type(bodies[seq - first_seq]) is bytes]:
                 left = [*item]
                 erases = True
                 for k in some:
-                    left[7][k] = digest_of(item[7][k]).hex() if keys and keys[k] is not None else ""
+                    bodies[k] = digest_of(bodies[k]).hex() if keys and keys[k] is not None else ""
                     if headers_of(item):
                         left[-1][k] = b""
             if is_gone(item):
-                keyed = [[k, key, digest_of(item[7][k])] for k, key in enumerate(keys) if key is not None]
-                left = [GONE, *item[1:6], len(item[7]), keyed]
-        elif item[0] == EDIT and type(item[5]) is bytes and erased(item):
-            left = [*item[:5], ""]
+                keyed = [[k, key, digest_of(bodies[k])] for k, key in enumerate(keys) if key is not None]
+                left = [GONE, *item[SESSION:SENT_AT_US], len(bodies), keyed]
+        elif item[KIND] == EDIT and type(Edit._make(item).body) is bytes and erased(item):
+            left = [*item[:-1], ""]  # The body is an edit's last item.
             erases = True
         parts.append(view[offset : offset + size] if left is item else pack_records(left))
         saved += size - len(parts[-1])
@@ -230,7 +242,7 @@ def find_record(frame: bytes, session: str, sender_crc: int, first_n: int, crc_o
     If `sender_crc` is `NO_SENDER`, return the edit with revision `first_n` instead.
     """
     for item, offset, size in items_of(frame):
-        is_near = len(item) > 4 and item[1] == session and item[3] == first_n
-        if is_near and sender_crc == (NO_SENDER if item[0] == EDIT else crc_of_id(item[2])):
+        is_near = len(item) > FIRST_SEQ and item[SESSION] == session and item[FIRST_N] == first_n
+        if is_near and sender_crc == (NO_SENDER if item[KIND] == EDIT else crc_of_id(item[SENDER_ID])):
             return frame[offset : offset + size]
     return None

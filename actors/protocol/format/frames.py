@@ -28,6 +28,7 @@ ANY_FRAME_BYTES = 1 << 33
 
 _HEADER = struct.Struct("<IBBHQIQQIIIQII")
 _CRC = struct.Struct("<I")
+_PAYLOAD_BYTES = slice(44, 48)  # where `Header.payload_bytes` lies
 _PADDINGS = tuple(bytes(size) for size in range(ALIGNMENT))
 _unpack = _HEADER.unpack_from
 _new = tuple.__new__
@@ -56,6 +57,11 @@ class Header(NamedTuple):
     def frame_bytes(self) -> int:
         """The size of the whole frame in bytes, including padding."""
         return HEADER_BYTES + padded(self.payload_bytes)
+
+
+def payload_bytes_in(header: bytes | memoryview) -> int:
+    """Return the payload size that a frame's header declares, without decoding or verifying the header."""
+    return int.from_bytes(header[_PAYLOAD_BYTES], "little")
 
 
 def padded(size: int) -> int:
@@ -91,7 +97,7 @@ def encode_frame(
         committed_upto,
         crc32(payload),
         0,
-    )[:-4]
+    )[: -_CRC.size]
     crc = crc32(head)
     return b"".join((head, _CRC.pack(crc), payload, bytes(-len(payload) % ALIGNMENT))), crc
 

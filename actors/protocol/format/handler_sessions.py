@@ -19,6 +19,7 @@ from trilogue.actors.protocol.ids import RESERVED, partition_of
 COMMITS: Final = f"{RESERVED}commits/"
 RESULTS: Final = f"{RESERVED}results/"
 PLAIN_NAME_BYTES_MAX: Final = 160
+CURSOR_FIELD: Final = 0
 RESULTS_FIELD: Final = 11
 """The index of the results in a commit's array of fields. Index 0 holds the cursor, which is the last handled seq."""
 
@@ -50,7 +51,7 @@ def results_in_commit(body: bytes) -> tuple[int, Results]:
     """Return the cursor and the results of a commit. Return (0, {}) if the body is not a commit."""
     try:
         fields = msgpack.unpackb(body, strict_map_key=False)
-        cursor = fields[0]
+        cursor = fields[CURSOR_FIELD]
         results = fields[RESULTS_FIELD] if len(fields) > RESULTS_FIELD else {}
     except (ValueError, TypeError, LookupError, msgpack.UnpackException):
         return 0, {}

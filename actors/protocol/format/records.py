@@ -67,6 +67,7 @@ FIRST_SEQ: Final = 4
 STORED_AT_US: Final = 5
 SENT_AT_US: Final = 6
 BODIES: Final = 7
+KEYS: Final = 8  # only in a KEYED record
 RUN_FIELDS: Final = 8
 """The length of a `Run`. A record with keys or headers is longer."""
 
@@ -220,18 +221,10 @@ Unnumbered = TrimRecord | LowWatermark | Expiry | ClockJumps | Revised | Edit
 Record = Numbered | Unnumbered
 
 _RUN_TYPES = [int, str, str, int, int, int, list, list]
-_SKIP_TYPES = [int, str, str, int, int]
-_ALIAS_TYPES = [int, str, str, int, int, int, bytes]
 _KEYED_TYPES = [*_RUN_TYPES, list]
 _HEADED_TYPES = [[*_RUN_TYPES, list], [*_KEYED_TYPES, list]]
-_TRIM_TYPES = [int, str, int, int]
-_FLOOR_TYPES = [int, int, int]
-_JUMPS_TYPES = _EXPIRY_TYPES = [int, list, int]
-_GONE_TYPES = [int, str, str, int, int, int, int, list]
 _KEYED_GONE_TYPES = [int, str, bytes]
-_REVISED_TYPES = [int, str, list, int]
 _PROPERTIES_TYPES = [str, bool, int, int, int]
-_EDIT_TYPES = [[int, str, int, int, int, body] for body in (bytes, str, type(None))]
 _KEY_TYPES = {str, type(None)}
 _new = tuple.__new__
 
@@ -257,71 +250,120 @@ def unpack_items(payload: bytes | memoryview) -> list[Any]:
 
 def unpack_record(item: Any) -> Record:
     """Convert an array to a record. Raises `ProtocolError` for an unknown shape."""
-    # A `match` statement would be too slow for the millions of records that a store indexes. In Python 3.11, each class pattern
-    # such as `int(…)` costs 0.6 µs.
+    # The hot path is a plain run, of which a store indexes millions, so it makes no call. A `match` statement would be too
+    # slow: in Python 3.11, each class pattern such as `int(…)` costs 0.6 µs.
     if type(item) is list and item:
         types = [*map(type, item)]
-        if types == _RUN_TYPES and item[0] in EDITS:
-            if item[3] > 0 and item[4] > 0 and item[7] and len(item[6]) == len(item[7]):
+        if types == _RUN_TYPES:
+            kind, _, _, first_n, first_seq, _, sent_at_us, bodies = item
+            if kind in EDITS and first_n > 0 and first_seq > 0 and bodies and len(sent_at_us) == len(bodies):
                 return _new(Run, item)
-        elif types == _SKIP_TYPES and item[0] == SKIP and item[3] > 0:
-            return _new(Skip, item)
-        elif types == _KEYED_TYPES and item[0] == KEYED:
-            if len(item[8]) == len(item[7]) and {*map(type, item[8])} <= _KEY_TYPES:
-                return unpack_record([RUN, *item[1:8]])
-        elif types == _ALIAS_TYPES and item[0] == ALIAS and item[3] > 0 and item[4] > 0:
-            return _new(Alias, item)
-        elif types == _GONE_TYPES and item[0] == GONE and min(item[3], item[4], item[6]) > 0:
-            if all(type(key) is list and [*map(type, key)] == _KEYED_GONE_TYPES and 0 <= key[0] < item[6] for key in item[7]):
-                return _new(TrimmedRun, item)
-        elif types == _TRIM_TYPES and item[0] == TRIM and item[2] > 0:
-            return _new(TrimRecord, item)
-        elif types == _FLOOR_TYPES and item[0] == FLOOR and item[1] > 0:
-            return _new(LowWatermark, item)
-        elif types == _JUMPS_TYPES and item[0] == JUMPS and all(map(_is_clock_jump, item[1])):
-            return _new(ClockJumps, item)
-        elif types == _EXPIRY_TYPES and item[0] == EXPIRY and all(map(_is_expiry_rule, item[1])):
-            return Expiry(EXPIRY, (*map(ExpiryRule._make, item[1]),), item[2])
-        elif types == _REVISED_TYPES and item[0] == REVISED and [*map(type, item[2])] == _PROPERTIES_TYPES:
-            return Revised(REVISED, item[1], Properties(*item[2]), item[3])
-        elif types in _EDIT_TYPES and item[0] == EDIT and min(item[2:4]) > 0:
-            return _new(Edit, item)
-        elif types in _HEADED_TYPES and _has_valid_headers(item):
-            return _new(HeadedRun, (*unpack_record(item[:-1]), item[-1]))
+        elif (record := _longer_run(item, types) or _other_record(item, types)) is not None:
+            return record
     raise ProtocolError(f"a record of unknown shape in a frame: kind {item[:1] if isinstance(item, list) else item!r}")
 
 
-def _has_valid_headers(item: list[Any]) -> bool:
-    is_run = item[0] in EDITS if len(item) == 9 else item[0] == KEYED
-    return is_run and len(item[-1]) == len(item[7]) and {*map(type, item[-1])} == {bytes}
+def _longer_run(item: list[Any], types: list[type]) -> Record | None:
+    """Convert a run that has keys or headers. Return None if `item` is something else."""
+    if types == _KEYED_TYPES and item[KIND] == KEYED:
+        keys = item[KEYS]
+        if len(keys) == len(item[BODIES]) and {*map(type, keys)} <= _KEY_TYPES:
+            return unpack_record([RUN, *item[SESSION:RUN_FIELDS]])
+    elif types in _HEADED_TYPES:
+        *run, headers = item
+        is_run = item[KIND] in EDITS if len(run) == RUN_FIELDS else item[KIND] == KEYED
+        if is_run and len(headers) == len(item[BODIES]) and {*map(type, headers)} == {bytes}:
+            return _new(HeadedRun, (*unpack_record(run), headers))
+    return None
+
+
+def _other_record(item: list[Any], types: list[type]) -> Record | None:
+    """Convert a record that is not a run. Return None if `item` is invalid."""
+    layout = _LAYOUTS.get(item[KIND]) if types[KIND] is int else None
+    if layout is None or types not in layout.shapes:
+        return None
+    record: Record = _new(layout.record_class, item)
+    if not layout.is_valid(record):
+        return None
+    if isinstance(record, Expiry):
+        return record._replace(rules=tuple(map(ExpiryRule._make, record.rules)))
+    if isinstance(record, Revised):
+        return record._replace(properties=Properties._make(record.properties))
+    return record
+
+
+def _is_trimmed_run(run: TrimmedRun) -> bool:
+    if min(run.first_n, run.first_seq, run.messages) <= 0:
+        return False
+    if not all(type(key) is list and [*map(type, key)] == _KEYED_GONE_TYPES for key in run.keyed):
+        return False
+    return all(0 <= k < run.messages for k, _, _ in run.keyed)
 
 
 def _is_clock_jump(item: Any) -> bool:
-    return type(item) is list and [*map(type, item)] == [int, int] and item[0] < item[1]
+    if type(item) is not list or [*map(type, item)] != [int, int]:
+        return False
+    from_us, to_us = item
+    return bool(from_us < to_us)
 
 
 def _is_expiry_rule(item: Any) -> bool:
-    return type(item) is list and [*map(type, item)] == [str, int, int] and min(item[1:]) >= 0
+    if type(item) is not list or [*map(type, item)] != [str, int, int]:
+        return False
+    _, upto, kept = item
+    return bool(upto >= 0 and kept >= 0)
+
+
+class _Layout(NamedTuple):
+    """How to read one kind of record: its class, the possible types of its items, and a check of their values."""
+
+    record_class: Any
+    shapes: list[list[type]]
+    is_valid: Callable[[Any], bool]
+
+
+_LAYOUTS: Final = {
+    SKIP: _Layout(Skip, [[int, str, str, int, int]], lambda skip: skip.n > 0),
+    ALIAS: _Layout(Alias, [[int, str, str, int, int, int, bytes]], lambda alias: alias.n > 0 and alias.seq > 0),
+    GONE: _Layout(TrimmedRun, [[int, str, str, int, int, int, int, list]], _is_trimmed_run),
+    TRIM: _Layout(TrimRecord, [[int, str, int, int]], lambda trim: trim.before > 0),
+    FLOOR: _Layout(LowWatermark, [[int, int, int]], lambda floor: floor.upto > 0),
+    JUMPS: _Layout(ClockJumps, [[int, list, int]], lambda record: all(map(_is_clock_jump, record.jumps))),
+    EXPIRY: _Layout(Expiry, [[int, list, int]], lambda expiry: all(map(_is_expiry_rule, expiry.rules))),
+    REVISED: _Layout(Revised, [[int, str, list, int]], lambda revised: [*map(type, revised.properties)] == _PROPERTIES_TYPES),
+    EDIT: _Layout(
+        Edit,
+        [[int, str, int, int, int, body] for body in (bytes, str, type(None))],
+        lambda edit: edit.seq > 0 and edit.revision > 0,
+    ),
+}
 
 
 def keys_of(item: list[Any]) -> list[str | None]:
     """Return the keys in a record's array, or an empty list if it has none. `unpack_record` must have validated the array."""
-    return item[8] if item[0] == KEYED else []
+    return item[KEYS] if item[KIND] == KEYED else []
 
 
 def headers_of(item: Sequence[Any]) -> Sequence[bytes]:
     """Return a run's packed headers, or an empty sequence. `item` is an array, as stored in a frame or as sent to readers."""
-    return item[-1] if len(item) > 8 + (item[0] == KEYED) else ()
+    fields = RUN_FIELDS + 1 if item[KIND] == KEYED else RUN_FIELDS
+    return item[-1] if len(item) > fields else ()
 
 
 def run_of(item: Sequence[Any]) -> Run:
     """Convert an array that a reader has received to a `Run`, without validation. Raises `TypeError` for a wrong length."""
-    return _new(HeadedRun, item) if len(item) == 9 else Run._make(item)
+    return _new(HeadedRun, item) if len(item) == RUN_FIELDS + 1 else Run._make(item)
+
+
+def readable_run(item: Sequence[Any]) -> Run:
+    """Convert the array of a RUN or KEYED record to the run that readers receive, without validation."""
+    headers = item[KEYS + 1 :] if item[KIND] == KEYED else item[RUN_FIELDS:]
+    return run_of((RUN, *item[SESSION:RUN_FIELDS], *headers))
 
 
 def without_headers(runs: Iterable[Sequence[Any]]) -> list[Any]:
     """Remove the headers from runs that are sent to readers, for a peer that is older than `HEADERS_SINCE`."""
-    return [run[:8] for run in runs]
+    return [run[:RUN_FIELDS] for run in runs]
 
 
 def message_count(runs: Iterable[Sequence[Any]]) -> int:
@@ -331,12 +373,13 @@ def message_count(runs: Iterable[Sequence[Any]]) -> int:
 
 def size_of(run: Run) -> int:
     """Return the total size of a run's bodies and headers, in bytes."""
-    return sum(map(len, run[7])) if len(run) == 8 else sum(map(len, run[7])) + sum(map(len, run.headers))
+    size = sum(map(len, run[BODIES]))
+    return size if len(run) == RUN_FIELDS else size + sum(map(len, run.headers))
 
 
 def messages_of(run: Run) -> list[Message]:
     """Expand a run into individual messages for readers."""
-    if len(run) != 8:
+    if len(run) != RUN_FIELDS:
         plain = zip(messages_of(Run._make(run[:-1])), headers_of(run), strict=True)
         return [MessageWithHeaders.of(message, packed) if packed else message for message, packed in plain]
     kind, session, sender_id, first_n, first_seq, stored_at_us, sent_at_us, bodies = run
@@ -355,7 +398,7 @@ def messages_of_all(runs: Iterable[Sequence[Any]]) -> list[Message]:
     messages: list[Message] = []
     known_id = sender = None
     for run in runs:
-        if len(run) != 8 or run[0] != RUN or len(run[7]) != 1:
+        if len(run) != RUN_FIELDS or run[KIND] != RUN or len(run[BODIES]) != 1:
             messages += messages_of(run)  # type: ignore[arg-type]
             continue
         # With many sessions, most runs have only one message.
@@ -386,7 +429,7 @@ def messages_in(session: str, raw: Iterable[Any]) -> tuple[list[Message], bool]:
             messages.append(_new(Message, (session, seq, sender, sender_id, n, body, sent_at_us, stored_at_us, "")))
             end = seq + 1
         else:
-            kind, name, _, n, seq, _, _, bodies = item if len(item) == 8 else item[:-1]
+            kind, name, _, n, seq, _, _, bodies = item if len(item) == RUN_FIELDS else item[:-1]
             if kind not in EDITS or name != session or type(seq) is not int or type(n) is not int or seq <= 0 or not bodies:
                 raise ValueError("a run of unknown shape, or of another session")
             messages += messages_of(item)
@@ -412,7 +455,11 @@ def part_of(run: Run, first_seq: int, count: int) -> Run:
         sent_at_us=run.sent_at_us[skip : skip + count],
         bodies=run.bodies[skip : skip + count],
     )
-    return _new(HeadedRun, (*part, headers)) if len(run) > 8 and any(headers := run.headers[skip : skip + count]) else part
+    return (
+        _new(HeadedRun, (*part, headers))
+        if len(run) > RUN_FIELDS and any(headers := run.headers[skip : skip + count])
+        else part
+    )
 
 
 def edited(run: Run, bodies: Mapping[int, bytes | None]) -> list[Run]:
@@ -424,6 +471,9 @@ def edited(run: Run, bodies: Mapping[int, bytes | None]) -> list[Run]:
         if at < seq:
             runs.append(part_of(run, at, seq - at))
         one = part_of(run, seq, 1)  # A new body keeps the message's headers, and an erasure removes them.
-        runs.append(run_of((ERASED, *one[1:7], [b""]) if body is None else (REPLACED, *one[1:7], [body], *one[8:])))
+        if body is None:
+            runs.append(run_of((ERASED, *one[SESSION:BODIES], [b""])))
+        else:
+            runs.append(run_of((REPLACED, *one[SESSION:BODIES], [body], *one[RUN_FIELDS:])))
         at = seq + 1
     return [*runs, part_of(run, at, end - at)] if at < end else runs

@@ -462,6 +462,8 @@ class HistoryRange(NamedTuple):
     @classmethod
     def of(cls, item: Any) -> HistoryRange:
         """Parse a `HistoryRange` from an array. Raises `ProtocolError` for an unknown shape."""
-        if type(item) is list and [*map(type, item)] == [str, int, int, bool] and 0 <= item[1] <= item[2] and item[1] < 1 << 62:
-            return cls(*item)
+        if type(item) is list and [*map(type, item)] == [str, int, int, bool]:
+            asked = cls(*item)
+            if 0 <= asked.after <= asked.last and asked.after < 1 << 62:
+                return asked
         raise ProtocolError("a requested seq range has an unknown shape")

@@ -139,6 +139,13 @@ class _ProposalPhase(Enum):
     OVER = "over"
 
 
+class _Carried(NamedTuple):
+    """The value that the voter set with this number inherits from the previous one."""
+
+    voter_set: int
+    value: Value
+
+
 class Proposal:
     """One register operation.
 
@@ -157,7 +164,7 @@ class Proposal:
         self._ask = 0
         self._phase = _ProposalPhase.IDLE
         self._tried = False
-        self._carried: tuple[int, Value] | None = None  # (voter set number, the value inherited from the previous voter set)
+        self._carried: _Carried | None = None
         self._lookup: Proposal | None = None
         # The number of the voter set in which the operation takes effect. In earlier sets, it only marks the key as moved.
         self._goal = pinned
@@ -239,8 +246,8 @@ class Proposal:
                     return self._again()
                 value = Value(self._operation.version, self._operation.data, False)
                 in_force = False
-            elif self._carried is not None and self._carried[0] == self._here:
-                value = self._carried[1]
+            elif self._carried is not None and self._carried.voter_set == self._here:
+                value = self._carried.value
                 in_force = False
             else:
                 self._enter(self._here - 1)
@@ -293,7 +300,7 @@ class Proposal:
     def _follow(self) -> list[Effect]:
         """Carry a moved key's value over to the next voter set, and continue there (rules 5 and 6)."""
         number = self._here + 1
-        self._carried = (number, self._value._replace(moved=False))
+        self._carried = _Carried(number, self._value._replace(moved=False))
         self._goal = max(self._goal, number)
         if self._voter_sets.get(number) is None:
             self._phase = _ProposalPhase.IDLE

@@ -129,9 +129,10 @@ def vote_from_prepare(fields: Any, data_bytes_max: int) -> Vote:
     """Parse the vote in a response to PREPARE. Raises `ProtocolError`."""
     match fields:
         case [bool(ok), promised, accepted, value]:
-            ballots = ballot_from(promised), ballot_from(accepted)
-            if (ballots[1] == NO_BALLOT) == (value is None):
-                return Vote(ok, *ballots, None if value is None else value_from(value, data_bytes_max))
+            promised_ballot = ballot_from(promised)
+            accepted_ballot = ballot_from(accepted)
+            if (accepted_ballot == NO_BALLOT) == (value is None):
+                return Vote(ok, promised_ballot, accepted_ballot, None if value is None else value_from(value, data_bytes_max))
     raise ProtocolError("a response to PREPARE of unknown shape")
 
 

@@ -21,8 +21,7 @@ The set of replicas is the *ensemble*; ``log_writer`` carries out changes to it.
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence, Set
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from trilogue.actors.protocol.replication.partition_record import PartitionRecord, Range, Replica
@@ -64,7 +63,8 @@ class SlowReplicaDetector:
         self.slow: dict[str, int] = {}  # {store key: time in ms at which it was marked slow}
         self._patience_ms = patience_ms
         self._forgiven_after_ms = forgiven_after_ms
-        self._lagging: tuple[frozenset[str], int] = (frozenset(), 0)
+        self._lagging: frozenset[str] = frozenset()
+        self._lagging_since_ms = 0
         self._silent = dict(silent)  # connected replicas that have not responded to the fence: {key: since when, in ms}
 
     def mark(self, stores: Iterable[str], now_ms: int) -> None:
@@ -82,11 +82,12 @@ class SlowReplicaDetector:
         self._silent = {key: self._silent.get(key, now_ms) for key in silent}
         self.mark((key for key, since in self._silent.items() if now_ms - since >= self._patience_ms), now_ms)
         stores = laggards(stored)
-        since = self._lagging[1] if stores and stores == self._lagging[0] else now_ms
-        self._lagging = (stores, since)
-        if stores and now_ms - since >= self._patience_ms:
+        if stores != self._lagging:
+            self._lagging = stores
+            self._lagging_since_ms = now_ms
+        if stores and now_ms - self._lagging_since_ms >= self._patience_ms:
             self.mark(stores, now_ms)
-            self._lagging = (frozenset(), now_ms)
+            self._lagging = frozenset()
 
 
 def choose_replicas(
@@ -113,54 +114,104 @@ def choose_replicas(
         return None  # The usual case, on every tick: no replica must leave, and there is no unused machine.
     if sum(member.key not in up and not is_replaced(member, up) for member in members) > unreachable_replicas_max(len(members)):
         return None
-    known = {member.store for member in members}
-    spares = [one for key, one in up.items() if key not in inside and key not in failed and one.name not in options.leaving]
-    out = {key for key in inside if key in failed}
-    if not out:  # Slow and draining replicas are removed only if a store that is not slow can replace them.
-        good = sum(member.key not in slow for member in spares) - max(0, options.copies - len(members))
-        unwanted = [member.key for member in members if member.key in slow or member.name in options.leaving]
-        out = set(unwanted[: max(0, good)])
-    if not out and len(members) >= options.copies:
-        free = {machines.get(one.key, one.key) for one in spares if one.key in settled and one.key not in slow}
-        out = _colocated_replica(members, machines, free)
-    wanted = [member for member in members if member.key not in out]
-
-    def use(member: Replica) -> tuple[bool, int, int]:
-        is_good = member.key in up and member.key not in slow and member.name not in options.leaving
-        at = machines.get(member.key, member.key)
-        return is_good, -sum(machines.get(one.key, one.key) == at for one in wanted), -_preference(options, member)
-
-    while len(wanted) > options.copies:
-        wanted.remove(min(wanted, key=use))
-    if any(member.key not in up for member in wanted):
+    choice = _ReplicaChoice(options, members, up, failed, slow, machines)
+    leaving = choice.failed_replicas() or choice.replaceable_replicas() or choice.colocated_replica(settled)
+    staying = choice.without_surplus([member for member in members if member.key not in leaving])
+    if any(member.key not in up for member in staying):
         return None
-
-    # Avoid the machines of slow stores: they may have lost power.
-    silent = {machines.get(key, key) for key in out if key in slow}
-
-    def rank(spare: Replica) -> tuple[bool, bool, int, bool, int]:
-        machine = machines.get(spare.key, spare.key)
-        neighbours = sum(machines.get(one.key, one.key) == machine for one in wanted)
-        # Prefer a former replica to other spares: even after it has truncated a damaged log, it still has most frames.
-        return spare.key in slow, machine in silent, neighbours, spare.store not in known, _preference(options, spare)
-
-    while spares and len(wanted) < options.copies:
-        best = min(spares, key=rank)
-        spares.remove(best)
-        wanted.append(best)
+    wanted = choice.with_spares(staying, leaving)
     if len(wanted) < options.min_copies or {member.key for member in wanted} == inside:
         return None
     return tuple(wanted)
 
 
-def _colocated_replica(members: Sequence[Replica], machines: Mapping[str, str], free: Set[str]) -> set[str]:
-    """Return the key of one replica that shares its machine with another replica.
+class _ReplicaChoice:
+    """The steps of one call of `choose_replicas`, which describes the arguments."""
 
-    `free` lists the machines with a usable spare. The result is empty if all of those machines already have a replica.
-    """
-    at = {member.key: machines.get(member.key, member.key) for member in members}
-    count = Counter(at.values())
-    return set([key for key in at if count[at[key]] > 1][-1:]) if free - count.keys() else set()
+    def __init__(
+        self,
+        options: ReplicationOptions,
+        members: Sequence[Replica],
+        up: Mapping[str, Replica],
+        failed: Collection[str],
+        slow: Collection[str],
+        machines: Mapping[str, str],
+    ) -> None:
+        self._options = options
+        self._members = members
+        self._up = up
+        self._failed = failed
+        self._slow = slow
+        self._machines = machines
+        unusable = {*failed, *(member.key for member in members)}
+        self._spares = [one for key, one in up.items() if key not in unusable and one.name not in options.leaving]
+
+    def failed_replicas(self) -> set[str]:
+        """Return the keys of the replicas that must leave in any case (rule 1)."""
+        return {member.key for member in self._members if member.key in self._failed}
+
+    def replaceable_replicas(self) -> set[str]:
+        """Return the keys of as many slow or draining replicas as stores that are not slow can replace (rules 1 and 6)."""
+        missing = max(0, self._options.copies - len(self._members))
+        replacements = sum(spare.key not in self._slow for spare in self._spares) - missing
+        unwanted = [member.key for member in self._members if self._is_unwanted(member)]
+        return set(unwanted[: max(0, replacements)])
+
+    def colocated_replica(self, settled: Collection[str]) -> set[str]:
+        """Return the key of one replica that shares its machine with another, if a spare is on an unused machine (rule 7)."""
+        if len(self._members) < self._options.copies:
+            return set()
+        free = {self._machine_of(one.key) for one in self._spares if one.key in settled and one.key not in self._slow}
+        if free <= {self._machine_of(member.key) for member in self._members}:
+            return set()
+        shared = [member.key for member in self._members if self._neighbours(member, self._members) > 1]
+        return set(shared[-1:])
+
+    def without_surplus(self, replicas: list[Replica]) -> list[Replica]:
+        """Remove the least useful replicas until at most `copies` are left (rule 8)."""
+        left = [*replicas]
+
+        def usefulness(member: Replica) -> tuple[bool, int, int]:
+            is_good = member.key in self._up and not self._is_unwanted(member)
+            return is_good, -self._neighbours(member, left), -_preference(self._options, member)
+
+        while len(left) > self._options.copies:
+            left.remove(min(left, key=usefulness))
+        return left
+
+    def with_spares(self, staying: list[Replica], leaving: Collection[str]) -> list[Replica]:
+        """Add the best spare stores until there are `copies` replicas, or no spares are left."""
+        wanted = [*staying]
+        spares = [*self._spares]
+        # Avoid the machines of slow stores: they may have lost power.
+        silent = {self._machine_of(key) for key in leaving if key in self._slow}
+        # Prefer a former replica to other spares: even after it has truncated a damaged log, it still has most frames.
+        former = {member.store for member in self._members}
+
+        def rank(spare: Replica) -> tuple[bool, bool, int, bool, int]:
+            return (
+                spare.key in self._slow,
+                self._machine_of(spare.key) in silent,
+                self._neighbours(spare, wanted),
+                spare.store not in former,
+                _preference(self._options, spare),
+            )
+
+        while spares and len(wanted) < self._options.copies:
+            best = min(spares, key=rank)
+            spares.remove(best)
+            wanted.append(best)
+        return wanted
+
+    def _is_unwanted(self, member: Replica) -> bool:
+        return member.key in self._slow or member.name in self._options.leaving
+
+    def _machine_of(self, key: str) -> str:
+        return self._machines.get(key, key)
+
+    def _neighbours(self, store: Replica, replicas: Iterable[Replica]) -> int:
+        """Return how many of the replicas are on this store's machine."""
+        return sum(self._machine_of(one.key) == self._machine_of(store.key) for one in replicas)
 
 
 def _preference(options: ReplicationOptions, member: Replica) -> int:

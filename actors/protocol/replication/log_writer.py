@@ -125,7 +125,8 @@ class LogWriter:
         self._pace = SlowReplicaDetector(limits.member_lag_ms, limits.member_grace_ms, silent)
         self._met: set[str] = set()  # stores that have accepted this writer's fence or JOIN, or have disconnected
         self._now_ms = 0
-        self._progress: tuple[int, int] = (committed, 0)  # (last committed frame, ms when the wait for the next commit began)
+        self._committed_at_tick = committed
+        self._waiting_since_ms = 0  # when the wait for the next commit began
         if tail:
             self.has_room = True
             self.propose(pack_records([]), 0)
@@ -165,7 +166,7 @@ class LogWriter:
     @property
     def holding_up(self) -> list[str]:
         """The names of the replicas that have blocked a commit for at least `member_lag_ms`."""
-        if self._now_ms - self._progress[1] < self._limits.member_lag_ms:
+        if self._now_ms - self._waiting_since_ms < self._limits.member_lag_ms:
             return []
         return [member.name for member in self.members if self._votes.get(member.key, UNKNOWN) <= self.committed]
 
@@ -496,8 +497,9 @@ class LogWriter:
 
     def _on_tick(self, now_ms: int) -> list[Effect]:
         self._now_ms = now_ms
-        if self._progress[0] != self.committed or self.committed == self.last_index:
-            self._progress = (self.committed, now_ms)
+        if self._committed_at_tick != self.committed or self.committed == self.last_index:
+            self._committed_at_tick = self.committed
+            self._waiting_since_ms = now_ms
         change = self._change
         silent = [key for key in self._votes if key in self._up and key not in self.connected]
         self._pace.update(now_ms, silent, self._votes if change is None and not self.missing else {})

@@ -67,12 +67,14 @@ def is_member(member: Replica, identity: Identity) -> bool:
 def recorded_intervals(ranges: tuple[Range, ...], store: str, incarnation: int) -> list[tuple[int, int]]:
     """Return the frames that this store must hold according to the partition record, as sorted inclusive intervals."""
     found: list[tuple[int, int]] = []
+    continues_at = None  # the frame after the last interval
     for range_, following in pairwise(ranges):
         if any(is_member(member, (store, incarnation)) for member in range_.members):
             first, last = range_.first, following.first - 1
-            if found and found[-1][1] == first - 1:
-                first = found.pop()[0]
+            if first == continues_at:
+                first, _ = found.pop()
             found.append((first, last))
+            continues_at = last + 1
     return found
 
 

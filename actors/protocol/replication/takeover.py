@@ -406,7 +406,8 @@ class Takeover:
             return self._end("the newest frames cannot be read from any store that has them")
         for data in frames:
             header = decode_frame(data, self._limits.frame_bytes_max)
-            index, crc = (self._frames[-1][:2]) if self._frames else (self._committed, self._committed_crc)
+            index = self._frames[-1].frame_index if self._frames else self._committed
+            crc = self._frames[-1].crc if self._frames else self._committed_crc
             here = (header.log_id, header.partition) == (self._log_id, self._partition)
             if not here or header.index != index + 1 or header.prev_crc != crc or self._chosen[index + 1] != header.header_crc:
                 raise ProtocolError(f"frame {header.index} was returned where {index + 1} was requested during the takeover")

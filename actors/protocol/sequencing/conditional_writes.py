@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS
-from trilogue.actors.protocol.sequencing.sequencer_events import AckedEffect, RefusedEffect, RunRefusal
+from trilogue.actors.protocol.sequencing.sequencer_events import SUBMITTED_BODIES, AckedEffect, RefusedEffect, RunRefusal
 
 SHARED_ID: Final = "0" * OUTBOX_ID_HEX_DIGITS
 """Takes the place of the outbox id in conditional writes, so that all clients with one sender name share a sender_id."""
@@ -42,8 +42,8 @@ class PendingWrite:
         self.asker = asker
         self.request = request
         self.outcomes: list[Any] = [None] * len(runs)  # each has the shape of `Written`
-        self._places = {(run[0], run[1]): k for k, run in enumerate(runs)}
-        self._left = sum([len(run[4]) for run in runs])
+        self._places = {(session, sender_id): k for k, (session, sender_id, *_) in enumerate(runs)}
+        self._left = sum([len(run[SUBMITTED_BODIES]) for run in runs])
         if not 0 < len(self._places) == len(runs):
             raise ProtocolError("a WRITE must have at least one run, and at most one per sender and session")
 
@@ -62,12 +62,12 @@ class PendingWrite:
             before = outcomes[at := self._places[session, sender_id]]
             if before is None:
                 outcomes[at] = 0, first_seq, duplicate
-            elif not before[0]:
-                outcomes[at] = 0, min(first_seq, before[1]), duplicate or before[2]
+            elif not (known := Written(*before)).code:
+                outcomes[at] = 0, min(first_seq, known.number), duplicate or known.duplicate
 
     def _refused(self, refusals: Iterable[RunRefusal]) -> None:
         for one in refusals:
             self._left -= one.messages
             before = self.outcomes[at := self._places[one.session, one.sender_id]]
-            if before is None or not before[0]:
+            if before is None or not Written(*before).code:
                 self.outcomes[at] = one.code, one.expected_n, False

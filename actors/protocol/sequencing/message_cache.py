@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
-from trilogue.actors.protocol.format.records import Run, part_of, run_of
+from trilogue.actors.protocol.format.records import BODIES, FIRST_SEQ, SESSION, STORED_AT_US, Run, part_of, run_of
 from trilogue.actors.protocol.invariants import violated
 
 TAILS_BYTES_MAX: Final = 16 * 1024 * 1024
@@ -148,8 +148,8 @@ class Tails:
         size_bytes = 0
         runs, bounds = list[bytes](), list[int]()
         for run in reversed(page):
-            first_seq = run[4]
-            count = len(run[7])
+            first_seq = run[FIRST_SEQ]
+            count = len(run[BODIES])
             if first_seq > after:
                 continue
             if first_seq + count <= after or tail.size_bytes + size_bytes > self._session_bytes_max:
@@ -167,17 +167,17 @@ class Tails:
     def extend(self, runs: Sequence[Run]) -> None:
         """Append newly committed runs, which may be plain tuples, to their sessions' cache entries."""
         tails = self._tails
-        self._confirmed_us = runs[-1][5]
+        self._confirmed_us = runs[-1][STORED_AT_US]
         if not tails:
             return
         for run in runs:
-            tail = tails.get(run[1])
+            tail = tails.get(run[SESSION])
             if tail is None:
                 continue
-            first_seq = run[4]
-            count = len(run[7])
+            first_seq = run[FIRST_SEQ]
+            count = len(run[BODIES])
             if first_seq != tail.bounds[-1] + 1:
-                violated("the tail of session {!r} has a gap at seq {}", run[1], first_seq)
+                violated("the tail of session {!r} has a gap at seq {}", run[SESSION], first_seq)
             head = first_seq + count - 1
             if count > tail.depth:
                 self.size_bytes -= tail.size_bytes

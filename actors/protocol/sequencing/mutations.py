@@ -63,7 +63,9 @@ class Mutation(NamedTuple):
     @property
     def item(self) -> Sequence[Any]:
         """The array to send. Older SessionActors do not know the last two fields, so these are omitted while they are empty."""
-        return self if self.batch else self[:-1] if self.headers else self[:-2]
+        if self.batch:
+            return self
+        return self[: self._fields.index("batch" if self.headers else "headers")]
 
     @property
     def bodies(self) -> list[bytes]:
@@ -193,9 +195,10 @@ def mutation_of(item: Any, limits: Limits) -> Mutation:
 
 
 def _check_batch_shape(mutation: Mutation) -> None:
+    _, in_epoch = split_number(mutation.n)
     if (
         (mutation.action, mutation.body, mutation.headers, mutation.closes) != (APPEND, None, b"", False)
-        or split_number(mutation.n)[1]
+        or in_epoch
         or len(mutation.batch) > BATCH_MESSAGES_MAX
         or not all(type(one) is list and [*map(type, one)] == [bytes, bytes] for one in mutation.batch)
     ):
@@ -208,7 +211,7 @@ def decide(
 ) -> tuple[MutationResult, list[tuple[Any, ...]]]:
     """Apply a mutation to a session's state. Return the response and the records to log."""
     before = MutationResult(0, 0, head, last_n, properties)
-    session, action, sender_id, n, sent_at_us, body = mutation[:6]
+    session, action, sender_id, n, sent_at_us, body, *_ = mutation
     if action == LOOK:
         return before, []
     if outcome := _refusal(mutation, before):
@@ -225,7 +228,7 @@ def decide(
     else:
         if bodies := mutation.bodies:
             seq = head + 1
-            head = head + len(bodies)
+            head += len(bodies)
             records = [(RUN, session, sender_id, n, seq, now_us, [sent_at_us] * len(bodies), bodies)]
             if mutation.has_headers:
                 records[0] += ([headers for _, headers in mutation.batch] or [mutation.headers],)
@@ -243,7 +246,9 @@ def _refusal(mutation: Mutation, now: MutationResult) -> MutationOutcome | None:
     if mutation.life not in (ANY, properties.life):
         return MutationOutcome.OTHER_LIFE
     if mutation.n <= now.last_n:
-        return MutationOutcome.STALE if split_number(mutation.n)[0] < split_number(now.last_n)[0] else MutationOutcome.DUPLICATE
+        epoch, _ = split_number(mutation.n)
+        last_epoch, _ = split_number(now.last_n)
+        return MutationOutcome.STALE if epoch < last_epoch else MutationOutcome.DUPLICATE
     if action == CREATE:
         if properties.content_type or properties.closed:
             return MutationOutcome.EXISTS

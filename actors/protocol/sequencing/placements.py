@@ -15,7 +15,8 @@ imported, even after the messages are trimmed. Rules, in the order in which they
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from itertools import groupby
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import ProtocolError, UsageError
@@ -75,11 +76,13 @@ _MESSAGE_SHAPES: Final = [[str, int, bytes, bytes], [str, int, type(None), bytes
 
 def placement_of(item: Any, limits: Limits) -> Placement:
     """Parse and validate a placement from an array. Raises `ProtocolError`."""
-    is_shaped = type(item) is list and [*map(type, item)] == [str, str, int, int, list]
-    if not is_shaped or not all(type(one) is list and [*map(type, one)] in _MESSAGE_SHAPES for one in item[4]):
+    if type(item) is not list or [*map(type, item)] != [str, str, int, int, list]:
         raise ProtocolError("a placement has an unknown shape")
-    placement = Placement._make([*item[:4], [*map(PlacedMessage._make, item[4])]])
-    session, marker, after, first_seq, messages = placement
+    session, marker, after, first_seq, items = item
+    if not all(type(one) is list and [*map(type, one)] in _MESSAGE_SHAPES for one in items):
+        raise ProtocolError("a placement has an unknown shape")
+    messages = [*map(PlacedMessage._make, items)]
+    placement = Placement(session, marker, after, first_seq, messages)
     if not 0 <= after < first_seq <= PLACED_SEQ_MAX + 1 - len(messages) or (after and first_seq != after + 1):
         raise ProtocolError("a placement has invalid seqs")
     if any(one.sender_id == marker or not 0 <= one.sent_at_us < TIME_END_US for one in messages):
@@ -120,17 +123,17 @@ def decide_placement(
     if skipped:
         records = [(GONE, session, marker, 1, 1, now_us, skipped, []), (TRIM, session, first_seq, now_us)]
     erasures: list[tuple[Any, ...]] = []
-    for seq, (sender_id, sent_at_us, body, headers) in enumerate(messages, first_seq):
-        n = numbers[sender_id] = numbers.get(sender_id, last_n.get(sender_id, 0)) + 1
-        if records[-1][0] != RUN or records[-1][2] != sender_id:
-            records.append((RUN, session, sender_id, n, seq, now_us, [], [], []))
-        records[-1][6].append(sent_at_us)
-        records[-1][7].append(body or b"")
-        records[-1][8].append(headers)
-        if body is None:
-            properties = properties._replace(revision=properties.revision + 1)
-            erasures += (EDIT, session, seq, properties.revision, now_us, None), (REVISED, session, properties, now_us)
-    records = [record[:8] if record[0] == RUN and not any(record[8]) else record for record in records]
+    seq = first_seq
+    for sender_id, of_sender in groupby(messages, lambda one: one.sender_id):
+        run = [*of_sender]
+        first_n = numbers.get(sender_id, last_n.get(sender_id, 0)) + 1
+        numbers[sender_id] = first_n + len(run) - 1
+        records.append(_run_record(session, first_n, seq, now_us, run))
+        for message in run:
+            if message.body is None:
+                properties = properties._replace(revision=properties.revision + 1)
+                erasures += (EDIT, session, seq, properties.revision, now_us, None), (REVISED, session, properties, now_us)
+            seq += 1
     answer = MutationResult(MutationOutcome.DONE, first_seq, first_seq + len(messages) - 1, 0, properties)
     return PlacementDecision(answer, records + erasures, numbers)
 
@@ -147,3 +150,12 @@ def _outcome_without_change(
     if head != placement.after:
         return MutationOutcome.OVERTAKEN
     return MutationOutcome.TOO_LARGE if any(one.content_bytes > body_bytes_max for one in placement.messages) else None
+
+
+def _run_record(session: str, first_n: int, first_seq: int, now_us: int, run: Sequence[PlacedMessage]) -> tuple[Any, ...]:
+    """Return the RUN record for consecutive messages of one sender. An erased message gets an empty body."""
+    sent_at_us = [one.sent_at_us for one in run]
+    bodies = [one.body or b"" for one in run]
+    headers = [one.headers for one in run]
+    record = (RUN, session, run[0].sender_id, first_n, first_seq, now_us, sent_at_us, bodies)
+    return (*record, headers) if any(headers) else record

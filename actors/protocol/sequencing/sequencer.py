@@ -34,25 +34,32 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate, groupby
-from typing import Any
+from typing import Any, Final
 
 from trilogue.actors.protocol.format.headers import HeadedBody, joined, split
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey, digest_of, new_upto
 from trilogue.actors.protocol.format.records import (
     ALIAS,
+    BODIES,
     EXPIRY,
     FLOOR,
     GONE,
     JUMPS,
     KEYED,
+    KIND,
     REVISED,
     RUN,
+    RUN_FIELDS,
+    SENDER_ID,
+    SESSION,
     SKIP,
     TRIM,
+    Alias,
     ClockJumps,
     Run,
+    Skip,
     Unnumbered,
-    run_of,
+    readable_run,
 )
 from trilogue.actors.protocol.format.wire_messages import REPEATED_KEY, Code
 from trilogue.actors.protocol.ids import has_epochs, partition_of
@@ -70,6 +77,9 @@ from trilogue.actors.protocol.sequencing.refusals import (
     unavailable,
 )
 from trilogue.actors.protocol.sequencing.sequencer_events import (
+    SUBMITTED_BODIES,
+    SUBMITTED_FIELDS,
+    SUBMITTED_HEADERS,
     AckedEffect,
     Effect,
     Event,
@@ -97,10 +107,11 @@ RECORD_OVERHEAD_BYTES = 640
 MESSAGE_OVERHEAD_BYTES = 16
 """Upper bounds on the bytes that names, numbers and timestamps take in a frame: per record, and per message."""
 
-RUN_ITEMS = 5
-"""The length of a submitted run without keys. A run with keys or headers has more items, and an abandoned number has fewer."""
+RUN_ITEMS: Final = SUBMITTED_FIELDS
+"""The length of a submitted run without keys, for the clients that build such runs."""
 
 _MUTATION = object()  # the placeholder `Source` for the records of a mutation; these records get no acks
+_FRAME_INDEX: Final = 0  # in an item of `Sequencer._in_frames`, which is a plain tuple because every frame has one
 _new = tuple.__new__
 
 
@@ -283,7 +294,7 @@ class Sequencer:
     def submit_any(self, source: Source, runs: list[list[Any]], now_us: int) -> list[Effect]:
         """Assign seqs to runs that may have idempotency keys or headers. `submit` is the faster path for runs without them."""
         effects: list[Effect] = []
-        for keyed, row in groupby(runs, lambda run: len(run) > RUN_ITEMS):
+        for keyed, row in groupby(runs, lambda run: len(run) > SUBMITTED_FIELDS):
             if not keyed:
                 effects += self.submit(source, [*row], now_us)
                 continue
@@ -292,8 +303,8 @@ class Sequencer:
         return effects
 
     def _submit_keyed(self, source: Source, run: list[Any], now_us: int) -> list[Effect]:
-        session, sender_id, first_n, sent_at_us, bodies, keys = run[:6]
-        contents = joined(bodies, run[6]) if len(run) > 6 else bodies
+        session, sender_id, first_n, sent_at_us, bodies, keys, *headers = run
+        contents = joined(bodies, *headers) if headers else bodies
         now_us = self._last_stored_at_us = max(now_us, self._last_stored_at_us)
         states = self._states
         refusals: list[RunRefusal] = []
@@ -308,7 +319,7 @@ class Sequencer:
         last_n = state.last_n[sender_id]
         if (known := min(len(bodies), last_n - first_n + 1)) > 0:
             effects += self._retry(Retry(source, session, sender_id, first_n, bodies[:known]))
-            first_n = first_n + known
+            first_n += known
             sent_at_us = sent_at_us[known:]
             bodies = bodies[known:]
             keys = keys[known:]
@@ -319,7 +330,7 @@ class Sequencer:
         while at < len(bodies) and first_n + at == expected:
             known_keys = state.keys or {}
             end = new_upto(keys, at, known_keys, over_us)
-            if end > at and len(run) > 6 and not state.properties.closed and (code := self._headers_refusal()):
+            if end > at and headers and not state.properties.closed and (code := self._headers_refusal()):
                 if type(contents[at]) is HeadedBody:
                     refusals.append(headers_refused(session, sender_id, expected, code))
                     at += 1
@@ -331,7 +342,7 @@ class Sequencer:
                 effects += self.submit(source, [new], now_us)
                 numbered = self._finish_run(state, keys[at:]) if len(self._waiting) > before else 0
                 at = at + numbered if numbered == end - at else end
-                expected = expected + numbered
+                expected += numbered
                 continue
             original = known_keys[keys[at]]
             if digest_of(bodies[at]) != original.digest:
@@ -340,8 +351,8 @@ class Sequencer:
                 at += 1
                 break
             self._number(source, state, (ALIAS, session, sender_id, expected, original.seq, now_us, original.digest))
-            at = at + 1
-            expected = expected + 1
+            at += 1
+            expected += 1
         if at < len(bodies):
             refusals.append(gap_or_closed_refusal(session, sender_id, first_n + at, len(bodies) - at, expected))
         return [*effects, RefusedEffect(source, refusals)] if refusals else effects
@@ -421,10 +432,10 @@ class Sequencer:
         record = self._waiting[-1]
         _, session, _, _, first_seq, stored_at_us, _, contents = record
         bodies, headers = split(contents)
-        record = self._waiting[-1] = (*record[:7], bodies)
+        record = self._waiting[-1] = (*record[:BODIES], bodies)
         keys = keys[: len(bodies)]
         if any(key is not None for key in keys):
-            self._waiting[-1] = (KEYED, *record[1:], keys)
+            self._waiting[-1] = (KEYED, *record[SESSION:], keys)
             size = sum(len(key.encode()) + 3 for key in keys if key is not None)
             self._waiting_sizes[-1] += size
             self.waiting_bytes += size
@@ -464,8 +475,8 @@ class Sequencer:
         If the sender is known to be new, return the session's state. If the item's names are invalid, refuse it. If its state
         is still unknown, queue it for a lookup.
         """
-        session, sender_id = item[0], item[1]
-        if (refusal := invalid_names_refusal(session, sender_id, item[2], count, self.owns, self._partitions)) is not None:
+        session, sender_id, n, *_ = item
+        if (refusal := invalid_names_refusal(session, sender_id, n, count, self.owns, self._partitions)) is not None:
             refusals.append(refusal)
             return None
         states = self._states
@@ -476,8 +487,8 @@ class Sequencer:
             if state.whole:
                 states.add_sender(session, sender_id)
                 return state
-        size = sum(map(len, item[4])) if len(item) >= RUN_ITEMS else 0
-        size += sum(len(key) for key in keys if key is not None) + (sum(map(len, item[6])) if len(item) > 6 else 0)
+        size = sum(len(key) for key in keys if key is not None)
+        size += sum(sum(map(len, item[column])) for column in (SUBMITTED_BODIES, SUBMITTED_HEADERS) if column < len(item))
         states.park(session, sender_id, source, item, size + MESSAGE_OVERHEAD_BYTES * count + RECORD_OVERHEAD_BYTES, keys)
         return None
 
@@ -521,10 +532,7 @@ class Sequencer:
                         for mutation in mutations
                     ]
                     continue
-                refused = [
-                    unavailable(item[0], item[1], item[2], len(item[4]) if kind is SubmittedEvent else 1) for item in items
-                ]
-                effects.append(RefusedEffect(source, refused))
+                effects.append(RefusedEffect(source, [*map(_unavailable, items)]))
             return [*effects, *states.ask()]
         parked, ready = states.told(event.asked, event.told)
         for source, kind, items in _group_parked(parked):
@@ -545,7 +553,7 @@ class Sequencer:
         states = self._states
         if crowded := states.crowded:
             uncommitted = [self._waiting, *(records for _, records, _ in self._in_frames)]
-            busy = {(record[1], record[2]) for records in uncommitted for record in records if record[1] in crowded}
+            busy = {(one[SESSION], one[SENDER_ID]) for records in uncommitted for one in records if one[SESSION] in crowded}
             # Keep the senders of a waiting placement cached, because loading them all may take several lookups.
             for session in crowded & states.awaited.keys():
                 parked = (item for _, item in states.awaited[session].parked if isinstance(item, Placement))
@@ -598,7 +606,7 @@ class Sequencer:
         sessions = self._states.hot
         in_frames = self._in_frames
         self._committed = max(upto, self._committed)
-        while in_frames and in_frames[0][0] <= upto:
+        while in_frames and in_frames[0][_FRAME_INDEX] <= upto:
             _, records, sources = in_frames.popleft()
             self._committed_records += len(records)
             if self._retries:
@@ -606,8 +614,10 @@ class Sequencer:
             acks: dict[Source, list[tuple[str, str, int, int, int, int]]] = {}
             ack: tuple[str, str, int, int, int, int]
             for record, source in zip(records, sources, strict=True):
-                if record[0] == RUN:
-                    _, session, sender_id, first_n, first_seq, _, _, bodies = record if len(record) == 8 else record[:8]
+                kind = record[KIND]
+                if kind == RUN:  # the hot path, which makes no call for a run
+                    plain = record if len(record) == RUN_FIELDS else record[:RUN_FIELDS]
+                    _, session, sender_id, first_n, first_seq, _, _, bodies = plain
                     count = len(bodies)
                     sessions[session].committed_seq = first_seq + count - 1
                     ack = (session, sender_id, first_n, count, first_seq, False)
@@ -617,24 +627,26 @@ class Sequencer:
                 elif source is _MUTATION:
                     # These records make the session's cached messages stale. REVISED accompanies every edit and deletion, and
                     # GONE means that an import has skipped seqs.
-                    if record[0] in (REVISED, GONE):
-                        self._tails.drop(record[1])
-                        effects.append(RevisionChangedEffect(record[1]))
+                    if kind in (REVISED, GONE):
+                        self._tails.drop(record[SESSION])
+                        effects.append(RevisionChangedEffect(record[SESSION]))
                     continue
-                elif record[0] == KEYED:
-                    run = run_of((RUN, *record[1:8], *record[9:]))
+                elif kind == KEYED:
+                    run = readable_run(record)
                     last_seq = run.first_seq + len(run.bodies) - 1
                     sessions[run.session].committed_seq = last_seq
                     ack = (run.session, run.sender_id, run.first_n, len(run.bodies), run.first_seq, False)
                     readable.append(run)
-                elif record[0] == ALIAS:
-                    ack = (record[1], record[2], record[3], 1, record[4], REPEATED_KEY)
-                elif record[0] in (TRIM, FLOOR, EXPIRY, JUMPS):
+                elif kind == ALIAS:
+                    alias = Alias._make(record)
+                    ack = (alias.session, alias.sender_id, alias.n, 1, alias.seq, REPEATED_KEY)
+                elif kind in (TRIM, FLOOR, EXPIRY, JUMPS):
                     self._noted(record)
                     effects.append(RecordCommittedEffect(source))
                     continue
                 else:
-                    ack = (record[1], record[2], record[3], 1, 0, False)
+                    skip = Skip._make(record)
+                    ack = (skip.session, skip.sender_id, skip.n, 1, 0, False)
                 answers = acks.get(source)
                 if answers is None:
                     answers = acks[source] = []
@@ -642,22 +654,21 @@ class Sequencer:
                 answers.append(ack)
         if self._decided:
             effects += [one for due, one in self._decided if due <= self._committed_records]
-            self._decided = [one for one in self._decided if one[0] > self._committed_records]
+            self._decided = [(due, one) for due, one in self._decided if due > self._committed_records]
         if readable:
             self._tails.extend(readable)
             effects.append(_new(ReadableEffect, (readable,)))
         if self._retries:
-            due = [key for key, (records_due, _) in self._retries.items() if records_due <= self._committed_records]
-            effects += [RecallEffect(self._retries.pop(key)[1]) for key in due]
+            effects += map(RecallEffect, self._take_due_retries())
         if self._states.too_many or self._states.crowded or self._states.full_of_keys:
             self._evict()
         return effects
 
     def _noted(self, record: tuple[Any, ...]) -> None:
         """Drop the cached messages that a committed trim or low watermark removes."""
-        if record[0] == TRIM:
-            self._tails.drop(record[1])
-        elif record[0] in (FLOOR, EXPIRY):
+        if record[KIND] == TRIM:
+            self._tails.drop(record[SESSION])
+        elif record[KIND] in (FLOOR, EXPIRY):
             self._tails.clear()
 
     # ------------------------------------------------------------------ retries
@@ -669,7 +680,7 @@ class Sequencer:
         """
         retries = self._retries
         for record, source in zip(records, sources, strict=True):
-            if record[0] not in (RUN, KEYED):
+            if record[KIND] not in (RUN, KEYED):
                 continue
             _, session, sender_id, first_n, _, _, _, bodies, *_ = record
             waiting = retries.get((source, session, sender_id, first_n))
@@ -695,6 +706,13 @@ class Sequencer:
         self._put_retry(retry, self._cut_records + len(self._waiting))
         return []
 
+    def _take_due_retries(self) -> list[Retry]:
+        """Remove and return the retries whose earlier records are all committed."""
+        due = {key: retry for key, (records, retry) in self._retries.items() if records <= self._committed_records}
+        for key in due:
+            del self._retries[key]
+        return [*due.values()]
+
     def _put_retry(self, retry: Retry, due: int) -> None:
         """Schedule the retry to be resolved once `due` records are committed."""
         key = (retry.source, retry.session, retry.sender_id, retry.first_n)
@@ -702,13 +720,20 @@ class Sequencer:
         self._retries[key] = max(due, due_before), max(before, retry, key=lambda one: len(one.bodies))
 
 
+def _unavailable(item: list[Any]) -> RunRefusal:
+    """Return the temporary refusal of a submitted run or an abandoned number."""
+    session, sender_id, n, *_ = item
+    return unavailable(session, sender_id, n, len(item[SUBMITTED_BODIES]) if len(item) >= SUBMITTED_FIELDS else 1)
+
+
 def _group_parked(parked: list[tuple[Source, Any]]) -> Iterator[tuple[Source, type, list[Any]]]:
     """Group consecutive waiting items by source and by kind (run, abandoned number or mutation), preserving their order."""
 
-    def kind_of(item: Any) -> type:
+    def source_and_kind(waiting: tuple[Source, Any]) -> tuple[Source, type]:
+        source, item = waiting
         if isinstance(item, Mutation | Placement):
-            return type(item)
-        return SubmittedEvent if len(item) >= RUN_ITEMS else NumbersAbandonedEvent
+            return source, type(item)
+        return source, SubmittedEvent if len(item) >= SUBMITTED_FIELDS else NumbersAbandonedEvent
 
-    for (source, kind), row in groupby(parked, key=lambda one: (one[0], kind_of(one[1]))):
+    for (source, kind), row in groupby(parked, key=source_and_kind):
         yield source, kind, [item for _, item in row]

@@ -208,6 +208,7 @@ Effect = (
 
 SUBMITTED_FIELDS: Final = 5
 """The length of a submitted run without keys or headers. An abandoned number has fewer items."""
+SUBMITTED_TIMES: Final = 3
 SUBMITTED_BODIES: Final = 4
 SUBMITTED_KEYS: Final = 5
 SUBMITTED_HEADERS: Final = 6

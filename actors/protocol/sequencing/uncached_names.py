@@ -60,7 +60,7 @@ class UncachedNames:
         self._new += new_sessions
         if self._next_start is None or self._is_reading or self._new < self._new_per_page:
             return None
-        self._new = self._new - self._new_per_page
+        self._new -= self._new_per_page
         self._is_reading = True
         return self._next_start
 

@@ -491,8 +491,10 @@ def _merge_intervals(intervals: Iterable[Interval], last: int) -> list[Interval]
     for start, end in sorted((start, min(end, last)) for start, end in intervals):
         if start > end:
             continue
-        if united and start <= united[-1][1] + 1:
-            united[-1] = (united[-1][0], max(united[-1][1], end))
-        else:
-            united.append((start, end))
+        if united:
+            last_start, last_end = united[-1]
+            if start <= last_end + 1:
+                united[-1] = (last_start, max(last_end, end))
+                continue
+        united.append((start, end))
     return united

@@ -66,6 +66,13 @@ def median_reading(readings: Sequence[ClockReading]) -> ClockReading:
     return sorted(readings)[(len(readings) - 1) // 2]
 
 
+class _PendingJump(NamedTuple):
+    """A jump of the wall clock that is not accepted yet."""
+
+    offset_us: int  # the new difference between the wall clock and `boot_us`
+    seen_at_us: int  # `boot_us` when the jump was first seen
+
+
 class SteadyClock:
     """A machine's wall clock with short-lived jumps filtered out."""
 
@@ -75,14 +82,12 @@ class SteadyClock:
         self._unset_before_us = limits.clock_unset_before_ms * 1000
         self._offset_us = wall_us - boot_us
         self._accepted_jump = 0, 0
-        self._pending_jump: tuple[int, int] | None = (
-            None  # a jump that is not accepted yet: (new offset, `boot_us` when first seen)
-        )
+        self._pending_jump: _PendingJump | None = None
 
     @property
     def jump_us(self) -> int:
         """The size of a wall clock jump that has not been accepted yet, or 0 if there is none."""
-        return self._pending_jump[0] - self._offset_us if self._pending_jump is not None else 0
+        return self._pending_jump.offset_us - self._offset_us if self._pending_jump is not None else 0
 
     def read(self, wall_us: int, boot_us: int) -> ClockReading:
         """Return the current reading. Call this often: a clock jump is accepted only if all readings since the jump show it."""
@@ -92,9 +97,9 @@ class SteadyClock:
         elif boot_us + self._offset_us < self._unset_before_us:  # The clock is being set for the first time.
             self._offset_us = offset_us
             self._pending_jump = None
-        elif self._pending_jump is None or abs(offset_us - self._pending_jump[0]) > self._tolerance_us:
-            self._pending_jump = offset_us, boot_us
-        elif boot_us - self._pending_jump[1] >= self._stands_us:
+        elif self._pending_jump is None or abs(offset_us - self._pending_jump.offset_us) > self._tolerance_us:
+            self._pending_jump = _PendingJump(offset_us, boot_us)
+        elif boot_us - self._pending_jump.seen_at_us >= self._stands_us:
             if self.jump_us > 0:
                 self._accepted_jump = boot_us + self._offset_us, boot_us + offset_us
             self._offset_us = offset_us
@@ -160,7 +165,8 @@ class LogClock:
             self._add_jump(ago(self._jumps, log_us, unexplained_us), log_us)
 
     def _add_jump(self, from_us: int, to_us: int) -> None:
-        self._jumps = [jump for jump in self._jumps if jump[1] <= from_us] + [(from_us, to_us)]
+        self._jumps = [(start_us, end_us) for start_us, end_us in self._jumps if end_us <= from_us] + [(from_us, to_us)]
         while len(self._jumps) > self._jumps_max:  # Merge the two oldest jumps, as if no time had passed between them.
-            self._jumps[:2] = [(self._jumps[0][0], self._jumps[1][1])]
+            (start_us, _), (_, end_us), *later = self._jumps
+            self._jumps = [(start_us, end_us), *later]
         self._has_new_jumps = True

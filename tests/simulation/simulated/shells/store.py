@@ -136,7 +136,7 @@ class StoreProcess(Process):
         self.indexes = IndexManager(None, "", self._crc_at, limits, self._steps.__next__)
         if disk.index is not None and disk.index_identity == self.identity:
             self.indexes.begin_with(disk.index)
-        disk.index, disk.index_identity = self.indexes.catalogue, self.identity
+        disk.index, disk.index_identity = self.indexes.disk_index, self.identity
         self.frames = disk.frames = Frames()
         self.full = self.fills_up = self.sync_fails = False
         self.unsynced: list[Entry] = []

@@ -62,7 +62,7 @@ def test_crash_during_a_flush_leaves_the_index_unchanged(tmp_path: Path) -> None
     written(log, tmp_path, 10)
     keeper = log.keeper(tmp_path)
     index = log.index(keeper)
-    job = DiskIndexWriter(keeper.catalogue, SMALL).flush(0, index.leave())
+    job = DiskIndexWriter(keeper.disk_index, SMALL).flush(0, index.leave())
     next(job), next(job)
     keeper.close()
     again = log.keeper(tmp_path)
@@ -161,7 +161,7 @@ def test_on_a_full_disk_recent_entries_are_served_from_memory(tmp_path: Path) ->
     now = 0.0
     keeper = IndexManager(tmp_path, "mark", log.crc_at, SMALL, lambda: now)
     log.index(keeper, 2000)
-    database = keeper.catalogue.database
+    database = keeper.disk_index.database
     (pages,) = database.execute("PRAGMA page_count").fetchone()
     database.execute(f"PRAGMA max_page_count = {pages + 4}")  # Leave room for only some of the rows.
     assert not keeper.tidy(FOR_EVER, rest=True)
@@ -173,8 +173,8 @@ def test_on_a_full_disk_recent_entries_are_served_from_memory(tmp_path: Path) ->
     now = 10.0
     keeper.tidy(FOR_EVER, rest=True)
     assert keeper.status()["trouble"] == ""
-    held = {row[0] for table in TABLES for row in keeper.catalogue.database.execute(f"SELECT segment FROM {table}")}
-    assert held == {segment.id for segment in keeper.catalogue.segments}, "what was begun in vain is removed"
+    held = {row[0] for table in TABLES for row in keeper.disk_index.database.execute(f"SELECT segment FROM {table}")}
+    assert held == {segment.id for segment in keeper.disk_index.segments}, "what was begun in vain is removed"
     keeper.close()
     assert frames_read(log, log.keeper(tmp_path)) == []
 
@@ -205,7 +205,7 @@ def test_disk_space_of_merged_segments_is_freed(tmp_path: Path) -> None:
         log.index(keeper, upto)
         while keeper.tidy(FOR_EVER, rest=True):
             pass
-    database = keeper.catalogue.database
+    database = keeper.disk_index.database
     pages, free = (database.execute(f"PRAGMA {what}").fetchone()[0] for what in ("page_count", "freelist_count"))
     assert free <= max(64, pages // 4)
     [[last_seq, *_]] = keeper.of(0).states([SessionStateQuery("s", [], [])], 64, LOTS)[2]

@@ -51,7 +51,7 @@ def test_sessions_are_still_found_after_index_merges_restarts_and_filter_evictio
             store.open()
         store.write(dice.randrange(2), dice.sample(NAMES, 2))
         assert [store.told(p, NAMES) for p in (0, 1)] == [[heads[name] for name in NAMES] for heads in store.heads]
-        assert len(store.keeper.catalogue.filters) <= filters_max
+        assert len(store.keeper.disk_index.filters) <= filters_max
     store.keeper.close()
 
 
@@ -61,7 +61,7 @@ def test_filters_avoid_the_database_query_for_most_unknown_sessions(tmp_path: Pa
     for names in there:
         store.write(0, names)
     assert [store.told(0, names) for names in there] == [[1] * 400] * 3
-    store.keeper.catalogue.database.set_trace_callback(queries.append)
+    store.keeper.disk_index.database.set_trace_callback(queries.append)
     assert store.told(0, [f"new-{k}" for k in range(2_000)]) == [0] * 2_000
     assert len(queries) < 400, "about 60 are expected, and 2,000 without filters"
     store.keeper.close()

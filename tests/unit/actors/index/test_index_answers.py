@@ -197,7 +197,7 @@ def test_merging_index_segments_drops_only_expired_idempotency_keys(last_at_us: 
         log.index(keeper, upto)
         keeper.of(0).recent.last_stored_at_us = 1000 * SMALL.key_honoured_ms + last_at_us
         keeper.tidy(FOR_EVER, rest=True)
-    assert max(segment.level for segment in keeper.catalogue.segments) > 0, "they were merged"
+    assert max(segment.level for segment in keeper.disk_index.segments) > 0, "they were merged"
     [[*_, keys, _]] = keeper.of(0).states([SessionStateQuery("s", [], ["k3"])], 64, LOTS)[2]
     assert ("k3" in keys) == kept
 
@@ -208,7 +208,7 @@ def test_merging_leaves_few_index_segments_and_they_never_overlap(log: Log) -> N
     for upto in range(1, len(log.frames) + 1):
         log.index(keeper, upto)
         keeper.tidy(FOR_EVER, rest=True)
-    segments = keeper.catalogue.segments
+    segments = keeper.disk_index.segments
     assert len(segments) == 0 or segments[-1].upto >= len(log.frames) - 1, "an empty frame is not worth a segment"
     assert all(one.upto < other.upto for one, other in pairwise(segments))
     levels = [segment.level for segment in segments]
@@ -217,7 +217,7 @@ def test_merging_leaves_few_index_segments_and_they_never_overlap(log: Log) -> N
     held = {
         row[0]
         for table in ("parts", "senders", "keys")
-        for row in keeper.catalogue.database.execute(f"SELECT segment FROM {table}")
+        for row in keeper.disk_index.database.execute(f"SELECT segment FROM {table}")
     }
     assert held <= {segment.id for segment in segments}, "what was merged is removed"
 

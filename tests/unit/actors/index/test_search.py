@@ -104,7 +104,7 @@ def test_a_listing_falls_back_to_the_journal_for_timestamps_missing_from_the_ind
     log.append([(RUN, "s", SENDERS[0], 1, 1, 17, [0], [b""])])
     index = log.index(keeper := log.keeper())
     keeper.tidy(FOR_EVER, rest=True)
-    database = keeper.catalogue.database
+    database = keeper.disk_index.database
     [(*key, entries)] = database.execute("SELECT session, first_seq, at, last_seq, entries FROM parts")
     database.execute("UPDATE parts SET entries = ?, crc = ?", (entries[:40], part_crc(*key, entries[:40])))
     assert list_sessions(index, NameFilter("*"), "", 5, lambda _: True, log.read) == [[["s", 1, 1, 17]], None]

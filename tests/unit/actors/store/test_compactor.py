@@ -247,7 +247,7 @@ def test_trimmed_data_is_counted_correctly_if_index_segments_merge_during_the_co
         store.catch_up()
         store.write_index()
     store.indexes.tidy(FOR_EVER, rest=False)
-    assert len(store.indexes.catalogue.segments) == 1
+    assert len(store.indexes.disk_index.segments) == 1
     store.thin()
     assert store.disk_bytes() < 1_000_000
     assert store.indexes.rebuilds == 0

@@ -128,12 +128,12 @@ def test_an_index_of_the_previous_format_is_used_without_a_rebuild(store: Store)
     store.append((FLOOR, 100, 9))
     store.catch_up()
     store.write_index()
-    segments = store.indexes.catalogue.segments
+    segments = store.indexes.disk_index.segments
     store.close()
     with contextlib.closing(sqlite3.connect(store.directory / "index.db")) as database:
         database.executescript("ALTER TABLE segments DROP COLUMN expiries; PRAGMA user_version = 7")
     with contextlib.closing(Store(store.directory)) as again:
-        assert again.indexes.catalogue.segments == segments != []
+        assert again.indexes.disk_index.segments == segments != []
         assert first_seqs(again) == [201, 201]
 
 

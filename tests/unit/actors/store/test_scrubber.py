@@ -158,8 +158,8 @@ class Store:
             (position,) = self.journal.append([frame])
             self.frames.append(frame)
             self.targets.append(ScrubTarget(FrameKey(0, index, crc), position))
-        self.catalogue = Stored(self.targets)
-        self.scrubber = Scrubber(self.journal, self.catalogue, lambda *found: self.bad.append(found), LIMITS)
+        self.stored = Stored(self.targets)
+        self.scrubber = Scrubber(self.journal, self.stored, lambda *found: self.bad.append(found), LIMITS)
 
     def hit(self, index: int) -> None:
         position = self.targets[index - 1].position
@@ -187,10 +187,10 @@ def test_a_corrupted_frame_that_the_store_no_longer_holds_is_not_reported(store:
 
     async def gone_meanwhile(read: Callable[[], Any]) -> Any:
         found = read()
-        del store.catalogue.targets[0, 5]
+        del store.stored.targets[0, 5]
         return found
 
-    scrubber = Scrubber(store.journal, store.catalogue, lambda *found: store.bad.append(found), LIMITS, gone_meanwhile)
+    scrubber = Scrubber(store.journal, store.stored, lambda *found: store.bad.append(found), LIMITS, gone_meanwhile)
     asyncio.run(scrubber.scrub(store.targets))
     assert store.bad == []
 

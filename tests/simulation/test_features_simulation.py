@@ -64,7 +64,7 @@ class FailoverWhilePlanningRun(SystemRun):
             while not is_due.is_set():  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
             partition = partition_of("room", system.record.partitions)
-            writer = next(name for name in system.sessions if system._actors[name]._partition == partition)
+            writer = next(name for name in system.sessions if system._actors[name]._log.partition == partition)
             for other in (*system.processes, "sender"):
                 system.network.cut(writer, other, 5)
             await client.send("room", b"after the failover")

@@ -105,7 +105,7 @@ class CallsSystem(System):
             await asyncio.sleep(self.world.rng.uniform(0, 0.6))
 
     def writer_of(self, partition: int) -> str:
-        return next(name for name in self.sessions if self._actors[name]._partition == partition)
+        return next(name for name in self.sessions if self._actors[name]._log.partition == partition)
 
 
 class CallsSystemRun(SystemRun):

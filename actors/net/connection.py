@@ -248,16 +248,16 @@ class Connection(asyncio.Protocol):
         _, request_id, code, value = message
         if type(request_id) is not int or type(code) is not int:
             raise ProtocolError("a reply of unknown shape")
+        if code and code not in _CODES:  # Check this first, so that closing the connection fails the request.
+            raise ProtocolError(f"a refusal of unknown code {code}")
         if (future := self._requests.take(request_id)) is None:
             return
         if code == 0:
             future.set_result(value)
         elif code == Code.FORBIDDEN:
             future.set_exception(Forbidden(str(value)))
-        elif code in _CODES:
-            future.set_exception(Refused(code, str(value)))
         else:
-            raise ProtocolError(f"a refusal of unknown code {code}")
+            future.set_exception(Refused(code, str(value)))
 
     # ------------------------------------------------------------------ slowing the peer down
 

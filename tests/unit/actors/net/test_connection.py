@@ -416,6 +416,19 @@ def test_malformed_reply_closes_the_connection(reply: list[Any]) -> None:
     check()
 
 
+def test_a_refusal_with_an_unknown_code_fails_its_request() -> None:
+    @in_loop
+    def check() -> None:
+        acceptor, connector = pair()
+        asked = connector.connection.start_request(MessageType.STATUS)
+        acceptor.connection.send([MessageType.REPLY, 1, 9_999, "from a later release"])
+        flow(acceptor, connector)
+        assert connector.reason == "a refusal of unknown code 9999"
+        assert type(asked.exception()).__name__ == "Unavailable"
+
+    check()
+
+
 def test_nothing_is_sent_or_delivered_after_close() -> None:
     @in_loop
     def check() -> None:

@@ -6,6 +6,7 @@ first use.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
@@ -22,11 +23,15 @@ _unpack = msgpack.unpackb
 
 
 class StateCodec:
-    """Loads and saves the state of one session. Each handler call has its own instance."""
+    """Loads and saves the state of one session. Each handler call has its own instance.
 
-    __slots__ = ("_kind", "_memory", "_owners")
+    `warn` receives a key and a text for each probable mistake in the state's classes.
+    """
 
-    def __init__(self, kind: type) -> None:
+    __slots__ = ("_kind", "_memory", "_owners", "_warn")
+
+    def __init__(self, kind: type, warn: Callable[[str, str], None] | None = None) -> None:
+        self._warn = warn
         self._kind = kind
         self._memory: Memory | None = None
         self._owners: dict[Any, Any] | None = None  # None if the state has no unknown fields
@@ -78,6 +83,18 @@ class StateCodec:
 
             self._owners = owners_in(state, memory)
         return state
+
+
+def has_changed(kind: type, state: Any, committed: bytes) -> bool:
+    """Return whether `state` differs from the committed state from which it was loaded.
+
+    Different bytes alone do not prove a change, because another version of the class may have written the committed state.
+    """
+    if (packed := StateCodec(kind).save(state)[0]) == committed:
+        return False
+    first, second = (StateCodec(kind).load(committed) for _ in range(2))
+    is_comparable = first == second  # Two loads differ if a default is new each time, such as a random UUID.
+    return bool(is_comparable and first != state and StateCodec(kind).save(first)[0] != packed)
 
 
 def check_state_class(kind: type) -> None:

@@ -46,7 +46,7 @@ class Handler(NamedTuple):
 class Group:
     """Handlers that run on the same workers. With `begins_now`, messages stored before the group's first start are skipped."""
 
-    # Warnings about patterns. The default is set on the class, because groups that an older release pickled lack this
+    # Warnings about definitions. The default is set on the class, because groups that an older release pickled lack this
     # attribute.
     warnings: tuple[str, ...] = ()
 
@@ -70,10 +70,15 @@ class Group:
     def put(self, handler: Handler) -> None:
         """Add a validated handler, replacing any with the same pattern."""
         if (mistake := self._unreachable(handler)) is not None:
-            self.warnings = (*self.warnings, mistake)
-            logger.warning("%s: %s", self.name, mistake)
+            self.warn(mistake)
         by_pattern = {one.pattern: one for one in (*self.handlers, handler)}
         self.handlers = [*by_pattern.values()]
+
+    def warn(self, text: str) -> None:
+        """Report a probable mistake in a definition. The group's workers publish it for `trilogue handlers status`."""
+        if text not in self.warnings:
+            self.warnings = (*self.warnings, text)
+            logger.warning("%s: %s", self.name, text)
 
     def prepare(self) -> None:
         """Build the codecs of the actors' methods now, so that no call is delayed.

@@ -32,7 +32,7 @@ from trilogue.client.calls.call_messages import (
 from trilogue.client.calls.interface import ActorInterface, MethodInterface
 from trilogue.client.calls.outcomes import ARE_EQUAL, JSON, Failure, describe_error
 from trilogue.client.durable.commits import pack
-from trilogue.client.durable.states import StateCodec
+from trilogue.client.durable.states import StateCodec, has_changed
 from trilogue.client.handlers import scheduled_calls
 from trilogue.client.handlers.context import Context
 from trilogue.client.handlers.event import Event
@@ -223,15 +223,8 @@ def _invoke(method: MethodInterface, context: Context, arguments: dict[str, Any]
 
 
 def _check_unchanged(method: MethodInterface, state: Any, committed: bytes) -> None:
-    """Raise `UsageError` if the method changed the state.
-
-    Different bytes alone do not prove a change, because another version of the class may have written the committed state.
-    """
-    if (packed := StateCodec(method.cls).save(state)[0]) != committed:
-        first, second = (StateCodec(method.cls).load(committed) for _ in range(2))
-        is_comparable = first == second  # Two loads differ if a default is new each time, such as a random UUID.
-        if is_comparable and first != state and StateCodec(method.cls).save(first)[0] != packed:
-            raise UsageError(f"{method.label} is read-only, but has changed the state: remove @read_only")
+    if has_changed(method.cls, state, committed):
+        raise UsageError(f"{method.label} is read-only, but has changed the state: remove @read_only")
 
 
 def _receivers(call: CallMessage, sender_id: str) -> _Receivers:

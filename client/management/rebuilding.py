@@ -241,6 +241,9 @@ class _Replay:
     def now_us(self) -> int:
         return self._now_us
 
+    def warn(self, key: str, text: str) -> None:
+        """Ignore the warning, which the workers report."""
+
     async def is_newest(self, handled: HandledSession) -> bool:
         return True
 

@@ -44,9 +44,6 @@ class CallHost(Host, Protocol):
     async def committed(self, handled: HandledSession) -> None:
         """Wait until the commit for the last result passed to `report` has been written."""
 
-    def warn(self, key: str, text: str) -> None:
-        """Report a probable mistake, once for each key."""
-
 
 class Isolation:
     """Limits the concurrency of calls that are suspected of killing workers, so that a crash is not blamed on other sessions.

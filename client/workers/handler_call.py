@@ -53,6 +53,9 @@ class Host(Protocol):
     def now_us(self) -> int:
         """Return the Unix time in microseconds."""
 
+    def warn(self, key: str, text: str) -> None:
+        """Report a probable mistake, once for each key."""
+
     async def is_newest(self, handled: HandledSession) -> bool:
         """Return whether the commit that this worker has cached is the session's newest."""
 
@@ -105,7 +108,7 @@ class HandlerCall:
         now_us = self.host.now_us
         function = handler.function
         context = Context(self)
-        codec = StateCodec(handler.state)
+        codec = StateCodec(handler.state, self.host.warn)
         if tracing.spans is not None:
             function = tracing.spans.around(function, handler.pattern, is_async=handler.is_async)
         end_us = now_us() + 1000 * limits.call_ms

@@ -181,7 +181,6 @@ class _PartitionWorker:
         self._access = PartitionAccess(parts_of(worker.client), names.partition)
         self.limits = limits = self._access.limits
         group = worker.group
-        self.warn = worker.notices.warn
         self._dispatcher = Dispatcher(names, group.patterns, group.handler_of, limits, worker.slot.worker, worker.token)
         self._loop = asyncio.get_running_loop()
         self._context = copy_context()  # No call may inherit another call's context variables.
@@ -455,6 +454,9 @@ class _PartitionWorker:
             what = f"timer {failure.timer!r}" if failure.timer else f"message {failure.seq}"
             logger.warning("%s has failed at %s (see `trilogue handlers status`): %s", handled.sender, what, failure.reason)
         dispatcher.call_reported(handled, result)
+
+    def warn(self, key: str, text: str) -> None:
+        self._worker.notices.warn(key, text)
 
     def now_us(self) -> int:
         return wall_us()

@@ -342,6 +342,9 @@ class Shell:
     def now_us(self) -> int:
         return self._world.now_us + self._worker.wrong_us
 
+    def warn(self, key: str, text: str) -> None:
+        raise AssertionError(text)
+
     async def is_newest(self, handled: rules.HandledSession) -> bool:
         return (await self._home.heads([handled.name]))[handled.name] <= handled.number
 

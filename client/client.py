@@ -31,6 +31,7 @@ from trilogue.actors.protocol.name_filter import NameFilter
 from trilogue.actors.protocol.retention_policy import RetentionPolicy, policy_in
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client import ownership, tracing
+from trilogue.client.calls.call_messages import ActorId
 from trilogue.client.calls.references import ActorRef
 from trilogue.client.connection.discovery import find
 from trilogue.client.connection.links import Links
@@ -334,7 +335,7 @@ class Client:
 
     # ------------------------------------------------------------------ durable actors
 
-    def actor(self, cls: type[A], id: str) -> ActorRef[A]:
+    def actor(self, cls: type[A], id: ActorId) -> ActorRef[A]:
         """Return a reference to the durable actor of this class and id: ``await client.actor(Account, "ann").deposit(amount)``.
 
         An actor exists from its first call, and a reference costs nothing. Raises `UsageError` if `cls` is not decorated with

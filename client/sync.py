@@ -32,11 +32,13 @@ from trilogue.actors.protocol.limits import ABANDONED_OPENING_S, DEFAULT_LIMITS,
 from trilogue.actors.protocol.messages import Ack, Edit, Message, SessionInfo
 from trilogue.actors.protocol.retention_policy import RetentionPolicy
 from trilogue.client import ownership, tracing
+from trilogue.client.calls.call_messages import ActorId
 from trilogue.client.calls.references import SyncActorRef
 from trilogue.client.client import Client
 from trilogue.client.connection.queries import Since
 from trilogue.client.connection.state import ClientState
 from trilogue.client.direct.batches import BatchHeaders, bodies_of
+from trilogue.client.durable.forgetting import check_not_own_session
 from trilogue.client.outbox.deadlines import check_deadline
 from trilogue.client.outbox.outbox import with_headers
 from trilogue.client.ownership import CLOSED
@@ -226,7 +228,7 @@ class SyncClient:
 
     # ------------------------------------------------------------------ durable actors
 
-    def actor(self, cls: type[A], id: str) -> SyncActorRef[A]:
+    def actor(self, cls: type[A], id: ActorId) -> SyncActorRef[A]:
         """Return a reference to a durable actor, like `Client.actor`. Its calls block until they return."""
         return SyncActorRef(self._call, self._client.actor(cls, id))
 
@@ -272,6 +274,7 @@ class SyncClient:
 
     def forget(self, session: str) -> int:
         """Permanently delete the session's messages, states, timers, results and old commits. See `Client.forget`."""
+        check_not_own_session(session)  # The client's thread does not have the caller's context.
         return self._call(lambda: self._client.forget(session))
 
     def edits(self, session: str, after: int = 0) -> list[Edit]:

@@ -160,14 +160,14 @@ class Worker:
         import ray
 
         from trilogue.client import Client
-        from trilogue.client.workers.worker import WorkerThread
+        from trilogue.client.workers.worker_thread import WorkerThread
 
         # Make any client that a handler opens connect to the worker's own system.
         os.environ["TRILOGUE_NAME"] = name_of_system(namespace)
         for name in ("TRILOGUE_ADDRESS", "TRILOGUE_TOKEN_FILE", "TRILOGUE_TLS_DIR"):
             os.environ.pop(name, None)
         settle_process()
-        self._thread = WorkerThread(group, Client(), place, places)
+        self._thread = WorkerThread(group, Client(connect_timeout_s=math.inf), place, places)
         spawn(self._live(ray.get_runtime_context().current_actor), f"worker of {group.name}")
         if place == 0:
             spawn(_export_group(group.name, name_of_system(namespace)), "metrics")

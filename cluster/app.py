@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import signal
 import threading
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator, Sequence
@@ -21,7 +22,7 @@ from trilogue.client.handlers.retries import DEFAULT_RETRY, RetryPolicy
 from trilogue.client.management import listing, operator_commands, rebuilding
 from trilogue.client.management.rebuilding import RebuildReport
 from trilogue.client.sync import with_client
-from trilogue.client.workers.worker import WorkerThread
+from trilogue.client.workers.worker_thread import WorkerThread
 from trilogue.cluster.local_workers import replace_older_code
 
 if TYPE_CHECKING:
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
 
 Handler = TypeVar("Handler", bound=Function)
 A = TypeVar("A")
+SetUp = TypeVar("SetUp", bound=Callable[[], Any])
 Item = TypeVar("Item")
 
 
@@ -107,9 +109,26 @@ class App:
 
         return add
 
+    def resource(self, set_up: SetUp, /) -> SetUp:
+        """Register a function that sets up a pool, a client or a model once in each worker: `@app.resource`.
+
+        The function takes no arguments, and may be async. It returns the resource, or yields it and then tears it down. Methods
+        and handlers get the value with ``ctx.resource(function)``. A worker takes no calls until all its resources are set up,
+        in the order of their definition. If a set-up raises, the worker does not start, and `start` raises `LaunchError`.
+        """
+        self.group.add_resource(set_up)
+        return set_up
+
     def run(self, workers: int = 0, **ray_options: Any) -> None:
-        """Call `start`, then block until Ctrl-C or SIGTERM, or until the workers are stopped or replaced."""
-        with suppress(KeyboardInterrupt), self.start(workers, **ray_options) as running, ExitStack() as cleanup:
+        """Call `start`, then block until Ctrl-C or SIGTERM, or until the workers are stopped or replaced.
+
+        Unlike `start`, this waits for a system whose address is known, but which does not respond.
+        """
+        with (
+            suppress(KeyboardInterrupt),
+            start_workers(self.group, None, workers, ray_options, waits=True) as running,
+            ExitStack() as cleanup,
+        ):
             if threading.current_thread() is threading.main_thread():
                 cleanup.callback(signal.signal, signal.SIGTERM, signal.signal(signal.SIGTERM, signal.default_int_handler))
             running.wait()
@@ -127,8 +146,8 @@ class App:
 
         Raises:
             UsageError: The app has no handler, or an argument is invalid.
-            Unavailable: No system responds.
-            LaunchError: An actor cannot start.
+            Unavailable: No system responds. If it responds but cannot store messages, the call waits.
+            LaunchError: An actor cannot start, or a resource cannot be set up.
         """
         return start_workers(self.group, None, workers, ray_options)
 
@@ -262,8 +281,13 @@ class Workers:
         self.stop()
 
 
-def start_workers(group: Group, known: LocatedSystem | None, workers: int, ray_options: dict[str, Any]) -> Workers:
-    """Implement `App.start`. `known` is the system's location if the caller has already looked it up, otherwise None."""
+def start_workers(
+    group: Group, known: LocatedSystem | None, workers: int, ray_options: dict[str, Any], *, waits: bool = False
+) -> Workers:
+    """Implement `App.start`. `known` is the system's location if the caller has already looked it up, otherwise None.
+
+    If `waits` is true, a worker thread waits for a system that does not respond at all.
+    """
     if not group.handlers:
         raise UsageError(f'{group.name} has no handler: add one with @app.actor or @app.on("PATTERN")')
     group.prepare()
@@ -276,7 +300,8 @@ def start_workers(group: Group, known: LocatedSystem | None, workers: int, ray_o
         return Workers(start_actors(group, workers, ray_options))
     if ray_options:
         raise UsageError(f"{', '.join(ray_options)}: options are for Ray actors, so give workers=1 or more")
-    thread = WorkerThread(group, known.client() if known else Client())
+    options: dict[str, Any] = {"connect_timeout_s": math.inf} if waits else {}
+    thread = WorkerThread(group, known.client(**options) if known else Client(**options))
     try:
         thread.ready.result()
     except BaseException:

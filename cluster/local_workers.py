@@ -9,7 +9,7 @@ from typing import Any
 
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client.handlers.group import Group, Handler
-from trilogue.client.workers.worker import WorkerThread
+from trilogue.client.workers.worker_thread import WorkerThread
 
 logger = logging.getLogger(__name__)
 

@@ -141,13 +141,18 @@ class WorkerLoop(asyncio.SelectorEventLoop):
         This happens only if a handler is sleeping, and no handler may be waiting for a thread or a socket.
         """
         self._prune()
-        if self.jobs or not any(timer.is_sleep for timer in self._timers.values()) or self._has_foreign_files():
+        if not any(timer.is_sleep for timer in self._timers.values()) or not self.is_undisturbed:
             return False
         timer = min(self._timers.values(), key=lambda timer: timer.due_s)
         self._skipped_s = max(self._skipped_s, timer.due_s - self.time())
         timer.handle.cancel()
         timer.context.run(timer.fire)
         return True
+
+    @property
+    def is_undisturbed(self) -> bool:
+        """Whether no handler can be waiting for a thread or a socket."""
+        return not self.jobs and not self._has_foreign_files()
 
     def _has_foreign_files(self) -> bool:
         own = {transport.get_extra_info("socket").fileno() for transport in self._connections if not transport.is_closing()}

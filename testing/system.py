@@ -9,7 +9,8 @@ import math
 import sys
 import threading
 import traceback
-from collections.abc import Coroutine
+import warnings
+from collections.abc import Callable, Coroutine, Mapping
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from types import TracebackType
@@ -21,6 +22,7 @@ from trilogue.client import Client, SyncClient
 from trilogue.client.connection import discovery
 from trilogue.client.connection.queries import check_count
 from trilogue.client.handlers.context import LATER_S_MAX
+from trilogue.client.handlers.resources import name_of
 from trilogue.cluster.app import App
 from trilogue.testing.crashes import CrashPlan, CrashPoint, Moment, Order
 from trilogue.testing.failures import Failure, HandlerFailed, NotSettled
@@ -33,6 +35,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+LAST_START: Final = datetime(2200, 1, 1, tzinfo=UTC)
 MICROSECOND: Final = timedelta(microseconds=1)
 SENDER: Final = "test"
 PARTITIONS_MAX: Final = 16
@@ -52,20 +55,34 @@ class TestSystem:
         real: Start a real system on Ray, with its data in a temporary directory. The workers still run in this process, on the
             virtual clock. The stores keep the real time, so `advance` does not make idempotency keys expire.
         partitions: The number of partitions, at most 16.
-        timeout_s: The real time that handlers may take to finish their work, each time the clock moves or `settle` is called.
-            None means no limit.
+        timeout_s: The real time that each call of `settle` or `advance` may take. None means no limit.
+        now: The time at which the clock starts, with a time zone. The default is the real time.
+        resources: As in `start`.
     """
 
     __test__ = False  # Stops pytest from collecting this class.
 
-    def __init__(self, *apps: App, real: bool = False, partitions: int = 1, timeout_s: float | None = 20) -> None:
+    def __init__(
+        self,
+        *apps: App,
+        real: bool = False,
+        partitions: int = 1,
+        timeout_s: float | None = 20,
+        now: datetime | None = None,
+        resources: Mapping[Callable[[], Any], Any] | None = None,
+    ) -> None:
         check_count("partitions", partitions, 1, PARTITIONS_MAX)
         if timeout_s is not None and not (isinstance(timeout_s, int | float) and timeout_s > 0):
             raise InvalidRange(f"timeout_s={timeout_s!r}: pass a positive number of seconds, or None")
+        if now is not None and (not isinstance(now, datetime) or now.utcoffset() is None or not EPOCH < now < LAST_START):
+            raise InvalidRange(f"now={now!r}: pass a datetime with a time zone, between the years 1970 and {LAST_START.year}")
         self._real = real
         self._partitions = partitions
         self._timeout_s = timeout_s
-        self._clock = VirtualClock()
+        self._clock = VirtualClock(None if now is None else (now - EPOCH) // MICROSECOND)
+        self._start = self.now
+        self._resources: dict[Callable[[], Any], Any] = {}
+        self._warned: set[str] = set()
         self._apps: dict[str, App] = {}
         self._client: SyncClient | None = None
         self._async_clients: list[Client] = []
@@ -75,7 +92,7 @@ class TestSystem:
         self._cleanup = contextlib.ExitStack()
         try:
             self._open()
-            self.start(*apps)
+            self.start(*apps, resources=resources)
         except BaseException:
             self._cleanup.close()
             raise
@@ -100,15 +117,23 @@ class TestSystem:
 
     # ------------------------------------------------------------------ apps and clients
 
-    def start(self, *apps: App) -> None:
+    def start(self, *apps: App, resources: Mapping[Callable[[], Any], Any] | None = None) -> None:
         """Start a worker for each app, and return once all are running.
 
-        A running worker of an app with the same name is replaced.
+        A running worker of an app with the same name is replaced. `resources` maps functions that have `@app.resource` to the
+        values that the workers use instead of calling them. These values also apply to later starts.
         """
+        known = [set_up for app in apps for set_up in _checked(app).group.resources]
+        for set_up in resources or ():
+            if set_up not in known:
+                raise UsageError(
+                    f"{name_of(set_up)} is not a resource of these apps: use the function with @app.resource as the key"
+                )
+        self._resources |= resources or {}
         for app in apps:
             if not _checked(app).group.handlers:
                 raise UsageError(f"{app.group.name} has no handler: add one with @app.actor or @app.on")
-            self._wait(self._workers.start(app.group))
+            self._wait(self._workers.start(app.group, dict(self._resources)))
             self._apps[app.group.name] = app
 
     def stop(self, app: App) -> None:
@@ -152,7 +177,7 @@ class TestSystem:
 
     @property
     def now(self) -> datetime:
-        """The virtual time, in UTC. It starts at the real time."""
+        """The virtual time, in UTC. It starts at the real time, or at the constructor's `now`."""
         return EPOCH + self._clock.us * MICROSECOND
 
     def settle(self) -> None:
@@ -258,8 +283,14 @@ class TestSystem:
 
     def _twin(self, apps: list[App]) -> TestSystem:
         """Return a new, empty system with the same settings."""
-        twin = TestSystem(*apps, real=self._real, partitions=self._partitions, timeout_s=self._timeout_s)
+        twin = TestSystem(real=self._real, partitions=self._partitions, timeout_s=self._timeout_s, now=self._start)
         twin._allows_failures = self._allows_failures
+        twin._resources = dict(self._resources)
+        twin._warned = self._warned
+        with contextlib.ExitStack() as on_error:
+            on_error.enter_context(twin)
+            twin.start(*apps)
+            on_error.pop_all()
         return twin
 
     # ------------------------------------------------------------------ closing
@@ -305,12 +336,21 @@ class TestSystem:
         try:
             while not concurrent.futures.wait([future], BLOCKED_S).done:
                 self._check_responds()
-            return future.result()
+            result = future.result()
         except (HandlerFailed, NotSettled) as error:
             self._has_raised = True
             raise error.with_traceback(None) from None
         finally:
             future.cancel()
+        self._warn()
+        return result
+
+    def _warn(self) -> None:
+        """Repeat the workers' new warnings as Python warnings, in the test's own thread."""
+        for key, text in [*self._workers.seen.warnings.items()]:
+            if key not in self._warned:
+                self._warned.add(key)
+                warnings.warn(text, RuntimeWarning, stacklevel=4)
 
     def _check_responds(self) -> None:
         if not self._thread.responds_within(self._timeout_s):

@@ -3,29 +3,37 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import heapq
-from collections.abc import Awaitable, Callable
+import math
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.actors.protocol.errors import ClientClosed, TrilogueError
+from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.sequencing.conditional_writes import Written
-from trilogue.client.client import Client
-from trilogue.client.durable.commits import SPAN_US, GroupSessionNames, HandlerCommit, Parked, unpack
-from trilogue.client.durable.partition_io import retry_forever
+from trilogue.actors.runtime.clocks import wall_us
+from trilogue.client.calls.one_way import OutgoingCall
+from trilogue.client.client import Client, parts_of
+from trilogue.client.durable.commits import SPAN_US, GroupSessionNames, HandlerCommit, Parked, commit_of, unpack
+from trilogue.client.durable.partition_io import partition_for, retry_forever
 from trilogue.client.handlers.group import Group
+from trilogue.client.handlers.resources import Resources
 from trilogue.client.handlers.tracebacks import stack_of
-from trilogue.client.workers.dispatcher import runs_up_to
+from trilogue.client.parts import ClientParts
+from trilogue.client.workers.call_outcomes import CallOutcomes
+from trilogue.client.workers.dispatcher import Dispatcher, runs_up_to
 from trilogue.client.workers.effects import (
     CallHandlerEffect,
     Effect,
     HandledSession,
     LoadAlarmsEffect,
-    PendingRun,
     WriteRunEffect,
 )
 from trilogue.client.workers.worker import HandlerWorker, _PartitionWorker
@@ -35,17 +43,27 @@ from trilogue.testing.loops import WorkerLoop
 T = TypeVar("T")
 
 
+class Wait(NamedTuple):
+    """A stored call that a handler awaits. Its timeout ends at the virtual time `due_us`."""
+
+    call: OutgoingCall
+    seq: int
+    due_us: float
+
+
 @dataclass
 class Observations:
     """A record of what the workers of one test system have done. The record is kept when a worker crashes."""
 
-    on_retry: Callable[[int], None]  # Receives the time at which a retry is due.
+    on_retry: Callable[[int], None]  # Receives the time at which a retry is due, or an awaited call times out.
     plan: CrashPlan = field(default_factory=CrashPlan)
     alarms_us: list[int] = field(default_factory=list)  # A heap of the times at which timers and retries may be due.
     spans: set[int] = field(default_factory=set)  # The ten-minute intervals that have an alarm.
     parked: dict[tuple[str, str], Parked] = field(default_factory=dict)  # By app and session.
     # Maps a real system's timestamps to virtual ones. It is None for an in-memory system.
     virtual_us: dict[int, int] | None = None
+    waits: dict[asyncio.Timeout, Wait] = field(default_factory=dict)
+    warnings: dict[str, str] = field(default_factory=dict)  # The probable mistakes, by their keys.
     effects: int = 0
     progress: asyncio.Event = field(default_factory=asyncio.Event)
 
@@ -53,10 +71,11 @@ class Observations:
 class ProbedWorker(HandlerWorker):
     """A worker whose `run` raises `Crashed` at an injected crash."""
 
-    def __init__(self, group: Group, client: Client, seen: Observations) -> None:
+    def __init__(self, group: Group, client: Client, seen: Observations, resources: Resources) -> None:
         # All workers have the same name. A new worker that finds a claim in its own name knows at once that the holder crashed.
         super().__init__(group, client, WorkerSlot(group.name, "test", 0, 1))
         self.seen = seen
+        self.replaced_resources = resources
         self.partitions: list[ProbedPartition] = []
 
     def crash(self) -> None:
@@ -65,9 +84,48 @@ class ProbedWorker(HandlerWorker):
             partition.end()
         self.stop(Crashed())
 
+    def _new_outcomes(self, parts: ClientParts) -> CallOutcomes:
+        return _ProbedOutcomes(parts, self.seen)
+
     def _new_partition(self, names: GroupSessionNames) -> _PartitionWorker:
         self.partitions.append(ProbedPartition(self, names))
         return self.partitions[-1]
+
+
+class _ProbedOutcomes(CallOutcomes):
+    """Times out awaited calls by the virtual clock."""
+
+    def __init__(self, parts: ClientParts, seen: Observations) -> None:
+        super().__init__(parts)
+        self._seen = seen
+
+    @contextlib.asynccontextmanager
+    async def _limited(self, call: OutgoingCall, seq: int, timeout_s: float | None) -> AsyncIterator[None]:
+        seen = self._seen
+        async with asyncio.timeout(None) as limit:
+            due_us = math.inf if timeout_s is None else wall_us() + math.ceil(1e6 * timeout_s)
+            seen.waits[limit] = Wait(call, seq, due_us)
+            if isinstance(due_us, int):
+                seen.on_retry(due_us)
+            try:
+                yield
+            finally:
+                seen.waits.pop(limit, None)
+                seen.effects += 1
+
+
+class _VirtualDispatcher(Dispatcher):
+    """On a real system, replaces each run's timestamp with the virtual time at which the run was first seen.
+
+    Schedules count from this timestamp, and timers are ordered by it.
+    """
+
+    virtual_us: dict[int, int] | None = None
+
+    def _keep(self, handled: HandledSession, run: Run, headers: Sequence[bytes]) -> None:
+        if self.virtual_us is not None:
+            run = run._replace(stored_at_us=self.virtual_us.setdefault(run.stored_at_us, wall_us()))
+        super()._keep(handled, run, headers)
 
 
 class ProbedPartition(_PartitionWorker):
@@ -75,10 +133,14 @@ class ProbedPartition(_PartitionWorker):
 
     _loop: WorkerLoop
     _worker: ProbedWorker
+    _dispatcher: _VirtualDispatcher
+    _dispatcher_class = _VirtualDispatcher
 
     def __init__(self, worker: ProbedWorker, names: GroupSessionNames) -> None:
         super().__init__(worker, names)
         self._seen = worker.seen
+        self._dispatcher.virtual_us = worker.seen.virtual_us
+        self._waits = Counter[HandledSession]()  # How many calls each session awaits.
         self._checked = 0  # The dispatcher has seen all work in the frames up to this one.
 
     # ------------------------------------------------------------------ progress
@@ -95,6 +157,25 @@ class ProbedPartition(_PartitionWorker):
         if self._has_ended or self._is_scheduled or not dispatcher.has_seen(0) or dispatcher.due_us <= self.now_us():
             return False
         return not any(handled.awaited for handled in dispatcher.busy.values())
+
+    @property
+    def waits_for_actors(self) -> bool:
+        """Whether each busy session awaits a call."""
+        return self.waits_for_handlers and all(self._waits[one] for one in self._dispatcher.busy.values())
+
+    @property
+    def waits(self) -> int:
+        """The number of calls that this partition's handlers await."""
+        return self._waits.total()
+
+    async def has_outcome(self, wait: Wait) -> bool:
+        """Return whether an awaited call has ended, so that its outcome is on the way."""
+        try:
+            access, names = await partition_for(parts_of(self._worker.client), wait.call.group, wait.call.session)
+            [(_, body)] = await access.newest([names.commits(wait.call.session)])
+        except ClientClosed:  # The worker has crashed or stopped meanwhile.
+            return True
+        return body is not None and commit_of(body).cursor >= wait.seq
 
     async def has_seen_log(self) -> bool:
         """Return whether the dispatcher has seen every committed message.
@@ -115,6 +196,10 @@ class ProbedPartition(_PartitionWorker):
     def clock_moved(self) -> None:
         """Make the dispatcher read the clock."""
         self._schedule()
+
+    def warn(self, key: str, text: str) -> None:
+        self._seen.warnings.setdefault(key, text)
+        super().warn(key, text)
 
     def describe_work(self) -> list[str]:
         """Return a line for each busy session, with the stack at which its handler waits."""
@@ -145,7 +230,7 @@ class ProbedPartition(_PartitionWorker):
             return
         if isinstance(effect, CallHandlerEffect):
             runs = runs_up_to(effect.runs, effect.commit.cursor + 1) if seen.plan.is_exploring else effect.runs
-            effect = effect._replace(runs=[self._on_virtual_clock(run) for run in runs])
+            effect = effect._replace(runs=runs)
         elif isinstance(effect, WriteRunEffect):
             self._pass_write(effect, "before_commit", "before_send")
             if effect.session.startswith(self._names.all_alarms):
@@ -153,15 +238,6 @@ class ProbedPartition(_PartitionWorker):
                     heapq.heappush(seen.alarms_us, due_us)
                     seen.spans.add(due_us // SPAN_US)
         super()._do(effect)
-
-    def _on_virtual_clock(self, run: PendingRun) -> PendingRun:
-        """On a real system, replace the run's timestamp with the virtual time at which the run was first handled.
-
-        Schedules count from this timestamp.
-        """
-        if (times := self._seen.virtual_us) is None:
-            return run
-        return run._replace(stored_at_us=times.setdefault(run.stored_at_us, self.now_us()))
 
     async def _load_alarms(self, effect: LoadAlarmsEffect, span: int | None) -> None:
         if span is None:
@@ -223,6 +299,15 @@ class ProbedPartition(_PartitionWorker):
         return result
 
     # ------------------------------------------------------------------ waits that are not sleeps
+
+    async def outcome_of(self, handled: HandledSession, call: OutgoingCall, seq: int) -> bytes:
+        self._waits[handled] += 1
+        try:
+            return await super().outcome_of(handled, call, seq)
+        finally:
+            self._waits[handled] -= 1
+            if not self._waits[handled]:
+                del self._waits[handled]
 
     async def _in_thread(self, function: Callable[[], Any]) -> Any:
         return await self._job(super()._in_thread(function))

@@ -1,9 +1,11 @@
 """The workers of a test system, and the virtual clock that drives their timers. All methods run in the workers' loop.
 
 1. The clock is frozen. `advance` moves it from one alarm to the next, and lets the workers settle at each alarm.
-2. The workers have *settled* when no session is busy, and every dispatcher has seen all committed messages.
+2. The workers have *settled* when every dispatcher has seen all committed messages, and no session is busy. A session that only
+   awaits calls that cannot run yet does not count as busy.
 3. While they are settling, a handler's sleep ends as soon as nothing else can happen. The sleep takes no virtual time.
 4. A retry also runs without `advance`: once its delay has passed in real time, the clock jumps to the retry's due time.
+   The same holds for the timeout of an awaited call.
 """
 
 from __future__ import annotations
@@ -17,12 +19,14 @@ import time
 import traceback
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
+from datetime import timedelta
 from typing import Final
 
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.client import Client
 from trilogue.client.handlers.group import Group
+from trilogue.client.handlers.resources import Resources
 from trilogue.testing.crashes import Crashed
 from trilogue.testing.failures import Failure, HandlerFailed, NotSettled
 from trilogue.testing.loops import WorkerLoop
@@ -41,10 +45,10 @@ SESSIONS_DESCRIBED_MAX: Final = 10
 
 
 class VirtualClock:
-    """A Unix time that starts at the real time, and changes only when it is set."""
+    """A Unix time that starts at `start_us`, by default the real time, and changes only when it is set."""
 
-    def __init__(self) -> None:
-        self.us = time.time_ns() // 1000
+    def __init__(self, start_us: int | None = None) -> None:
+        self.us = time.time_ns() // 1000 if start_us is None else start_us
 
     def __call__(self) -> int:
         """Return the time in µs."""
@@ -65,14 +69,18 @@ class Workers:
         self._running: dict[str, asyncio.Task[None]] = {}
         self._workers: dict[str, ProbedWorker] = {}
         self._moving = asyncio.Lock()
+        self._retries_us: set[int] = set()  # The virtual times to which the clock will jump by itself (rule 4).
 
     # ------------------------------------------------------------------ starting and stopping
 
-    async def start(self, group: Group) -> None:
+    async def start(self, group: Group, resources: Resources) -> None:
         """Start the group's worker, and wait until it is ready. A running worker of a group with the same name is replaced."""
         await self.stop(group.name)
+        self.seen.warnings |= {text: text for text in group.warnings}
         ready = self._loop.create_future()
-        task = self._running[group.name] = self._tasks.spawn(self._keep_running(group, ready), f"the worker of {group.name}")
+        task = self._running[group.name] = self._tasks.spawn(
+            self._keep_running(group, resources, ready), f"the worker of {group.name}"
+        )
         await asyncio.wait([ready, task], return_when=asyncio.FIRST_COMPLETED)
         self._raise_errors()
 
@@ -88,10 +96,10 @@ class Workers:
         for worker in self._workers.values():
             worker.crash()
 
-    async def _keep_running(self, group: Group, ready: asyncio.Future[None]) -> None:
+    async def _keep_running(self, group: Group, resources: Resources, ready: asyncio.Future[None]) -> None:
         try:
             while True:
-                worker = self._workers[group.name] = ProbedWorker(group, self._new_client(limits=LIMITS), self.seen)
+                worker = self._workers[group.name] = ProbedWorker(group, self._new_client(limits=LIMITS), self.seen, resources)
                 with contextlib.suppress(Crashed):
                     async with worker.client:
                         await worker.run(lambda: None if ready.done() else ready.set_result(None))
@@ -118,31 +126,37 @@ class Workers:
     async def advance(self, by_us: int, to_us: int = 0, timeout_s: float | None = None) -> None:
         """Settle, and move the clock by `by_us`, or to `to_us` if that is later (rule 1).
 
-        `timeout_s` starts again at each alarm on the way.
+        Raises `NotSettled` if that takes longer than `timeout_s`.
         """
-        alarms, clock = self.seen.alarms_us, self._clock
-        async with self._moving:
+        alarms, clock, waits = self.seen.alarms_us, self._clock, self.seen.waits
+        async with self._moving, self._within(timeout_s or self._timeout_s):
             end_us = max(clock.us + by_us, to_us)
             while True:
-                async with self._within(timeout_s or self._timeout_s):
-                    await self._settle()
+                await self._settle()
                 while alarms and alarms[0] <= clock.us:
                     heapq.heappop(alarms)
                 if clock.us == end_us:
                     return
-                clock.us = min([end_us, *alarms[:1]])
+                clock.us = int(min([end_us, *alarms[:1], *(wait.due_us for wait in waits.values())]))
+                for limit in [limit for limit, wait in waits.items() if wait.due_us <= clock.us]:
+                    del waits[limit]
+                    limit.reschedule(0)
                 for partition in self._partitions():
                     partition.clock_moved()
 
     def _retry_due_at(self, due_us: int) -> None:
-        self._loop.call_later((due_us - self._clock.us) / 1e6, self._retry, due_us)
+        if due_us not in self._retries_us:
+            self._retries_us.add(due_us)
+            self._loop.call_later((due_us - self._clock.us) / 1e6, self._retry, due_us)
 
     def _retry(self, due_us: int) -> None:
         async def catch_up() -> None:
             with contextlib.suppress(NotSettled, HandlerFailed):  # The test's next wait reports these errors.
                 await self.advance(0, due_us)
 
-        if due_us > self._clock.us and any(one.retry_us == due_us for one in self.seen.parked.values()):
+        self._retries_us.discard(due_us)
+        dues_us = (*(one.retry_us for one in self.seen.parked.values()), *(one.due_us for one in self.seen.waits.values()))
+        if due_us > self._clock.us and due_us in dues_us:
             self._tasks.spawn(catch_up(), "the clock")
 
     # ------------------------------------------------------------------ settling
@@ -162,24 +176,42 @@ class Workers:
             seen.progress.clear()
             poll_s = QUIET_POLL_S
             if self._all(lambda one: one.is_idle):
-                effects = seen.effects
-                has_seen = await asyncio.gather(*(one.has_seen_log() for one in self._partitions()))
-                if all(has_seen) and effects == seen.effects and self._all(lambda one: one.is_idle):
+                if await self._stays(lambda one: one.is_idle):
                     return
             elif self._all(lambda one: one.waits_for_handlers):
-                if self._loop.skip_sleep():
-                    continue
+                if not any(one.waits for one in self._partitions()) or await self._stays(lambda one: one.waits_for_handlers):
+                    if self._loop.skip_sleep():
+                        continue
+                    if self._loop.is_undisturbed and self._all(lambda one: one.waits_for_actors):
+                        return
                 poll_s = POLL_S  # Poll more often, because a handler does not signal progress when it begins to sleep.
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(poll_s):
                     await seen.progress.wait()
 
+    async def _stays(self, holds: Callable[[ProbedPartition], bool]) -> bool:
+        """Return whether no message or outcome is on its way to a worker, and `holds` is still true of each partition."""
+        effects, partitions = self.seen.effects, self._partitions()
+        if not all(await asyncio.gather(*(one.has_seen_log() for one in partitions))):
+            return False
+        for wait in [*self.seen.waits.values()]:
+            if effects != self.seen.effects or await partitions[0].has_outcome(wait):
+                return False
+        is_any_cancelling = len(self.seen.waits) != sum(one.waits for one in partitions)
+        return effects == self.seen.effects and not is_any_cancelling and self._all(holds)
+
     @contextlib.asynccontextmanager
     async def _within(self, timeout_s: float) -> AsyncIterator[None]:
+        began_us = self._clock.us
         try:
             async with asyncio.timeout(timeout_s if timeout_s < math.inf else None):
                 yield
         except TimeoutError:
             work = [line for one in self._partitions() for line in one.describe_work()][:SESSIONS_DESCRIBED_MAX]
             advice = "does a handler wait forever, or do handlers keep triggering each other?"
+            if moved_us := self._clock.us - began_us:
+                advice += (
+                    f" The clock has moved by {timedelta(microseconds=moved_us)}. If a timer sets itself again, compute its time"
+                    " from ctx.now, not from the real clock. If this is just much work, pass a higher timeout_s."
+                )
             raise NotSettled("\n".join([f"the handlers have not settled within {timeout_s:g} s: {advice}", *work])) from None

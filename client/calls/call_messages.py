@@ -4,7 +4,7 @@ A body is the msgpack array ``[kind, method, {parameter: value}, is_json, detail
 If `is_json` is true, the values and the result are JSON text instead. Later versions may append items to the array. `detail`
 depends on the kind:
 
-    CALL        None (a call whose result is stored)
+    CALL        None, or the sessions of the actors that wait for it, first caller first (a call whose result is stored)
     SEND        None, or [reply_to, on_error], each None or a `ReplyTarget`
     SCHEDULE    a `Schedule` (``schedules``)
     UNSCHEDULE  the schedule's name, or None for all schedules of the method
@@ -17,7 +17,9 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Mapping
+from numbers import Integral
 from typing import Any, Final, NamedTuple
+from uuid import UUID
 
 import msgpack
 
@@ -30,6 +32,8 @@ SCHEDULE: Final = 3
 UNSCHEDULE: Final = 4
 COMPARE: Final = 5
 
+ActorId = str | int | UUID
+_ID_MAX: Final = 10**255
 Arguments = Mapping[str, bytes | str]
 _TYPES: Final = [int, str, dict, bool]
 _pack = msgpack.Packer().pack  # Threads can share this packer, because it runs no Python code for these types.
@@ -95,9 +99,19 @@ def unpack_comparison(body: bytes) -> tuple[CallMessage, CallMessage] | None:
 
 
 def session_of(class_name: str, actor_id: object) -> str:
-    """Return the session of an actor. Raises `InvalidSession` if the id is not a non-empty string, or is too long."""
+    """Return the session of an actor. An `int` or a `UUID` stands for its text.
+
+    Raises `InvalidSession` if the id has another type, or is empty or too long.
+    """
     if not isinstance(actor_id, str):
-        raise InvalidSession(f"an actor's id must be a str, not {type(actor_id).__name__}: pass str(id)")
+        if isinstance(actor_id, UUID):
+            actor_id = str(actor_id)
+        elif isinstance(actor_id, Integral) and not isinstance(actor_id, bool) and abs(int(actor_id)) < _ID_MAX:
+            actor_id = str(int(actor_id))
+        else:
+            raise InvalidSession(
+                f"an actor's id must be a str, an int or a UUID, not this {type(actor_id).__name__}: pass str(id)"
+            )
     if not actor_id:
         raise InvalidSession(f"the id of an actor of {class_name} is empty: give it at least one character")
     return check_session("/".join((class_name, actor_id)))

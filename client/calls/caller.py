@@ -24,6 +24,7 @@ from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.messages import Ack
 from trilogue.actors.runtime.tasks import Timer
 from trilogue.client import tracing
+from trilogue.client.calls.call_messages import unpack_call
 from trilogue.client.calls.interface import MethodInterface
 from trilogue.client.calls.repeats import original_body
 from trilogue.client.connection.links import Links, PartitionLink
@@ -143,6 +144,20 @@ class Caller:
         self._send(link, [MessageType.AWAIT, [(session, group, seq)]])
         outcome: bytes = await self._wait(wait)
         return outcome
+
+    async def check_method(self, session: str, seq: int, method: str, timeout_s: float | None) -> None:
+        """Raise `NoResult` if message `seq` is a call to another method. A message that is gone cannot be checked."""
+        self._check_readable(session)
+        read = partial(History(self._links).left, session, seq - 1, seq)
+        try:
+            async with asyncio.timeout(timeout_s):
+                messages = await retry_until(math.inf, read)
+        except TimeoutError:
+            text = f"call {seq} to {session!r} could not be read within {timeout_s:g} s"
+            raise CallTimeout(f"{text}: {self._links.trouble or 'try again'}", seq) from None
+        for call in filter(None, (unpack_call(message.body) for message in messages)):
+            if call.method != method:
+                raise NoResult(f"call {seq} to {session!r} is to the method {call.method!r:.100}, not to {method!r}")
 
     async def query(self, group: str, session: str, body: bytes, timeout_s: float | None) -> bytes:
         """Run a read-only call without storing it, and return its outcome. Also raises `MessageTooLarge`."""

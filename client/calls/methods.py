@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Coroutine
 from datetime import datetime
-from typing import Any, Final, Generic, ParamSpec, Protocol, Self, TypeVar
+from typing import Any, Final, Generic, ParamSpec, Protocol, Self, TypeVar, cast
 
 from trilogue.actors.protocol.errors import InvalidRange
 from trilogue.actors.protocol.ids import check_key
@@ -14,6 +14,7 @@ from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE
 from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.interface import MethodInterface
 from trilogue.client.calls.schedules import Duration, check_schedule_name, new_schedule
+from trilogue.client.calls.unfinished import ClientExpression, Expression, Scheduler
 from trilogue.client.connection.queries import SEQ_MAX, check_count
 
 P = ParamSpec("P")
@@ -21,6 +22,13 @@ R = TypeVar("R")
 T = TypeVar("T")
 DEFAULT_TIMEOUT_S: Final = 60.0
 _UNCHANGED: Final[Any] = ...
+
+
+def check_timeout(timeout_s: float | None) -> float | None:
+    """Return a call's timeout, or raise `InvalidRange`."""
+    if timeout_s is not None and (not isinstance(timeout_s, int | float) or not timeout_s > 0):
+        raise InvalidRange(f"timeout_s={timeout_s!r}: pass a positive number of seconds, or None for no limit")
+    return timeout_s
 
 
 class RunInClient(Protocol):
@@ -37,6 +45,7 @@ class ActorMethod(Generic[P, R]):
     `InvalidArguments` before anything is stored. Cancelling a call only ends the wait.
     """
 
+    _expression: Expression | None = None  # Set on the result of `options`, until that is used.
     _key: str | None = None
     _timeout_s: float | None = DEFAULT_TIMEOUT_S
 
@@ -62,13 +71,13 @@ class ActorMethod(Generic[P, R]):
                 and gets the first call's result. It raises `ConflictingKey` if its method or arguments differ.
             timeout_s: How long to wait, or None for no limit. The default is 60 s.
         """
+        self._use()
         changed = copy.copy(self)
         if key is not _UNCHANGED:
             changed._key = None if key is None else check_key(key)
         if timeout_s is not _UNCHANGED:
-            if timeout_s is not None and (not isinstance(timeout_s, int | float) or not timeout_s > 0):
-                raise InvalidRange(f"timeout_s={timeout_s!r}: pass a positive number of seconds, or None for no limit")
-            changed._timeout_s = timeout_s
+            changed._timeout_s = check_timeout(timeout_s)
+        changed._expression = ClientExpression(self._method.label, "options")
         return changed
 
     def start(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, CallHandle[R]]:
@@ -78,11 +87,14 @@ class ActorMethod(Generic[P, R]):
     async def result(self, seq: int) -> R:
         """Wait for the result of the call with this seq, even if another process made the call.
 
-        A result is kept for at least 24 hours. Raises `CallFailed`, `CallTimeout`, or `NoResult`.
+        A result is kept for at least 24 hours. Raises `CallFailed`, `CallTimeout`, or `NoResult`. `NoResult` is also raised
+        if that call was to another method, which can be checked until retention deletes the call.
         """
-        outcome = await self._caller().outcome(self._group, self._session, check_count("seq", seq, 1, SEQ_MAX), self._timeout_s)
-        value: R = self._method.value_of(outcome)
-        return value
+        self._use()
+        await self._caller().check_method(
+            self._session, check_count("seq", seq, 1, SEQ_MAX), self._method.name, self._timeout_s
+        )
+        return await self._result(seq)
 
     def send(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, Ack]:
         """Store a one-way call, which has no result. If the method raises, its retry policy or its class's policy applies."""
@@ -110,21 +122,30 @@ class ActorMethod(Generic[P, R]):
             name: The schedule's name. The new schedule replaces this method's schedule of the same name. Without a name, a
                 method can have only one repeating schedule, but any number of one-time schedules.
         """
+        self._use()
         schedule = new_schedule(after, at, every, cron, timezone, name)
-        return lambda *args, **kwargs: self._store(self._body(SCHEDULE, args, kwargs, schedule))
+        expression = ClientExpression(self._method.label, "schedule")
+        return Scheduler(expression, lambda *args, **kwargs: self._store(self._body(SCHEDULE, args, kwargs, schedule)))
 
     def unschedule(self, name: str | None = None) -> Coroutine[Any, Any, Ack]:
         """Cancel this method's schedule of that name, or by default all its schedules.
 
         A call that is already due may still run.
         """
+        self._use()
         name = None if name is None else check_schedule_name(name)
         return self._store(pack_call(UNSCHEDULE, self._method.name, {}, False, name))
 
     def __repr__(self) -> str:
         return f"<method {self._method.name} of actor {self._session!r}>"
 
+    def _use(self) -> None:
+        if self._expression is not None:
+            self._expression.is_finished = True
+
     def _body(self, kind: int, args: Any, kwargs: Any, detail: Any = None) -> bytes:
+        if self._expression is not None:
+            self._expression.is_finished = True
         return pack_call(kind, self._method.name, self._method.encode(args, kwargs), False, detail)
 
     async def _call(self, body: bytes) -> R:
@@ -135,6 +156,11 @@ class ActorMethod(Generic[P, R]):
                 self._group, self._session, body, self._key, self._timeout_s, None, self._method
             )
         value: R = self._method.value_of(outcome)
+        return value
+
+    async def _result(self, seq: int) -> R:
+        self._use()
+        value: R = self._method.value_of(await self._caller().outcome(self._group, self._session, seq, self._timeout_s))
         return value
 
     async def _start(self, body: bytes) -> CallHandle[R]:
@@ -154,7 +180,7 @@ class CallHandle(Generic[R]):
 
     async def result(self, timeout_s: float | None = _UNCHANGED) -> R:
         """Wait for the result, like `ActorMethod.result`. By default, the timeout with which the call was started applies."""
-        return await self._method.options(timeout_s=timeout_s).result(self.seq)
+        return await self._method.options(timeout_s=timeout_s)._result(self.seq)
 
     def __repr__(self) -> str:
         return f"<call {self.seq} to actor {self._method._session!r}>"
@@ -200,7 +226,7 @@ class SyncActorMethod(Generic[P, R]):
     ) -> Callable[P, Ack]:
         """Return a function that schedules a one-way call, like `ActorMethod.schedule`."""
         scheduled = self._async.schedule(after=after, at=at, every=every, cron=cron, timezone=timezone, name=name)
-        return lambda *args, **kwargs: self._run(lambda: scheduled(*args, **kwargs))
+        return cast(Scheduler[P, Any], scheduled).wrapped(self._run)
 
     def unschedule(self, name: str | None = None) -> Ack:
         """Cancel schedules of this method, like `ActorMethod.unschedule`."""

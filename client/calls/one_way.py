@@ -1,71 +1,182 @@
-"""Calls from a handler or an actor to an actor. They are one-way, and are stored exactly once after the caller's commit."""
+"""Calls from a handler or an actor to an actor. Each is stored exactly once, and is one-way unless the handler awaits it."""
 
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Generator
+from collections.abc import Awaitable, Callable, Coroutine, Generator
 from datetime import datetime
-from typing import Any, Generic, NoReturn, ParamSpec, Protocol, Self
+from typing import Any, Final, Generic, NamedTuple, NoReturn, ParamSpec, Protocol, Self
+
+from typing_extensions import TypeVar
 
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.client.calls.call_messages import SCHEDULE, SEND, UNSCHEDULE, ReplyTarget, pack_call
+from trilogue.client.calls.call_messages import SCHEDULE, SEND, UNSCHEDULE, Arguments, ReplyTarget, pack_call
 from trilogue.client.calls.interface import ActorInterface, MethodInterface
+from trilogue.client.calls.methods import DEFAULT_TIMEOUT_S, check_timeout
 from trilogue.client.calls.schedules import Duration, check_schedule_name, new_schedule
+from trilogue.client.calls.unfinished import Expression, Scheduler
 
 P = ParamSpec("P")
+R = TypeVar("R", default=Any)
+_UNCHANGED: Final[Any] = ...
+
+
+class OutgoingCall(NamedTuple):
+    """A call that a handler has made. `send` identifies it among the event's sends."""
+
+    group: str
+    session: str
+    method: str
+    arguments: Arguments
+    timeout_s: float | None
+    send: object
 
 
 class OneWaySender(Protocol):
     """The running handler that makes the calls."""
 
-    def _send_call(self, session: str, kind: int, body: bytes) -> None:
-        """Add an encoded call to the current event's commit."""
+    def _send_call(self, session: str, kind: int, body: bytes) -> object:
+        """Add an encoded call to the current event's commit, and return what identifies it there."""
+
+    def _await_call(self, call: OutgoingCall) -> Awaitable[bytes]:
+        """Send a call of the current event at once, and wait for its outcome."""
 
     def _own_actor(self) -> tuple[ActorInterface, str] | None:
         """Return the class and the session of the running actor, or None for a plain handler."""
 
+    def _begin_expression(self, expression: Expression) -> Expression:
+        """Warn about `expression` unless it is finished when the event ends, and return it."""
 
-class _NoResult:
-    """The return value of a one-way call. Awaiting it raises an error that explains the mistake."""
+    def _warn(self, key: str, text: str) -> None:
+        """Report a probable mistake, once for each key."""
 
-    def __await__(self) -> Generator[Any, None, NoReturn]:
-        raise UsageError("a call from an actor is one-way: remove the `await`, and use options(reply_to=…) to get its result")
+
+class ActorCall(Coroutine[Any, Any, R]):
+    """A call from a handler. Await it to get its result; otherwise it is one-way.
+
+    It is a coroutine, so that `asyncio.create_task` and task groups accept it.
+    """
+
+    __slots__ = ("_call", "_method", "_no_result", "_running", "_sender")
+
+    def __init__(self, sender: OneWaySender, method: MethodInterface, call: OutgoingCall, no_result: str = "") -> None:
+        """`no_result` is the reason why the call cannot be awaited, if there is one."""
+        self._sender = sender
+        self._method = method
+        self._call = call
+        self._no_result = no_result
+        self._running: Coroutine[Any, Any, R] | None = None
+
+    def _coroutine(self) -> Coroutine[Any, Any, R]:
+        if self._running is None:
+            self._running = self._result()
+        return self._running
+
+    async def _result(self) -> R:
+        if self._no_result:
+            raise UsageError(f"this call of {self._method.label} {self._no_result}: remove the `await`")
+        value: R = self._method.value_of(await self._sender._await_call(self._call))
+        return value
+
+    def __await__(self) -> Generator[Any, None, R]:
+        return self._coroutine().__await__()
+
+    def send(self, value: Any, /) -> Any:
+        """Resume the coroutine."""
+        return self._coroutine().send(value)
+
+    def throw(self, *error: Any) -> Any:
+        """Raise an exception in the coroutine."""
+        return self._coroutine().throw(*error)
+
+    def close(self) -> None:
+        """Close the coroutine."""
+        if self._running is not None:
+            self._running.close()
+
+    @property
+    def mistake(self) -> str:
+        """What is wrong if the call is used as a value."""
+        return f"a call of {self._method.label} is one-way, and has no value: `await` it in an async method to get its result"
+
+    def _refuse(self, *_: object) -> NoReturn:
+        raise _OneWayValue(self.mistake)
+
+    __bool__ = __len__ = __contains__ = __getitem__ = __int__ = __float__ = __index__ = __neg__ = _refuse
+    __lt__ = __le__ = __gt__ = __ge__ = _refuse
+    __add__ = __radd__ = __sub__ = __rsub__ = __mul__ = __rmul__ = __truediv__ = __rtruediv__ = _refuse
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, ActorCall):
+            self._refuse()
+        return self is other
+
+    def __hash__(self) -> int:
+        return id(self)
+
+    def __str__(self) -> str:
+        self._sender._warn(f"value {self._method.label}", self.mistake)
+        return repr(self)
 
     def __repr__(self) -> str:
         return "<a one-way call, which has no result>"
 
 
-_NO_RESULT: Any = _NoResult()
+class _OneWayValue(UsageError, TypeError):
+    """A one-way call is used as a value. Python raises `TypeError` for most operations that an object lacks."""
 
 
-class OneWayMethod(Generic[P]):
+class OneWayMethod(Generic[P, R]):
     """A method of an actor, as a handler or another actor sees it: ``ctx.actor(Account, to).deposit(amount)``."""
 
     _replies: tuple[ReplyTarget | None, ReplyTarget | None] | None = None
+    _timeout_s: float | None = DEFAULT_TIMEOUT_S
+    _expression: Expression | None = None  # Set on the result of `options`.
 
-    def __init__(self, sender: OneWaySender, session: str, method: MethodInterface) -> None:
+    def __init__(self, sender: OneWaySender, group: str, session: str, method: MethodInterface) -> None:
         self._sender = sender
+        self._group = group
         self._session = session
         self._method = method
 
-    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> None:
-        """Call the method once the current event commits. Raises `InvalidArguments`."""
-        return self._send(SEND, self._method.encode(args, kwargs), self._replies)
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> ActorCall[R]:
+        """Call the method exactly once. Raises `InvalidArguments`.
 
-    def options(self, *, reply_to: Callable[..., Any] | None = None, on_error: Callable[..., Any] | None = None) -> Self:
-        """Return this method with callbacks for its outcome: ``payment.charge.options(reply_to=self.paid)(amount)``.
+        If the call is not awaited, it is one-way, and leaves with the current event's commit. If it is awaited, it leaves at
+        once, and returns the method's result. Its effect then survives a later failure of the caller, as a step's does (G12).
 
-        Each callback is a method of the calling actor, or a method of `ctx.actor(…)`. It receives the outcome exactly once, as
-        a one-way call.
+        Awaiting raises `CallFailed` if the method raised, and `UsageError` if the actor already waits for this caller. It
+        raises `CallTimeout` if the call has not begun within its timeout; the call then never runs.
+        """
+        no_result = "" if self._replies is None else "sends its outcome to reply_to and on_error"
+        return self._send(SEND, self._method.encode(args, kwargs), self._replies, no_result)
+
+    def options(
+        self,
+        *,
+        reply_to: Callable[..., Any] | None = None,
+        on_error: Callable[..., Any] | None = None,
+        timeout_s: float | None = _UNCHANGED,
+    ) -> Self:
+        """Return this method with other options: ``payment.charge.options(reply_to=self.paid)(amount)``.
+
+        Each callback is a method of the calling actor, or a method of `ctx.actor(…)`. It receives the outcome of a one-way call
+        exactly once, as a one-way call.
 
         Args:
             reply_to: Receives the return value as its first argument, if it takes one.
             on_error: Receives the text "Type: message" if the call raises. With `on_error`, a failed call is retried only if
                 its method declares a retry policy, just like an awaited call.
+            timeout_s: How long an awaited call may wait for its turn, or None for no limit. The default is 60 s.
         """
+        self._use()
         changed = copy.copy(self)
-        result_target, error_target = self._replies or (None, None)
-        changed._replies = self._target(reply_to) or result_target, self._target(on_error) or error_target
+        if reply_to is not None or on_error is not None:
+            result_target, error_target = self._replies or (None, None)
+            changed._replies = self._target(reply_to) or result_target, self._target(on_error) or error_target
+        if timeout_s is not _UNCHANGED:
+            changed._timeout_s = check_timeout(timeout_s)
+        changed._expression = self._sender._begin_expression(Expression(self._method.label, "options"))
         return changed
 
     def schedule(
@@ -84,24 +195,39 @@ class OneWayMethod(Generic[P]):
         """
         if self._replies is not None:
             raise UsageError("a scheduled call cannot have reply_to or on_error: schedule a method that makes the call")
+        self._use()
         schedule = new_schedule(after, at, every, cron, timezone, name)
-        return lambda *args, **kwargs: self._send(SCHEDULE, self._method.encode(args, kwargs), schedule)
+
+        def send(*args: Any, **kwargs: Any) -> Any:
+            return self._send(SCHEDULE, self._method.encode(args, kwargs), schedule, "is scheduled, so it has no result")
+
+        return Scheduler(self._sender._begin_expression(Expression(self._method.label, "schedule")), send)
 
     def unschedule(self, name: str | None = None) -> None:
         """Cancel this method's schedule of that name, or by default all its schedules."""
-        return self._send(UNSCHEDULE, {}, None if name is None else check_schedule_name(name))
+        name = None if name is None else check_schedule_name(name)
+        # The returned object explains the mistake if it is awaited.
+        return self._send(UNSCHEDULE, {}, name, "only cancels schedules")  # type: ignore[return-value]
 
     def __repr__(self) -> str:
         return f"<method {self._method.name} of actor {self._session!r}>"
 
-    def _send(self, kind: int, arguments: dict[str, bytes], detail: Any) -> None:
-        self._sender._send_call(self._session, kind, pack_call(kind, self._method.name, arguments, False, detail))
-        return _NO_RESULT  # type: ignore[no-any-return]
+    def _use(self) -> None:
+        if self._expression is not None:
+            self._expression.is_finished = True
+
+    def _send(self, kind: int, arguments: dict[str, bytes], detail: Any, no_result: str) -> ActorCall[R]:
+        self._use()
+        name = self._method.name
+        send = self._sender._send_call(self._session, kind, pack_call(kind, name, arguments, False, detail))
+        call = OutgoingCall(self._group, self._session, name, arguments, self._timeout_s, send)
+        return ActorCall(self._sender, self._method, call, no_result)
 
     def _target(self, receiver: Callable[..., Any] | None) -> ReplyTarget | None:
         if receiver is None:
             return None
         if isinstance(receiver, OneWayMethod):
+            receiver._use()
             session, method = receiver._session, receiver._method
         elif (own := self._sender._own_actor()) is not None:
             interface, session = own

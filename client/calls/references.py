@@ -9,7 +9,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, overload
 
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.client.calls.call_messages import session_of
+from trilogue.client.calls.call_messages import ActorId, session_of
 from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.interface import ActorInterface, MethodInterface, interface_of
 from trilogue.client.calls.methods import ActorMethod, RunInClient, SyncActorMethod
@@ -53,7 +53,7 @@ class ActorRef(_Reference, Generic[A]):
 
     __slots__ = ("_caller",)
 
-    def __init__(self, caller: Callable[[], Caller], cls: type[A], actor_id: str) -> None:
+    def __init__(self, caller: Callable[[], Caller], cls: type[A], actor_id: ActorId) -> None:
         self._caller = caller
         self._interface = interface_of(cls)
         self._session = session_of(self._interface.name, actor_id)
@@ -116,21 +116,27 @@ class OneWayRef(_Reference, Generic[A]):
 
     __slots__ = ("_sender",)
 
-    def __init__(self, sender: OneWaySender, cls: type[A], actor_id: str) -> None:
+    def __init__(self, sender: OneWaySender, cls: type[A], actor_id: ActorId) -> None:
         self._sender = sender
         self._interface = interface_of(cls)
         self._session = session_of(self._interface.name, actor_id)
 
-    def __getattr__(self, name: str) -> OneWayMethod[...]:
+    def __getattr__(self, name: str) -> OneWayMethod[..., Any]:
         method = self._named(name)
-        return OneWayMethod(self._sender, self._session, method)
+        return OneWayMethod(self._sender, self._interface.group, self._session, method)
 
     @overload
-    def __getitem__(self, method: Callable[Concatenate[A, C, P], Any]) -> OneWayMethod[P]: ...
+    def __getitem__(self, method: Callable[Concatenate[A, C, P], Coroutine[Any, Any, R]]) -> OneWayMethod[P, R]: ...
 
     @overload
-    def __getitem__(self, method: Callable[Concatenate[A, P], Any]) -> OneWayMethod[P]: ...
+    def __getitem__(self, method: Callable[Concatenate[A, C, P], R]) -> OneWayMethod[P, R]: ...
 
-    def __getitem__(self, method: Any) -> OneWayMethod[...]:
+    @overload
+    def __getitem__(self, method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]]) -> OneWayMethod[P, R]: ...
+
+    @overload
+    def __getitem__(self, method: Callable[Concatenate[A, P], R]) -> OneWayMethod[P, R]: ...
+
+    def __getitem__(self, method: Any) -> OneWayMethod[..., Any]:
         """Return a method with its signature: ``ctx.actor(Account, to)[Account.deposit](amount)``."""
         return self.__getattr__(self._interface.method(method).name)

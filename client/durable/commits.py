@@ -19,7 +19,7 @@ records.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 import msgpack
@@ -114,11 +114,23 @@ class HandlerCommit(NamedTuple):
     # [target, identity, first_n, [packed headers …]] for each run in `sends` or `parked.refused` that has headers. The headers
     # are kept outside `Send`, so that a worker of an earlier release can still deliver the bodies.
     headers: Sequence[Sequence[Any]] = ()
+    # The seq of each call that the unfinished event awaits, in the called actor's session. Until the call is stored, its
+    # entry is [target, identity, n], which identifies it in `sends`.
+    call_seqs: Sequence[Any] = ()
+    cancelled: Mapping[int, int] = {}  # {seq: `Cancellation`} for the waiting calls that must never run.
+    is_forgotten: bool = False  # True if the messages up to `cursor` and the older commits must still be deleted.
 
     @property
     def needs_operator(self) -> bool:
         """Whether the session waits for an operator: it is paused, or parked with no retry scheduled."""
         return self.parked is not None and not self.parked.retry_us
+
+    def first_timer(self) -> str:
+        """Return the name of the timer that fires next. Equal due times keep the order in which the timers were set."""
+        first_us = min(due_us for due_us, _ in self.timers.values())
+        names = [name for name, (due_us, _) in self.timers.items() if due_us == first_us]
+        # An occurrence (``handlers.scheduled_calls``) takes the turn of its schedule, which has just fired.
+        return next((name for name in names if name.startswith("!")), names[0])
 
     def timer_body(self, name: str) -> bytes:
         """Return the body of a timer's event."""
@@ -158,6 +170,56 @@ class HandlerCommit(NamedTuple):
             if column:
                 headers.append((*numbers, column))
         return self._replace(sends=sends, headers=headers)
+
+    def awaiting(self, sends: Sequence[tuple[str, Content]], positions: Collection[int], number: int) -> HandlerCommit:
+        """Return a copy that awaits the calls at these `positions` of `sends`, which it will send as commit `number`."""
+        identity = self.identity if self.next_n else number
+        next_n = dict(self.next_n)
+        calls = []
+        for position, (target, _) in enumerate(sends):
+            n = next_n.get(target, 1)
+            next_n[target] = n + 1
+            if position in positions:
+                calls.append((target, identity, n))
+        return self._replace(call_seqs=[*self.call_seqs, *calls])
+
+    def with_seqs(self, first_seqs: Mapping[tuple[str, int], int]) -> HandlerCommit:
+        """Return a copy that has the seqs of the awaited calls in the stored sends.
+
+        `first_seqs` maps the target and the identity of each such send to the seq of its first message.
+        """
+        first_ns = {(target, identity): first_n for target, identity, first_n, _ in self.sends}
+
+        def resolved(call: Any) -> Any:
+            if isinstance(call, int):
+                return call
+            target, identity, n = call
+            send = target, identity
+            return first_seqs[send] + n - first_ns[send] if send in first_seqs else call
+
+        return self._replace(call_seqs=[*map(resolved, self.call_seqs)])
+
+    def has_begun(self, seq: int) -> bool:
+        """Return whether the call `seq` may have had effects: it has finished, has claimed the session, or has failed."""
+        if seq != self.cursor + 1:
+            return seq <= self.cursor
+        is_running = bool(self.steps or self.claim) and not self.steps_timer
+        return is_running or (self.parked is not None and self.parked.seq == seq and self.parked.attempts > 0)
+
+    def only_adds_cancellations_to(self, earlier: HandlerCommit) -> bool:
+        """Return whether this commit is `earlier` with more cancelled calls."""
+        # A worker changes `alarm_us` and `call_seqs` in memory, without writing a commit.
+        ours, theirs = (pack(one._replace(cancelled={}, alarm_us=0, call_seqs=())) for one in (self, earlier))
+        return len(self.cancelled) > len(earlier.cancelled) and ours == theirs
+
+    def passing_cancelled(self, outcome: bytes, number: int) -> HandlerCommit:
+        """Return commit `number`, which ends the next message, a cancelled call, with this outcome."""
+        seq = self.cursor + 1
+        cancelled = {other: why for other, why in self.cancelled.items() if other != seq}
+        passed = self._replace(
+            cursor=seq, cancelled=cancelled, claim=None, parked=None, trail=with_skipped(self.trail, seq, seq)
+        )
+        return passed.with_results(self, {seq: outcome}, number)
 
     def contents_of(self, sends: Iterable[Send]) -> list[list[Any]]:
         """Rejoin the bodies of this commit's sends with their headers. Return a list of `Content` for each send."""
@@ -199,7 +261,17 @@ class HandlerCommit(NamedTuple):
         trail = with_skipped(self.trail, self.cursor + 1, parked.seq)
         if parked.timer:
             trail = with_timer(trail, self.cursor, parked.timer, 0)
-        return self._replace(parked=None, claim=None, alarm_us=0, cursor=parked.seq, timers=timers, steps=steps, trail=trail)
+        return self._replace(
+            parked=None,
+            claim=None,
+            alarm_us=0,
+            cursor=parked.seq,
+            timers=timers,
+            steps=steps,
+            trail=trail,
+            call_seqs=self.call_seqs if steps else (),
+            cancelled={seq: why for seq, why in self.cancelled.items() if seq > parked.seq},
+        )
 
     def paused(self, now_us: int) -> HandlerCommit:
         """Return the commit that pauses the session. Like all operator commits, it keeps `sends`, which may still be unsent."""

@@ -14,10 +14,11 @@
 from __future__ import annotations
 
 import asyncio
+from contextvars import ContextVar
 from functools import partial
 
 from trilogue.actors.net.request_strategies import retry_until
-from trilogue.actors.protocol.errors import TrilogueError, Unavailable
+from trilogue.actors.protocol.errors import TrilogueError, Unavailable, UsageError
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, check_writable, partition_of, sender_id_of
 from trilogue.actors.protocol.sequencing.conditional_writes import Written
 from trilogue.actors.protocol.sequencing.mutations import ANY, DELETE, Mutation, MutationOutcome
@@ -26,10 +27,19 @@ from trilogue.client.durable.commits import FORGETTING, GroupSessionNames, Handl
 from trilogue.client.durable.partition_io import PartitionAccess
 from trilogue.client.parts import ClientParts
 
+running_session: ContextVar[str | None] = ContextVar("running_session", default=None)
+"""The session whose async handler runs in this context."""
+
+
+def check_not_own_session(session: str) -> None:
+    """Refuse to forget the session of the calling handler, which would cancel that handler halfway and stay paused."""
+    if running_session.get() == session:
+        raise UsageError(f"the handler of session {session!r} cannot forget it through a client: use ctx.forget()")
+
 
 async def forget(parts: ClientParts, session: str) -> int:
     """Implement `Client.forget`."""
-    check_writable(session)
+    check_not_own_session(check_writable(session))
     forgetting = _Forgetting(parts, session, await parts.links.partitions())
     links = forgetting.access.links
     links.routes.trust.need_all_rights("forget a session")
@@ -37,6 +47,23 @@ async def forget(parts: ClientParts, session: str) -> int:
         return await retry_until(links.deadline(), forgetting.attempt)
     except Unavailable as error:
         raise Unavailable(f"session {session!r} may be partly forgotten, and paused: repeat the call ({error})") from None
+
+
+async def delete_past(parts: ClientParts, names: GroupSessionNames, session: str, cursor: int, number: int) -> None:
+    """Delete what precedes commit `number`, with which a handler has forgotten its own session, and that commit too.
+
+    The handler's worker then writes the next commit. If it fails to, the session starts anew, as any session without a commit.
+    """
+    result = await parts.mutations.once(Mutation(session, DELETE, if_head=cursor), "operator")
+    if result.outcome not in (MutationOutcome.DONE, MutationOutcome.MISSING):  # Later messages wait, and must stay.
+        await parts.history.trim(session, cursor + 1)
+    commits = names.commits(session)
+    results = names.results(session)
+    heads = await parts.history.heads([results])
+    # Read the commits' head second. If it is unchanged, no result in that session is newer than the forgetting.
+    if (await parts.history.heads([commits]))[commits] == number:
+        await parts.mutations.once(Mutation(results, DELETE, if_head=heads[results]), "operator")
+        await parts.mutations.once(Mutation(commits, DELETE, if_head=number), "operator")
 
 
 class _Forgetting:

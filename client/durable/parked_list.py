@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 from trilogue.actors.runtime.clocks import wall_us
@@ -9,6 +10,7 @@ from trilogue.client.durable.commits import (
     GroupSessionNames,
     Parked,
     commit_of,
+    pack,
 )
 from trilogue.client.durable.partition_io import PartitionAccess
 
@@ -51,3 +53,14 @@ async def review_parked(access: PartitionAccess, names: GroupSessionNames) -> No
     for session in [*overdue, *(session for session, seq in noted.items() if seq < before)]:
         await access.wake(names, session)
     await access.history.trim(names.parked, before)
+
+
+async def retry_parked(access: PartitionAccess, names: GroupSessionNames, is_wanted: Callable[[str], bool]) -> None:
+    """Resume the failed sessions whose reason `is_wanted`, as `trilogue handlers retry` does."""
+    noted = [*await noted_as_parked(access, names)]
+    for session, (_, parked) in (await cursors_of(access, names, noted)).items():
+        if parked is not None and is_wanted(parked.reason):
+            [(number, body)] = await access.newest([names.commits(session)])
+            if body is not None and (commit := commit_of(body)).parked == parked:
+                await access.write_next(names.commits(session), number + 1, pack(commit.retried()))
+                await access.wake(names, session)

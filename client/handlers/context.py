@@ -2,28 +2,51 @@
 
 from __future__ import annotations
 
+import contextlib
+import inspect
 import math
-from collections.abc import Awaitable, Callable
-from typing import Any, Final, TypeVar
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
+from datetime import UTC, datetime, timedelta
+from hashlib import sha256
+from random import Random
+from typing import Any, Final, NamedTuple, TypeVar, overload
+from urllib.parse import quote
+from uuid import UUID
 
 from trilogue.actors.protocol.errors import InvalidRange, UsageError
 from trilogue.actors.protocol.format.headers import HeadedBody, Headers
 from trilogue.actors.protocol.ids import check_writable
 from trilogue.actors.protocol.messages import Message
 from trilogue.client import tracing
-from trilogue.client.calls.call_messages import SEND
+from trilogue.client.calls.call_messages import SEND, ActorId
 from trilogue.client.calls.interface import ActorInterface
+from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.client.calls.references import OneWayRef
+from trilogue.client.calls.unfinished import Expression
 from trilogue.client.connection.queries import LIMIT_MAX, check_count
+from trilogue.client.handlers.event import Event
 from trilogue.client.handlers.former_paths import pickled_by_former_path
+from trilogue.client.handlers.resources import resource_in
+from trilogue.client.handlers.retries import RetryPolicy
 from trilogue.client.handlers.running_call import RunningCall
 from trilogue.client.handlers.steps.attempt import in_step
 from trilogue.client.outbox.outbox import as_bytes, with_headers
 
 A = TypeVar("A")
+T = TypeVar("T")
 
 SEND_OVERHEAD_BYTES: Final = 32
+QUOTED_KEY_CHARACTERS_MAX: Final = 255  # Services such as Stripe accept no longer idempotency key.
+EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 LATER_S_MAX: Final = 100 * 365 * 86_400
+
+
+class _Streams(NamedTuple):
+    """The stable random generators of one event. UUIDs have their own, so that drawing a number does not change them."""
+
+    event: Event
+    numbers: Random
+    uuids: Random
 
 
 @pickled_by_former_path
@@ -33,10 +56,11 @@ class Context:
     If the handler returns, `state`, sends and timers commit atomically. If it raises, they are discarded.
     """
 
-    __slots__ = ("_call", "state")
+    __slots__ = ("_call", "_streams", "state")
 
     def __init__(self, call: RunningCall) -> None:
         self._call = call
+        self._streams: _Streams | None = None
         self.state: Any = None
 
     @property
@@ -59,10 +83,59 @@ class Context:
 
     @property
     def key(self) -> str:
-        """A unique id of this event that is the same on every attempt. Use it as an idempotency key for other systems."""
+        """A unique id of this event that is the same on every attempt. Use it as an idempotency key for other systems.
+
+        It consists of printable ASCII characters, so it is valid in an HTTP header.
+        """
         event = self._call.event
         position = f"{event.timer}@{event.at_us}" if event.timer else event.seq
-        return f"{self._call.own_sender.removeprefix('@')}/{position}"
+        key = f"{self._call.own_sender.removeprefix('@')}/{position}"
+        if key.isascii() and key.isprintable():
+            return key
+        # No other key begins with a tilde, so this cannot equal the key of an id that contains percent signs.
+        quoted = quote(key, safe="/@:!", errors="surrogatepass")
+        return "~" + (quoted if len(quoted) < QUOTED_KEY_CHARACTERS_MAX else sha256(quoted.encode()).hexdigest())
+
+    @property
+    def now(self) -> datetime:
+        """The time at which the call or message was stored, or the timer was due, in UTC.
+
+        It is equal in every attempt and in a rebuild, and follows a test's virtual clock.
+        """
+        return EPOCH + timedelta(microseconds=self._call.event.at_us)
+
+    @property
+    def random(self) -> Random:
+        """A random generator that yields the same numbers in every attempt at this event, and in a rebuild.
+
+        Whoever knows `key` and `now` can compute them, so make secrets with the module `secrets`, in a step.
+        """
+        return self._stable("random").numbers
+
+    def uuid(self) -> UUID:
+        """Return a new version 4 UUID. Every attempt at this event gets the same series of them, as with `random`."""
+        return UUID(int=self._stable("uuid").uuids.getrandbits(128), version=4)
+
+    @property
+    def attempt(self) -> int:
+        """The number of this attempt at the event under its retry policy, from 1. A crash does not count as an attempt."""
+        return self._call.attempt
+
+    @overload
+    def resource(self, set_up: Callable[[], AsyncIterator[T]], /) -> T: ...
+
+    @overload
+    def resource(self, set_up: Callable[[], Coroutine[Any, Any, T]], /) -> T: ...
+
+    @overload
+    def resource(self, set_up: Callable[[], Iterator[T]], /) -> T: ...
+
+    @overload
+    def resource(self, set_up: Callable[[], T], /) -> T: ...
+
+    def resource(self, set_up: Callable[[], Any], /) -> Any:
+        """Return this worker's value of a function that has `@app.resource`: ``ctx.resource(database)``."""
+        return resource_in(self._call.resources, set_up)
 
     @property
     def newer(self) -> bool:
@@ -75,24 +148,48 @@ class Context:
         Messages to the same session are stored in the order of the `send` calls. `headers` works as in `Client.post`. The
         event's own headers are not passed on.
         """
+        self._send(session, body, headers)
+
+    def _send(self, session: str, body: bytes, headers: Headers | None) -> object:
         self._check_committable("send")
         call, content = self._call, as_bytes(body) if headers is None else with_headers(body, headers)
         session = check_writable(session)
         if tracing.spans is not None:
             span, content = tracing.spans.begin_send("send", session, content, call.limits.commit_bytes_max // 2)
             span.end()
-        call.sends.append((session, content))
+        send = session, content
+        call.sends.append(send)
         call.sends_bytes += len(session.encode()) + len(content) + SEND_OVERHEAD_BYTES
         if type(content) is HeadedBody:  # The commit stores the target's name a second time, with the headers.
             call.sends_bytes += len(session.encode()) + SEND_OVERHEAD_BYTES
+        return send
 
-    def actor(self, cls: type[A], id: str) -> OneWayRef[A]:
-        """Return a reference for one-way calls to a durable actor: ``ctx.actor(Account, "bob").deposit(amount)``.
+    @overload
+    def actor(self, cls: type[A], id: ActorId) -> OneWayRef[A]: ...
 
-        As with `send`, each call is stored exactly once after this event commits. Calls to the same actor keep their order.
+    @overload
+    def actor(self, cls: A) -> OneWayRef[A]: ...
+
+    def actor(self, cls: Any, id: ActorId | None = None) -> OneWayRef[Any]:
+        """Return a reference to a durable actor: ``ctx.actor(Account, "bob").deposit(amount)``, or ``ctx.actor(self)``.
+
+        A call is one-way unless it is awaited. As with `send`, a one-way call is stored exactly once after this event commits.
+        Calls to the same actor keep their order.
         """
         self._check_committable("actor")
-        return OneWayRef(self, cls, id)
+        if id is not None or isinstance(cls, type):
+            return OneWayRef(self, cls, id)  # type: ignore[arg-type]
+        if cls is not self.state or (runner := self._call.runner) is None:
+            raise UsageError("ctx.actor takes an actor class and an id, or the `self` of an actor's method")
+        return OneWayRef(self, runner.interface.cls, self.id)
+
+    def forget(self) -> None:
+        """Delete this actor or session with this event's commit: its state, its timers, and its messages up to this event.
+
+        The event's sends still leave, and its caller gets its result. Later calls start from a new state.
+        """
+        self._check_committable("forget")
+        self._call.forgets = True
 
     def later(
         self, seconds: float = 0, *, minutes: float = 0, hours: float = 0, days: float = 0, name: str, body: bytes = b""
@@ -107,14 +204,14 @@ class Context:
         total_s = seconds + 60 * (minutes + 60 * (hours + 24 * days))
         if not total_s <= LATER_S_MAX:
             raise InvalidRange(f"a timer delay of {total_s} s is invalid: pass a number of at most 100 years")
-        timer = self._call.now_us() + math.ceil(1e6 * max(0, total_s)), as_bytes(body)
-        self._call.timers = {**self._call.timers, _check_name("timer", name): timer}
+        due_us = self._call.now_us() + math.ceil(1e6 * max(0, total_s))
+        self._call.timers.set(_check_name("timer", name), due_us, as_bytes(body))
 
     def cancel(self, name: str) -> bool:
         """Cancel the timer with this name, and return whether it existed."""
         self._check_committable("cancel")
         self._check_plain("cancel", "unschedule()")
-        return self._call.drop_timer(name)
+        return self._call.timers.drop(name)
 
     def once(self, name: str, work: Callable[..., Any], /, *arguments: Any, **options: Any) -> Awaitable[Any]:
         """Run a durable step: ``await ctx.once("charge", pay, ctx.key)`` stores the result of ``pay(ctx.key)`` and returns it.
@@ -122,22 +219,52 @@ class Context:
         The work runs at least once. After its result is stored, it never runs again. Later attempts at this event get the
         stored result for this name. If the work raises, no result is stored. A plain function runs in a thread. docs/state.md
         lists the supported result types. This resembles Restate's `ctx.run`, but earlier events are not replayed.
+
+        With ``retry=RetryPolicy(…)``, failed work is repeated within this attempt, and the last failure is raised. That keyword
+        goes to `work` instead if `work` has a parameter of that name.
         """
         self._check_async("once")
-        return self._call.step_log().run(_check_name("step", name), work, arguments, options)
+        retry = options.pop("retry") if _is_step_policy(options.get("retry"), work) else None
+        return self._call.step_log().run(_check_name("step", name), work, arguments, options, retry)
 
     def history(self, last: int = 100) -> Awaitable[list[Message]]:
         """Return the session's `last` untrimmed messages up to this event, oldest first: ``await ctx.history(last=40)``."""
         self._check_async("history")
         return self._call.history(check_count("last", last, 1, LIMIT_MAX))
 
-    def _send_call(self, session: str, kind: int, body: bytes) -> None:
+    def _send_call(self, session: str, kind: int, body: bytes) -> object:
         """See `OneWaySender`."""
         self._check_committable("actor")
         if kind != SEND and session == self.session and (runner := self._call.runner) is not None:
             runner.schedule_own(self._call, body)
-        else:
-            self.send(session, body)
+            return None
+        return self._send(session, body, None)
+
+    def _await_call(self, call: OutgoingCall) -> Awaitable[bytes]:
+        """See `OneWaySender`."""
+        self._check_committable("actor")
+        return self._call.awaited_calls().outcome(call)
+
+    def _begin_expression(self, expression: Expression) -> Expression:
+        """See `OneWaySender`."""
+        self._call.expressions.append(expression)
+        return expression
+
+    def _warn(self, key: str, text: str) -> None:
+        """See `OneWaySender`."""
+        self._call.warn(key, text)
+
+    def _stable(self, what: str) -> _Streams:
+        if in_step.get():
+            raise UsageError(
+                f"ctx.{what} in a step would change later values when the step is skipped: pass the value to the step"
+            )
+        event = self._call.event
+        if self._streams is None or self._streams.event is not event:
+            # Python promises that a text seed gives the same `random()` numbers in all its versions.
+            seed = f"{self.key} {event.at_us}"
+            self._streams = _Streams(event, Random(f"numbers {seed}"), Random(f"uuids {seed}"))
+        return self._streams
 
     def _own_actor(self) -> tuple[ActorInterface, str] | None:
         """See `OneWaySender`."""
@@ -145,10 +272,8 @@ class Context:
         return None if runner is None else (runner.interface, self.session)
 
     def _check_plain(self, what: str, instead: str) -> None:
-        if (runner := self._call.runner) is not None:
-            raise UsageError(
-                f"an actor has no ctx.{what}: use ctx.actor({runner.interface.cls.__name__}, ctx.id).METHOD.{instead}"
-            )
+        if self._call.runner is not None:
+            raise UsageError(f"an actor has no ctx.{what}: use ctx.actor(self).METHOD.{instead}")
 
     def _check_committable(self, what: str) -> None:
         if in_step.get():
@@ -159,6 +284,17 @@ class Context:
     def _check_async(self, what: str) -> None:
         if not self._call.is_async:
             raise UsageError(f"ctx.{what} has to be awaited: write the handler as `async def`")
+
+
+def _is_step_policy(retry: object, work: Callable[..., Any]) -> bool:
+    if not isinstance(retry, RetryPolicy):
+        return False
+    with contextlib.suppress(TypeError, ValueError):  # Some built-in functions have no signature.
+        if "retry" in inspect.signature(work).parameters:
+            return False
+    if retry.dead_letter is not None:
+        raise UsageError("a step's retry policy cannot have a dead_letter: catch the step's last failure instead")
+    return True
 
 
 def _check_name(what: str, name: object) -> str:

@@ -15,6 +15,7 @@ from trilogue.client.durable.states import check_state_class
 from trilogue.client.handlers.context import Context
 from trilogue.client.handlers.event import Event
 from trilogue.client.handlers.former_paths import pickled_by_former_path
+from trilogue.client.handlers.resources import SetUp, check_set_up
 from trilogue.client.handlers.retries import DEFAULT_RETRY, RetryPolicy
 from trilogue.client.handlers.running_call import MethodRunner
 
@@ -46,9 +47,9 @@ class Handler(NamedTuple):
 class Group:
     """Handlers that run on the same workers. With `begins_now`, messages stored before the group's first start are skipped."""
 
-    # Warnings about definitions. The default is set on the class, because groups that an older release pickled lack this
-    # attribute.
+    # These defaults are set on the class, because groups that an older release pickled lack the attributes.
     warnings: tuple[str, ...] = ()
+    resources: tuple[SetUp, ...] = ()
 
     def __init__(self, name: str, *, begins_now: bool = False) -> None:
         self.name = check_group(name)
@@ -73,6 +74,11 @@ class Group:
             self.warn(mistake)
         by_pattern = {one.pattern: one for one in (*self.handlers, handler)}
         self.handlers = [*by_pattern.values()]
+
+    def add_resource(self, set_up: SetUp) -> None:
+        """Add a resource, replacing an earlier definition of it. Raises `UsageError`."""
+        check_set_up(set_up)
+        self.resources = (*(one for one in self.resources if not _is_redefinition(one, set_up)), set_up)
 
     def warn(self, text: str) -> None:
         """Report a probable mistake in a definition. The group's workers publish it for `trilogue handlers status`."""
@@ -125,7 +131,7 @@ def _label(handler: Handler) -> str:
     return getattr(handler.function, "__name__", type(handler.function).__name__)
 
 
-def _is_redefinition(old: Function, new: Function) -> bool:
+def _is_redefinition(old: Callable[..., Any], new: Callable[..., Any]) -> bool:
     """Whether `new` is `old`, or redefines `old` because a notebook cell or a module was executed again."""
     first, second = (getattr(inspect.unwrap(one), "__code__", None) for one in (old, new))
     if old == new or first is None or second is None or first is second:

@@ -14,11 +14,15 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import logging
 from collections.abc import Awaitable, Mapping
+from dataclasses import replace
+from datetime import datetime, timedelta
 from typing import Any, Final, NamedTuple, NoReturn
 
 from trilogue.actors.protocol.errors import InvalidSession, UsageError
 from trilogue.actors.protocol.ids import check_writable, is_handler_id
+from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.calls.call_messages import (
     CALL,
     SCHEDULE,
@@ -30,18 +34,22 @@ from trilogue.client.calls.call_messages import (
     unpack_comparison,
 )
 from trilogue.client.calls.interface import ActorInterface, MethodInterface
+from trilogue.client.calls.one_way import ActorCall
 from trilogue.client.calls.outcomes import ARE_EQUAL, JSON, Failure, describe_error
 from trilogue.client.durable.commits import pack
 from trilogue.client.durable.states import StateCodec, has_changed
 from trilogue.client.handlers import scheduled_calls
-from trilogue.client.handlers.context import Context
+from trilogue.client.handlers.context import EPOCH, Context
 from trilogue.client.handlers.event import Event
 from trilogue.client.handlers.former_paths import pickled_by_former_path
 from trilogue.client.handlers.group import is_async_function
-from trilogue.client.handlers.retries import RetryPolicy
+from trilogue.client.handlers.resources import Resources, resource_in
+from trilogue.client.handlers.retries import RetryPolicy, is_expected, needs_newer_code
 from trilogue.client.handlers.running_call import FailureAnswer, RunningCall
 from trilogue.client.handlers.tracebacks import traceback_of
 from trilogue.client.values.value_format import PRIMITIVES
+
+logger = logging.getLogger(__name__)
 
 ONE_ATTEMPT: Final = RetryPolicy(attempts=1)
 TRACEBACK_CHARACTERS_MAX: Final = 4_000
@@ -89,7 +97,7 @@ class ActorRunner:
         if (begun := self._begin(event, context)) is not None:
             call, method, arguments = begun
             value = _invoke(method, context, arguments)
-            if method.name in self.async_methods:
+            if method.name in self.async_methods and inspect.isawaitable(value):
                 value = await self._within_timeout(method, value)
             self._finish(event, context, call, method, value)
 
@@ -106,24 +114,33 @@ class ActorRunner:
             raise UsageError(
                 f"message {event.seq} of {event.session!r} is not a call: use client.actor({self.interface.name}, …)"
             )
+        if call.kind == CALL and call.detail is not None and is_handler_id(running.sender_id):
+            running.chain = [str(session) for session in call.detail] if type(call.detail) is list else ()
         if call.kind <= SEND:
-            method = self.interface.methods.get(call.method) or self.interface.method(call.method)
-            return call, method, method.decode(call.arguments, call.is_json)
+            return call, *self._decode(running, call)
         if event.timer:
-            running.timers = scheduled_calls.after_due(
-                running.timers, event.timer, call, event.body, event.at_us, running.now_us()
-            )
+            scheduled_calls.split_occurrence(running.timers, event.timer, call, event.body, event.at_us, running.now_us())
             return None
         if call.kind == SCHEDULE:
-            self.interface.method(call.method).decode(call.arguments, call.is_json)
-        running.timers = scheduled_calls.changed_by(running.timers, call, event.body, event.at_us, event.at_us)
+            self._decode(running, call)
+        scheduled_calls.apply(running.timers, call, event.body, event.at_us, event.at_us)
         return None
+
+    def _decode(self, running: RunningCall, call: CallMessage) -> tuple[MethodInterface, dict[str, Any]]:
+        try:
+            method = self.interface.methods.get(call.method) or self.interface.method(call.method)
+            return method, method.decode(call.arguments, call.is_json)
+        except UsageError as error:
+            running.is_outdated = needs_newer_code(str(error))
+            raise
 
     def _finish(self, event: Event, context: Context, call: CallMessage, method: MethodInterface, value: Any) -> None:
         running = context._call
-        if type(value) not in PRIMITIVES and method.name not in self.async_methods and inspect.isawaitable(value):
-            advice = "write it as `async def`; a call to another actor is one-way, and has no result to return"
-            raise UsageError(f"{method.label} returned an awaitable: {advice}")
+        if type(value) not in PRIMITIVES and inspect.isawaitable(value):
+            if isinstance(value, ActorCall):
+                raise UsageError(f"{method.label} returned an awaitable: {value.mistake}")
+            if method.name not in self.async_methods:
+                raise UsageError(f"{method.label} returned an awaitable: write it as `async def`")
         if method.is_read_only:
             _check_unchanged(method, context.state, running.committed_state)
         if call.kind == CALL:
@@ -147,16 +164,22 @@ class ActorRunner:
         """Apply a SCHEDULE or UNSCHEDULE message that the running actor sends to itself. It is part of the current event."""
         call = unpack_call(body)
         assert call is not None
-        running.timers = scheduled_calls.changed_by(running.timers, call, body, running.now_us(), running.event.at_us)
+        scheduled_calls.apply(running.timers, call, body, running.now_us(), running.event.at_us)
 
     # ------------------------------------------------------------------ failures, for the dispatcher
+
+    def cancels(self, body: bytes, timer: str) -> bool:
+        """Return whether the message with this body cancels the timer."""
+        return (call := unpack_call(body)) is not None and scheduled_calls.cancels(call, timer)
 
     def retry_of(self, sender_id: str, body: bytes) -> RetryPolicy:
         """Return the retry policy of the event with this body (rules 2 to 4)."""
         if (call := unpack_call(body)) is None:
             return ONE_ATTEMPT
         is_answered = call.kind == CALL or _receivers(call, sender_id).on_error is not None
-        return self._policies.get(call.method) or (ONE_ATTEMPT if is_answered else self._retry)
+        if (own := self._policies.get(call.method)) is None:
+            return ONE_ATTEMPT if is_answered else self._retry
+        return own if is_answered or own.dead_letter else replace(own, dead_letter=self._retry.dead_letter)
 
     def answer_failure(
         self, seq: int, sender_id: str, body: bytes, error: BaseException | None, reason: str
@@ -171,7 +194,7 @@ class ActorRunner:
 
     # ------------------------------------------------------------------ read-only calls
 
-    async def read(self, session: str, state: bytes, body: bytes) -> bytes:
+    async def read(self, session: str, state: bytes, body: bytes, resources: Resources) -> bytes:
         """Run a read-only call on a copy of this committed state, and return its outcome.
 
         `body` may instead hold two calls to compare. The outcome then says whether their arguments are equal.
@@ -182,24 +205,28 @@ class ActorRunner:
                 return ARE_EQUAL if self.interface.method(calls[0].method).has_equal_arguments(*calls) else JSON + b"false"
             if call is None or not (method := self.interface.method(call.method)).is_read_only:
                 raise UsageError("the worker's version of this method is not read-only: deploy the same code to both sides")
-            context = _ReadOnlyContext(session, StateCodec(self.interface.cls).load(state))
+            context = _ReadOnlyContext(session, StateCodec(self.interface.cls).load(state), resources)
             value = _invoke(method, context, method.decode(call.arguments, call.is_json))
-            if method.name in self.async_methods:
+            if method.name in self.async_methods and inspect.isawaitable(value):
                 value = await self._within_timeout(method, value)
             _check_unchanged(method, context.state, state)
             return method.outcome_of(value, call.is_json)
         except BaseException as error:
             if isinstance(error, asyncio.CancelledError) and (task := asyncio.current_task()) and task.cancelling():
                 raise
-            return _failure(error, traceback_of(error)).to_outcome()
+            reason = traceback_of(error)
+            if not is_expected(error):
+                logger.warning("a read-only call to %r has failed: %s", session, reason)
+            return _failure(error, reason).to_outcome()
 
 
 class _ReadOnlyContext(Context):
     """The `ctx` of a read-only call. Such a call has no commit, so it cannot send messages or record steps."""
 
-    __slots__ = ("_session",)
+    __slots__ = ("_resources", "_session")
 
-    def __init__(self, session: str, state: Any) -> None:
+    def __init__(self, session: str, state: Any, resources: Resources) -> None:
+        self._resources = resources
         self._session = session
         self.state = state
 
@@ -212,14 +239,21 @@ class _ReadOnlyContext(Context):
         return self._session.partition("/")[2]
 
     @property
+    def now(self) -> datetime:
+        return EPOCH + timedelta(microseconds=wall_us())  # The call is not in the log.
+
+    def resource(self, set_up: Any, /) -> Any:
+        return resource_in(self._resources, set_up)
+
+    @property
     def _call(self) -> NoReturn:  # type: ignore[override]
-        raise UsageError("a read-only method may use only ctx.id and ctx.session: remove @read_only")
+        raise UsageError("a read-only method may use only ctx.id, ctx.session, ctx.now and ctx.resource: remove @read_only")
 
 
 def _invoke(method: MethodInterface, context: Context, arguments: dict[str, Any]) -> Any:
-    if method.takes_context:
-        return method.function(context.state, context, **arguments)
-    return method.function(context.state, **arguments)
+    # The method is looked up for each call, so that a test can patch it.
+    function = getattr(context.state, method.name)
+    return function(context, **arguments) if method.takes_context else function(**arguments)
 
 
 def _check_unchanged(method: MethodInterface, state: Any, committed: bytes) -> None:

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from base64 import b64decode, b64encode
 from dataclasses import KW_ONLY, asdict, dataclass
 from typing import Final
 
-from trilogue.actors.protocol.errors import InvalidRange, TerminalError, UsageError
+from trilogue.actors.protocol.errors import InvalidArguments, InvalidRange, TerminalError, UsageError
 from trilogue.actors.protocol.ids import check_writable
 
 SECONDS_MAX: Final = 365 * 86_400
 MISTAKE_ATTEMPTS_MAX: Final = 3
+_LACKS: Final = re.compile("has no public method|got an unexpected (argument|field)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +79,19 @@ def attempts_allowed_by(error: BaseException) -> int | None:
     if isinstance(error, TerminalError) or (isinstance(error, BaseExceptionGroup) and error.subgroup(TerminalError)):
         return 1
     return MISTAKE_ATTEMPTS_MAX if isinstance(error, UsageError) else None
+
+
+def is_expected(error: BaseException) -> bool:
+    """Return whether an error is an answer for the caller, rather than a fault that the worker should log."""
+    return isinstance(error, TerminalError | InvalidArguments)
+
+
+def needs_newer_code(reason: str) -> bool:
+    """Return whether a call has failed because its worker lacks a method, a parameter or a field that the caller knows.
+
+    This reads the error's text, because that is all that a parked session keeps.
+    """
+    return _LACKS.search(reason.rpartition("\n")[2]) is not None
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,10 +10,13 @@ from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Message
 from trilogue.client.calls.interface import ActorInterface
-from trilogue.client.durable.commits import Timers
+from trilogue.client.calls.unfinished import Expression
 from trilogue.client.handlers.event import Event
+from trilogue.client.handlers.resources import Resources
 from trilogue.client.handlers.retries import RetryPolicy
 from trilogue.client.handlers.steps.attempt import StepLog
+from trilogue.client.handlers.steps.awaited_calls import AwaitedCalls
+from trilogue.client.handlers.timer_table import TimerTable
 
 
 class FailureAnswer(NamedTuple):
@@ -32,11 +35,12 @@ class MethodRunner(Protocol):
     def prepare(self) -> None: ...
     def may_wait(self, body: bytes) -> bool: ...
     def schedule_own(self, running: RunningCall, body: bytes) -> None: ...
+    def cancels(self, body: bytes, timer: str) -> bool: ...
     def retry_of(self, sender_id: str, body: bytes) -> RetryPolicy: ...
     def answer_failure(
         self, seq: int, sender_id: str, body: bytes, error: BaseException | None, reason: str
     ) -> FailureAnswer | None: ...
-    async def read(self, session: str, state: bytes, body: bytes) -> bytes: ...
+    async def read(self, session: str, state: bytes, body: bytes, resources: Resources) -> bytes: ...
 
 
 class RunningCall(Protocol):
@@ -51,9 +55,13 @@ class RunningCall(Protocol):
     sender_id: str  # The current event's sender id, if the event is a message.
     cursor: int  # The last handled seq.
     is_answered: bool  # True if a failure of the current event is reported to its caller.
+    is_outdated: bool  # True if the current event names a method or a parameter that this code lacks.
+    chain: Sequence[str]  # The actors that wait for the current event, first caller first.
     is_over: bool
+    expressions: list[Expression]  # The `schedule(…)` and `options(…)` expressions of the current event.
     # What the next commit will contain. These include the current event's changes.
-    timers: Timers
+    timers: TimerTable
+    forgets: bool
     sends: list[tuple[str, Content]]
     results: dict[int, bytes]  # The outcomes of an actor's awaited calls.
     sends_bytes: int  # The size of `sends` and `results`.
@@ -68,11 +76,22 @@ class RunningCall(Protocol):
     def has_newer(self) -> bool:
         """Return whether the worker knows of a message after the current event, other than the handler's own."""
 
-    def drop_timer(self, name: str) -> bool:
-        """Remove a timer, and return whether it existed."""
+    @property
+    def attempt(self) -> int:
+        """The number of this attempt at the current event, from 1."""
+
+    @property
+    def resources(self) -> Resources:
+        """The worker's resources."""
+
+    def warn(self, key: str, text: str) -> None:
+        """Report a probable mistake, once for each key."""
+
+    def awaited_calls(self) -> AwaitedCalls:
+        """Return the current event's `AwaitedCalls`, for a call that begins now."""
 
     def step_log(self) -> StepLog:
-        """Return the current event's `StepLog`."""
+        """Return the current event's `StepLog`, for a step that begins now."""
 
     def history(self, last: int) -> Awaitable[list[Message]]:
         """Return the session's `last` untrimmed messages up to the current event."""

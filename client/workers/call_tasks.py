@@ -13,10 +13,12 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
 from trilogue.actors.runtime.tasks import Tasks, Timer
+from trilogue.client.durable.forgetting import running_session
 from trilogue.client.handlers.tracebacks import stack_of
 from trilogue.client.workers.dispatcher import DEATHS_MAX
 from trilogue.client.workers.effects import CallHandlerEffect, CallResult, Claiming, HandledSession
 from trilogue.client.workers.handler_call import HandlerCall, Host
+from trilogue.client.workers.permits import Permit
 
 SWEEP_S: Final = 0.5
 """A call that runs longer than this claims its session. A worker that lost the partition renews claims at this interval."""
@@ -93,7 +95,13 @@ class _Running:
     task: asyncio.Task[None] = field(init=False)
     began_s: float | None = None  # None while the call waits for a slot.
     timeout: asyncio.TimerHandle | None = None
-    lacks_permit: bool = False
+    permit: Permit | None = None
+    lacks_permit: bool = False  # True until the call has had its first permit.
+    has_permit: bool = False
+    has_slot: bool = False
+    waits: int = 0  # The number of calls to actors that it awaits.
+    steps: int = 0  # The number of its running steps.
+    adjusting: asyncio.Lock | None = None
 
 
 class RunningCalls:
@@ -108,9 +116,10 @@ class RunningCalls:
         self._slots = asyncio.Semaphore(host.limits.calls_at_once_max)
         self._sweep_timer = Timer(self._sweep)
 
-    def start(self, effect: CallHandlerEffect, permit: contextlib.AbstractAsyncContextManager[None] | None = None) -> None:
+    def start(self, effect: CallHandlerEffect, permit: Permit | None = None) -> None:
         """Start a call in a task. If its actor class has a concurrency cap, the call holds `permit` while it runs."""
         one = self._running[effect.handled] = _Running(HandlerCall(effect, self._host))
+        one.permit = permit
         one.lacks_permit = permit is not None
         work = self._work(effect, one) if permit is None else self._run_permitted(effect, one, permit)
         one.task = self._tasks.spawn(work, "trilogue-handler")
@@ -122,6 +131,52 @@ class RunningCalls:
         if (one := self._running.get(handled)) is not None:
             one.call.end()
             self._interrupt(one, None)
+
+    @contextlib.asynccontextmanager
+    async def waiting(self, handled: HandledSession | None, *, is_step: bool) -> AsyncIterator[None]:
+        """Mark a block in which the session's call waits for a step, or else for another actor.
+
+        While a call waits only for actors, it gives up its permit and its slot, because those actors may need them.
+        """
+        if handled is None or (one := self._running.get(handled)) is None:
+            yield
+            return
+        one.steps += is_step
+        one.waits += not is_step
+        try:
+            await self._adjust(one)
+            yield
+        finally:
+            one.steps -= is_step
+            one.waits -= not is_step
+            await self._adjust(one)
+
+    async def _adjust(self, one: _Running) -> None:
+        """Take or give back the call's permit and slot, according to what it waits for."""
+        if one.adjusting is None and not one.waits:
+            return
+        one.adjusting = one.adjusting or asyncio.Lock()
+        async with one.adjusting:
+            if one.steps or not one.waits:
+                if one.permit is not None and not one.has_permit and not one.call.is_over:
+                    await one.permit.acquire()
+                    one.has_permit = True
+                if not one.has_slot and not one.call.is_over:
+                    await self._slots.acquire()
+                    one.has_slot = True
+            if one.call.is_over or (one.waits and not one.steps):
+                self._release_slot(one)
+                self._release_permit(one)
+
+    def _release_slot(self, one: _Running) -> None:
+        if one.has_slot:
+            one.has_slot = False
+            self._slots.release()
+
+    def _release_permit(self, one: _Running) -> None:
+        if one.has_permit and one.permit is not None:
+            one.has_permit = False
+            one.permit.release()
 
     def drop_unpermitted(self) -> None:
         """Cancel the calls that wait for a permit, because their partition has moved to another worker."""
@@ -142,9 +197,7 @@ class RunningCalls:
     def _work(self, effect: CallHandlerEffect, one: _Running) -> Coroutine[Any, Any, None]:
         return self._run_claimed(effect, one) if effect.claiming is Claiming.FIRST else self._run(one)
 
-    async def _run_permitted(
-        self, effect: CallHandlerEffect, one: _Running, permit: contextlib.AbstractAsyncContextManager[None]
-    ) -> None:
+    async def _run_permitted(self, effect: CallHandlerEffect, one: _Running, permit: Permit) -> None:
         """Run the call, and hold the permit until the handler ends.
 
         While a call waits for its permit, it holds no `Isolation` slot and no claim, and its timeout has not started.
@@ -152,10 +205,14 @@ class RunningCalls:
         if not self._host.is_owner:
             self._finish(one, None)
             return
-        async with permit:
+        await permit.acquire()
+        one.has_permit = True
+        try:
             one.lacks_permit = False
             effect.handled.called_us = self._host.now_us()  # A claim reports how long the call has run, not how long it waited.
             await self._work(effect, one)
+        finally:
+            self._release_permit(one)
 
     async def _run_claimed(self, effect: CallHandlerEffect, one: _Running) -> None:
         async with self._isolation.slot(effect.deaths):
@@ -164,7 +221,9 @@ class RunningCalls:
 
     async def _run(self, one: _Running, *, claims_first: bool = False) -> None:
         call, handler = one.call, one.call.handled.handler
-        async with self._slots:
+        await self._slots.acquire()
+        one.has_slot = True
+        try:
             if self._host.is_owner:
                 one.began_s = self._loop.time()
                 if claims_first:
@@ -176,12 +235,15 @@ class RunningCalls:
                 one.timeout = self._loop.call_later(handler.retry.timeout_s, self._time_out, one)
             children = Children(self._host, call.handled)
             spawned.set(children.add)
+            running_session.set(call.session)
             try:
                 await call.run()
             except GeneratorExit:
                 # If an awaited task raises `GeneratorExit`, Python closes all awaiting coroutines, so `run` cannot return.
                 if call.outcome is None or not self._loop.is_running() or asyncio.current_task(self._loop) is not one.task:
                     raise
+        finally:
+            self._release_slot(one)
         if self._finish(one, call.outcome) and call.outcome is not None and call.outcome.failure is None:
             children.check_soon()
 

@@ -12,7 +12,7 @@ and each of them may stop at any point. Work is then duplicated, but takes effec
 4. A commit's *cursor* is the last handled seq, and handling continues after it. The *feed* of new runs may repeat or skip
    messages. Skipped messages are read from a store.
 5. An unfinished event that has stored steps runs first. A due timer runs after the messages that were stored before its due
-   time.
+   time, and before all others. Timers with equal due times run in the order in which they were set.
 6. A failed event is retried according to its handler's policy. The first few short delays are kept only in memory. Later delays
    are committed with an alarm. After the last attempt, one commit skips the event, and also sends a dead letter or answers the
    caller. If there is no dead-letter session and no caller, the session is parked instead. A session is also parked if its next
@@ -50,12 +50,20 @@ and each of them may stop at any point. Work is then duplicated, but takes effec
     the event has failed permanently.
 20. While `is_careful` is set, every call claims its session before it runs.
 21. A call is cancelled when its commit is outdated. An operator's alarm makes the dispatcher check for a newer commit.
+
+*Actors*
+22. A message that a commit lists as cancelled never takes effect. If the only change in a newer commit is that it cancels
+    later messages, a running call continues on that commit.
+23. A commit has the seq of each call that the unfinished event awaits, or else the numbers under which it sends that call.
+24. A failing timer is skipped once a later message cancels its schedule.
+25. After a commit that forgets the session, nothing runs until the session's past is deleted.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from functools import partial
 from heapq import heappop, heappush
 from itertools import takewhile
@@ -70,6 +78,7 @@ from trilogue.actors.protocol.invariants import require, violated
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID, Written
 from trilogue.actors.protocol.timing.backoff import retry_after_s
+from trilogue.client.calls.cancellations import cancelled_outcome
 from trilogue.client.durable.commits import (
     AT_ONCE,
     SPAN_US,
@@ -85,7 +94,7 @@ from trilogue.client.durable.commits import (
     unpack,
 )
 from trilogue.client.durable.trails import with_timer
-from trilogue.client.handlers.retries import DeadLetter, RetryPolicy
+from trilogue.client.handlers.retries import DEFAULT_RETRY, DeadLetter, RetryPolicy
 from trilogue.client.workers.effects import (
     CallHandlerEffect,
     CallResult,
@@ -93,6 +102,7 @@ from trilogue.client.workers.effects import (
     CheckCommitEffect,
     Claiming,
     DelayEffect,
+    DeletePastEffect,
     Effect,
     HandledSession,
     LoadAlarmsEffect,
@@ -117,10 +127,14 @@ MEMORY_DELAY_S_MAX: Final = 3  # A longer retry delay is committed instead of ke
 # Warn after this many consecutive commits in which a handler handles only events that it caused itself.
 ECHOES_MAX: Final = 100
 DUE_AT_ONCE_US: Final = 50_000
+# If the log's time is ahead of this worker's by at most this much, a message waits for the timers that precede it.
+CLOCK_SKEW_US_MAX: Final = 5_000_000
+CLOCK_SKEW_US_IGNORED: Final = 1_000
 # Trim old commits when their total size is about this large, even if there are fewer than `commits_kept_max`.
 SUPERSEDED_BYTES_MAX: Final = 512 * 1024
 _RUN_FIELDS: Final = len(Run._fields)
 _NO_COMMIT: Final = HandlerCommit(0)
+_NOTHING: Final = pack(_NO_COMMIT)
 _new = tuple.__new__  # Twice as fast as a `NamedTuple`'s constructor, but it needs all fields.
 
 
@@ -440,47 +454,71 @@ class Dispatcher:
         self._advance(handled)
 
     def _begin_next(self, handled: HandledSession, commit: HandlerCommit) -> bool:
-        """Start the session's next event (rules 4, 5, 6, 10 and 18). Return False if there is nothing to do."""
+        """Start the session's next event (rules 4, 6, 10, 18 and 25). Return False if there is nothing to do."""
         parked, claim = commit.parked, commit.claim
+        if commit.is_forgotten:
+            self._await(handled, DeletePastEffect(handled, commit.cursor, handled.number))
+            return True
         if parked is not None and not 0 < parked.retry_us <= self.now_us:
             if parked.retry_us and not commit.alarm_us:
                 self._commit(handled, commit._replace(claim=None))
+            elif parked.timer and not parked.is_paused and handled.handler.runner is not None:
+                self._search_cancellation(handled, commit, parked)
             return handled.awaited > 0
-        if (
-            claim is not None
-            and claim.token != self._token
-            and handled.number not in (handled.dead_claim, handled.expired_claim)
-        ):
+        is_claimed = claim is not None and claim.token != self._token
+        if is_claimed and handled.number not in (handled.dead_claim, handled.expired_claim):
             self._await(handled, CheckCommitEffect(handled, claim))
             return True
         runs = _after(handled, commit.cursor) if handled.head > commit.cursor else []
         if not runs and handled.head > commit.cursor:
             self._read_after(handled, commit.cursor)
             return True
-        timer = ""
-        if parked is not None:
-            timer, runs = parked.timer, runs[:1]
-        elif commit.steps or (claim is not None and commit.steps_timer):
-            timer, runs = commit.steps_timer, runs[:1]
-        elif commit.timers:
-            due_us, first = min((due_us, name) for name, (due_us, _) in commit.timers.items())
-            if due_us <= self.now_us:
-                runs = [*takewhile(lambda run: run.stored_at_us <= due_us, runs)]
-                timer = "" if runs else first
+        timer, runs = self._next_events(handled, commit, runs)
         if timer or runs:
-            effect = _new(CallHandlerEffect, (handled, commit, timer, () if timer else runs, Claiming.ON_DEMAND, 0))
-            if claim is not None or self.is_careful or commit.cursor < handled.singly_upto:
-                effect = self._guarded(effect)
-                if effect.deaths >= DEATHS_MAX:
-                    self._give_up_after_deaths(effect)
-                    return True
-            handled.is_called, handled.called_us = True, self.now_us
-            self.effects.append(effect)
+            self._call(handled, commit, timer, () if timer else runs)
         elif commit.timers and not commit.alarm_us:
             self._commit(handled, commit)
         else:
-            return False
+            return handled.delay_ms > 0
         return True
+
+    def _next_events(
+        self, handled: HandledSession, commit: HandlerCommit, runs: list[PendingRun]
+    ) -> tuple[str, list[PendingRun]]:
+        """Return the timer that runs next, or else "" and the messages that do (rule 5)."""
+        if commit.parked is not None:
+            return commit.parked.timer, runs[:1]
+        if commit.steps or (commit.claim is not None and commit.steps_timer):
+            return commit.steps_timer, runs[:1]
+        if not commit.timers:
+            return "", runs
+        first = commit.first_timer()
+        due_us = commit.timer_due_us(first)
+        earlier = [*takewhile(lambda run: run.stored_at_us <= due_us, runs)]
+        if earlier:
+            return "", earlier
+        if due_us <= self.now_us + (CLOCK_SKEW_US_IGNORED if runs else 0):
+            return first, []
+        if runs and due_us - self.now_us <= CLOCK_SKEW_US_MAX:
+            handled.delay_ms = (due_us - self.now_us) // 1000 + 1
+            return "", []
+        return "", runs
+
+    def _call(self, handled: HandledSession, commit: HandlerCommit, timer: str, runs: Sequence[PendingRun]) -> None:
+        if commit.cancelled and runs:
+            if (seq := min(commit.cancelled)) == commit.cursor + 1:
+                self._commit(handled, commit.passing_cancelled(cancelled_outcome(commit.cancelled[seq]), handled.number + 1))
+                return
+            runs = runs_up_to(runs, seq - 1)
+        effect = _new(CallHandlerEffect, (handled, commit, timer, runs, Claiming.ON_DEMAND, 0))
+        if commit.claim is not None or self.is_careful or commit.cursor < handled.singly_upto:
+            effect = self._guarded(effect)
+            if effect.deaths >= DEATHS_MAX:
+                self._give_up_after_deaths(effect)
+                return
+        handled.is_called, handled.called_us = True, self.now_us
+        handled.call_seqs = commit.call_seqs
+        self.effects.append(effect)
 
     def loaded(self, handled: HandledSession, number: int, body: bytes | None, head: int) -> None:
         """Handle a loaded commit.
@@ -488,12 +526,16 @@ class Dispatcher:
         `body` is None if the commit is absent or trimmed. `head` is the session's last seq, or 0 if the load did not request
         it.
         """
+        if handled.superseded is not None:
+            self._rebase(handled, handled.superseded, number, body)
+            return
         before = handled.commit
         handled.number = number
         handled.commit_bytes = len(body or b"")
-        handled.is_new = body is None
-        if body is not None:
-            commit = commit_of(body)
+        commit = _NO_COMMIT if body is None else commit_of(body)
+        # A commit that only cancels calls of a session that has handled nothing does not say where the session begins.
+        handled.is_new = body is None or (bool(commit.cancelled) and commit._replace(cancelled={}) == commit_of(_NOTHING))
+        if not handled.is_new:
             has_fired = 0 < commit.alarm_us <= max(handled.fired_us, self.now_us)
             handled.commit = commit._replace(alarm_us=0) if has_fired else commit
             handled.unsent = commit.writes(self._names, handled.session)
@@ -501,9 +543,10 @@ class Dispatcher:
             if commit.parked is not None and commit.parked.retry_us:
                 handled.head = max(handled.head, commit.parked.seq)
         elif handled.begins_after is None:  # The wake-up is for a session that was removed.
-            handled.commit, handled.head = HandlerCommit(0), 0
+            handled.commit, handled.head = commit, 0
         else:
-            handled.commit, handled.head = HandlerCommit(handled.begins_after if self._begin else 0), max(handled.head, head)
+            handled.commit = _starting_after(handled.begins_after if self._begin else 0, commit)
+            handled.head = max(handled.head, head)
             # The commit was trimmed. The buffered messages may have been trimmed too, so read them again from a store.
             if number:
                 handled.waiting, handled.waiting_bytes = [], 0
@@ -516,6 +559,9 @@ class Dispatcher:
         """Handle the result of a `ReadMessagesEffect`: the first untrimmed messages of the requested seq range."""
         handled, commit = effect.handled, effect.handled.commit
         assert commit is not None
+        if effect.is_search:
+            self._searched(effect, commit, [*map(_run_of, runs)])
+            return
         handled.waiting, handled.waiting_bytes = [], 0
         for item in runs:
             self._keep(handled, _run_of(item), headers_of(item))
@@ -523,7 +569,7 @@ class Dispatcher:
         if not runs and effect.upto < handled.head:
             self._read_after(handled, effect.upto)
         elif handled.is_new:
-            handled.commit = HandlerCommit(last_gone)
+            handled.commit = _starting_after(last_gone, commit)
         elif last_gone > commit.cursor:
             reason = f"messages {commit.cursor + 1} to {last_gone} were trimmed before they were handled"
             self._commit(handled, commit._replace(parked=Parked(reason, self.now_us, last_gone), claim=None))
@@ -532,6 +578,54 @@ class Dispatcher:
     def delay_ended(self, handled: HandledSession) -> None:
         """Resume the session after its delay."""
         handled.delay_ms = 0
+        self._responded(handled)
+
+    # ------------------------------------------------------------------ cancelling and forgetting
+
+    def _supersede(self, handled: HandledSession, write: WriteRunEffect | None = None) -> None:
+        """Drop the cached commit, because another writer may have stored a newer one. `write` has failed because of that."""
+        if handled.is_called and handled.commit is not None and handled.handler.runner is not None:
+            handled.superseded, handled.lost_write = handled.commit, write
+            self._await(handled, LoadCommitEffect(handled, False))
+        elif write is not None and write.waiter is not None:
+            self.effects.append(ResumeCallEffect(write.waiter, False))
+        handled.commit = None
+
+    def _rebase(self, handled: HandledSession, superseded: HandlerCommit, number: int, body: bytes | None) -> None:
+        """Let the running call continue on the loaded commit if that only cancels later messages (rule 22)."""
+        write, handled.lost_write = handled.lost_write, None
+        handled.superseded = None
+        newest = _NO_COMMIT if body is None else commit_of(body)
+        progress = superseded if write is None else write.what
+        if newest.only_adds_cancellations_to(superseded) and not any(map(progress.has_begun, newest.cancelled)):
+            handled.number, handled.commit = number, superseded._replace(cancelled=newest.cancelled)
+            if write is not None:
+                self._write(handled, write.what._replace(cancelled=newest.cancelled), write.waiter)
+        elif write is not None and write.waiter is not None:
+            self.effects.append(ResumeCallEffect(write.waiter, False))
+        self._responded(handled)
+
+    def _search_cancellation(self, handled: HandledSession, commit: HandlerCommit, parked: Parked) -> None:
+        """Read the next waiting messages that were not yet searched for one that cancels the failing timer (rule 24)."""
+        if handled.searched_for_us != parked.since_us:
+            handled.searched_for_us, handled.searched_upto = parked.since_us, commit.cursor
+        if handled.searched_upto < handled.head:
+            upto = min(handled.head, handled.searched_upto + self._limits.page_messages_max)
+            self._await(handled, ReadMessagesEffect(handled, handled.searched_upto, upto, True))
+
+    def _searched(self, effect: ReadMessagesEffect, commit: HandlerCommit, runs: list[Run]) -> None:
+        handled = effect.handled
+        assert commit.parked is not None
+        handled.searched_upto = runs[-1].first_seq + len(runs[-1].bodies) - 1 if runs else effect.upto
+        if any(handled.handler.runner.cancels(body, commit.parked.timer) for run in runs for body in run.bodies):
+            handled.searched_for_us = 0  # The schedule's next occurrence may fail at the same time.
+            self._commit(handled, commit.skipped()._replace(sends=()))
+        self._responded(handled)
+
+    def past_deleted(self, handled: HandledSession) -> None:
+        """Resume a session whose handler has forgotten it (rule 25)."""
+        assert handled.commit is not None
+        self._commit(handled, handled.commit._replace(is_forgotten=False))
         self._responded(handled)
 
     # ------------------------------------------------------------------ claims
@@ -550,7 +644,7 @@ class Dispatcher:
         """Handle a `CheckCommitEffect` result: the newest commit's `number`, and whether the claiming worker is alive."""
         handled = effect.handled
         if number > handled.number:
-            handled.commit = None
+            self._supersede(handled)
         elif effect.claim is not None and not is_alive:
             assert handled.commit is not None
             handled.dead_claim, handled.singly_upto = (
@@ -606,6 +700,8 @@ class Dispatcher:
         failure, before = result.failure, last.parked if commit.cursor == last.cursor else None
         assert failure is not None
         policy = _policy_of(handled, commit, failure)
+        if result.is_outdated and policy.attempts is not None:  # A deploy needs more time than the policy may allow.
+            policy = replace(DEFAULT_RETRY, dead_letter=policy.dead_letter)
         if before is not None:
             handled.tries, handled.failed_us = before.attempts, before.since_us
         elif not handled.tries:
@@ -684,32 +780,29 @@ class Dispatcher:
 
     def _take_result(self, handled: HandledSession, result: CallResult) -> None:
         last = handled.commit
-        cursor, state, timers, steps, steps_timer, sends, results, failure, waiter, is_claim, _, _ = result
+        cursor, sends, waiter = result.cursor, result.sends, result.waiter
+        if last is not None and last.cancelled and _has_run_cancelled(last, result):
+            last = handled.commit = None
         if last is None or (last.parked is not None and last.needs_operator):
             if waiter is not None:
                 self.effects.append(ResumeCallEffect(waiter, False))
             return
         require(last.cursor <= cursor <= handled.head, "a call's cursor lies between the last cursor and the head")
-        if cursor > last.cursor or (failure is None and waiter is None):
+        if cursor > last.cursor or (result.failure is None and waiter is None):
             handled.tries = 0
-        trail = last.trail if last.state else (last.cursor,)
-        if steps_timer and timers is not last.timers:  # The timer's event has finished.
-            trail = with_timer(trail, cursor, steps_timer, last.timer_due_us(steps_timer))
-        commit = HandlerCommit(
-            cursor, state, timers, last.alarm_us, steps, steps_timer, (), last.identity, last.next_n, trail=trail
-        )
-        if results or last.archive:
-            commit = commit.with_results(last, results, handled.number + 1)
-        if failure is not None:
+        commit = _commit_after(last, result, handled.number + 1)
+        if result.failure is not None:
             self._fail(handled, last, commit, result)
         elif waiter is None:
-            if sends or steps_timer:
+            if sends or result.steps_timer:
                 self._count_echo(handled, last.cursor, commit, sends)
             self._commit(handled, commit, sends)
-        elif is_claim and cursor == last.cursor and self._holds(last):  # Concurrent steps share one claim.
+        elif result.is_claim and cursor == last.cursor and self._holds(last) and not sends:
+            # Concurrent steps share one claim. All earlier sends are stored by now, so their seqs are known.
+            handled.call_seqs = last.call_seqs
             self.effects.append(ResumeCallEffect(waiter, True))
         else:
-            deaths = _deaths(handled, last) if is_claim else 0
+            deaths = _deaths(handled, last) if result.is_claim else 0
             claim = Claim(self._worker, self._token, handled.called_us, deaths, handled.expired_claim == handled.number)
             parked = last.parked if cursor == last.cursor else None
             self._commit(handled, commit._replace(parked=parked, claim=claim), sends, waiter)
@@ -797,10 +890,10 @@ class Dispatcher:
             handled.commit = write.what
             handled.unsent = write.what.writes(self._names, handled.session)
             handled.commit_bytes, handled.is_new = len(write.bodies[0]), False
+            if write.waiter is not None:
+                self.effects.append(ResumeCallEffect(write.waiter, True))
         else:
-            handled.commit = None
-        if write.waiter is not None:
-            self.effects.append(ResumeCallEffect(write.waiter, is_stored))
+            self._supersede(handled, write)
         self._responded(handled)
 
     def _sent(self, handled: HandledSession, write: WriteRunEffect, outcome: Written | None) -> None:
@@ -815,6 +908,12 @@ class Dispatcher:
             violated("a send was written before its commit")
         if outcome.code != Code.OK:
             handled.unsent, handled.refused = [*handled.unsent, write.what], True
+        elif commit.call_seqs:
+            target, identity, _, _ = write.what
+            handled.first_seqs[target, identity] = outcome.number
+        if handled.awaited == 1 and handled.first_seqs:
+            commit = handled.commit = commit.with_seqs(handled.first_seqs)
+            handled.first_seqs = {}
         if handled.awaited == 1 and handled.refused and not self._will_retry(handled):
             refused = handled.unsent
             handled.unsent = ()
@@ -827,6 +926,46 @@ class Dispatcher:
                 parked = Parked(reason, self.now_us, commit.cursor, refused=refused)
                 self._commit(handled, commit._replace(parked=parked, next_n={}, claim=None))
         self._responded(handled)
+
+
+def _commit_after(last: HandlerCommit, result: CallResult, number: int) -> HandlerCommit:
+    """Build commit `number` from the one before it and a call's result. It has no sends yet."""
+    cursor, state, timers, steps, steps_timer = result.cursor, result.state, result.timers, result.steps, result.steps_timer
+    trail = last.trail if last.state else (last.cursor,)
+    if steps_timer and timers is not last.timers:  # The timer's event has finished.
+        trail = with_timer(trail, cursor, steps_timer, last.timer_due_us(steps_timer))
+    commit = HandlerCommit(
+        cursor,
+        state,
+        timers,
+        last.alarm_us,
+        steps,
+        steps_timer,
+        (),
+        last.identity,
+        last.next_n,
+        trail=trail,
+        cancelled=last.cancelled,
+    )
+    if steps:
+        commit = commit._replace(call_seqs=last.call_seqs).awaiting(result.sends, result.awaited_positions, number)
+    if result.forgets:
+        commit = commit._replace(state=b"", timers={}, trail=None, is_forgotten=True)
+        last = last._replace(results={})
+    if result.results or last.archive:
+        commit = commit.with_results(last, result.results, number)
+    return commit
+
+
+def _starting_after(seq: int, stored: HandlerCommit) -> HandlerCommit:
+    """Return the commit from which a new session starts. `stored` is the commit that may have cancelled some of its calls."""
+    return HandlerCommit(seq, cancelled={other: why for other, why in stored.cancelled.items() if other > seq})
+
+
+def _has_run_cancelled(last: HandlerCommit, result: CallResult) -> bool:
+    """Return whether the call has begun a message that was cancelled while the call was running."""
+    is_in_message = not result.steps_timer and (result.waiter is not None or result.failure is not None)
+    return min(last.cancelled) <= result.cursor + is_in_message
 
 
 def _run_of(item: Sequence[Any]) -> Run:

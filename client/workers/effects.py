@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from enum import Enum, auto
 from typing import Any, NamedTuple
 
@@ -40,6 +40,9 @@ class CallResult(NamedTuple):
     is_claim: bool = False  # True if the call only needs to claim the session.
     attempts_max: int | None = None  # Set if this kind of failure allows fewer attempts than the retry policy.
     error: BaseException | None = None  # The exception behind `failure`. It is set only if a caller waits for the outcome.
+    is_outdated: bool = False  # True if the event failed because it names a method or a parameter that this code lacks.
+    awaited_positions: Collection[int] = ()  # The positions in `sends` of calls that the unfinished event awaits.
+    forgets: bool = False  # True if the last finished event has forgotten the session.
 
 
 class Claiming(Enum):
@@ -82,6 +85,14 @@ class HandledSession:
         # Commit numbers. The worker that claimed commit `dead_claim` has died. The claim in `expired_claim` has timed out.
         self.dead_claim = self.expired_claim = -1
         self.singly_upto = 0  # Messages up to this seq may have killed a worker, so they get one call each.
+        self.first_seqs: dict[tuple[str, int], int] = {}  # Of the stored sends, by target and identity, while calls need them.
+        self.call_seqs: Sequence[Any] = ()  # The commit's `call_seqs`, when the running call began or last claimed the session.
+        # During a running call: the commit that another writer has superseded, and the write that failed because of that.
+        self.superseded: HandlerCommit | None = None
+        self.lost_write: WriteRunEffect | None = None
+        # The time at which a timer first failed, and the last seq that was searched for a message that cancels it.
+        self.searched_for_us = 0
+        self.searched_upto = 0
         self.echoes = 0  # Number of consecutive commits whose events were all caused by the handler itself.
 
 
@@ -98,6 +109,7 @@ class ReadMessagesEffect(NamedTuple):
     handled: HandledSession
     after: int
     upto: int
+    is_search: bool = False  # True if the messages are only searched for one that cancels a failing timer.
 
 
 class CallHandlerEffect(NamedTuple):
@@ -127,6 +139,14 @@ class CheckCommitEffect(NamedTuple):
 
     handled: HandledSession
     claim: Claim | None
+
+
+class DeletePastEffect(NamedTuple):
+    """Delete the messages up to `cursor` and the commits up to `number`. Respond with `Dispatcher.past_deleted`."""
+
+    handled: HandledSession
+    cursor: int
+    number: int
 
 
 class WarnEffect(NamedTuple):
@@ -188,6 +208,7 @@ Effect = (
     | CallHandlerEffect
     | CancelCallEffect
     | CheckCommitEffect
+    | DeletePastEffect
     | WarnEffect
     | ResumeCallEffect
     | WriteRunEffect

@@ -8,13 +8,14 @@ A *call* runs a handler on one timer, or on the pending messages in order. It do
 3. A step's result is stored before the handler sees it, in the same commit as the results of all earlier events.
 4. The first step claims the session. No step begins if another worker has written a newer commit, because that worker may
    already have run the step.
-5. A call takes no further message once it has run for `call_ms`, has run a step, or has half filled its commit.
+5. A call takes no further message once it has run for `call_ms`, has run a step, or has half filled a commit that has
+   sends or results. It also ends before a message that was stored after a timer was due, and when the session is forgotten.
 """
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from itertools import islice
 from typing import Any, Final, Protocol
@@ -26,13 +27,18 @@ from trilogue.actors.protocol.invariants import InvariantBroken, require
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Message
 from trilogue.client import tracing
-from trilogue.client.durable.commits import Parked, Timers, pack
+from trilogue.client.calls.one_way import OutgoingCall
+from trilogue.client.calls.unfinished import Expression
+from trilogue.client.durable.commits import Parked, pack
 from trilogue.client.durable.states import StateCodec
-from trilogue.client.handlers.context import Context
+from trilogue.client.handlers.context import SEND_OVERHEAD_BYTES, Context
 from trilogue.client.handlers.event import Event, EventWithHeaders
+from trilogue.client.handlers.resources import Resources
 from trilogue.client.handlers.retries import attempts_allowed_by
 from trilogue.client.handlers.running_call import MethodRunner
 from trilogue.client.handlers.steps.attempt import StepLog
+from trilogue.client.handlers.steps.awaited_calls import RECORD_NAME, AwaitedCalls
+from trilogue.client.handlers.timer_table import TimerTable
 from trilogue.client.handlers.tracebacks import traceback_of
 from trilogue.client.workers.effects import CallHandlerEffect, CallResult, Claiming, HandledSession
 
@@ -49,6 +55,7 @@ class Host(Protocol):
     """The worker services that a handler call uses."""
 
     limits: Limits
+    resources: Resources
 
     def now_us(self) -> int:
         """Return the Unix time in microseconds."""
@@ -64,6 +71,9 @@ class Host(Protocol):
 
     async def keep(self, handled: HandledSession, result: CallResult) -> bool:
         """Commit what the handler call has produced so far, and return whether the commit succeeded."""
+
+    async def outcome_of(self, handled: HandledSession, call: OutgoingCall, seq: int) -> bytes:
+        """Wait for the outcome of a stored call to an actor, and cancel the call if it has not begun within its timeout."""
 
     async def history(self, session: str, after: int, upto: int) -> list[Message]:
         """Return the untrimmed messages with `after` < seq <= `upto`, retrying until the system responds."""
@@ -84,19 +94,26 @@ class HandlerCall:
         self.runner: MethodRunner | None = handled.handler.runner
         self.is_async: bool = handled.handler.is_async
         self.cursor = commit.cursor
-        self.timers: Timers = commit.timers
+        self.timers = TimerTable(commit.timers)
+        self.forgets = False
         self.sends: list[tuple[str, Content]] = []
         self.results: dict[int, bytes] = {}
         self.sends_bytes = 0
         self.sender_id = ""
         self.is_answered = False
+        self.is_outdated = False
+        self.chain: Sequence[str] = ()
+        self.expressions: list[Expression] = []
         self.is_over = False
         self.outcome: CallResult | None = None  # The return value of `run`.
         self._effect = effect
         # What the finished events have produced.
         self._done_state = commit.state
-        self._done_timers = commit.timers
-        self._done_sends = 0
+        self._done_sends: list[tuple[str, Content]] = []  # Also has the sends that leave with an awaited call.
+        self._done_forgets = False
+        # What the current event has recorded.
+        self._awaited_positions: list[int] = []
+        self._awaited: AwaitedCalls | None = None
         self._steps: Mapping[str, bytes] = commit.steps
         self._log: StepLog | None = None
         self._claimed_at = -1  # The last handled seq when this call last claimed the session.
@@ -104,55 +121,80 @@ class HandlerCall:
     async def run(self) -> CallResult:
         """Handle the events, capturing any handler exception in the result. Never suspends unless the handler is async."""
         handler = self.handled.handler
-        limits = self.limits
         now_us = self.host.now_us
         function = handler.function
         context = Context(self)
         codec = StateCodec(handler.state, self.host.warn)
         if tracing.spans is not None:
             function = tracing.spans.around(function, handler.pattern, is_async=handler.is_async)
-        end_us = now_us() + 1000 * limits.call_ms
+        end_us = now_us() + 1000 * self.limits.call_ms
         try:
             context.state = codec.load(self._done_state)
             if self._effect.timer:
-                self.drop_timer(self._effect.timer)
+                self.timers.drop(self._effect.timer)
             for event in self._events():
                 self.event = event
+                self.chain = ()
                 returned = function(event, context)
                 if handler.is_async:
                     await returned
                 elif returned is not None and inspect.isawaitable(returned):
                     raise UsageError("the handler returned an awaitable: write it as `async def`")
-                if self._log is not None:
-                    self._log.finish()
+                has_recorded = bool(self._steps) or self._log is not None or self._awaited is not None
+                if has_recorded or self.expressions:
+                    self._check_event()
                 state, context.state = codec.save(context.state)
-                size = len(state) + self.sends_bytes + (len(pack(self.timers)) if self.timers else 0)
-                is_full = 2 * size > limits.commit_bytes_max or 2 * len(self.sends) > limits.commit_sends_max
-                if is_full:
-                    self._check_room(size)
-                self.cursor = event.seq or self.cursor
-                self._done_state = state
-                self._done_timers = self.timers
-                self._done_sends = len(self.sends)
-                if is_full or self._steps or self._log is not None or now_us() > end_us:
+                if self._finish_event(state) or has_recorded or now_us() > end_us:
                     break
             self._steps = {}
+            self._awaited = None
         except InvariantBroken:
             raise
         except BaseException as error:  # Also catches `sys.exit`, `GeneratorExit`, and awaiting a cancelled task.
-            self.outcome = self.end(traceback_of(error), attempts_allowed_by(error))
-            if self.is_answered:
-                self.outcome = self.outcome._replace(error=error)
+            is_outdated = self.is_outdated and not self.is_answered
+            failed = self.end(traceback_of(error), None if is_outdated else attempts_allowed_by(error))
+            self.outcome = failed._replace(error=error if self.is_answered else None, is_outdated=is_outdated)
         else:
             self.is_over = True
             self.outcome = self._result()
         return self.outcome
+
+    def _check_event(self) -> None:
+        """Report the mistakes of an event whose handler has returned, and drop the sends that have already left."""
+        if self._log is not None:
+            self._log.finish()
+        if self._awaited is not None or RECORD_NAME in self._steps:
+            self._own_awaited_calls().finish()
+        for expression in self.expressions:
+            if not expression.is_finished:
+                self.warn(expression.mistake, expression.mistake)
+        self.expressions.clear()
+
+    def _finish_event(self, state: bytes) -> bool:
+        """Add the current event to the next commit, and return whether that commit should take no further event (rule 5)."""
+        limits, timers = self.limits, self.timers
+        size = len(state) + self.sends_bytes + (timers.size_bytes if timers.is_used else 0)
+        sends = len(self._done_sends) + len(self.sends)
+        is_full = 2 * size > limits.commit_bytes_max or 2 * sends > limits.commit_sends_max
+        if is_full:
+            self._check_room(size, sends)
+        self.cursor = self.event.seq or self.cursor
+        self._done_state = state
+        self._done_forgets = self.forgets
+        if self.sends:
+            self._done_sends += self.sends
+            self.sends = []
+        if timers.is_used:
+            timers.finish_event()
+        return (is_full and self.sends_bytes > 0) or self.forgets
 
     def end(self, reason: str | None = None, attempts_max: int | None = None) -> CallResult:
         """Abort the current event and return the results to commit. With a `reason`, the event counts as failed."""
         self.is_over = True
         if reason is None:
             return self._result()
+        if self._awaited is not None:
+            self._awaited.fail()
         timer, text = self._effect.timer, reason[-self.host.limits.parked_text_max :]
         failure = Parked(text, self.host.now_us(), self.cursor + (not timer), timer)
         return self._result(failure)._replace(attempts_max=attempts_max)
@@ -177,10 +219,22 @@ class HandlerCall:
         upto = self.event.seq or self.cursor
         return self.host.history(self.session, max(0, upto - last), upto)
 
-    def drop_timer(self, name: str) -> bool:
-        """Remove a timer, and return whether it existed."""
-        timers, self.timers = self.timers, {other: timer for other, timer in self.timers.items() if other != name}
-        return name in timers
+    @property
+    def attempt(self) -> int:
+        """See `RunningCall`."""
+        commit = self._effect.commit
+        if self.cursor > commit.cursor:
+            return 1
+        return 1 + (self.handled.tries if commit.parked is None else commit.parked.attempts)
+
+    @property
+    def resources(self) -> Resources:
+        """See `RunningCall`."""
+        return self.host.resources
+
+    def warn(self, key: str, text: str) -> None:
+        """See `RunningCall`."""
+        self.host.warn(key, text)
 
     @property
     def can_claim(self) -> bool:
@@ -202,9 +256,48 @@ class HandlerCall:
 
         A call needs only one log, because the call ends after any event that has a step.
         """
+        if self._awaited is not None:
+            self._awaited.proceed()
         if self._log is None:
             self._log = StepLog(self, self.event, self._steps)
         return self._log
+
+    def awaited_calls(self) -> AwaitedCalls:
+        """See `RunningCall`."""
+        if self._log is not None:
+            self._log.record_caught()
+        return self._own_awaited_calls()
+
+    def _own_awaited_calls(self) -> AwaitedCalls:
+        if self._awaited is None:
+            chain = self.chain if self.runner is None else [*self.chain, self.session]
+            stored_seqs = len(self._effect.commit.call_seqs)
+            self._awaited = AwaitedCalls(self, self.event, self._steps.get(RECORD_NAME), stored_seqs, chain)
+        return self._awaited
+
+    def send_early(self, sends: Sequence[tuple[str, Content]], awaited_positions: Sequence[int], record_bytes: int) -> None:
+        """See `AwaitingHost`."""
+        steps_bytes = sum(len(record) for name, record in self._steps.items() if name != RECORD_NAME)
+        size = len(self._done_state) + self.timers.size_bytes + steps_bytes + record_bytes
+        sends_bytes = sum(len(session) + len(content) + SEND_OVERHEAD_BYTES for session, content in (*self._done_sends, *sends))
+        self._check_room(size + sends_bytes, len(self._done_sends) + len(sends))
+        self._awaited_positions += [len(self._done_sends) + position for position in awaited_positions]
+        self._done_sends += sends
+
+    async def seq_of(self, event: Event, index: int) -> Any:
+        """See `AwaitingHost`."""
+        while index >= len(self.handled.call_seqs):
+            # The first of these commits sends the call. The second is not written, and returns once the sends are stored.
+            self.check_current(event)
+            if not await self.host.keep(self.handled, self._result()._replace(is_claim=True)):
+                self.is_over = True
+            self.check_current(event)
+            self._claimed_at = self.cursor
+        return self.handled.call_seqs[index]
+
+    async def outcome_of(self, call: OutgoingCall, seq: int) -> bytes:
+        """See `AwaitingHost`."""
+        return await self.host.outcome_of(self.handled, call, seq)
 
     async def check_newest(self, event: Event) -> None:
         """See `StepHost`."""
@@ -222,7 +315,7 @@ class HandlerCall:
 
     def record_steps(self, records: Mapping[str, bytes]) -> None:
         """See `StepHost`."""
-        self._check_room(len(self._done_state) + self.sends_bytes + len(pack((self._done_timers, records))))
+        self._check_room(len(self._done_state) + self.sends_bytes + self.timers.size_bytes + len(pack(records)), 0)
         self._steps = records
 
     async def keep(self, event: Event) -> None:
@@ -241,14 +334,16 @@ class HandlerCall:
             raise Superseded
 
     def _result(self, failure: Parked | None = None) -> CallResult:
-        sends = self.sends[: self._done_sends]
-        self.sends = self.sends[self._done_sends :]
-        self._done_sends = 0
+        sends, self._done_sends = self._done_sends, []
         results, self.results = self.results, {}
         results.pop(self.cursor + 1, None)  # The event may have failed after its method returned.
-        return CallResult(
-            self.cursor, self._done_state, self._done_timers, self._steps, self._effect.timer, sends, results, failure
-        )
+        timers = self.timers.finished()
+        result = CallResult(self.cursor, self._done_state, timers, self._steps, self._effect.timer, sends, results, failure)
+        if self._awaited is not None:
+            positions, self._awaited_positions = self._awaited_positions, []
+            self.sends_bytes = sum(len(session) + len(content) + 2 * SEND_OVERHEAD_BYTES for session, content in self.sends)
+            return result._replace(steps={**self._steps, RECORD_NAME: self._awaited.packed()}, awaited_positions={*positions})
+        return result._replace(forgets=True) if self._done_forgets else result
 
     def _events(self) -> Iterator[Event]:
         handled, commit, timer, runs, _, _ = self._effect
@@ -260,20 +355,22 @@ class HandlerCall:
             own, self.sender_id = sender == handled.sender, sender_id
             require(first_seq <= seq < first_seq + len(bodies), "a call's messages follow each other")
             for body in bodies[seq - first_seq :]:
+                if self.timers.is_used and seq > commit.cursor + 1 and self.timers.earliest_us < stored_at_us:
+                    return
                 fields = handled.session, seq, sender, body, own, "", stored_at_us
                 packed = headers[seq - first_seq] if headers else b""
                 yield EventWithHeaders.of(fields, packed) if packed else _new(Event, fields)
                 seq += 1
 
-    def _check_room(self, size_bytes: int) -> None:
+    def _check_room(self, size_bytes: int, sends: int) -> None:
         limits = self.limits
         if size_bytes > limits.commit_bytes_max:
             text = f"state, timers, steps, sends and results take {size_bytes:,} bytes"
             raise MessageTooLarge(
                 f"{text}, but a commit holds {limits.commit_bytes_max:,}: keep large things in a session, or elsewhere"
             )
-        if len(self.sends) > limits.commit_sends_max:
-            text = f"{len(self.sends):,} sends exceed the limit of {limits.commit_sends_max:,} per commit"
+        if sends > limits.commit_sends_max:
+            text = f"{sends:,} sends exceed the limit of {limits.commit_sends_max:,} per commit"
             raise MessageTooLarge(f"{text}: send the others from a timer")
 
 

@@ -1,6 +1,7 @@
 """A worker's side of the caps on concurrent calls. ``protocol.delivery.permits`` describes the table that grants the permits.
 
-1. Each call of an async method waits for its own permit, in order of arrival. When the call ends, the permit is returned.
+1. Each call of an async method waits for its own permit, in order of arrival. The permit is returned when the call ends,
+   and while the call only waits for other actors.
 2. A non-async method needs no permit. It waits only if an earlier call of the same actor is waiting for a permit.
 3. A running call continues even if the worker loses its connection to the table. After reconnecting, the worker reports that it
    holds the permit.
@@ -11,11 +12,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import OrderedDict
-from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import chain, islice, takewhile
-from typing import Final
+from typing import Final, NamedTuple
 
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.delivery.permits import Declaration
@@ -30,9 +31,6 @@ from trilogue.client.workers.effects import CallHandlerEffect
 
 PLAIN_EVENTS_MAX: Final = 256  # The most non-async method calls in one handler call, if the class has a concurrency cap.
 
-Permit = AbstractAsyncContextManager[None]
-"""Waits for a permit on entry, and returns it on exit."""
-
 
 @dataclass(slots=True, eq=False)
 class _CappedClass:
@@ -41,6 +39,19 @@ class _CappedClass:
     held: int = 0
     received: int = 0  # Permits granted on the current connection.
     waiting: OrderedDict[asyncio.Future[None], None] = field(default_factory=OrderedDict)
+
+
+class Permit(NamedTuple):
+    """Waits for a permit of one class, and returns it. As a context manager, it holds the permit during the block."""
+
+    acquire: Callable[[], Awaitable[None]]
+    release: Callable[[], None]
+
+    async def __aenter__(self) -> None:
+        await self.acquire()
+
+    async def __aexit__(self, *_: object) -> None:
+        self.release()
 
 
 class Permits:
@@ -73,7 +84,9 @@ class Permits:
     def for_body(self, handler: Handler, body: bytes) -> Permit | None:
         """Return the permit that the call with this body needs, if any."""
         capped = self._by_pattern.get(handler.pattern)
-        return self._permit(capped) if capped and handler.runner and handler.runner.may_wait(body) else None
+        if capped is None or handler.runner is None or not handler.runner.may_wait(body):
+            return None
+        return Permit(partial(self._acquire, capped), partial(self._release, capped))
 
     def for_effect(self, effect: CallHandlerEffect) -> tuple[CallHandlerEffect, Permit | None]:
         """Return the handler call to run, and the permit that it needs.
@@ -112,19 +125,22 @@ class Permits:
             declaration = Declaration(one.name, self._token, one.cap, one.held, len(one.waiting), one.received)
             connection.send([MessageType.PERMITS, *declaration])
 
-    @contextlib.asynccontextmanager
-    async def _permit(self, capped: _CappedClass) -> AsyncIterator[None]:
+    async def _acquire(self, capped: _CappedClass) -> None:
         granted: asyncio.Future[None] = self._loop.create_future()
         capped.waiting[granted] = None
         self._is_wanted.set()
         self._note_change(capped)
         try:
             await granted
-            yield
-        finally:
+        except BaseException:
             capped.waiting.pop(granted, None)
             capped.held -= granted.done() and not granted.cancelled()
             self._note_change(capped)
+            raise
+
+    def _release(self, capped: _CappedClass) -> None:
+        capped.held -= 1
+        self._note_change(capped)
 
     def _granted(self, name: str, permits: int) -> None:
         capped = self._by_name[name]

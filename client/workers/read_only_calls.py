@@ -15,6 +15,7 @@ from trilogue.client.calls.outcomes import describe_error
 from trilogue.client.durable.commits import GroupSessionNames, commit_of
 from trilogue.client.durable.partition_io import PartitionAccess, retry_forever
 from trilogue.client.handlers.group import Group, Handler
+from trilogue.client.handlers.resources import Resources
 from trilogue.client.workers.permits import Permits
 
 
@@ -32,6 +33,7 @@ class ReadOnlyServer:
         tasks: Tasks,
         cached_state: Callable[[str, int], bytes | None],
         permits: Permits,
+        resources: Resources,
     ) -> None:
         self._group = group
         self._names = names
@@ -39,6 +41,7 @@ class ReadOnlyServer:
         self._tasks = tasks
         self._cached_state = cached_state
         self._permits = permits
+        self._resources = resources
         self._slots = asyncio.Semaphore(access.limits.calls_at_once_max)
 
     def asked(self, connection: Connection, ticket: int, session: str, number: int, body: bytes) -> None:
@@ -60,7 +63,7 @@ class ReadOnlyServer:
         if state is None:
             [(_, commit)] = await retry_forever(partial(self._access.newest, [self._names.commits(session)]))
             state = b"" if commit is None else commit_of(commit).state
-        outcome = await handler.runner.read(session, state, body)
+        outcome = await handler.runner.read(session, state, body, self._resources)
         if len(outcome) > bytes_max:
             return _refusal(f"the result takes {len(outcome):,} bytes, but {bytes_max:,} are allowed: return it in parts")
         return outcome

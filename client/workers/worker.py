@@ -15,9 +15,8 @@ import asyncio
 import contextlib
 import inspect
 import logging
-import os
+import math
 import secrets
-import socket
 import threading
 from collections import deque
 from collections.abc import Awaitable, Callable
@@ -28,6 +27,7 @@ from itertools import chain
 from operator import itemgetter
 from typing import Any, Final, Generic, TypeVar
 
+from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.delivery.feeds import FeedOwnership, WorkerSlot
 from trilogue.actors.protocol.delivery.permits import HOST_PARTITION
 from trilogue.actors.protocol.errors import ClientClosed, HistoryTrimmed, TrilogueError, Unavailable
@@ -35,19 +35,23 @@ from trilogue.actors.protocol.format.records import unpack_items
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.invariants import violated
-from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.sequencing.conditional_writes import Written
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.tasks import Tasks, Timer
+from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.client.catalogue.publishing import check_class_names, publish_classes
 from trilogue.client.client import Client, parts_of
 from trilogue.client.durable.commits import WRITER, Claim, GroupSessionNames
-from trilogue.client.durable.parked_list import review_parked
+from trilogue.client.durable.forgetting import delete_past
+from trilogue.client.durable.parked_list import retry_parked, review_parked
 from trilogue.client.durable.partition_io import PartitionAccess, retry_forever
 from trilogue.client.handlers.group import Group
+from trilogue.client.handlers.resources import Resources, opened
+from trilogue.client.handlers.retries import is_expected, needs_newer_code
+from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SeqRange
-from trilogue.client.sync import new_loop
+from trilogue.client.workers.call_outcomes import CallOutcomes
 from trilogue.client.workers.call_tasks import Children, Isolation, RunningCalls, TaskWatcher, spawned
 from trilogue.client.workers.dispatcher import NEVER, Dispatcher
 from trilogue.client.workers.effects import (
@@ -57,6 +61,7 @@ from trilogue.client.workers.effects import (
     CheckCommitEffect,
     Claiming,
     DelayEffect,
+    DeletePastEffect,
     Effect,
     HandledSession,
     LoadAlarmsEffect,
@@ -86,7 +91,10 @@ _live_tokens: set[bytes] = set()  # The claim tokens of this process's running w
 class HandlerWorker:
     """One worker of a group, in the event loop of its open client."""
 
-    permits: Permits  # Set by `run`.
+    # These are set by `run`.
+    permits: Permits
+    outcomes: CallOutcomes
+    resources: Resources
 
     def __init__(self, group: Group, client: Client, slot: WorkerSlot) -> None:
         self.group = group
@@ -97,28 +105,67 @@ class HandlerWorker:
         self.token = secrets.token_bytes(8)
         self.isolation = Isolation()
         self.notices = Notices(group, slot.worker)
+        self.replaced_resources: Resources = {}  # The values that a test provides instead of setting them up.
         self._error: BaseException | None = None
+        self._has_noted_outage = False
 
     async def run(self, on_ready: Callable[[], object] = lambda: None) -> None:
         """Run until `stop` is called or an operator stops the group.
 
         Every message that is stored after `on_ready` is called will be handled.
         """
-        group = self.group
-        group.prepare()
-        await check_class_names(self.client, group)  # Check first, so that a refused worker creates no group.
-        await begin_group(self.client, group)
+        self.group.prepare()
+        async with contextlib.AsyncExitStack() as stack:
+            if await self.unless_stopped(self._start(stack)):
+                await self._work(on_ready)
+        if self._error is not None:
+            raise self._error
+
+    async def unless_stopped(self, work: Awaitable[object]) -> bool:
+        """Await `work` and return True, or interrupt it and return False if the worker is stopped first."""
+        # The work stays in this task, because a resource may have to be torn down by the task that set it up.
+        stopping = asyncio.ensure_future(self.stopped.wait())
+        is_over = False
+        try:
+            async with asyncio.timeout(None) as limit:
+                stopping.add_done_callback(lambda _: None if is_over else limit.reschedule(0))
+                await work
+        except TimeoutError:
+            if not limit.expired():
+                raise
+        finally:
+            is_over = True
+            stopping.cancel()
+        return not limit.expired()
+
+    async def _start(self, stack: contextlib.AsyncExitStack) -> None:
+        """Set up the resources, and create the group. During an outage, wait for the system."""
+        client, group = self.client, self.group
+        patiently = partial(retry_until, math.inf, failed=self.note_outage)
+        await patiently(partial(check_class_names, client, group))  # Check first, so that a refused worker creates no group.
+        self.resources = await stack.enter_async_context(opened(group.resources, self.replaced_resources))
+        await patiently(partial(begin_group, client, group))
         # Publish only after the group exists, because class names are freed only by removing their group.
-        await publish_classes(self.client, group)
-        for warning in await retention_warnings(self.client, group):
+        await patiently(partial(publish_classes, client, group))
+        for warning in await patiently(partial(retention_warnings, client, group)):
             logger.warning("%s", warning)
-        count = await parts_of(self.client).links.partitions()
+
+    def note_outage(self, problem: object) -> None:
+        """Log, once, that the worker cannot start yet."""
+        if not self._has_noted_outage:
+            self._has_noted_outage = True
+            logger.warning("%s: the worker waits for the system: %s", self.group.name, problem)
+
+    async def _work(self, on_ready: Callable[[], object]) -> None:
+        group, parts = self.group, parts_of(self.client)
+        count = await parts.links.partitions()
         names = [GroupSessionNames(group.name, number, count) for number in range(count)]
-        links = parts_of(self.client).links
+        links = parts.links
         self.permits = Permits(group, links.link(HOST_PARTITION), self.token, links.limits, self.tasks, self.notices.warn)
+        self.outcomes = self._new_outcomes(parts)
         partitions = [self._new_partition(one) for one in names]
         TaskWatcher.install(asyncio.get_running_loop())
-        self.tasks.spawn(self.notices.publish(PartitionAccess(parts_of(self.client), 0), names[0]), "trilogue-notices")
+        self.tasks.spawn(self.notices.publish(PartitionAccess(parts, 0), names[0]), "trilogue-notices")
         _live_tokens.add(self.token)
         try:
             on_ready()
@@ -132,13 +179,15 @@ class HandlerWorker:
             ending = asyncio.ensure_future(self.tasks.end(ClientClosed("the worker has stopped")))
             await asyncio.wait([ending], timeout=partitions[0].limits.settle_ms / 1000)  # a handler may ignore its cancellation
             self.permits.declare_changes()  # Return the permits now, or they stay taken until their heartbeat times out.
-        if self._error is not None:
-            raise self._error
 
     def stop(self, error: BaseException | None = None) -> None:
         """Make the `run` method return. If `error` is given, make `run` raise it instead."""
         self._error = self._error or error
         self.stopped.set()
+
+    def _new_outcomes(self, parts: ClientParts) -> CallOutcomes:
+        """The worker of `trilogue.testing` overrides this."""
+        return CallOutcomes(parts)
 
     def _new_partition(self, names: GroupSessionNames) -> _PartitionWorker:
         """Start the work on one partition. The worker of `trilogue.testing` overrides this."""
@@ -174,6 +223,8 @@ class _Batcher(Generic[T]):
 class _PartitionWorker:
     """A worker's I/O for one partition: it executes the dispatcher's effects, and is the `CallHost` of the handler calls."""
 
+    _dispatcher_class: Callable[..., Dispatcher] = Dispatcher
+
     def __init__(self, worker: HandlerWorker, names: GroupSessionNames) -> None:
         self._worker = worker
         self._names = names
@@ -181,7 +232,10 @@ class _PartitionWorker:
         self._access = PartitionAccess(parts_of(worker.client), names.partition)
         self.limits = limits = self._access.limits
         group = worker.group
-        self._dispatcher = Dispatcher(names, group.patterns, group.handler_of, limits, worker.slot.worker, worker.token)
+        self._dispatcher = self._dispatcher_class(
+            names, group.patterns, group.handler_of, limits, worker.slot.worker, worker.token
+        )
+        self.resources = worker.resources
         self._loop = asyncio.get_running_loop()
         self._context = copy_context()  # No call may inherit another call's context variables.
         self._context.run(spawned.set, self._plain_call_spawned)
@@ -198,7 +252,9 @@ class _PartitionWorker:
         self._loads = _Batcher(self._tasks, self._load, limits.records_sessions_max)
         self._reads = _Batcher(self._tasks, self._read, limits.records_sessions_max)
         self._trims = _Batcher(self._tasks, self._trim, limits.trims_at_once_max)
-        read_only = ReadOnlyServer(group, names, self._access, self._tasks, self._dispatcher.cached_state, worker.permits)
+        read_only = ReadOnlyServer(
+            group, names, self._access, self._tasks, self._dispatcher.cached_state, worker.permits, worker.resources
+        )
         self._access.links.link(names.partition).on_asked = read_only.asked
         self._tasks.spawn(self._follow(), f"trilogue-feed-{names.partition}")
 
@@ -265,7 +321,10 @@ class _PartitionWorker:
 
     async def _own(self, backlog_upto: int) -> None:
         await recover(self._access, self._names, self._dispatcher, backlog_upto, self._counted)
-        await asyncio.sleep(REVIEW_FIRST_S)
+        # This worker may have newer code. Look twice, because the former worker may still be parking a session.
+        for delay_s in (0, REVIEW_FIRST_S):
+            await asyncio.sleep(delay_s)
+            await retry_forever(partial(retry_parked, self._access, self._names, needs_newer_code))
         while True:
             with contextlib.suppress(TrilogueError):  # The next loop iteration tries again.
                 await review_parked(self._access, self._names)
@@ -353,10 +412,16 @@ class _PartitionWorker:
         except Exception as error:
             self._worker.stop(error)
 
-    async def _do_async(self, effect: DelayEffect | LoadCheckpointEffect | LoadAlarmsEffect) -> None:
+    async def _do_async(self, effect: DelayEffect | DeletePastEffect | LoadCheckpointEffect | LoadAlarmsEffect) -> None:
         if isinstance(effect, DelayEffect):
             await asyncio.sleep(effect.ms / 1000)
             self._now().delay_ended(effect.handled)
+        elif isinstance(effect, DeletePastEffect):
+            handled, cursor, number = effect
+            await retry_forever(
+                partial(delete_past, parts_of(self._worker.client), self._names, handled.session, cursor, number)
+            )
+            self._now().past_deleted(handled)
         elif isinstance(effect, LoadCheckpointEffect):
             [newest] = await retry_forever(partial(self._access.newest, [effect.session]))
             self._now().checkpoint_loaded(effect, *newest)
@@ -445,14 +510,12 @@ class _PartitionWorker:
             children.check_soon()
 
     def _report(self, dispatcher: Dispatcher, handled: HandledSession, result: CallResult | None) -> None:
-        if (
-            result is not None
-            and (failure := result.failure) is not None
-            and handled.commit is not None
-            and result.error is None
-        ):
+        if result is not None and (failure := result.failure) is not None and handled.commit is not None:
             what = f"timer {failure.timer!r}" if failure.timer else f"message {failure.seq}"
-            logger.warning("%s has failed at %s (see `trilogue handlers status`): %s", handled.sender, what, failure.reason)
+            if result.error is None:
+                logger.warning("%s has failed at %s (see `trilogue handlers status`): %s", handled.sender, what, failure.reason)
+            elif not is_expected(result.error):
+                logger.warning("%s has failed at %s, whose caller gets the error: %s", handled.sender, what, failure.reason)
         dispatcher.call_reported(handled, result)
 
     def warn(self, key: str, text: str) -> None:
@@ -465,8 +528,13 @@ class _PartitionWorker:
         return (await retry_forever(partial(self._access.heads, [handled.name])))[handled.name] <= handled.number
 
     async def work(self, session: str, step: str, function: Callable[[], Any]) -> Any:
-        result = function() if inspect.iscoroutinefunction(function) else await self._in_thread(function)
-        return await result if inspect.isawaitable(result) else result
+        async with self._calls.waiting(self._dispatcher.busy.get(session), is_step=True):
+            result = function() if inspect.iscoroutinefunction(function) else await self._in_thread(function)
+            return await result if inspect.isawaitable(result) else result
+
+    async def outcome_of(self, handled: HandledSession, call: OutgoingCall, seq: int) -> bytes:
+        async with self._calls.waiting(handled, is_step=False):
+            return await self._worker.outcomes.outcome_of(call, seq)
 
     async def _in_thread(self, function: Callable[[], Any]) -> Any:
         """Run `function` in a daemon thread.
@@ -498,68 +566,3 @@ class _PartitionWorker:
 
     async def history(self, session: str, after: int, upto: int) -> list[Message]:
         return await retry_forever(partial(self._access.history.left, session, after, upto))
-
-
-class WorkerThread:
-    """A worker with its own client and thread.
-
-    The future `ready` resolves when the worker has started, and `ended` when it has exited. Both futures also report errors.
-    """
-
-    def __init__(self, group: Group, client: Client, place: int = 0, places: int = 1) -> None:
-        """Start the thread, which opens `client`."""
-        self.ready: Future[None] = Future()
-        self.ended: Future[None] = Future()
-        self._loop = new_loop()
-        self.cluster: str | None = None  # The system's id, once the worker is ready.
-        slot = WorkerSlot(group.name, f"{socket.gethostname()}:{os.getpid()}", place, places)
-        self._worker = HandlerWorker(group, client, slot)
-        threading.Thread(target=self._run, name="trilogue-worker", daemon=True).start()
-
-    def stop(self) -> None:
-        """Ask the worker to stop after its pending commits, and return immediately."""
-        with contextlib.suppress(RuntimeError):  # The loop is already closed.
-            self._loop.call_soon_threadsafe(self._worker.stop)
-
-    def retire(self, timeout_s: float) -> None:
-        """Stop the worker, and wait until it starts no more calls. Running calls finish in the background."""
-        retired = threading.Event()
-        self.ended.add_done_callback(lambda _: retired.set())
-
-        def stop() -> None:
-            self._worker.stop()
-            self._loop.call_later(DEFAULT_LIMITS.wait_look_ms / 1000, retired.set)
-
-        with contextlib.suppress(RuntimeError):  # The loop is already closed.
-            self._loop.call_soon_threadsafe(stop)
-            retired.wait(timeout_s)
-
-    def wait(self) -> None:
-        """Wait until the worker has stopped, and raise its error if it failed."""
-        self.ended.result()
-
-    def _run(self) -> None:
-        work = self._loop.create_task(self._work())
-        try:
-            with contextlib.closing(self._loop):
-                while not work.done():
-                    # asyncio stops the loop if a task raises one of these exceptions. The handler that awaits the task gets the
-                    # exception too, so just resume the loop.
-                    with contextlib.suppress(SystemExit, KeyboardInterrupt):
-                        self._loop.run_until_complete(work)
-        except BaseException as error:
-            if not self.ready.done():
-                self.ready.set_exception(error)
-            else:
-                logger.exception("a worker of %s has failed", self._worker.group.name)
-            self.ended.set_exception(error)
-        else:
-            self.ended.set_result(None)
-
-    async def _work(self) -> None:
-        async with self._worker.client:
-            await self._worker.run(self._on_ready)
-
-    def _on_ready(self) -> None:
-        self.cluster = parts_of(self._worker.client).links.routes.cluster
-        self.ready.set_result(None)

@@ -46,7 +46,8 @@ def run_group(
 ) -> None:
     system = locate(address, data)
     system.trust.need_all_rights("run handlers")
-    run(check_system_responds(system))
+    if workers:  # A worker in this process waits for the system instead.
+        run(check_system_responds(system))
     sys.path.insert(0, os.getcwd())
     if workers > 0:
         join_system(system)  # Connect to the system's Ray cluster before the user's module can import Ray.
@@ -54,7 +55,7 @@ def run_group(
     logging.getLogger("trilogue.client.handlers").addHandler(logging.StreamHandler())
     with (
         reporting_interruption(f"running {group.name}", "its workers have stopped"),
-        start_workers(group, system, workers, {}) as running,
+        start_workers(group, system, workers, {}, waits=True) as running,
     ):
         where = f"in {counted(workers, 'Ray actor')}" if workers else "in this process"
         typer.echo(f"{group.name} handles {', '.join(group.patterns)} {where}; Ctrl-C stops it")

@@ -12,7 +12,7 @@ from trilogue.bench.load.counters import Counters
 from trilogue.bench.load.driver import LoadTarget
 from trilogue.bench.load.subprocesses import Parent
 from trilogue.client.handlers.actor_classes import read_only
-from trilogue.client.workers.worker import WorkerThread
+from trilogue.client.workers.worker_thread import WorkerThread
 from trilogue.cluster.app import App
 
 app = App("bench-calls")

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import random
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from contextvars import ContextVar
@@ -27,6 +28,7 @@ import msgpack
 
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
 from trilogue.client.durable.commits import pack, unpack
+from trilogue.client.handlers.retries import RetryPolicy, attempts_allowed_by
 from trilogue.client.handlers.steps.inputs import Input, Inputs, are_same
 from trilogue.client.values.value_format import SEALED, BadValue, Memory, join, pack_mark, split, unpack_mark
 
@@ -102,14 +104,27 @@ class StepLog:
         self._mistake: UsageError | None = None
 
     def run(
-        self, name: str, function: Callable[..., Any], arguments: tuple[Any, ...], options: Mapping[str, Any]
+        self,
+        name: str,
+        function: Callable[..., Any],
+        arguments: tuple[Any, ...],
+        options: Mapping[str, Any],
+        retry: RetryPolicy | None = None,
     ) -> Awaitable[Any]:
         """Implement `Context.once`."""
         work = partial(function, *arguments, **options)
         inputs = self._inputs.observe(work)
         seen = [one for one in self._unrecorded if one.was_seen()]
         is_repeat = all(one.name == name and are_same(one.inputs, inputs) for one in seen)
-        return self._run(name, work, inputs, [] if is_repeat else seen)
+        attempt = partial(self._host.work, name, work)
+        return self._run(
+            name, attempt if retry is None else partial(_retried, attempt, retry), inputs, [] if is_repeat else seen
+        )
+
+    def record_caught(self) -> None:
+        """Record the failures that the handler has caught, because it begins work other than a step (rule 3)."""
+        self.finish()
+        self._record_failures([one for one in self._unrecorded if one.was_seen()])
 
     def finish(self) -> None:
         """If the handler misused a step, raise the resulting `UsageError` again, because the handler may have caught it."""
@@ -156,7 +171,7 @@ class StepLog:
     async def _work(self, name: str, use: _Use, work: Callable[[], Any]) -> Any:
         outside = in_step.set(True)
         try:
-            return await self._host.work(name, work)
+            return await work()
         except Exception as error:
             from trilogue.client.handlers.steps.failures import describe
 
@@ -257,6 +272,20 @@ class StepLog:
     def _fail(self, text: str) -> UsageError:
         self._mistake = UsageError(text)
         return self._mistake
+
+
+async def _retried(attempt: Callable[[], Awaitable[Any]], policy: RetryPolicy) -> Any:
+    """Run a step under its own policy, and raise the error of its last attempt."""
+    failures = 0
+    while True:
+        try:
+            async with asyncio.timeout(policy.timeout_s):
+                return await attempt()
+        except Exception as error:
+            failures += 1
+            if any(most is not None and failures >= most for most in (policy.attempts, attempts_allowed_by(error))):
+                raise
+        await asyncio.sleep(policy.delay_s(failures, random.random()))
 
 
 @cache

@@ -8,13 +8,14 @@ from trilogue.actors.protocol.delivery.result_waiters import ResultWaiters
 from trilogue.actors.session.call_results import CallResults
 from trilogue.client.durable.commits import HandlerCommit
 from trilogue.client.handlers.method_runner import ActorRunner
+from trilogue.client.workers import dispatcher
 from trilogue.client.workers.dispatcher import Dispatcher
 from trilogue.client.workers.handler_call import HandlerCall
 
 BUGS = {
     # the worker
-    "a commit omits the new results": Bug(0, Dispatcher, "_take_result", "(last, results,", "(last, {},"),
-    "a commit without new results drops the old ones": Bug(1, Dispatcher, "_take_result", "results or last.archive", "results"),
+    "a commit omits the new results": Bug(0, dispatcher, "_commit_after", "(last, result.results,", "(last, {},"),
+    "a commit without new results drops the old ones": Bug(1, dispatcher, "_commit_after", "result.results or last.archive", "result.results"),
     "results are dropped before they are archived": Bug(0, HandlerCommit, "with_results", "if not is_archived:", "if False:"),
     "archived results reuse a number": Bug(2, HandlerCommit, "with_results", "n + is_due", "1"),
     "a loaded commit is not archived": Bug(
@@ -25,15 +26,15 @@ BUGS = {
         16, HandlerCall, "_result", "results.pop(self.cursor + 1, None)", "pass",
     ),
     "a failed call keeps its state": Bug(
-        1, HandlerCall, "run", "self.outcome = self.end(",
-        "self._done_state = pack({'entries': [*map(str, context.state.entries)]}); self.outcome = self.end(",
+        1, HandlerCall, "run", "failed = self.end(",
+        "self._done_state = pack({'entries': [*map(str, context.state.entries)]}); failed = self.end(",
     ),
-    "a failed call keeps its schedules": Bug(2, HandlerCall, "_result", "self._done_timers", "self.timers"),
+    "a failed call keeps its schedules": Bug(2, HandlerCall, "_result", "timers = self.timers.finished()", "self.timers.finish_event(); timers = self.timers.finished()"),
     "an error is not a result": Bug(1, Dispatcher, "_give_up", "results | answer.results", "results"),
     "an error drops the results before it": Bug(15, Dispatcher, "_give_up", "results | answer.results", "answer.results"),
     "an error is not sent to on_error": Bug(2, Dispatcher, "_give_up", "[*sends, *answer.sends]", "sends"),
     "a result is not sent to reply_to": Bug(3, ActorRunner, "_finish", "running.sender_id).reply_to", "'').reply_to"),
-    "an actor's own schedule is lost": Bug(2, ActorRunner, "schedule_own", "running.timers = ", ""),
+    "an actor's own schedule is lost": Bug(2, ActorRunner, "schedule_own", "scheduled_calls.apply(", "(lambda *_: None)("),
     # the SessionActor
     "a repeated call gets no lookup": Bug(10, ResultWaiters, "acked", "if duplicate:", "if False:"),
     "a late waiter gets no second lookup": Bug(15, ResultWaiters, "_resolve", "None and is_late", "None and False"),

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import sys
 import textwrap
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -33,7 +32,13 @@ class Bug(NamedTuple):
 BUGS = {
     "a conflict counts as success": Bug(18, Dispatcher, "written", "not outcome.code and ", ""),
     "a duplicate counts as success": Bug(13, Dispatcher, "written", " and not outcome.duplicate", ""),
-    "a conflict retries with the next number": Bug(0, Dispatcher, "written", "handled.commit = None", "handled.number += 1"),
+    "a conflict retries with the next number": Bug(
+        0,
+        Dispatcher,
+        "written",
+        "self._supersede(handled, write)",
+        "handled.number += 1; write.waiter and self.effects.append(ResumeCallEffect(write.waiter, False))",
+    ),
     "the newest commit is trimmed": Bug(
         0, Dispatcher, "written", "write.first_n))\n    if handled is None", "write.first_n + 1))\n    if handled is None"
     ),
@@ -76,19 +81,23 @@ BUGS = {
         "self._take_alarms(run)",
         "self._take_alarms(run); self.effects.append(TrimSessionEffect(run.session, run.first_seq + 1))",
     ),
-    "a timer is kept after it fires": Bug(2, HandlerCall, "run", "self.drop_timer(self._effect.timer)", "pass"),
+    "a timer is kept after it fires": Bug(2, HandlerCall, "run", "self.timers.drop(self._effect.timer)", "pass"),
     "a timer comes before a message with steps": Bug(
-        2413, Dispatcher, "_begin_next", "commit.steps or (claim is not None and commit.steps_timer)", "False"
+        2413, Dispatcher, "_next_events", "commit.steps or (commit.claim is not None and commit.steps_timer)", "False"
     ),
     "a step is not stored": Bug(77, HandlerCall, "keep", "not await self.host.keep(self.handled, self._result())", "False"),
-    "sends of a failed event leave": Bug(1, HandlerCall, "_result", "self.sends[: self._done_sends]", "self.sends"),
+    "sends of a failed event leave": Bug(
+        1, HandlerCall, "_result", "= self._done_sends, []", "= self._done_sends + self.sends, []"
+    ),
     "the feed forgets what it has dropped": Bug(25, Feeds, "_above", "max(one.came_at, self._dropped)", "one.came_at"),
     "a claim is ignored": Bug(44, Dispatcher, "_begin_next", "claim.token != self._token", "False"),
     "a step begins without a claim": Bug(44, HandlerCall, "check_newest", "if self.can_claim:", "if False:"),
-    "a stored step ends the claim": Bug(44, Dispatcher, "_take_result", "claim=claim)", "claim=claim if is_claim else None)"),
+    "a stored step ends the claim": Bug(
+        44, Dispatcher, "_take_result", "claim=claim)", "claim=claim if result.is_claim else None)"
+    ),
     "a claim never expires": Bug(13, Dispatcher, "checked", "handled.expired_claim = handled.number", "pass"),
-    "a changed commit is not loaded": Bug(10, Dispatcher, "checked", "handled.commit = None", "pass"),
-    "deaths are not counted": Bug(77, Dispatcher, "_take_result", "_deaths(handled, last) if is_claim else 0", "0"),
+    "a changed commit is not loaded": Bug(10, Dispatcher, "checked", "self._supersede(handled)", "pass"),
+    "deaths are not counted": Bug(77, Dispatcher, "_take_result", "_deaths(handled, last) if result.is_claim else 0", "0"),
     "suspect messages share a call": Bug(293, Dispatcher, "_guarded", "1 if is_suspect else ", ""),
     "a careful worker does not claim": Bug(13, Dispatcher, "_guarded", "is_suspect and not self.is_careful", "is_suspect"),
     "a hung call is not cancelled": Bug(
@@ -114,7 +123,7 @@ def planted(bug: Bug) -> Iterator[None]:
         text = text.replace(before, after)
     made: dict[str, Any] = {}
     code = compile(text, "<planted>", "exec")
-    exec(code, vars(sys.modules[bug.owner.__module__]), made)
+    exec(code, right.__globals__, made)
     setattr(bug.owner, bug.function, made[bug.function])
     try:
         yield

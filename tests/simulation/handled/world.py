@@ -239,6 +239,7 @@ class Shell:
         name = worker.seat.worker
         self.dispatcher = Dispatcher(self._names, group.patterns, group.handler_of, self.limits, name, name.encode())
         self.dispatcher.is_careful = worker.is_careful
+        self.resources: dict[Any, Any] = {}
         self.calls: dict[rules.HandledSession, HandlerCall] = {}
         self._room = Answer()
         self._world.spawn(self._follow(), worker)

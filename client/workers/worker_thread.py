@@ -1,0 +1,96 @@
+"""Runs a worker in a thread of its own, with its own client and event loop."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import socket
+import threading
+from concurrent.futures import Future
+from typing import Final
+
+from trilogue.actors.protocol.delivery.feeds import WorkerSlot
+from trilogue.actors.protocol.errors import ClientClosed
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.client.client import Client, parts_of
+from trilogue.client.handlers.group import Group
+from trilogue.client.sync import new_loop
+from trilogue.client.workers.worker import HandlerWorker
+
+logger = logging.getLogger("trilogue.client.handlers.worker")  # Programs configure the handlers' loggers by name.
+
+OUTAGE_NOTICE_S: Final = 5.0
+
+
+class WorkerThread:
+    """A worker with its own client and thread.
+
+    The future `ready` resolves when the worker has started, and `ended` when it has exited. Both futures also report errors.
+    """
+
+    def __init__(self, group: Group, client: Client, place: int = 0, places: int = 1) -> None:
+        """Start the thread, which opens `client`."""
+        self.ready: Future[None] = Future()
+        self.ended: Future[None] = Future()
+        self._loop = new_loop()
+        self.cluster: str | None = None  # The system's id, once the worker is ready.
+        slot = WorkerSlot(group.name, f"{socket.gethostname()}:{os.getpid()}", place, places)
+        self._worker = HandlerWorker(group, client, slot)
+        threading.Thread(target=self._run, name="trilogue-worker", daemon=True).start()
+
+    def stop(self) -> None:
+        """Ask the worker to stop after its pending commits, and return immediately."""
+        with contextlib.suppress(RuntimeError):  # The loop is already closed.
+            self._loop.call_soon_threadsafe(self._worker.stop)
+
+    def retire(self, timeout_s: float) -> None:
+        """Stop the worker, and wait until it starts no more calls. Running calls finish in the background."""
+        retired = threading.Event()
+        self.ended.add_done_callback(lambda _: retired.set())
+
+        def stop() -> None:
+            self._worker.stop()
+            self._loop.call_later(DEFAULT_LIMITS.wait_look_ms / 1000, retired.set)
+
+        with contextlib.suppress(RuntimeError):  # The loop is already closed.
+            self._loop.call_soon_threadsafe(stop)
+            retired.wait(timeout_s)
+
+    def wait(self) -> None:
+        """Wait until the worker has stopped, and raise its error if it failed."""
+        self.ended.result()
+
+    def _run(self) -> None:
+        work = self._loop.create_task(self._work())
+        try:
+            with contextlib.closing(self._loop):
+                while not work.done():
+                    # asyncio stops the loop if a task raises one of these exceptions. The handler that awaits the task gets the
+                    # exception too, so just resume the loop.
+                    with contextlib.suppress(SystemExit, KeyboardInterrupt):
+                        self._loop.run_until_complete(work)
+        except BaseException as error:
+            if not self.ready.done():
+                self.ready.set_exception(error)
+            else:
+                logger.exception("a worker of %s has failed", self._worker.group.name)
+            self.ended.set_exception(error)
+        else:
+            if not self.ready.done():
+                self.ready.set_exception(ClientClosed("the worker was stopped before it had started"))
+            self.ended.set_result(None)
+
+    async def _work(self) -> None:
+        worker = self._worker
+        notice = self._loop.call_later(OUTAGE_NOTICE_S, worker.note_outage, "it does not respond; see `trilogue status`")
+        is_open = await worker.unless_stopped(worker.client.open())
+        notice.cancel()
+        if is_open:
+            async with contextlib.AsyncExitStack() as stack:
+                stack.push_async_exit(worker.client)
+                await worker.run(self._on_ready)
+
+    def _on_ready(self) -> None:
+        self.cluster = parts_of(self._worker.client).links.routes.cluster
+        self.ready.set_result(None)

@@ -8,6 +8,7 @@ from typing import Any, Final, NamedTuple
 from zoneinfo import ZoneInfo
 
 from trilogue.actors.protocol.errors import InvalidRange, UsageError
+from trilogue.client.calls.cron_times import mistake_in, next_time_s
 
 DELAY_S_MAX: Final = 100 * 365 * 86_400
 INTERVAL_S_MIN: Final = 0.01
@@ -56,13 +57,8 @@ class Schedule(NamedTuple):
         now_us = max(now_us, due_us)
         if not self.cron:
             return due_us + self.every_us * ((now_us - due_us) // self.every_us + 1)
-        from cronsim import CronSim
-
-        for time in CronSim(self.cron, (_EPOCH + now_us * _MICROSECOND).astimezone(_zone(self.timezone))):
-            # When daylight saving time ends, cronsim may first yield a time in the past.
-            if (time_us := (time - _EPOCH) // _MICROSECOND) > now_us:
-                return time_us
-        return None
+        time_s = next_time_s(self.cron, _zone(self.timezone), now_us // 1_000_000)
+        return None if time_s is None else 1_000_000 * time_s
 
 
 def new_schedule(
@@ -134,10 +130,6 @@ def _zone(name: str) -> Any:
 
 
 def _check_cron(cron: object, timezone: str) -> None:
-    from cronsim import CronSim, CronSimError
-
-    try:
-        next(CronSim(cron if isinstance(cron, str) else "", _EPOCH.astimezone(_zone(timezone))))
-    except (CronSimError, StopIteration) as error:
-        why = str(error) or "it matches no time"
-        raise UsageError(f"cron={cron!r} is invalid ({why}): pass an expression such as '0 9 * * MON-FRI'") from None
+    _zone(timezone)
+    if (why := mistake_in(cron if isinstance(cron, str) else "")) is not None:
+        raise UsageError(f"cron={cron!r} is invalid ({why}): pass an expression such as '0 9 * * MON-FRI'")

@@ -5,11 +5,13 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
+from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Any, TypeVar, cast
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.testing.crashes import CrashPoint
+from trilogue.testing.failures import HandlerFailed, NotSettled
 from trilogue.testing.system import TestSystem
 
 Test = TypeVar("Test", bound=Callable[..., Any])
@@ -20,7 +22,7 @@ def at_every_crash_point(test: Test) -> Test:
 
     The first run has no crash, and records each point at which a worker could crash. Each further run gets a new system, whose
     worker crashes at one of those points. The test's other arguments are the same in all runs. If a run fails, its exception
-    gets a note that names the crash point.
+    gets a note that names the crash point. If a planned crash does not happen, the test fails with an `AssertionError`.
     """
 
     @functools.wraps(test)
@@ -54,23 +56,67 @@ class _Exploration:
             raise UsageError("@at_every_crash_point needs a test with one TestSystem argument, such as trilogue_system")
         self._first = systems.pop()
         self._apps = [*self._first._apps.values()]  # A fixture may already have started these apps.
+        self._first_passed = 0  # How many points the first system had passed when the first run ended.
+        self._sessions: set[str] = set()  # The sessions of the first run's points.
 
     def points(self) -> Iterator[CrashPoint | None]:
         """Yield None for the first run, and then each crash point that the first run passed."""
+        passed = self._first._plan.passed
+        before = len(passed)
         yield None
-        if not (passed := [*self._first._plan.passed]):
+        self._first_passed = len(passed)
+        points = _renumbered(passed[before:])
+        if not points:
             raise UsageError("the test has passed no crash point: start an app, and send it a message")
-        yield from passed
+        self._sessions = {point.session for point in points}
+        yield from points
 
     @contextlib.contextmanager
     def run(self, point: CrashPoint | None) -> Iterator[tuple[TestSystem, Callable[[], Any]]]:
         """Yield a system that crashes at `point`, and the test with that system as its argument."""
+        system = self._first if point is None else self._first._twin(self._apps)
         try:
-            with contextlib.nullcontext(self._first) if point is None else self._first._twin(self._apps) as system:
-                system._plan.is_exploring, system._plan.target = True, point
+            with contextlib.nullcontext() if point is None else system:
+                system._plan.is_exploring = True
+                system._plan.target = point
                 arguments = [system if value is self._first else value for value in self._arguments]
                 options = {name: system if value is self._first else value for name, value in self._options.items()}
                 yield system, functools.partial(self._test, *arguments, **options)
         except BaseException as error:
-            error.add_note(f"This run crashed the worker {point}." if point else "This run had no injected crash.")
+            if point is None:
+                error.add_note("This run had no injected crash.")
+            elif point in system.crashes:
+                error.add_note(f"This run crashed the worker {point}.")
+            elif isinstance(error, Exception):
+                error.add_note(f"This run failed before its planned crash {point}. {self._probable_cause(point, system)}")
             raise
+        if point is not None and point not in system.crashes:
+            raise AssertionError(f"the planned crash {point} did not happen. {self._probable_cause(point, system)}")
+
+    def _probable_cause(self, point: CrashPoint, system: TestSystem) -> str:
+        """Explain why a run has not reached a point that the first run passed."""
+        with contextlib.suppress(HandlerFailed, NotSettled, UsageError):
+            self._first.settle()
+        if len(self._first._plan.passed) > self._first_passed:
+            return (
+                "The test has used the first system again, probably through a reference or a client from a fixture. Each run "
+                "gets a new system: create references and clients inside the test, from its TestSystem argument."
+            )
+        sessions = {one.session for one in system._plan.passed}
+        if point.session not in sessions and (others := sessions - self._sessions):
+            return f"This run has handled session {min(others)!r}, which the first run has not: use the same ids in every run."
+        return (
+            "Every run must do the same work in a new, empty system: reset shared fakes, make the calls and create the "
+            "references inside the test instead of a fixture, and avoid random choices."
+        )
+
+
+def _renumbered(points: list[CrashPoint]) -> list[CrashPoint]:
+    """Number the points as a new system will, which has not passed the points of a fixture's calls."""
+    counts: Counter[CrashPoint] = Counter()
+    renumbered = []
+    for point in points:
+        place = point._replace(nth=0)
+        counts[place] += 1
+        renumbered.append(point._replace(nth=counts[place]))
+    return renumbered

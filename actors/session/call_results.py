@@ -19,7 +19,9 @@ from trilogue.actors.protocol.format.handler_sessions import (
     COMMITS,
     RESULTS,
     Results,
+    archive_identity_in,
     archived_results,
+    identity_of,
     name_in_partition,
     plain_name,
     results_in_commit,
@@ -108,11 +110,13 @@ class CallResults:
             if max(seqs) > await self._head(session):  # Only the current writer can know that a call does not exist.
                 await self._partition.log.confirm_epoch()
                 await self._partition.load([session], lambda heads: self._answer_absent(lookup, heads[0]))
-            cursor, newest = await self._newest_commit(commits)
+            commit = await self._newest_commit(commits)
+            cursor, newest = results_in_commit(commit)
+            identity = archive_identity_in(commit)
             older: Results = {}
             for seq in sorted(seq for seq in seqs if seq <= cursor):
-                if seq < min(newest, default=cursor + 1) and seq > max(older, default=0):
-                    older = await self._archived(archive, seq)
+                if identity and max(older, default=0) < seq < min(newest, default=cursor + 1):
+                    older = await self._archived(archive, seq, identity)
                 self.waiters.found(lookup, [seq])
                 connection.send([RETURNED, [(session, seq, newest.get(seq) or older.get(seq))]])
                 await connection.drained()
@@ -129,38 +133,40 @@ class CallResults:
     async def _head(self, session: str) -> int:
         return await self._partition.load([session], lambda heads: heads[0])
 
-    async def _body(self, session: str, seq: int) -> bytes | int:
-        """Return the body of a message, or the session's first available seq if the message was trimmed."""
+    async def _message(self, session: str, seq: int) -> Run | int:
+        """Return a run with only this message, or the session's first available seq if the message was trimmed."""
         page = await self._partition.page(session, seq - 1, 1, 1)
         if isinstance(page, int):
             return page
         if not page:
             raise Unavailable(f"a store did not return message {seq} of session {session!r}")
         run = run_of(page[0])
-        return run.bodies[seq - run.first_seq]
+        return run._replace(bodies=[run.bodies[seq - run.first_seq]])
 
-    async def _newest_commit(self, commits: str) -> tuple[int, Results]:
+    async def _newest_commit(self, commits: str) -> bytes:
+        """Return the body of the newest commit, which is empty if there is none."""
         tried = 0
         while (head := await self._head(commits)) > tried:  # Retry if a worker replaces and trims the commit being read.
-            if isinstance(body := await self._body(commits, head), bytes):
-                return results_in_commit(body)
+            if not isinstance(run := await self._message(commits, head), int):
+                return run.bodies[0]
             tried = head
-        return 0, {}
+        return b""
 
-    async def _archived(self, archive: str, seq: int) -> Results:
+    async def _archived(self, archive: str, seq: int, identity: int) -> Results:
         """Search the archive of older results for the first entry that has the result of call `seq` or of a later call.
 
-        The newest entry is tried first, because most lookups need it.
+        The newest entry is tried first, because most lookups need it. Entries with a lower `identity` were left by a removed
+        group. They precede all others, and are ignored.
         """
         low = 1
         high = await self._head(archive)
         found: Results = {}
         at = high
         while low <= high:
-            body = await self._body(archive, at)
-            if isinstance(body, int):
-                low = max(body, at + 1)
-            elif max(results := archived_results(body), default=0) < seq:
+            run = await self._message(archive, at)
+            if isinstance(run, int):
+                low = max(run, at + 1)
+            elif identity_of(run.sender_id) < identity or max(results := archived_results(run.bodies[0]), default=0) < seq:
                 low = at + 1
             elif min(results) <= seq:
                 return results

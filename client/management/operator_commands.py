@@ -26,6 +26,7 @@ from trilogue.client.durable.commits import (
 from trilogue.client.durable.parked_list import review_parked
 from trilogue.client.durable.partition_io import PartitionAccess, all_partitions, partition_for, workers_of
 from trilogue.client.durable.states import StateCodec
+from trilogue.client.durable.trimming import trim_all
 from trilogue.client.handlers.group import Group
 from trilogue.client.management.group_status import unfinished
 
@@ -47,37 +48,21 @@ async def groups(client: Client) -> list[str]:
 
 
 async def remove(client: Client, group: str) -> int:
-    """Delete the group's states and timers, and return the number of sessions. Raises `UsageError` if it has workers."""
+    """Delete the group's states, results and timers, and count its sessions. Raises `UsageError` if it has workers."""
     partitions, removed = await all_partitions(parts_of(client), group), 0
     if any(await asyncio.gather(*(workers_of(*one) for one in partitions))):
         raise UsageError(f"{group} has workers: `trilogue handlers stop {group}` first")
     await free_class_names(client, group)
     for access, names in reversed(partitions):  # Partition 0 goes last, so that `groups` lists the group until the end.
-        removed += await _trim_all(access, names.all_commits)
-        await _trim_all(access, names.all_alarms)
+        removed += await trim_all(access, names.all_commits)
+        await trim_all(access, names.all_results)
+        await trim_all(access, names.all_alarms)
         heads = await access.heads([names.checkpoints, names.parked, names.takeovers, names.workers])
         if not await access.write_next(names.checkpoints, heads[names.checkpoints] + 1, REMOVED):
             raise UsageError(f"a worker of {group} has started meanwhile: stop it, and remove the group again")
         for session, head in heads.items():
             await access.history.trim(session, head + 1)
     return removed
-
-
-async def _trim_all(access: PartitionAccess, prefix: str) -> int:
-    count, trims = 0, list[tuple[str, int]]()
-
-    async def trim() -> None:
-        await asyncio.gather(*(access.history.trim(*one) for one in trims))
-        trims.clear()
-
-    async for session, first_seq, last_seq in access.named(prefix):
-        if first_seq <= last_seq:
-            count += 1
-            trims.append((session, last_seq + 1))
-        if len(trims) == access.limits.trims_at_once_max:
-            await trim()
-    await trim()
-    return count
 
 
 # ---------------------------------------------------------------------- one session

@@ -18,6 +18,7 @@ from trilogue.client.durable.commits import (
     pack,
 )
 from trilogue.client.durable.partition_io import PartitionAccess, all_partitions
+from trilogue.client.durable.trimming import trim_all
 from trilogue.client.handlers.group import Group
 
 
@@ -26,12 +27,23 @@ async def begin_group(client: Client, group: Group) -> None:
 
     async def begin(access: PartitionAccess, names: GroupSessionNames) -> None:
         [(number, body)] = await access.newest([names.checkpoints])
+        if body == REMOVED:
+            await _trim_removed_results(access, names, number)
         if not number or body == REMOVED:
             frame = await access.committed() if group.begins_now else 0
             first = Checkpoint(frame, wall_us() // SPAN_US, {}, group.patterns, frame)
             await access.write_next(names.checkpoints, number + 1, pack(first))
 
     await asyncio.gather(*(begin(*one) for one in await all_partitions(parts_of(client), group.name)))
+
+
+async def _trim_removed_results(access: PartitionAccess, names: GroupSessionNames, removal: int) -> None:
+    """Delete the archived results that an earlier release kept when it removed the group with checkpoint number `removal`."""
+
+    async def is_still_removed() -> bool:  # Otherwise another worker has started, and may have archived new results.
+        return (await access.heads([names.checkpoints]))[names.checkpoints] == removal
+
+    await trim_all(access, names.all_results, is_still_removed)
 
 
 async def retention_warnings(client: Client, group: Group) -> list[str]:

@@ -14,7 +14,7 @@ from typing import Final
 
 import msgpack
 
-from trilogue.actors.protocol.ids import RESERVED, partition_of
+from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, RESERVED, partition_of
 
 COMMITS: Final = f"{RESERVED}commits/"
 RESULTS: Final = f"{RESERVED}results/"
@@ -22,6 +22,7 @@ PLAIN_NAME_BYTES_MAX: Final = 160
 CURSOR_FIELD: Final = 0
 RESULTS_FIELD: Final = 11
 """The index of the results in a commit's array of fields. Index 0 holds the cursor, which is the last handled seq."""
+ARCHIVE_FIELD: Final = 12
 
 Results = Mapping[int, bytes]
 """{seq of a call: its outcome}, in ascending order."""
@@ -56,6 +57,23 @@ def results_in_commit(body: bytes) -> tuple[int, Results]:
     except (ValueError, TypeError, LookupError, msgpack.UnpackException):
         return 0, {}
     return (cursor, results) if type(cursor) is int and type(results) is dict else (0, {})
+
+
+def archive_identity_in(body: bytes) -> int:
+    """Return the identity under which a commit's actor archives its results, or 0 if the body has none.
+
+    An earlier release kept the archive when it removed a group. The results of the removed app have another identity.
+    """
+    try:
+        identity = msgpack.unpackb(body, strict_map_key=False)[ARCHIVE_FIELD][0]
+    except (ValueError, TypeError, LookupError, msgpack.UnpackException):
+        return 0
+    return identity if type(identity) is int else 0
+
+
+def identity_of(sender_id: str) -> int:
+    """Return the identity in a handler's sender id: the number of the commit that first used this id."""
+    return int(sender_id[-OUTBOX_ID_HEX_DIGITS:], 16)
 
 
 def archived_results(body: bytes) -> Results:

@@ -44,9 +44,9 @@ BUGS = {
     "a full connection loses its result": Bug(4, ResultWaiters, "_resolve", "lookups.append(", "is_late and lookups.append("),
     "a closed connection ends the waits of others": Bug(2, ResultWaiters, "_remove", "if not sources:", "if True:"),
     "a lookup reads the archive first": Bug(
-        33, CallResults, "_find", "cursor, newest = ",
-        "early = {seq: await self._archived(archive, seq) for seq in seqs}; cursor, newest = ",
-        (("older = await self._archived(archive, seq)", "older = early[seq]"),),
+        33, CallResults, "_find", "commit = await ",
+        "early = {seq: await self._archived(archive, seq, 0) for seq in seqs}; commit = await ",
+        (("older = await self._archived(archive, seq, identity)", "older = early[seq]"),),
     ),
     "a lookup gives up on a trimmed commit": Bug(27, CallResults, "_newest_commit", "tried = head", "break"),
     "a lookup reads only the newest archive": Bug(5, CallResults, "_archived", "found = results", "break"),

@@ -1,0 +1,59 @@
+"""Compares loaded values by their contents.
+
+`==` does not suffice: a class may lack it or leave fields out of it, NaN differs from itself, and True equals 1.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import deque
+from collections.abc import Iterable, Mapping
+from itertools import repeat
+from typing import Any
+
+
+def are_equal(old: Any, new: Any, stored: Any = None) -> bool:
+    """Return whether two values have equal contents.
+
+    `stored` may be the plain data from which `old` was loaded. Fields that were added to a class since then are ignored.
+    """
+    if _is_record(old) or _is_record(new):
+        return type(old) is type(new) and not different_fields(old, new, stored)
+    if isinstance(old, Mapping) and isinstance(new, Mapping):
+        items = _stored_items([*stored.values()] if type(stored) is dict else None, len(old))
+        return old.keys() == new.keys() and all(map(are_equal, old.values(), map(new.get, old), items))
+    if isinstance(old, list | tuple | deque) and isinstance(new, list | tuple | deque):
+        return len(old) == len(new) and all(map(are_equal, old, new, _stored_items(stored, len(old))))
+    if isinstance(old, bool) != isinstance(new, bool) or getattr(old, "shape", ()) != getattr(new, "shape", ()):
+        return False
+    try:
+        equal = (old == new) | ((old != old) & (new != new))  # For arrays, this compares each item.
+        return bool(equal.all() if hasattr(equal, "all") else equal)
+    except Exception:  # The user's `__eq__` may raise anything.
+        return False
+
+
+def different_fields(old: Any, new: Any, stored: Any = None) -> list[str]:
+    """Return the names of the fields in which two instances of a dataclass or a model differ. See `are_equal`."""
+    old_fields = _fields_of(old)
+    new_fields = _fields_of(new)
+    names = [*(old_fields | new_fields)]
+    if type(stored) is dict and stored.keys() <= {*names}:  # Otherwise a field that seems new may have been renamed.
+        names = [*stored]
+    else:
+        stored = {}
+    return [name for name in names if not are_equal(old_fields.get(name), new_fields.get(name), stored.get(name))]
+
+
+def _is_record(value: Any) -> bool:
+    return dataclasses.is_dataclass(value) or hasattr(type(value), "__pydantic_fields_set__")
+
+
+def _fields_of(value: Any) -> dict[str, Any]:
+    if dataclasses.is_dataclass(value):
+        return {one.name: getattr(value, one.name, None) for one in dataclasses.fields(value)}
+    return {name: getattr(value, name, None) for name in type(value).model_fields} | (value.__pydantic_extra__ or {})
+
+
+def _stored_items(stored: Any, count: int) -> Iterable[Any]:
+    return stored if type(stored) is list and len(stored) == count else repeat(None)

@@ -22,7 +22,7 @@ from trilogue.client import Client, SyncClient
 from trilogue.client.connection import discovery
 from trilogue.client.connection.queries import check_count
 from trilogue.client.handlers.context import LATER_S_MAX
-from trilogue.client.handlers.resources import name_of
+from trilogue.client.handlers.resources import name_of, test_replacements
 from trilogue.cluster.app import App
 from trilogue.testing.crashes import CrashPlan, CrashPoint, Moment, Order
 from trilogue.testing.failures import Failure, HandlerFailed, NotSettled
@@ -112,6 +112,8 @@ class TestSystem:
         found = discovery.DiscoveredSystem(self._backend.addresses, self.token, "trilogue.testing")
         discovery.test_systems.append(found)
         cleanup.callback(discovery.test_systems.remove, found)
+        test_replacements.append(self._resources)
+        cleanup.callback(test_replacements.pop)
         self._thread = LoopThread("trilogue-test-workers", loop, partial(use_clock, self._clock))
         cleanup.callback(self._thread.close)
 
@@ -285,7 +287,7 @@ class TestSystem:
         """Return a new, empty system with the same settings."""
         twin = TestSystem(real=self._real, partitions=self._partitions, timeout_s=self._timeout_s, now=self._start)
         twin._allows_failures = self._allows_failures
-        twin._resources = dict(self._resources)
+        twin._resources |= self._resources
         twin._warned = self._warned
         with contextlib.ExitStack() as on_error:
             on_error.enter_context(twin)

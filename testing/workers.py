@@ -211,7 +211,7 @@ class Workers:
             advice = "does a handler wait forever, or do handlers keep triggering each other?"
             if moved_us := self._clock.us - began_us:
                 advice += (
-                    f" The clock has moved by {timedelta(microseconds=moved_us)}. If a timer sets itself again, compute its time"
-                    " from ctx.now, not from the real clock. If this is just much work, pass a higher timeout_s."
+                    f" The clock has moved by {timedelta(microseconds=moved_us)}. If a timer sets itself again, compute its"
+                    " time from ctx.now, not from the real clock. If this is just much work, pass a higher timeout_s."
                 )
             raise NotSettled("\n".join([f"the handlers have not settled within {timeout_s:g} s: {advice}", *work])) from None

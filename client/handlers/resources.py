@@ -18,6 +18,9 @@ Resources = Mapping[SetUp, Any]
 """The value of each resource, by the function that sets it up."""
 TEAR_DOWN_S_MAX: Final = 10.0
 
+test_replacements: list[Resources] = []
+"""The replaced resources of each open `TestSystem`, oldest first. A rebuild in that test uses them too."""
+
 
 def name_of(set_up: object) -> str:
     """Return the name of a resource for messages."""

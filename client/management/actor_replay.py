@@ -19,6 +19,7 @@ from trilogue.client.calls.outcomes import ERROR
 from trilogue.client.durable.commits import HandlerCommit
 from trilogue.client.durable.partition_io import PartitionAccess
 from trilogue.client.durable.states import StateCodec
+from trilogue.client.handlers.resources import Resources
 from trilogue.client.handlers.running_call import MethodRunner
 from trilogue.client.management.equality import different_fields
 from trilogue.client.management.replay import Refusal, Replay
@@ -33,16 +34,22 @@ class ActorReplay:
     """A `Replay` for an actor. `new_answers` returns the observer for one replay."""
 
     def __init__(
-        self, access: PartitionAccess, handled: HandledSession, after: int, new_answers: Callable[[], ReplayedAnswers]
+        self,
+        access: PartitionAccess,
+        handled: HandledSession,
+        after: int,
+        resources: Resources,
+        new_answers: Callable[[], ReplayedAnswers],
     ) -> None:
+        self._resources = resources
         self.after = after
         self._handled = handled
         self._runner: MethodRunner = handled.handler.runner
         self._readers = [method for method in self._runner.interface.methods.values() if method.is_read_only]
         self._answers = new_answers()
-        self._replay = Replay(access, handled, after, self._answers)
+        self._replay = Replay(access, handled, after, resources, self._answers)
         self._second_answers = new_answers()
-        self._second_replay = Replay(access, handled, after, self._second_answers)
+        self._second_replay = Replay(access, handled, after, resources, self._second_answers)
 
     async def advance(self, commit: HandlerCommit, number: int) -> bytes:
         """Replay up to commit `number`. Return the state to keep, or raise `Refusal`."""
@@ -97,7 +104,9 @@ class ActorReplay:
             body = pack_call(CALL, method.name, {})
             if method.signature.parameters or self._runner.may_wait(body):
                 return True
-            outcomes = {await self._runner.read(self._handled.session, state, body) for state in (first, second)}
+            outcomes = {
+                await self._runner.read(self._handled.session, state, body, self._resources) for state in (first, second)
+            }
             if len(outcomes) > 1 or outcomes.pop().startswith(ERROR):
                 return True
         return False

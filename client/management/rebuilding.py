@@ -21,6 +21,7 @@ from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit, co
 from trilogue.client.durable.partition_io import PartitionAccess, workers_of
 from trilogue.client.durable.trails import trail_of
 from trilogue.client.handlers.group import Handler
+from trilogue.client.handlers.resources import Resources, opened, test_replacements
 from trilogue.client.management.actor_replay import ActorReplay
 from trilogue.client.management.listing import Selection, pages
 from trilogue.client.management.replay import Refusal, Replay
@@ -60,12 +61,13 @@ async def rebuild(client: Client, selection: Selection) -> RebuildReport:
         while sessions:
             session = sessions.pop()
             try:
-                has_changed = await _SessionRebuild(access, names, selection.handler, session, sent).run()
+                has_changed = await _SessionRebuild(access, names, selection.handler, session, sent, resources).run()
                 counts[has_changed] += 1
             except Refusal as refusal:
                 refused[session] = str(refusal)
 
-    async with aclosing(pages(client, selection)) as found:
+    replaced = test_replacements[-1] if test_replacements else {}
+    async with opened(selection.group.resources, replaced) as resources, aclosing(pages(client, selection)) as found:
         async for access, names, commits in found:
             sessions = [*commits]
             tasks = [asyncio.ensure_future(work(access, names, sessions)) for _ in range(SESSIONS_AT_ONCE_MAX)]
@@ -81,8 +83,15 @@ class _SessionRebuild:
     """Replaces one session's state with the result of its replay (rule 2)."""
 
     def __init__(
-        self, access: PartitionAccess, names: GroupSessionNames, handler: Handler, session: str, sent: SentReplies
+        self,
+        access: PartitionAccess,
+        names: GroupSessionNames,
+        handler: Handler,
+        session: str,
+        sent: SentReplies,
+        resources: Resources,
     ) -> None:
+        self._resources = resources
         self._access = access
         self._names = names
         self._handled = HandledSession(session, names.commits(session), names.sender(session), handler)
@@ -126,7 +135,7 @@ class _SessionRebuild:
     def _new_replay(self, after: int) -> Replay | ActorReplay:
         handled = self._handled
         if (runner := handled.handler.runner) is None:
-            return Replay(self._access, handled, after)
+            return Replay(self._access, handled, after, self._resources)
         archive = self._names.results(handled.session)
         new_answers = partial(ReplayedAnswers, self._access, handled, runner.interface, archive, self._sent)
-        return ActorReplay(self._access, handled, after, new_answers)
+        return ActorReplay(self._access, handled, after, self._resources, new_answers)

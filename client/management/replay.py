@@ -15,10 +15,13 @@ from typing import Any, NoReturn
 
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.records import ERASED, Run, part_of
+from trilogue.actors.protocol.invariants import violated
 from trilogue.actors.protocol.messages import Message
+from trilogue.client.calls.one_way import OutgoingCall
 from trilogue.client.durable.commits import HandlerCommit, commit_of
 from trilogue.client.durable.partition_io import PartitionAccess
 from trilogue.client.durable.trails import TIMERS_MAX, Trail, digest_with, trail_of
+from trilogue.client.handlers.resources import Resources
 from trilogue.client.management.replayed_answers import ReplayedAnswers
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.client.workers.effects import CallHandlerEffect, CallResult, Claiming, HandledSession, PendingRun
@@ -36,10 +39,16 @@ class Replay:
     """
 
     def __init__(
-        self, access: PartitionAccess, handled: HandledSession, after: int, answers: ReplayedAnswers | None = None
+        self,
+        access: PartitionAccess,
+        handled: HandledSession,
+        after: int,
+        resources: Resources,
+        answers: ReplayedAnswers | None = None,
     ) -> None:
         self.after = after
         self.limits = access.limits
+        self.resources = resources
         self._access = access
         self._handled = handled
         self._answers = answers
@@ -178,7 +187,13 @@ class Replay:
         self._refuse(f"needs the result of step {step!r} (`ctx.once`), which is not stored any more, or never ran")
 
     async def keep(self, handled: HandledSession, result: CallResult) -> bool:
+        if result.is_claim:  # A replay claims its session only to send a call that it awaits.
+            self._needs_steps = True
+            self._refuse("awaits a call whose outcome is not stored any more, or that was never made")
         return True
+
+    async def outcome_of(self, handled: HandledSession, call: OutgoingCall, seq: int) -> bytes:
+        violated("a replay has sent a call")
 
     async def history(self, session: str, after: int, upto: int) -> list[Message]:
         try:

@@ -39,12 +39,13 @@ CREDITS_PATIENCE_S = 120
 pytestmark = pytest.mark.guarantee("G12", "G13", "G14")
 
 
-def test_a_small_bank_survives_a_kill_of_each_kind_of_process(tmp_path: Path) -> None:
+@pytest.mark.parametrize("awaits", [False, True], ids=["one-way credits", "awaited credits"])
+def test_a_small_bank_survives_a_kill_of_each_kind_of_process(tmp_path: Path, awaits: bool) -> None:
     with serving(tmp_path) as system:
         (token_file := tmp_path / "token").write_text(TOKEN)
         environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path), "TRILOGUE_TOKEN_FILE": str(token_file)}
         place = SimpleNamespace(root=tmp_path, data=tmp_path, environment=environment, partitions=1)
-        with Bank(place, system.addresses, accounts=20, callers=2, gateways=1) as bank:
+        with Bank(place, system.addresses, accounts=20, callers=2, gateways=1, awaits=awaits) as bank:
             bank.survive(len(ROLES), partial(bare_actor_killer, system))
 
 
@@ -52,6 +53,16 @@ def test_a_small_bank_survives_a_kill_of_each_kind_of_process(tmp_path: Path) ->
 @pytest.mark.parametrize("kills", [12, full_size(100)])
 def test_a_bank_of_a_thousand_accounts_survives_kills(kills: int) -> None:
     with LocalSystem(2) as system, Bank(system, locate(None, system.data).addresses, 1_000, callers=4, gateways=2) as bank:
+        bank.survive(kills, partial(ray_actor_killer, system))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kills", [10, full_size(50)])
+def test_a_bank_whose_transfers_await_each_other_conserves_money_under_kills(kills: int) -> None:
+    with (
+        LocalSystem(2) as system,
+        Bank(system, locate(None, system.data).addresses, 20, callers=4, gateways=1, awaits=True) as bank,
+    ):
         bank.survive(kills, partial(ray_actor_killer, system))
 
 
@@ -97,11 +108,13 @@ class Program:
 class Bank(contextlib.ExitStack):
     """A worker per partition, gateways and callers, in front of a running system. Every second caller uses the gateways."""
 
-    def __init__(self, system: Any, addresses: list[str], accounts: int, *, callers: int, gateways: int) -> None:
+    def __init__(
+        self, system: Any, addresses: list[str], accounts: int, *, callers: int, gateways: int, awaits: bool = False
+    ) -> None:
         super().__init__()
         self._system, self._counts = system, (callers, gateways)
         print(f"TRILOGUE_FAULT_SEED={(seed := seed_of_this_run())}")
-        self._config = Config("", str(system.root), ",".join(addresses), str(system.data / "token"), accounts, seed, [])
+        self._config = Config("", str(system.root), ",".join(addresses), str(system.data / "token"), accounts, seed, [], awaits)
 
     def survive(self, kills: int, actor_killer: Callable[[str, Random], Callable[[], None]]) -> None:
         """Start the processes, kill each kind equally often, let the callers finish, and check everything."""
@@ -162,10 +175,16 @@ class Bank(contextlib.ExitStack):
         print(f"kills: {dict(kills)}; {sum(bool(journal) for _, journal in accounts.values()):,} accounts changed")
         print(f"{calls:,} calls, {results:,} results, {refused:,} refusals; {interrupted:,} calls outlived their caller")
         assert results > calls > refused > 0
+        if self._config.awaits:
+            amounts = {one["id"]: one["arguments"]["amount"] for one in records if one.get("method") == "wire"}
+            outcomes = {one["id"]: one["outcome"] for one in records if "ended" in one and one["id"] in amounts}
+            timed_out = sum(is_refused and amounts[id] <= balance for id, (_, balance, is_refused) in outcomes.items())
+            print(f"{len(amounts):,} awaited transfers, of which {timed_out:,} timed out")
+            assert len(amounts) > timed_out > 0
 
     async def _final_accounts(self, records: list[dict[str, Any]]) -> dict[str, tuple[int, list[str]]]:
         """Read all accounts once the transfers' credits have arrived. The checker reports any that never do."""
-        transfers = {one["id"] for one in records if one.get("method") == "transfer"}
+        transfers = {one["id"] for one in records if one.get("method") in ("transfer", "wire")}
         succeeded = {one["id"] for one in records if "ended" in one and not one["outcome"][2]}
         names, deadline = [*map(str, range(self._config.accounts))], time.monotonic() + CREDITS_PATIENCE_S
         token = (self._system.data / "token").read_text().strip()

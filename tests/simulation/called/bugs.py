@@ -15,7 +15,9 @@ from trilogue.client.workers.handler_call import HandlerCall
 BUGS = {
     # the worker
     "a commit omits the new results": Bug(0, dispatcher, "_commit_after", "(last, result.results,", "(last, {},"),
-    "a commit without new results drops the old ones": Bug(1, dispatcher, "_commit_after", "result.results or last.archive", "result.results"),
+    "a commit without new results drops the old ones": Bug(
+        1, dispatcher, "_commit_after", "result.results or last.archive", "result.results"
+    ),
     "results are dropped before they are archived": Bug(0, HandlerCommit, "with_results", "if not is_archived:", "if False:"),
     "archived results reuse a number": Bug(2, HandlerCommit, "with_results", "n + is_due", "1"),
     "a loaded commit is not archived": Bug(
@@ -23,13 +25,26 @@ BUGS = {
     ),
     "an operator drops the results": Bug(2, HandlerCommit, "skipped", "_replace(", "_replace(results={}, "),
     "a call that fails after it returned keeps its value": Bug(
-        16, HandlerCall, "_result", "results.pop(self.cursor + 1, None)", "pass",
+        16,
+        HandlerCall,
+        "_result",
+        "results.pop(self.cursor + 1, None)",
+        "pass",
     ),
     "a failed call keeps its state": Bug(
-        1, HandlerCall, "run", "failed = self.end(",
+        1,
+        HandlerCall,
+        "run",
+        "failed = self.end(",
         "self._done_state = pack({'entries': [*map(str, context.state.entries)]}); failed = self.end(",
     ),
-    "a failed call keeps its schedules": Bug(2, HandlerCall, "_result", "timers = self.timers.finished()", "self.timers.finish_event(); timers = self.timers.finished()"),
+    "a failed call keeps its schedules": Bug(
+        2,
+        HandlerCall,
+        "_result",
+        "timers = self.timers.finished()",
+        "self.timers.finish_event(); timers = self.timers.finished()",
+    ),
     "an error is not a result": Bug(1, Dispatcher, "_give_up", "results | answer.results", "results"),
     "an error drops the results before it": Bug(15, Dispatcher, "_give_up", "results | answer.results", "answer.results"),
     "an error is not sent to on_error": Bug(2, Dispatcher, "_give_up", "[*sends, *answer.sends]", "sends"),
@@ -44,14 +59,20 @@ BUGS = {
     "a full connection loses its result": Bug(4, ResultWaiters, "_resolve", "lookups.append(", "is_late and lookups.append("),
     "a closed connection ends the waits of others": Bug(2, ResultWaiters, "_remove", "if not sources:", "if True:"),
     "a lookup reads the archive first": Bug(
-        33, CallResults, "_find", "commit = await ",
+        33,
+        CallResults,
+        "_find",
+        "commit = await ",
         "early = {seq: await self._archived(archive, seq, 0) for seq in seqs}; commit = await ",
         (("older = await self._archived(archive, seq, identity)", "older = early[seq]"),),
     ),
     "a lookup gives up on a trimmed commit": Bug(27, CallResults, "_newest_commit", "tried = head", "break"),
     "a lookup reads only the newest archive": Bug(5, CallResults, "_archived", "found = results", "break"),
     "an absent call is reported after its ack": Bug(
-        44, CallResults, "_find", "await self._partition.load([session], lambda heads: self._answer_absent(lookup, heads[0]))",
+        44,
+        CallResults,
+        "_find",
+        "await self._partition.load([session], lambda heads: self._answer_absent(lookup, heads[0]))",
         "head = await self._head(session); await self._newest_commit(commits); self._answer_absent(lookup, head)",
     ),
-}  # fmt: skip
+}

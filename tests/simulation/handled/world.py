@@ -328,7 +328,9 @@ class Shell:
                 self.happen(dispatcher.read, effect, *await home.read([SeqRange(handled.session, after, upto)]))
             case rules.ResumeCallEffect(waiter, is_stored):
                 waiter.set(is_stored)
-            case rules.DelayEffect(handled, _):
+            case rules.DelayEffect(handled, ms):
+                if handled.commit is not None and handled.commit.timers and handled.waiting and not handled.tries:
+                    self._world.now_us += 1000 * ms  # The session may wait for a timer, which only time can bring.
                 self.happen(dispatcher.delay_ended, handled)
             case rules.TrimSessionEffect(session, before):
                 await self._world.home_of(session).note(TrimRecord(TRIM, session, before, 0))

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from trilogue.client import CallTimeout
 from trilogue.cluster import App, Context, TerminalError, read_only
 
 app = App("bank")
+DEADLOCK_S = 0.1  # So short that timeouts also race with calls that are about to begin.
 
 
 @app.actor
@@ -31,6 +33,16 @@ class Account:
     async def transfer(self, ctx: Context, id: str, amount: int, to: str) -> tuple[int, int]:
         ctx.actor(Account, to).deposit(f"{id}+", amount)
         return self.withdraw(id, amount)
+
+    async def wire(self, ctx: Context, id: str, amount: int, to: str) -> tuple[int, int]:
+        """Transfer by awaiting the credit. Wires in opposite directions deadlock, and one of them is then refused."""
+        version, balance = self.statement()
+        result = self.withdraw(id, amount)
+        try:
+            await ctx.actor(Account, to).deposit.options(timeout_s=DEADLOCK_S)(f"{id}+", amount)
+        except CallTimeout:
+            raise TerminalError(f"{version} {balance}") from None
+        return result
 
     @read_only
     def statement(self) -> tuple[int, int]:

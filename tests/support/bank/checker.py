@@ -58,7 +58,7 @@ def anomalies_of(records: Sequence[Mapping[str, Any]], accounts: Mapping[str, tu
         calls[call.account].append(call)
         if call.is_change:
             change = changes[call.account][call.id] = call.amount if call.method == "deposit" else -call.amount
-            if call.method == "transfer":
+            if call.method in ("transfer", "wire"):
                 changes[call.to][f"{call.id}+"] = call.amount
             else:
                 money += change
@@ -109,7 +109,7 @@ def _unexplained(
             yield f"result: the replay never has the version and balance of {call}"
         elif call.is_change and (not call.version or journal[call.version - 1] != call.id):
             yield f"result: the journal has another change at the version of {call}"
-        elif call.is_refused and (call.method == "deposit" or call.amount <= call.balance):
+        elif call.is_refused and call.method != "wire" and (call.method == "deposit" or call.amount <= call.balance):
             yield f"result: there was no reason to refuse {call}"
 
 

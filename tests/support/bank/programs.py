@@ -53,6 +53,7 @@ class Config(NamedTuple):
     accounts: int
     seed: int
     gateways: list[str]
+    awaits: bool = False  # Whether transfers await their credits.
 
 
 class LoggingCaller:
@@ -88,7 +89,11 @@ class LoggingCaller:
         arguments = {} if method == "statement" else {"id": id, "amount": self._dice.randint(1, 120)}
         if method == "transfer":
             arguments["to"] = self._any_account()
-        call = {"id": id, "account": self._any_account(), "method": method, "arguments": arguments}
+        account = self._any_account()
+        if method == "transfer" and self._config.awaits:
+            method = "wire"
+            account, arguments["to"] = map(str, self._dice.sample(range(self._dice.choice((2, self._config.accounts))), 2))
+        call = {"id": id, "account": account, "method": method, "arguments": arguments}
         self._write({**call, "began": time.monotonic_ns()})
         self._calls.append(call)
         return call

@@ -97,7 +97,7 @@ class Account:
         ctx.actor(Account, source).withdraw.options(reply_to=self.deposit, on_error=Account.note)(amount)
 
     async def block(self, ctx: Context) -> None:
-        await ctx.actor(Account, "other").deposit(Decimal(1))
+        await ctx.actor(Account, ctx.id).deposit(Decimal(1))
 
     @read_only
     def statement(self, ctx: Context) -> tuple[str, Decimal]:
@@ -157,7 +157,7 @@ async def test_wrong_calls_are_refused_before_anything_is_stored(system):
         ann[Cart.add]
     with pytest.raises(UsageError, match="Entry is not an actor class"):
         system.client.actor(Entry, "ann")
-    for bad in (7, "", "x" * 255):
+    for bad in (7.5, True, "", "x" * 255):
         with pytest.raises(InvalidSession):
             system.client.actor(Account, bad)
     assert await system.bodies("Account/ann") == []
@@ -187,7 +187,7 @@ async def test_an_exception_ends_its_call_at_once_and_changes_nothing(system):
         assert isinstance(terminal, TerminalError)
         assert "the result of Account.lie: the value is a str" in str(lie)
         assert isinstance(large, MessageTooLarge)
-        assert "one-way" in str(block)
+        assert "Account/ann -> Account/ann" in str(block)
         assert await system.bodies("Account/bob") == await system.bodies("Account/other") == []
 
 

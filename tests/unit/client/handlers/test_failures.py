@@ -314,7 +314,9 @@ async def test_a_mistake_in_handler_code_is_reported_by_exactly_one_warning(
     system: System, caplog: Any, function: Any, warning: str | None
 ) -> None:
     async with system.working(app := app_of(function)):
-        await handled(system, app, b"", b"")
+        await handled(system, app, b"")
+        await asyncio.sleep(1)
+        await handled(system, app, b"")
         await asyncio.sleep(3)
         warnings = (await status(system))["warnings"]
     assert [text.startswith("g: ") and warning in text for text in warnings] == [True] * (warning is not None)

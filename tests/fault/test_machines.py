@@ -71,7 +71,8 @@ def test_any_machine_can_be_drained_under_load_even_if_it_runs_a_supervisor(mach
         if leaves == 3:
             machines.off(leaves)
             sender.until_acked()
-            assert machines.status(1)["missing"] == [], "a drained machine must not be reported as missing"
+            # The SessionActor that left last may still be starting on another machine.
+            eventually(lambda: machines.status(1)["missing"] == [], COMMAND_TIMEOUT_S, "a drained machine is not missed")
             machines.on(leaves)
             machines.start_ray(leaves)
         machines.trilogue(1, "drain", "--undo", address)

@@ -154,7 +154,12 @@ class ProbedPartition(_PartitionWorker):
     def waits_for_handlers(self) -> bool:
         """Whether the dispatcher's remaining work is only waiting for running handlers."""
         dispatcher = self._dispatcher
-        if self._has_ended or self._is_scheduled or not dispatcher.has_seen(0) or dispatcher.due_us <= self.now_us():
+        if (
+            self._has_ended
+            or self._is_scheduled
+            or not dispatcher.progress.has_seen(0)
+            or dispatcher.progress.due_us <= self.now_us()
+        ):
             return False
         return not any(handled.awaited for handled in dispatcher.busy.values())
 
@@ -184,9 +189,9 @@ class ProbedPartition(_PartitionWorker):
         """
         try:
             upto = await self._access.committed()
-            while (above := max(self._checked, self._dispatcher.feed_after or 0)) < upto:
+            while (above := max(self._checked, self._dispatcher.progress.feed_after or 0)) < upto:
                 last, runs = await self._access.frames(above, upto)
-                if runs and not self._dispatcher.has_seen(last):
+                if runs and not self._dispatcher.progress.has_seen(last):
                     return False
                 self._checked = last
         except ClientClosed:  # The worker has crashed or stopped meanwhile.
@@ -241,10 +246,10 @@ class ProbedPartition(_PartitionWorker):
 
     async def _load_alarms(self, effect: LoadAlarmsEffect, span: int | None) -> None:
         if span is None:
-            self._now().alarms_loaded(effect, effect.last, [])
+            self._now().progress.alarms_loaded(effect, effect.last, [])
         else:
             found = await retry_forever(partial(self._access.alarms, self._names, span, span))
-            self._now().alarms_loaded(effect, *found)
+            self._now().progress.alarms_loaded(effect, *found)
 
     def _written(self, write: WriteRunEffect, outcome: Written | TrilogueError) -> None:
         if self._has_ended:

@@ -1,5 +1,6 @@
 """What runs handlers and durable actors.
 
-``dispatcher`` has the scheduling rules, and ``effects`` defines its inputs and outputs. ``worker`` follows the feed and
-executes the effects. ``handler_call`` runs a handler on its events, and ``call_tasks`` supervises the calls that can suspend.
+``dispatcher`` and ``partition_progress`` have the scheduling rules, and ``effects`` defines their inputs and outputs.
+``worker`` follows the feed and executes the effects. ``handler_call`` runs a handler on its events, and ``call_tasks``
+supervises the calls that can suspend.
 """

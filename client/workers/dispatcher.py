@@ -26,18 +26,8 @@ and each of them may stop at any point. Work is then duplicated, but takes effec
 
 9. A commit with timers sends an alarm for the earliest timer, unless an alarm is already set for that time or earlier.
 10. When an alarm fires, the commit is reloaded. If timers remain, the session sets a new alarm before it becomes idle.
-11. Alarms arrive through the feed. They are grouped in ten-minute *spans*. The alarms of a future span are read when that span
-    begins.
 
-*Checkpoints*
-12. A checkpoint lists all *busy* sessions, which are those with unfinished work. A worker that resumes from it acts as if an
-    alarm had fired for each of them.
-13. Checkpoints are numbered like commits. After a conflict the dispatcher resumes from the newest checkpoint.
-14. A span's alarms are trimmed once a checkpoint records that they have fired. This includes alarms that arrive after their
-    span has ended.
-15. If the group has a new pattern, the log is scanned again from the group's starting frame.
-16. While more sessions are busy than a checkpoint can list, no checkpoint is written and no alarm fires. The dispatcher still
-    consumes the feed, because each commit can then cover more messages. It pauses the feed once the checkpoint is overdue.
+Rules 11 to 16, about the partition's alarms and checkpoints, are in ``partition_progress``.
 
 *Claims* prevent duplicate work, and find events that kill workers. No guarantee of rules 1 to 16 depends on them.
 
@@ -65,9 +55,8 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
-from heapq import heappop, heappush
 from itertools import takewhile
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 from zlib import crc32
 
 from trilogue.actors.protocol.format.headers import HEADERS_NEED_UPGRADE, Content
@@ -83,17 +72,13 @@ from trilogue.client.durable.commits import (
     AT_ONCE,
     SPAN_US,
     WRITER,
-    Checkpoint,
     Claim,
     GroupSessionNames,
     HandlerCommit,
     Parked,
-    checkpoint_of,
     commit_of,
     pack,
-    unpack,
 )
-from trilogue.client.durable.trails import with_timer
 from trilogue.client.handlers.retries import DEFAULT_RETRY, DeadLetter, RetryPolicy
 from trilogue.client.workers.effects import (
     CallHandlerEffect,
@@ -105,8 +90,6 @@ from trilogue.client.workers.effects import (
     DeletePastEffect,
     Effect,
     HandledSession,
-    LoadAlarmsEffect,
-    LoadCheckpointEffect,
     LoadCommitEffect,
     PendingRun,
     ReadMessagesEffect,
@@ -114,9 +97,11 @@ from trilogue.client.workers.effects import (
     TrimSessionEffect,
     WarnEffect,
     WriteRunEffect,
+    named_run,
 )
+from trilogue.client.workers.next_commits import commit_after, has_run_cancelled, starting_after
+from trilogue.client.workers.partition_progress import NEVER, PartitionProgress
 
-NEVER: Final = 1 << 62
 RUN_OVERHEAD_BYTES: Final = 400
 MESSAGE_OVERHEAD_BYTES: Final = 48
 DEATHS_MAX: Final = 4
@@ -132,22 +117,16 @@ CLOCK_SKEW_US_MAX: Final = 5_000_000
 CLOCK_SKEW_US_IGNORED: Final = 1_000
 # Trim old commits when their total size is about this large, even if there are fewer than `commits_kept_max`.
 SUPERSEDED_BYTES_MAX: Final = 512 * 1024
-_RUN_FIELDS: Final = len(Run._fields)
 _NO_COMMIT: Final = HandlerCommit(0)
 _NOTHING: Final = pack(_NO_COMMIT)
 _new = tuple.__new__  # Twice as fast as a `NamedTuple`'s constructor, but it needs all fields.
 
 
-class _Alarm(NamedTuple):
-    due_us: int
-    session: str
-
-
 class Dispatcher:
     """Schedules handlers.
 
-    Set `now_us` before each input, and execute `effects` after it. Call `tick` after the effects, and also at the time
-    `due_us`.
+    Set `now_us` before each input, and execute `effects` after it. Call `progress.tick` after the effects, and also at
+    the time `progress.due_us`.
     """
 
     def __init__(
@@ -170,26 +149,10 @@ class Dispatcher:
         self._idle: OrderedDict[str, HandledSession] = OrderedDict()  # In LRU order.
         self._idle_bytes = 0
         self._names = names
-        self._patterns = patterns
         self._handler_of = handler_of
         self._limits = limits
-        # checkpoints
-        self._frame: int | None = None  # The last frame consumed from the feed, or None until a checkpoint is loaded.
         self._unseen_after = NEVER  # No worker has seen the frames after this one (rule 7).
-        self._begin = 0  # The group ignores all frames up to this one.
-        self._checkpoints = 0  # The number of the newest checkpoint.
-        self._checkpoint_us = 0
-        self._has_changed = False  # True if there was progress since the last checkpoint.
-        # The checkpoint load or write that is in flight. Responses to any other are ignored.
-        self._checkpointing: Effect | None = None
-        # timer wake-ups
-        self._alarms: list[_Alarm] = []  # A heap.
-        self._span = 0
-        self._span_name = ""
-        self._span_head = 0
-        # The load of wake-ups that is in flight. Responses to any other are ignored.
-        self._loading: LoadAlarmsEffect | None = None
-        self._passed: list[TrimSessionEffect] = []
+        self.progress = PartitionProgress(self, names, patterns, limits)
 
     # ------------------------------------------------------------------ the partition
 
@@ -199,55 +162,38 @@ class Dispatcher:
             self.is_owner = is_owner
             self._idle.clear()
             self._idle_bytes, self._unseen_after = 0, NEVER
-            self._drop_checkpoint()
+            self.progress.restart()
 
     def owns_since(self, frame: int) -> None:
         """Declare that handlers may run.
 
         `frame` is the partition's last frame at the time when this worker gained it (rule 7).
         """
-        self._unseen_after = max(frame, self._frame or 0)
-
-    @property
-    def feed_after(self) -> int | None:
-        """The frame after which to fetch new messages, or None to pause fetching."""
-        limits = self._limits
-        is_overdue = abs(self.now_us - self._checkpoint_us) >= 1000 * limits.checkpoint_overdue_ms
-        busy_max = limits.checkpoint_sessions_max if is_overdue else limits.busy_sessions_max
-        return self._frame if len(self.busy) <= busy_max else None
+        self._unseen_after = max(frame, self.progress.frame or 0)
 
     def cached_state(self, session: str, number: int) -> bytes | None:
         """Return the session's state in commit `number` or a later one, or None if no such commit is in memory."""
         handled = self.busy.get(session) or self._idle.get(session)
         return handled.commit.state if handled is not None and handled.commit is not None and handled.number >= number else None
 
-    def has_seen(self, frame: int) -> bool:
-        """Return whether the feed has been consumed up to `frame`, and no timer wake-ups are still being loaded."""
-        return self._frame is not None and self._frame >= frame and self._loading is None
-
-    @property
-    def _has_room(self) -> bool:
-        """Whether a checkpoint is loaded, and the next checkpoint could list all busy sessions."""
-        return self._frame is not None and len(self.busy) <= self._limits.checkpoint_sessions_max
-
     def consume_feed(self, above: int, upto: int, runs: Iterable[Sequence[Any]], *, are_old: bool = False) -> None:
         """Process the message runs of frames `above` + 1 to `upto`.
 
         If `are_old` is true, the bodies are ignored, because the messages may have been trimmed.
         """
-        if above != self._frame:
+        if above != self.progress.frame:
             return
-        self._frame = upto
-        self._has_changed |= are_old
+        self.progress.frame = upto
+        self.progress.has_changed |= are_old
         is_unseen, self._unseen_after = above >= self._unseen_after and not are_old, max(self._unseen_after, upto)
         busy, touched = self.busy, dict[HandledSession, None]()
         for item in runs:
-            run = _run_of(item)
-            self._has_changed = True
+            run = named_run(item)
+            self.progress.has_changed = True
             handled = busy.get(run.session) or self._wake(run.session)
             if handled is None:
                 if run.session.startswith(self._names.all_alarms):
-                    self._take_alarms(run)
+                    self.progress.take_alarms(run)
                 continue
             touched[handled] = None
             if handled.begins_after is None or run.first_seq <= handled.begins_after:
@@ -260,113 +206,8 @@ class Dispatcher:
         for handled in touched:
             self._advance(handled)
 
-    def tick(self) -> None:
-        """Fire the timer wake-ups that are due, load the next ten minutes of wake-ups, and write a checkpoint if one is due."""
-        alarms, span = self._alarms, self.now_us // SPAN_US
-        while self._has_room and alarms and alarms[0].due_us <= self.now_us:
-            self._fire_alarm(*heappop(alarms))
-        if not self._has_room or self._loading is not None:
-            return
-        if span != self._span:  # This is also true if the clock was set back.
-            self._load_alarms(min(span, self._span + 1), span)
-        elif self._checkpoint_due_us <= self.now_us:
-            self._write_checkpoint()
-
-    @property
-    def due_us(self) -> int:
-        """The time at which `tick` must be called if no other event occurs."""
-        if not self._has_room or self._loading is not None:
-            return NEVER
-        return min(self._alarms[0].due_us if self._alarms else NEVER, (self._span + 1) * SPAN_US, self._checkpoint_due_us)
-
-    # ------------------------------------------------------------------ checkpoints
-
-    def checkpoint_loaded(self, effect: LoadCheckpointEffect, number: int, body: bytes | None) -> None:
-        """Resume from the newest checkpoint, which `effect` has loaded."""
-        if effect is not self._checkpointing:
-            return
-        frame, span, busy, patterns, self._begin = checkpoint_of(body, self.now_us)
-        # Delay the next checkpoint. Otherwise two competing workers would keep rewriting the same list of busy sessions.
-        self._checkpointing = None
-        self._checkpoints = number
-        self._checkpoint_us = self.now_us
-        self._frame = frame if {*self._patterns} <= {*patterns} else self._begin
-        self._load_alarms(span, span)
-        for session, begins_after in busy.items():
-            self._fire_alarm(NEVER, session, begins_after)
-
-    def _drop_checkpoint(self) -> None:
-        self._frame = None
-        self._loading = None
-        self._checkpointing = None
-        self._alarms = []
-        self._passed = []
-        self._span_name = ""
-        self._span_head = 0
-        if self.is_owner:
-            self._checkpointing = LoadCheckpointEffect(self._names.checkpoints)
-            self.effects.append(self._checkpointing)
-
-    @property
-    def _checkpoint_due_us(self) -> int:
-        if not self._has_changed or self._checkpointing is not None:
-            return NEVER
-        return self._checkpoint_us + 1000 * self._limits.checkpoint_ms if self._checkpoint_us <= self.now_us else 0
-
-    def _write_checkpoint(self) -> None:
-        assert self._frame is not None
-        busy = {session: handled.begins_after for session, handled in self.busy.items()}
-        body = pack(Checkpoint(self._frame, self._span, busy, self._patterns, self._begin))
-        self._checkpointing = WriteRunEffect(self._names.checkpoints, WRITER, self._checkpoints + 1, [body], None, self._passed)
-        self._has_changed = False
-        self._checkpoint_us = self.now_us
-        self._passed = []
-        self.effects.append(self._checkpointing)
-
-    def _checkpoint_written(self, write: WriteRunEffect, is_stored: bool) -> None:
-        if write is not self._checkpointing:
-            return
-        if is_stored:
-            self._checkpointing, self._checkpoints = None, write.first_n
-            self.effects += write.what
-        else:
-            self._drop_checkpoint()
-
-    # ------------------------------------------------------------------ alarms
-
-    def alarms_loaded(self, effect: LoadAlarmsEffect, span: int, runs: Iterable[Sequence[Any]]) -> None:
-        """Schedule the timer wake-ups that `effect` has loaded for the ten-minute interval `span`."""
-        if effect is not self._loading:
-            return
-        if self._span_head and span > self._span:
-            self._passed.append(TrimSessionEffect(self._span_name, self._span_head + 1))
-        self._span = span
-        self._span_name = self._names.alarms(span)
-        self._span_head = 0
-        self._loading, self._has_changed = None, True
-        for run in map(_run_of, runs):
-            self._take_alarms(run)
-
-    def _load_alarms(self, first: int, last: int) -> None:
-        if first <= self._span:  # The clock was set back, so wake-ups in earlier intervals may not have fired.
-            self._passed = []
-        self._loading = LoadAlarmsEffect(first, min(last, first + self._limits.subscribe_sessions_max - 1))
-        self.effects.append(self._loading)
-
-    def _take_alarms(self, run: Run) -> None:
-        last = self._loading.last if self._loading is not None else self._span
-        alarms = [_Alarm(*unpack(body)) for body in run.bodies]
-        for alarm in alarms:
-            if alarm.due_us // SPAN_US <= last:
-                heappush(self._alarms, alarm)
-        next_seq = run.first_seq + len(alarms)
-        if run.session == self._span_name:
-            self._span_head = max(self._span_head, next_seq - 1)
-        elif alarms[0].due_us // SPAN_US < self._span:
-            others = (trim for trim in self._passed if trim.session != run.session)
-            self._passed = [*others, TrimSessionEffect(run.session, next_seq)]
-
-    def _fire_alarm(self, due_us: int, session: str, begins_after: int | None = None) -> None:
+    def fire_alarm(self, due_us: int, session: str, begins_after: int | None = None) -> None:
+        """See `Sessions`."""
         # An operator's wake-up pauses a busy session briefly. Otherwise the worker's commits would always beat the operator's.
         if due_us == AT_ONCE and session in self.busy:
             self.busy[session].delay_ms = self._limits.operator_ms
@@ -393,7 +234,7 @@ class Dispatcher:
 
     def _make_idle(self, handled: HandledSession) -> None:
         del self.busy[handled.session]
-        self._has_changed = True
+        self.progress.has_changed = True
         if self.is_owner and not handled.is_new:
             handled.waiting = []
             handled.waiting_bytes = 0
@@ -545,7 +386,7 @@ class Dispatcher:
         elif handled.begins_after is None:  # The wake-up is for a session that was removed.
             handled.commit, handled.head = commit, 0
         else:
-            handled.commit = _starting_after(handled.begins_after if self._begin else 0, commit)
+            handled.commit = starting_after(handled.begins_after if self.progress.begin else 0, commit)
             handled.head = max(handled.head, head)
             # The commit was trimmed. The buffered messages may have been trimmed too, so read them again from a store.
             if number:
@@ -560,16 +401,16 @@ class Dispatcher:
         handled, commit = effect.handled, effect.handled.commit
         assert commit is not None
         if effect.is_search:
-            self._searched(effect, commit, [*map(_run_of, runs)])
+            self._searched(effect, commit, [*map(named_run, runs)])
             return
         handled.waiting, handled.waiting_bytes = [], 0
         for item in runs:
-            self._keep(handled, _run_of(item), headers_of(item))
-        last_gone = _run_of(runs[0]).first_seq - 1 if runs else effect.upto
+            self._keep(handled, named_run(item), headers_of(item))
+        last_gone = named_run(runs[0]).first_seq - 1 if runs else effect.upto
         if not runs and effect.upto < handled.head:
             self._read_after(handled, effect.upto)
         elif handled.is_new:
-            handled.commit = _starting_after(last_gone, commit)
+            handled.commit = starting_after(last_gone, commit)
         elif last_gone > commit.cursor:
             reason = f"messages {commit.cursor + 1} to {last_gone} were trimmed before they were handled"
             self._commit(handled, commit._replace(parked=Parked(reason, self.now_us, last_gone), claim=None))
@@ -636,7 +477,7 @@ class Dispatcher:
         While too many sessions are busy, no alarms fire (rule 16). This method then checks for a newer commit and renews the
         call's claim.
         """
-        if handled.is_called and not self._has_room:
+        if handled.is_called and not self.progress.has_room:
             handled.must_check, handled.must_renew = True, not self.is_owner
             self._advance(handled)
 
@@ -781,7 +622,7 @@ class Dispatcher:
     def _take_result(self, handled: HandledSession, result: CallResult) -> None:
         last = handled.commit
         cursor, sends, waiter = result.cursor, result.sends, result.waiter
-        if last is not None and last.cancelled and _has_run_cancelled(last, result):
+        if last is not None and last.cancelled and has_run_cancelled(last, result):
             last = handled.commit = None
         if last is None or (last.parked is not None and last.needs_operator):
             if waiter is not None:
@@ -790,7 +631,7 @@ class Dispatcher:
         require(last.cursor <= cursor <= handled.head, "a call's cursor lies between the last cursor and the head")
         if cursor > last.cursor or (result.failure is None and waiter is None):
             handled.tries = 0
-        commit = _commit_after(last, result, handled.number + 1)
+        commit = commit_after(last, result, handled.number + 1)
         if result.failure is not None:
             self._fail(handled, last, commit, result)
         elif waiter is None:
@@ -881,7 +722,7 @@ class Dispatcher:
         if is_stored and (is_large or write.first_n % self._limits.commits_kept_max == 0):
             self.effects.append(TrimSessionEffect(write.session, write.first_n))
         if handled is None:
-            self._checkpoint_written(write, is_stored)
+            self.progress.checkpoint_written(write, is_stored)
             return
         if is_stored:
             if write.what.state == CLEARED and handled.commit is not None and handled.commit.state not in (CLEARED, b""):
@@ -926,51 +767,6 @@ class Dispatcher:
                 parked = Parked(reason, self.now_us, commit.cursor, refused=refused)
                 self._commit(handled, commit._replace(parked=parked, next_n={}, claim=None))
         self._responded(handled)
-
-
-def _commit_after(last: HandlerCommit, result: CallResult, number: int) -> HandlerCommit:
-    """Build commit `number` from the one before it and a call's result. It has no sends yet."""
-    cursor, state, timers, steps, steps_timer = result.cursor, result.state, result.timers, result.steps, result.steps_timer
-    trail = last.trail if last.state else (last.cursor,)
-    if steps_timer and timers is not last.timers:  # The timer's event has finished.
-        trail = with_timer(trail, cursor, steps_timer, last.timer_due_us(steps_timer))
-    commit = HandlerCommit(
-        cursor,
-        state,
-        timers,
-        last.alarm_us,
-        steps,
-        steps_timer,
-        (),
-        last.identity,
-        last.next_n,
-        trail=trail,
-        cancelled=last.cancelled,
-    )
-    if steps:
-        commit = commit._replace(call_seqs=last.call_seqs).awaiting(result.sends, result.awaited_positions, number)
-    if result.forgets:
-        commit = commit._replace(state=b"", timers={}, trail=None, is_forgotten=True)
-        last = last._replace(results={})
-    if result.results or last.archive:
-        commit = commit.with_results(last, result.results, number)
-    return commit
-
-
-def _starting_after(seq: int, stored: HandlerCommit) -> HandlerCommit:
-    """Return the commit from which a new session starts. `stored` is the commit that may have cancelled some of its calls."""
-    return HandlerCommit(seq, cancelled={other: why for other, why in stored.cancelled.items() if other > seq})
-
-
-def _has_run_cancelled(last: HandlerCommit, result: CallResult) -> bool:
-    """Return whether the call has begun a message that was cancelled while the call was running."""
-    is_in_message = not result.steps_timer and (result.waiter is not None or result.failure is not None)
-    return min(last.cancelled) <= result.cursor + is_in_message
-
-
-def _run_of(item: Sequence[Any]) -> Run:
-    """Name the fields of a run, without the keys and headers that may follow them."""
-    return _new(Run, item[:_RUN_FIELDS])
 
 
 def _failed_event(handled: HandledSession, commit: HandlerCommit, failure: Parked) -> tuple[int, str, bytes]:

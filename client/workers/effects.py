@@ -4,11 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from enum import Enum, auto
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.format.handler_sessions import Results
 from trilogue.actors.protocol.format.headers import Content
+from trilogue.actors.protocol.format.records import Run
 from trilogue.client.durable.commits import Claim, HandlerCommit, Parked, Send, Timers
+
+_RUN_FIELDS: Final = len(Run._fields)
+
+
+def named_run(item: Sequence[Any]) -> Run:
+    """Name the fields of a run, without the keys and headers that may follow them."""
+    return tuple.__new__(Run, item[:_RUN_FIELDS])
 
 
 class PendingRun(NamedTuple):

@@ -53,7 +53,7 @@ from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.client.workers.call_outcomes import CallOutcomes
 from trilogue.client.workers.call_tasks import Children, Isolation, RunningCalls, TaskWatcher, spawned
-from trilogue.client.workers.dispatcher import NEVER, Dispatcher
+from trilogue.client.workers.dispatcher import Dispatcher
 from trilogue.client.workers.effects import (
     CallHandlerEffect,
     CallResult,
@@ -76,6 +76,7 @@ from trilogue.client.workers.effects import (
 from trilogue.client.workers.group_start import begin_group, retention_warnings
 from trilogue.client.workers.handler_call import HandlerCall, may_wait
 from trilogue.client.workers.notices import Notices
+from trilogue.client.workers.partition_progress import NEVER
 from trilogue.client.workers.permits import Permits
 from trilogue.client.workers.read_only_calls import ReadOnlyServer
 from trilogue.client.workers.recovery import recover
@@ -286,9 +287,9 @@ class _PartitionWorker:
     async def _follow(self) -> None:
         dispatcher, limits = self._dispatcher, self.limits
         while True:
-            if dispatcher.is_owner and dispatcher.feed_after is None:
-                await self._until(lambda: dispatcher.feed_after is not None, limits.feed_tick_ms)
-            above = dispatcher.feed_after
+            if dispatcher.is_owner and dispatcher.progress.feed_after is None:
+                await self._until(lambda: dispatcher.progress.feed_after is not None, limits.feed_tick_ms)
+            above = dispatcher.progress.feed_after
             ownership, upto, pages = await retry_forever(partial(self._poll_feed, above))
             if ownership == FeedOwnership.END or self._worker.stopped.is_set():
                 self._worker.stop()
@@ -360,7 +361,7 @@ class _PartitionWorker:
         self._is_scheduled = False
         end_s = clock() + self.limits.worker_turn_ms / 1000
         try:
-            dispatcher.tick()
+            dispatcher.progress.tick()
             while effects or dispatcher.effects:
                 if len(dispatcher.effects) > 1:
                     effects.extendleft(reversed(dispatcher.effects))
@@ -373,7 +374,7 @@ class _PartitionWorker:
         except Exception as error:
             self._worker.stop(error)
         self._progress.set()
-        if (due_us := dispatcher.due_us) != NEVER:
+        if (due_us := dispatcher.progress.due_us) != NEVER:
             self._timer.after(max(0, due_us - dispatcher.now_us) / 1e6 + 0.001)
 
     def _do(self, effect: Effect) -> None:
@@ -424,10 +425,10 @@ class _PartitionWorker:
             self._now().past_deleted(handled)
         elif isinstance(effect, LoadCheckpointEffect):
             [newest] = await retry_forever(partial(self._access.newest, [effect.session]))
-            self._now().checkpoint_loaded(effect, *newest)
+            self._now().progress.checkpoint_loaded(effect, *newest)
         else:
             found = await retry_forever(partial(self._access.alarms, self._names, *effect))
-            self._now().alarms_loaded(effect, *found)
+            self._now().progress.alarms_loaded(effect, *found)
 
     async def _load(self, loads: list[LoadCommitEffect]) -> int:
         heads = await self._access.heads(one.handled.session for one in loads if one.with_head)

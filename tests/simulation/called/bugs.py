@@ -14,9 +14,9 @@ from trilogue.client.workers.handler_call import HandlerCall
 
 BUGS = {
     # the worker
-    "a commit omits the new results": Bug(0, dispatcher, "_commit_after", "(last, result.results,", "(last, {},"),
+    "a commit omits the new results": Bug(0, dispatcher, "commit_after", "(last, result.results,", "(last, {},"),
     "a commit without new results drops the old ones": Bug(
-        1, dispatcher, "_commit_after", "result.results or last.archive", "result.results"
+        1, dispatcher, "commit_after", "result.results or last.archive", "result.results"
     ),
     "results are dropped before they are archived": Bug(0, HandlerCommit, "with_results", "if not is_archived:", "if False:"),
     "archived results reuse a number": Bug(2, HandlerCommit, "with_results", "n + is_due", "1"),

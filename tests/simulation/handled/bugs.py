@@ -14,6 +14,7 @@ from trilogue.client.durable.commits import GroupSessionNames, HandlerCommit
 from trilogue.client.durable.partition_io import PartitionAccess
 from trilogue.client.workers.dispatcher import Dispatcher
 from trilogue.client.workers.handler_call import HandlerCall
+from trilogue.client.workers.partition_progress import PartitionProgress
 
 SEEDS = 20_000
 
@@ -66,20 +67,22 @@ BUGS = {
     ),
     "expired messages are handled again": Bug(1763, Dispatcher, "loaded", "if number:", "if False:"),
     "feed batches with a gap are kept": Bug(58, Dispatcher, "_keep", "not follows or ", ""),
-    "a group that starts now reads old messages": Bug(13, Dispatcher, "loaded", "if self._begin else", "if False else"),
-    "a checkpoint omits busy sessions": Bug(79, Dispatcher, "_write_checkpoint", "self._span, busy,", "self._span, {},"),
-    "a checkpoint forgets where to begin": Bug(86, Dispatcher, "checkpoint_loaded", "session, begins_after)", "session)"),
-    "a new pattern ignores old messages": Bug(9, Dispatcher, "checkpoint_loaded", "else self._begin", "else frame"),
+    "a group that starts now reads old messages": Bug(13, Dispatcher, "loaded", "if self.progress.begin else", "if False else"),
+    "a checkpoint omits busy sessions": Bug(79, PartitionProgress, "_write_checkpoint", "self._span, busy,", "self._span, {},"),
+    "a checkpoint forgets where to begin": Bug(
+        86, PartitionProgress, "checkpoint_loaded", "session, begins_after)", "session)"
+    ),
+    "a new pattern ignores old messages": Bug(9, PartitionProgress, "checkpoint_loaded", "else self.begin", "else frame"),
     "a parked session leaves no note": Bug(11, Dispatcher, "_commit", "(self._names.parked, handled.session.encode())", ""),
-    "an alarm trusts the commit in memory": Bug(1, Dispatcher, "_fire_alarm", "= True,", "= handled.commit is None,"),
-    "alarm spans are skipped": Bug(2, Dispatcher, "tick", "min(span, self._span + 1)", "span"),
-    "alarms that come during a read are dropped": Bug(1, Dispatcher, "_take_alarms", "self._loading.last", "self._span"),
+    "an alarm trusts the commit in memory": Bug(1, Dispatcher, "fire_alarm", "= True,", "= handled.commit is None,"),
+    "alarm spans are skipped": Bug(2, PartitionProgress, "tick", "min(span, self._span + 1)", "span"),
+    "alarms that come during a read are dropped": Bug(1, PartitionProgress, "take_alarms", "self._loading.last", "self._span"),
     "alarms are trimmed when they are read": Bug(
         221,
-        Dispatcher,
+        PartitionProgress,
         "alarms_loaded",
-        "self._take_alarms(run)",
-        "self._take_alarms(run); self.effects.append(TrimSessionEffect(run.session, run.first_seq + 1))",
+        "self.take_alarms(run)",
+        "self.take_alarms(run); self._sessions.effects.append(TrimSessionEffect(run.session, run.first_seq + 1))",
     ),
     "a timer is kept after it fires": Bug(2, HandlerCall, "run", "self.timers.drop(self._effect.timer)", "pass"),
     "a timer comes before a message with steps": Bug(
@@ -103,8 +106,8 @@ BUGS = {
     "a hung call is not cancelled": Bug(
         10, Dispatcher, "_watch_call", "self.effects.append(CancelCallEffect(handled))", "pass"
     ),
-    "an operator's alarm checks no call": Bug(10, Dispatcher, "_fire_alarm", "must_check = True", "must_check = False"),
-    "a full worker checks no call": Bug(61, Dispatcher, "still_running", "not self._has_room", "not self.is_owner"),
+    "an operator's alarm checks no call": Bug(10, Dispatcher, "fire_alarm", "must_check = True", "must_check = False"),
+    "a full worker checks no call": Bug(61, Dispatcher, "still_running", "not self.progress.has_room", "not self.is_owner"),
     "a retry never becomes due": Bug(1, Dispatcher, "_begin_next", "not 0 < parked.retry_us <= self.now_us", "True"),
     "stored attempts are forgotten": Bug(1, Dispatcher, "_fail", "before.attempts,", "0,"),
     "a dead letter is not sent": Bug(1, Dispatcher, "_give_up", "[*sends, (target, encoded)]", "sends"),

@@ -248,7 +248,7 @@ class Shell:
         dispatcher = self.dispatcher
         dispatcher.now_us = self.now_us()
         event(*arguments, **options)
-        dispatcher.tick()
+        dispatcher.progress.tick()
         for effect in dispatcher.effects:
             self._world.covered[type(effect).__name__] += 1
             if isinstance(effect, rules.CallHandlerEffect):
@@ -260,16 +260,16 @@ class Shell:
             )
             self._world.spawn(self._do(effect, call), self._worker)
         dispatcher.effects.clear()
-        if dispatcher.feed_after is not None:
+        if dispatcher.progress.feed_after is not None:
             self._room.set(None)
 
     async def _follow(self) -> None:
         dispatcher = self.dispatcher
         while True:
-            while dispatcher.is_owner and dispatcher.feed_after is None:
+            while dispatcher.is_owner and dispatcher.progress.feed_after is None:
                 self._room = Answer()
                 await self._room
-            above = dispatcher.feed_after
+            above = dispatcher.progress.feed_after
             if (fed := await self._home.feed(self._worker.seat, above)) is None:
                 continue
             if self._worker.is_leaving:
@@ -335,12 +335,12 @@ class Shell:
             case rules.TrimSessionEffect(session, before):
                 await self._world.home_of(session).note(TrimRecord(TRIM, session, before, 0))
             case rules.LoadCheckpointEffect(session):
-                self.happen(dispatcher.checkpoint_loaded, effect, *(await home.newest([session]))[0])
+                self.happen(dispatcher.progress.checkpoint_loaded, effect, *(await home.newest([session]))[0])
             case rules.LoadAlarmsEffect(first, last):
                 found = await home.alarms(self._names, first, last)
                 for _ in range(self._world.dice.choice((0, 0, 30))):  # The response may be delayed for a long time.
                     await Answer(None)
-                self.happen(dispatcher.alarms_loaded, effect, *found)
+                self.happen(dispatcher.progress.alarms_loaded, effect, *found)
 
     def now_us(self) -> int:
         return self._world.now_us + self._worker.wrong_us

@@ -122,7 +122,7 @@ async def test_a_worker_loads_the_commit_of_a_session_only_if_an_earlier_worker_
     calls, loaded, real = [], [], Dispatcher.loaded
     app = app_of(lambda event, ctx: calls.append((event.session, event.seq)))
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Dispatcher, "loaded", lambda self, cell, *more: loaded.append(cell.session) or real(self, cell, *more))
+        patch.setattr(Dispatcher, "loaded", lambda self, one, *more: loaded.append(one.session) or real(self, one, *more))
         for session in ("s1", "s2"):  # The second worker reads the first one's messages again, from the last checkpoint.
             async with system.working(app, limits=Limits(checkpoint_ms=3_600_000)):
                 await asyncio.sleep(1)

@@ -1,0 +1,216 @@
+"""How far a worker has come in one partition: its place in the feed, its alarms and its checkpoints. Pure.
+
+This continues the rules of the ``dispatcher``:
+
+*Alarms*
+11. Alarms arrive through the feed. They are grouped in ten-minute *spans*. The alarms of a future span are read when that span
+    begins.
+
+*Checkpoints*
+12. A checkpoint lists all *busy* sessions, which are those with unfinished work. A worker that resumes from it acts as if an
+    alarm had fired for each of them.
+13. Checkpoints are numbered like commits. After a conflict the dispatcher resumes from the newest checkpoint.
+14. A span's alarms are trimmed once a checkpoint records that they have fired. This includes alarms that arrive after their
+    span has ended.
+15. If the group has a new pattern, the log is scanned again from the group's starting frame.
+16. While more sessions are busy than a checkpoint can list, no checkpoint is written and no alarm fires. The dispatcher still
+    consumes the feed, because each commit can then cover more messages. It pauses the feed once the checkpoint is overdue.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from heapq import heappop, heappush
+from typing import Any, Final, NamedTuple, Protocol
+
+from trilogue.actors.protocol.format.records import Run
+from trilogue.actors.protocol.limits import Limits
+from trilogue.client.durable.commits import (
+    SPAN_US,
+    WRITER,
+    Checkpoint,
+    GroupSessionNames,
+    checkpoint_of,
+    pack,
+    unpack,
+)
+from trilogue.client.workers.effects import (
+    Effect,
+    HandledSession,
+    LoadAlarmsEffect,
+    LoadCheckpointEffect,
+    TrimSessionEffect,
+    WriteRunEffect,
+    named_run,
+)
+
+NEVER: Final = 1 << 62
+
+
+class Sessions(Protocol):
+    """The dispatcher, as its `PartitionProgress` sees it."""
+
+    now_us: int
+    is_owner: bool
+    effects: list[Effect]
+    busy: dict[str, HandledSession]
+
+    def fire_alarm(self, due_us: int, session: str, begins_after: int | None = None) -> None:
+        """Make the session reload its commit, and do whatever work is due."""
+
+
+class _Alarm(NamedTuple):
+    due_us: int
+    session: str
+
+
+class PartitionProgress:
+    """Decides when to fetch the feed, fire alarms and write checkpoints."""
+
+    def __init__(self, sessions: Sessions, names: GroupSessionNames, patterns: Sequence[str], limits: Limits) -> None:
+        self._sessions = sessions
+        self._names = names
+        self._patterns = patterns
+        self._limits = limits
+        # checkpoints
+        self.frame: int | None = None  # The last frame consumed from the feed, or None until a checkpoint is loaded.
+        self.begin = 0  # The group ignores all frames up to this one.
+        self._checkpoints = 0  # The number of the newest checkpoint.
+        self._checkpoint_us = 0
+        self.has_changed = False  # True if there was progress since the last checkpoint.
+        # The checkpoint load or write that is in flight. Responses to any other are ignored.
+        self._checkpointing: Effect | None = None
+        # timer wake-ups
+        self._alarms: list[_Alarm] = []  # A heap.
+        self._span = 0
+        self._span_name = ""
+        self._span_head = 0
+        # The load of wake-ups that is in flight. Responses to any other are ignored.
+        self._loading: LoadAlarmsEffect | None = None
+        self._passed: list[TrimSessionEffect] = []
+
+    @property
+    def feed_after(self) -> int | None:
+        """The frame after which to fetch new messages, or None to pause fetching."""
+        limits = self._limits
+        is_overdue = abs(self._sessions.now_us - self._checkpoint_us) >= 1000 * limits.checkpoint_overdue_ms
+        busy_max = limits.checkpoint_sessions_max if is_overdue else limits.busy_sessions_max
+        return self.frame if len(self._sessions.busy) <= busy_max else None
+
+    def has_seen(self, frame: int) -> bool:
+        """Return whether the feed has been consumed up to `frame`, and no timer wake-ups are still being loaded."""
+        return self.frame is not None and self.frame >= frame and self._loading is None
+
+    @property
+    def has_room(self) -> bool:
+        """Whether a checkpoint is loaded, and the next checkpoint could list all busy sessions."""
+        return self.frame is not None and len(self._sessions.busy) <= self._limits.checkpoint_sessions_max
+
+    def tick(self) -> None:
+        """Fire the timer wake-ups that are due, load the next ten minutes of wake-ups, and write a checkpoint if one is due."""
+        alarms, span = self._alarms, self._sessions.now_us // SPAN_US
+        while self.has_room and alarms and alarms[0].due_us <= self._sessions.now_us:
+            self._sessions.fire_alarm(*heappop(alarms))
+        if not self.has_room or self._loading is not None:
+            return
+        if span != self._span:  # This is also true if the clock was set back.
+            self._load_alarms(min(span, self._span + 1), span)
+        elif self._checkpoint_due_us <= self._sessions.now_us:
+            self._write_checkpoint()
+
+    @property
+    def due_us(self) -> int:
+        """The time at which `tick` must be called if no other event occurs."""
+        if not self.has_room or self._loading is not None:
+            return NEVER
+        return min(self._alarms[0].due_us if self._alarms else NEVER, (self._span + 1) * SPAN_US, self._checkpoint_due_us)
+
+    # ------------------------------------------------------------------ checkpoints
+
+    def checkpoint_loaded(self, effect: LoadCheckpointEffect, number: int, body: bytes | None) -> None:
+        """Resume from the newest checkpoint, which `effect` has loaded."""
+        if effect is not self._checkpointing:
+            return
+        frame, span, busy, patterns, self.begin = checkpoint_of(body, self._sessions.now_us)
+        # Delay the next checkpoint. Otherwise two competing workers would keep rewriting the same list of busy sessions.
+        self._checkpointing = None
+        self._checkpoints = number
+        self._checkpoint_us = self._sessions.now_us
+        self.frame = frame if {*self._patterns} <= {*patterns} else self.begin
+        self._load_alarms(span, span)
+        for session, begins_after in busy.items():
+            self._sessions.fire_alarm(NEVER, session, begins_after)
+
+    def restart(self) -> None:
+        """Forget all progress. If the worker owns the partition, resume from the newest checkpoint."""
+        self.frame = None
+        self._loading = None
+        self._checkpointing = None
+        self._alarms = []
+        self._passed = []
+        self._span_name = ""
+        self._span_head = 0
+        if self._sessions.is_owner:
+            self._checkpointing = LoadCheckpointEffect(self._names.checkpoints)
+            self._sessions.effects.append(self._checkpointing)
+
+    @property
+    def _checkpoint_due_us(self) -> int:
+        if not self.has_changed or self._checkpointing is not None:
+            return NEVER
+        return self._checkpoint_us + 1000 * self._limits.checkpoint_ms if self._checkpoint_us <= self._sessions.now_us else 0
+
+    def _write_checkpoint(self) -> None:
+        assert self.frame is not None
+        busy = {session: handled.begins_after for session, handled in self._sessions.busy.items()}
+        body = pack(Checkpoint(self.frame, self._span, busy, self._patterns, self.begin))
+        self._checkpointing = WriteRunEffect(self._names.checkpoints, WRITER, self._checkpoints + 1, [body], None, self._passed)
+        self.has_changed = False
+        self._checkpoint_us = self._sessions.now_us
+        self._passed = []
+        self._sessions.effects.append(self._checkpointing)
+
+    def checkpoint_written(self, write: WriteRunEffect, is_stored: bool) -> None:
+        """Handle the outcome of writing a checkpoint."""
+        if write is not self._checkpointing:
+            return
+        if is_stored:
+            self._checkpointing, self._checkpoints = None, write.first_n
+            self._sessions.effects += write.what
+        else:
+            self.restart()
+
+    # ------------------------------------------------------------------ alarms
+
+    def alarms_loaded(self, effect: LoadAlarmsEffect, span: int, runs: Iterable[Sequence[Any]]) -> None:
+        """Schedule the timer wake-ups that `effect` has loaded for the ten-minute interval `span`."""
+        if effect is not self._loading:
+            return
+        if self._span_head and span > self._span:
+            self._passed.append(TrimSessionEffect(self._span_name, self._span_head + 1))
+        self._span = span
+        self._span_name = self._names.alarms(span)
+        self._span_head = 0
+        self._loading, self.has_changed = None, True
+        for run in map(named_run, runs):
+            self.take_alarms(run)
+
+    def _load_alarms(self, first: int, last: int) -> None:
+        if first <= self._span:  # The clock was set back, so wake-ups in earlier intervals may not have fired.
+            self._passed = []
+        self._loading = LoadAlarmsEffect(first, min(last, first + self._limits.subscribe_sessions_max - 1))
+        self._sessions.effects.append(self._loading)
+
+    def take_alarms(self, run: Run) -> None:
+        """Schedule the alarms of a run that was loaded, or came through the feed."""
+        last = self._loading.last if self._loading is not None else self._span
+        alarms = [_Alarm(*unpack(body)) for body in run.bodies]
+        for alarm in alarms:
+            if alarm.due_us // SPAN_US <= last:
+                heappush(self._alarms, alarm)
+        next_seq = run.first_seq + len(alarms)
+        if run.session == self._span_name:
+            self._span_head = max(self._span_head, next_seq - 1)
+        elif alarms[0].due_us // SPAN_US < self._span:
+            others = (trim for trim in self._passed if trim.session != run.session)
+            self._passed = [*others, TrimSessionEffect(run.session, next_seq)]

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from trilogue.actors.protocol.errors import InvalidArguments, UsageError
 from trilogue.client.calls.call_messages import Arguments, CallMessage
-from trilogue.client.calls.outcomes import JSON, VALUE, error_of_failure, failure_in
+from trilogue.client.calls.outcomes import JSON, VALUE, error_of_failure, failure_in, unsent_call
 
 if TYPE_CHECKING:
     from trilogue.client.values.typed_value import TypedValue
@@ -92,13 +92,13 @@ class MethodInterface:
             except TypeError as error:
                 options = sorted(named.keys() & {"key", "timeout_s", "reply_to", "on_error"} - values.keys())
                 advice = f"; write {self.name}.options({options[0]}=…)(…)" if options else ""
-                raise InvalidArguments(f"{self.label}({', '.join(values)}): {error}{advice}") from None
+                raise unsent_call(f"{self.label}({', '.join(values)}): {error}{advice}") from None
         else:
             bound = zip(self._positional, positional, strict=False)  # type: ignore[assignment]
         try:
             return {name: values[name].dump(value) for name, value in bound}
         except UsageError as error:
-            raise InvalidArguments(f"{self.label}: {error}") from None
+            raise unsent_call(f"{self.label}: {error}") from None
 
     def decode(self, arguments: Arguments, is_json: bool) -> dict[str, Any]:
         """Decode a stored call's arguments. Raises `InvalidArguments` if they do not fit this version of the method."""
@@ -166,15 +166,22 @@ class ActorInterface:
 
     def method(self, wanted: object) -> MethodInterface:
         """Look up a method by its name or by its function. Raises `UsageError` if there is no such method."""
-        name = wanted if isinstance(wanted, str) else getattr(wanted, "__name__", "")
-        found = self.methods.get(name)
-        if found is None or not (isinstance(wanted, str) or self._defines(name, getattr(wanted, "__func__", wanted))):
+        found = self.methods.get(wanted) if isinstance(wanted, str) else self._method_of(wanted)
+        if found is None:
             what = repr(wanted) if isinstance(wanted, str) else getattr(wanted, "__qualname__", repr(wanted))
             raise UsageError(f"{self.name} has no public method {what:.100}: its methods are {', '.join(self.methods)}")
         return found
 
-    def _defines(self, name: str, function: object) -> bool:
-        return any(vars(base).get(name) is function for base in self.cls.__mro__)
+    def _method_of(self, wanted: object) -> MethodInterface | None:
+        """Find a method by identity. A test may have replaced it with a mock, which has another name or none."""
+        function = getattr(wanted, "__func__", wanted)
+        for name in (getattr(wanted, "__name__", ""), *self.methods):
+            found = self.methods.get(name)
+            if found and (
+                found.function is function or any(vars(one).get(name, found) is function for one in self.cls.__mro__)
+            ):
+                return found
+        return None
 
 
 def interface_of(cls: object) -> ActorInterface:

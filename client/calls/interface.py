@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import typing
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
@@ -13,11 +13,12 @@ from trilogue.client.calls.call_messages import Arguments, CallMessage
 from trilogue.client.calls.outcomes import JSON, VALUE, error_of_failure, failure_in, unsent_call
 
 if TYPE_CHECKING:
+    from trilogue.client.values.parameters import Parameter
     from trilogue.client.values.typed_value import TypedValue
 
 INTERFACE: Final = "__trilogue_actor__"
 """The class attribute that holds an actor class's `ActorInterface`."""
-_CODECS: Final = ("values", "result", "_untyped")
+_CODECS: Final = ("values", "result", "_counts")
 _Kind = inspect.Parameter
 
 
@@ -38,17 +39,16 @@ class MethodInterface:
                 advice = "name each parameter, or start the method's name with an underscore to keep it private"
                 raise UsageError(f"the parameter `{one}` of {self.label} cannot be passed by name: {advice}")
         self.signature = inspect.Signature(parameters)
-        self.required = [one.name for one in parameters if one.default is _Kind.empty]
         self._positional = [one.name for one in parameters if one.kind is _Kind.POSITIONAL_OR_KEYWORD]
-        # If a call's number of positional arguments is in this range, it needs no further check against the signature.
-        self._complete = range(len(self.required), len(self._positional) + 1) if {*self.required} <= {*self._positional} else ()
 
     def __getstate__(self) -> dict[str, Any]:
         """Resolve the type hints before pickling.
 
         A function that is pickled by value loses the global names that appear only in its hints.
         """
-        return {**{name: value for name, value in vars(self).items() if name not in _CODECS}, "hints": self.hints}
+        state = {name: value for name, value in vars(self).items() if name not in _CODECS}
+        required = [name for name, one in self.signature.parameters.items() if one.default is _Kind.empty]
+        return {**state, "hints": self.hints, "required": required, "_complete": ()}  # Release 0.2.0 reads the last two.
 
     @cached_property
     def hints(self) -> dict[str, Any]:
@@ -70,29 +70,36 @@ class MethodInterface:
             raise UsageError(f"a type hint of {self.label} cannot be resolved ({error}): {advice}") from None
 
     @cached_property
-    def values(self) -> dict[str, TypedValue]:
+    def values(self) -> dict[str, Parameter]:
         """The codec of each parameter."""
-        return {name: self._typed(name, name) for name in self.signature.parameters}
+        from trilogue.client.values.parameters import Parameter  # This module imports pydantic, which is slow to load.
+
+        package = self.cls.__module__.partition(".")[0]
+        return {name: Parameter(self.hints.get(name, Any), one, package) for name, one in self.signature.parameters.items()}
 
     @cached_property
     def result(self) -> TypedValue:
         """The codec of the return value."""
-        return self._typed("return", f"the result of {self.label}")
+        from trilogue.client.values.typed_value import TypedValue
+
+        return TypedValue(self.hints.get("return", Any), f"the result of {self.label}")
+
+    @property
+    def required(self) -> list[str]:
+        """The parameters that have no default, neither in the signature nor in a ``Field(…)``."""
+        return [name for name, one in self.values.items() if one.is_required]
 
     @cached_property
-    def _untyped(self) -> TypedValue:
-        return type(self.result)(Any, f"the result of {self.label}")
+    def _counts(self) -> Container[int]:
+        """The numbers of positional arguments with which a call needs no further check against the signature."""
+        required = {*self.required}
+        return {count for count in range(len(self._positional) + 1) if required <= {*self._positional[:count]}}
 
     def encode(self, positional: Sequence[Any], named: Mapping[str, Any]) -> dict[str, bytes]:
         """Encode a call's arguments, in the order of the parameters. Raises `InvalidArguments`."""
         values = self.values
-        if named or len(positional) not in self._complete:
-            try:
-                bound = self.signature.bind(*positional, **named).arguments.items()
-            except TypeError as error:
-                options = sorted(named.keys() & {"key", "timeout_s", "reply_to", "on_error"} - values.keys())
-                advice = f"; write {self.name}.options({options[0]}=…)(…)" if options else ""
-                raise unsent_call(f"{self.label}({', '.join(values)}): {error}{advice}") from None
+        if named or len(positional) not in self._counts:
+            bound = self._bind(positional, named).items()
         else:
             bound = zip(self._positional, positional, strict=False)  # type: ignore[assignment]
         try:
@@ -100,8 +107,22 @@ class MethodInterface:
         except UsageError as error:
             raise unsent_call(f"{self.label}: {error}") from None
 
+    def _bind(self, positional: Sequence[Any], named: Mapping[str, Any]) -> Mapping[str, Any]:
+        try:
+            bound = self.signature.bind_partial(*positional, **named).arguments
+            if missing := [name for name in self.required if name not in bound]:
+                raise TypeError(f"missing a required argument: {missing[0]!r}")
+        except TypeError as error:
+            options = sorted(named.keys() & {"key", "timeout_s", "reply_to", "on_error"} - self.values.keys())
+            advice = f"; write {self.name}.options({options[0]}=…)(…)" if options else ""
+            raise unsent_call(f"{self.label}({', '.join(self.values)}): {error}{advice}") from None
+        return bound
+
     def decode(self, arguments: Arguments, is_json: bool) -> dict[str, Any]:
-        """Decode a stored call's arguments. Raises `InvalidArguments` if they do not fit this version of the method."""
+        """Decode and validate a stored call's arguments, and add the defaults that a ``Field(…)`` gives.
+
+        Raises `InvalidArguments` if they do not fit this version of the method.
+        """
         values, decoded = self.values, {}
         for name, encoded in arguments.items():
             if name not in values or type(encoded) is not (str if is_json else bytes):
@@ -110,19 +131,35 @@ class MethodInterface:
                 decoded[name] = values[name].load_json(encoded) if isinstance(encoded, str) else values[name].load(encoded)
             except UsageError as error:
                 raise InvalidArguments(f"{self.label}: {error}") from None
-        if len(decoded) < len(values) and (missing := [name for name in self.required if name not in decoded]):
-            raise InvalidArguments(f"{self.label}({', '.join(values)}) is missing the argument {missing[0]!r}")
+        if len(decoded) < len(values):
+            self._add_defaults(decoded)
         return decoded
+
+    def _add_defaults(self, decoded: dict[str, Any]) -> None:
+        for name, parameter in self.values.items():
+            if name in decoded:
+                continue
+            if parameter.is_required:
+                raise InvalidArguments(f"{self.label}({', '.join(self.values)}) is missing the argument {name!r}")
+            if parameter.field is not None:
+                try:
+                    decoded[name] = parameter.default(decoded)
+                except UsageError as error:
+                    raise InvalidArguments(f"{self.label}: {error}") from None
 
     def has_equal_arguments(self, first: CallMessage, second: CallMessage) -> bool:
         """Return whether two calls pass equal values to this method, whatever their encodings.
 
         An omitted argument counts as its default value.
         """
+        from trilogue.client.values.equality import are_equal
+
         defaults = {name: one.default for name, one in self.signature.parameters.items()}
+        # Equal encodings need no comparison, which a default or a validator that reads a clock would fail.
+        names = [name for name in defaults if first.arguments.get(name) != second.arguments.get(name)]
         try:
             ours, theirs = (defaults | self.decode(call.arguments, call.is_json) for call in (first, second))
-            return ours == theirs
+            return all(are_equal(ours[name], theirs[name]) for name in names)
         except Exception:  # The user's validators and `__eq__` may raise anything.
             return False
 
@@ -136,7 +173,7 @@ class MethodInterface:
 
         The receiving method's type hint is unknown here, so the types are stored with the value.
         """
-        return self._untyped.dump(self.result.load(self.result.dump(value)))
+        return self.result.dump_untyped(value)
 
     def value_of(self, outcome: bytes) -> Any:
         """Return the value of an outcome, or raise its `CallFailed`."""
@@ -144,15 +181,7 @@ class MethodInterface:
             return self.result.load(outcome[1:])
         if (failure := failure_in(outcome)) is not None:
             raise error_of_failure(failure)
-        return self.result.load_json(outcome[1:].decode())
-
-    def _typed(self, key: str, name: str) -> TypedValue:
-        from trilogue.client.values.typed_value import TypedValue  # This module imports pydantic, which is slow to load.
-
-        hint = self.hints.get(key, Any)
-        if key != "return" and self.signature.parameters[key].default is None and hint is not Any:
-            hint = typing.Optional[hint]  # noqa: UP045
-        return TypedValue(hint, name, None if key == "return" else self.cls.__module__.partition(".")[0])
+        return self.result.restore_json(outcome[1:].decode())
 
 
 class ActorInterface:

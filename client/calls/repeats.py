@@ -4,8 +4,8 @@ A SessionActor compares bodies with the same idempotency key only by their diges
 and the caller takes these steps:
 
 1. The caller reads the original call, and compares the decoded arguments. A caller that sends JSON lacks the method's type
-   hints, so it asks the actor's worker to compare them. Two JSON calls need no such comparison, because equal JSON calls have
-   equal bytes.
+   hints, so it asks the actor's worker to compare them. Two JSON calls need no worker, because equal JSON calls
+   differ at most in the fields that the catalogue has declared for them (``json_marks``).
 2. If the arguments are equal, the caller sends the original's body with the same key. The SessionActor then recognizes it as a
    duplicate. Because only the SessionActor makes that decision, the call counts once even if the caller's read was outdated.
 """
@@ -16,10 +16,11 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from trilogue.actors.protocol.errors import CallTimeout, ConflictingKey, Forbidden, HistoryTrimmed, MessageTooLarge, Unavailable
-from trilogue.client.calls.call_messages import pack_comparison, unpack_call
+from trilogue.client.calls.call_messages import Arguments, pack_comparison, unpack_call
 from trilogue.client.calls.interface import MethodInterface
 from trilogue.client.calls.outcomes import ARE_EQUAL
 from trilogue.client.connection.queries import History
+from trilogue.client.values.json_marks import without_marks
 
 Query = Callable[[bytes, None], Awaitable[bytes]]
 """Sends a body to the actor's worker, without a timeout, and returns the outcome."""
@@ -52,10 +53,16 @@ async def original_body(
 
 async def _is_repeat(original_body: bytes, body: bytes, judge: MethodInterface | Query) -> bool:
     original, call = unpack_call(original_body), unpack_call(body)
-    if original is None or call is None or (original.is_json and call.is_json):
+    if original is None or call is None:
         return False
     if (original.kind, original.method, original.detail) != (call.kind, call.method, call.detail):
         return False
+    if original.is_json and call.is_json:
+        return _unmarked(original.arguments) == _unmarked(call.arguments)
     if isinstance(judge, MethodInterface):
         return judge.has_equal_arguments(original, call)
     return await judge(pack_comparison(original_body, body), None) == ARE_EQUAL
+
+
+def _unmarked(arguments: Arguments) -> Arguments:
+    return {name: without_marks(one) if isinstance(one, str) else one for name, one in arguments.items()}

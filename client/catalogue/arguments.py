@@ -8,6 +8,8 @@
    number is rewritten as a string or as an integer.
 4. A value is checked against each union type only once. The check of a union's branch stops at its first error. Without this,
    nested unions would take exponential time.
+5. If a method's arguments have gained fields since it was first published, a worker may still lack them. The declared fields
+   are then marked (``json_marks``), so that such a worker refuses them.
 """
 
 from __future__ import annotations
@@ -28,6 +30,7 @@ from jsonschema import Draft202012Validator, ValidationError, validators
 from trilogue.actors.protocol.errors import InvalidArguments
 from trilogue.client.catalogue.entries import DEFINITIONS, SCALAR, ClassDescription, Schema
 from trilogue.client.catalogue.exact_json import Number, canonical, parse
+from trilogue.client.values.json_marks import DeclaredKey
 
 ERROR_CHARACTERS_MAX: Final = 400
 SCALARS_CACHED_MAX: Final = 1_024
@@ -95,6 +98,7 @@ class _Check:
         self._label = f"{described.name}.{method}: {name}"
         self._schema = described.methods[method].parameters[name]
         self._definitions = described.definitions
+        self._key = DeclaredKey if described.methods[method].has_new_fields else str
         self.branches: dict[tuple[int, int], Schema | ValidationError] = {}  # Cached by (id(value), id(union)); rule 4.
 
     def encode(self, value: Any) -> str:
@@ -134,7 +138,7 @@ class _Check:
         return schema if type(schema) is dict else {}
 
     def _exact(self, value: Any, schema: Any) -> Any:
-        """In a valid value, rewrite the numbers that would change if pydantic read them as floats (rule 3)."""
+        """In a valid value, rewrite the numbers that pydantic would change (rule 3), and mark the declared fields (rule 5)."""
         if type(value) not in (Number, list, dict) or not (schema := self.resolved(schema)):
             return value
         if type(value) is Number and schema.get(SCALAR, {}).get("type") == "decimal":
@@ -148,7 +152,10 @@ class _Check:
             return [self._exact(item, first[at] if at < len(first) else others) for at, item in enumerate(value)]
         if type(value) is dict:
             fields, others = schema.get("properties", {}), schema.get("additionalProperties")
-            return {key: self._exact(item, fields.get(key, others)) for key, item in value.items()}
+            return {
+                self._key(key) if key in fields else key: self._exact(item, fields.get(key, others))
+                for key, item in value.items()
+            }
         return value
 
 

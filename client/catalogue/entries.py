@@ -37,7 +37,8 @@ class NotInCatalogue(UsageError):
 class MethodDescription(NamedTuple):
     """A public method, with the JSON Schemas of its parameters and its result.
 
-    `problem` explains why the method cannot be called with JSON, and is "" if it can.
+    `problem` explains why the method cannot be called with JSON, and is "" if it can. `has_new_fields` is true if the fields
+    of its arguments may differ from those of an earlier version.
     """
 
     doc: str
@@ -46,6 +47,7 @@ class MethodDescription(NamedTuple):
     required: list[str]
     result: Schema
     problem: str
+    has_new_fields: bool = False
 
 
 class ClassDescription(NamedTuple):
@@ -63,6 +65,37 @@ class ClassDescription(NamedTuple):
             raise NotInCatalogue(f"{self.name} has no public method {name!r:.100}: its methods are {', '.join(self.methods)}")
         if found.problem:
             raise NotInCatalogue(f"{self.name}.{name} cannot be called with JSON, only from Python: {found.problem}")
+        return found
+
+    def after(self, earlier: ClassDescription | None) -> ClassDescription:
+        """Return this description as the successor of the published one, which decides each method's `has_new_fields`."""
+        methods = {}
+        for name, method in self.methods.items():
+            has_new_fields = False
+            if earlier is not None and (before := earlier.methods.get(name)) is not None:
+                old = earlier._fields_of(name)
+                is_new = any(old.get(key, fields) != fields for key, fields in self._fields_of(name).items())
+                has_new_fields = before.has_new_fields or bool(before.problem) or is_new
+            methods[name] = method._replace(has_new_fields=has_new_fields)
+        return self._replace(methods=methods)
+
+    def _fields_of(self, method: str) -> dict[str, list[list[str]]]:
+        """Return, for each parameter of a method, the field names of each object in its schema."""
+        found: dict[str, list[list[str]]] = {}
+        for name, schema in self.methods[method].parameters.items():
+            found[name] = []
+            entered: set[str] = set()
+            waiting: list[Any] = [schema]
+            while waiting:
+                item = waiting.pop()
+                if type(item) is dict:
+                    waiting += item.values()
+                    found[name] += [sorted(item["properties"])] if type(item.get("properties")) is dict else []
+                elif type(item) is list:
+                    waiting += item
+                elif type(item) is str and item.startswith(DEFINITIONS) and item not in entered:
+                    entered.add(item)
+                    waiting.append(self.definitions.get(item.removeprefix(DEFINITIONS)))
         return found
 
     def compressed(self) -> bytes:
@@ -105,7 +138,10 @@ class Catalogue:
                 raise NotInCatalogue(f"the newest code of the app {group} has no actor class {name}")
             stored = json.loads(zlib.decompress(compressed))
             fields = MethodDescription._fields
-            methods = {key: MethodDescription(*(one[field] for field in fields)) for key, one in stored["methods"].items()}
+            methods = {
+                key: MethodDescription(*(one[field] for field in fields if field in one))
+                for key, one in stored["methods"].items()
+            }
             self._decoded[name] = ClassDescription(name, group, stored["doc"], methods, stored["definitions"])
         return self._decoded[name]
 

@@ -8,6 +8,7 @@ from collections import Counter
 from typing import Any, Final
 
 from trilogue.actors.protocol.errors import InvalidArguments
+from trilogue.client.values.json_marks import MARK, DeclaredKey
 
 DEPTH_MAX: Final = 48
 """The maximum nesting of arrays and objects. Validation recurses several times for each level."""
@@ -41,7 +42,7 @@ def parse(text: str | bytes) -> Any:
 
 
 def canonical(value: Any, depth: int = 0) -> str:
-    """Return the JSON text of a parsed value, with sorted keys and without white space."""
+    """Return the JSON text of a parsed value, with sorted keys. Its only white space is that of ``json_marks``."""
     kind = type(value)
     if kind is not dict and kind is not list:
         return value.text if kind is Number else str(value) if kind is int else _encode(value)
@@ -49,7 +50,11 @@ def canonical(value: Any, depth: int = 0) -> str:
         raise ValueError(_TOO_DEEP)
     if kind is list:
         return f"[{','.join([canonical(item, depth + 1) for item in value])}]"
-    return "{" + ",".join([f"{_encode(key)}:{canonical(value[key], depth + 1)}" for key in sorted(value)]) + "}"
+    return "{" + ",".join([f"{_key(key)}:{canonical(value[key], depth + 1)}" for key in sorted(value)]) + "}"
+
+
+def _key(key: str) -> str:
+    return MARK + _encode(key) if type(key) is DeclaredKey else _encode(key)
 
 
 def _number(text: str) -> Number:

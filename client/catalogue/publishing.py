@@ -17,7 +17,7 @@ from typing import Final
 from trilogue.actors.protocol.errors import TrilogueError, UsageError
 from trilogue.actors.protocol.limits import KIB
 from trilogue.client.calls.interface import ActorInterface
-from trilogue.client.catalogue.entries import CATALOGUE, Entries, catalogue_access, owner_of, read_catalogue
+from trilogue.client.catalogue.entries import CATALOGUE, Catalogue, Entries, catalogue_access, owner_of, read_catalogue
 from trilogue.client.client import Client
 from trilogue.client.durable.commits import pack
 from trilogue.client.handlers.group import Group
@@ -46,9 +46,11 @@ async def publish_classes(client: Client, group: Group) -> None:
 
     def changed(entries: Entries) -> Entries:
         _check_names(entries, group.name, (one.name for one in interfaces))
+        published = Catalogue(0, entries)
         entries = {name: [group.name, b""] if owner_of(entry) == group.name else entry for name, entry in entries.items()}
         for name, full, brief in described:
-            entries[name] = [group.name, full.compressed()]
+            earlier = published.described(name) if name in published.names else None
+            entries[name] = [group.name, full.after(earlier).compressed()]
             if len(pack(entries)) > DESCRIPTIONS_BYTES_MAX:
                 logger.warning("%s cannot be called with JSON: %s", name, _NO_ROOM)
                 entries[name] = [group.name, brief.compressed()]

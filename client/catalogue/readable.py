@@ -1,7 +1,8 @@
 """Converts stored values (``values.value_format``) to JSON without their classes.
 
 The value codec already stores decimals, dates and UUIDs as text, sets as arrays, and records as maps. Bytes become text if they
-are UTF-8, and otherwise ``{"base64": …}``. A dict becomes an array of pairs if two of its keys would be equal in JSON.
+are UTF-8, and otherwise ``{"base64": …}``. A numpy array becomes nested arrays.
+A dict becomes an array of pairs if two of its keys would be equal in JSON.
 """
 
 from __future__ import annotations
@@ -13,8 +14,10 @@ from typing import Any, Final
 
 from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE, unpack_call
 from trilogue.client.calls.outcomes import JSON
-from trilogue.client.values.value_format import Mark, split
+from trilogue.client.values.arrays import as_lists, load_array
+from trilogue.client.values.value_format import ARRAY, DECLARED, INPUT, OVERLAY, Mark, split
 
+_NO_MARK: Final[Mark] = (None, None, None)
 _KINDS: Final = {CALL: "", SEND: "one-way ", SCHEDULE: "schedule ", UNSCHEDULE: "unschedule "}
 
 
@@ -43,9 +46,14 @@ def call_text(body: bytes) -> str | None:
 
 
 def _readable(data: Any, mark: Mark) -> Any:
-    tag, detail, marks = mark or (None, None, None)
+    tag, detail, marks = mark or _NO_MARK
     kind = type(data)
-    if type(marks) is dict and [*marks] == ["root"] and not (kind is dict and "root" in data):  # a pydantic RootModel
+    if tag == ARRAY:
+        return _readable(as_lists(load_array(data, detail)), None)
+    if tag in (DECLARED, INPUT):
+        return _readable(data, detail[1] if tag == DECLARED else detail)
+    is_root_model = type(marks) is dict and marks.keys() - {OVERLAY} == {"root"} and not (kind is dict and "root" in data)
+    if is_root_model:
         return _readable(data, marks["root"])
     if kind is list and type(detail) is dict and "pairs" in detail:
         return _mapping(data[0], data[1], marks)

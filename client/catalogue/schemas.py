@@ -12,11 +12,12 @@ from operator import or_
 from typing import Any, Final
 
 from pydantic import TypeAdapter
-from pydantic.json_schema import GenerateJsonSchema, JsonSchemaMode
+from pydantic.json_schema import JsonSchemaMode
 from pydantic_core import to_json
 
 from trilogue.client.calls.interface import ActorInterface, MethodInterface
 from trilogue.client.catalogue.entries import SCALAR, ClassDescription, MethodDescription, Schema
+from trilogue.client.values.json_values import JsonSchemas
 
 DOC_CHARACTERS_MAX: Final = 4_000
 _RESULT: Final = "return"  # No parameter can have this name.
@@ -27,7 +28,7 @@ _NOT_RULES: Final = ("metadata", "serialization", "ref", "strict", "cls")
 _Input = tuple[tuple[str, str], JsonSchemaMode, TypeAdapter[Any]]
 
 
-class _Generator(GenerateJsonSchema):
+class _Generator(JsonSchemas):
     """Adds the keyword `SCALAR` to argument schemas, constrains the keys of dicts, and allows combined `Flag` members."""
 
     def generate_inner(self, schema: Any) -> Schema:
@@ -97,11 +98,12 @@ def _described(method: MethodInterface, schemas: dict[tuple[str, str], Schema], 
     if problem:
         return MethodDescription(doc, method.is_read_only, {}, [], {}, problem)
     parameters = {name: schemas[method.name, name] for name in method.signature.parameters}
-    for name, parameter in method.signature.parameters.items():
-        if parameter.default is not parameter.empty:
-            with contextlib.suppress(Exception):  # The default is only documentation.
-                parameters[name]["default"] = _plain(json.loads(method.values[name].dump_json(parameter.default)))
-    return MethodDescription(doc, method.is_read_only, parameters, method.required, schemas[method.name, _RESULT], "")
+    for name, parameter in method.values.items():
+        with contextlib.suppress(Exception):  # The default is only documentation.
+            if (default := parameter.default_json()) is not None:
+                parameters[name]["default"] = _plain(json.loads(default))
+    result = schemas[method.name, _RESULT]
+    return MethodDescription(doc, method.is_read_only, parameters, method.required, result, "", has_new_fields=True)
 
 
 def _doc(text: object) -> str:

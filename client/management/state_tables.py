@@ -24,6 +24,7 @@ from trilogue.actors.protocol.errors import UsageError
 from trilogue.client.client import Client
 from trilogue.client.durable.states import StateCodec
 from trilogue.client.management.listing import Selection, pages
+from trilogue.client.values.arrays import as_lists, is_numpy, is_numpy_scalar
 from trilogue.client.values.hints import Hint, Option, annotations_of, is_record, variables_of
 from trilogue.client.values.scalars import SCALARS
 
@@ -48,7 +49,11 @@ class Column(NamedTuple):
         return None if value is None else self.convert(value)
 
 
-_JSON: Final = Column(pa.string(), lambda value: to_json(value, fallback=repr, bytes_mode="base64").decode())
+def _plain(value: Any) -> Any:
+    return as_lists(value) if is_numpy(type(value)) else repr(value)
+
+
+_JSON: Final = Column(pa.string(), lambda value: to_json(value, fallback=_plain, bytes_mode="base64").decode())
 _SCALARS: Final[dict[type, Column]] = {
     **dict.fromkeys(SCALARS, Column(pa.string(), str)),
     bool: Column(pa.bool_()),
@@ -139,6 +144,7 @@ def _inferred(states: list[Any]) -> dict[str, pa.Array]:
 
 
 def _inferred_array(values: list[Any]) -> pa.Array:
+    values = [value.item() if is_numpy_scalar(type(value)) else value for value in values]
     kinds = {type(value) for value in values if value is not None}
     with suppress(*_UNFIT):
         if len(kinds) == 1 and (column := _SCALARS.get(next(iter(kinds)))) is not None:
@@ -172,6 +178,8 @@ def _column(hint: Hint, outer: tuple[type, ...]) -> Column:
     option, cls = options[0], options[0].cls
     if cls in _SCALARS:
         return _SCALARS[cls]
+    if is_numpy(cls):
+        return Column(_SCALARS[type(cls().item())].type, lambda value: value.item()) if is_numpy_scalar(cls) else _JSON
     if issubclass(cls, Enum):
         if {type(one.value) for one in cls} == {str}:
             return Column(pa.string(), lambda member: cls(member).value)

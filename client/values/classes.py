@@ -59,21 +59,22 @@ def _all_classes() -> Iterator[type]:
             stack += type.__subclasses__(cls)
 
 
-def _slots_of(cls: type) -> dict[str, Any]:
+def slots_of(cls: type) -> dict[str, Any]:
+    """Return the descriptors of the slots of a class and its bases."""
     members = ((name, one) for base in cls.__mro__ for name, one in vars(base).items() if type(one) is MemberDescriptorType)
     return {name: one for name, one in members if not name.startswith("__")}
 
 
 def attributes_of(value: object) -> dict[str, Any]:
     """Return what an instance holds in its `__dict__` and its slots."""
-    slots = {name: getattr(value, name) for name in _slots_of(type(value)) if hasattr(value, name)}
+    slots = {name: getattr(value, name) for name in slots_of(type(value)) if hasattr(value, name)}
     own = getattr(value, "__dict__", {})
     return slots if own is value else {**own, **slots}
 
 
 def set_attributes(value: object, attributes: dict[str, Any]) -> None:
     """Restore the attributes from `attributes_of`, without running any property or `__setattr__` of the class."""
-    slots = _slots_of(type(value)) if attributes else {}
+    slots = slots_of(type(value)) if attributes else {}
     for name, one in attributes.items():
         if name in slots:
             slots[name].__set__(value, one)

@@ -5,16 +5,17 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
 import msgpack
 
-from trilogue.client.values.decoder import Decoder, validated
+from trilogue.client.values.decoder import Decoder
 from trilogue.client.values.encoder import Encoder
 from trilogue.client.values.hints import Hint
-from trilogue.client.values.value_format import BadValue, Mark, Memory, Mismatch, join, split
+from trilogue.client.values.value_format import BadValue, Mark, Memory, join, split
 
 
 class ValueCodec:
@@ -36,38 +37,45 @@ class ValueCodec:
         """
         memory = memory or Memory()
         try:
-            return self._dump(value, Encoder(memory, False, self._msgpack_compatible))
+            return self._dump(value, memory, False)
         except Exception:  # Retry on the slower path, which handles huge integers and invalid text, or reports the error.
-            with self._naming():
-                return self._dump(value, Encoder(memory, True, self._msgpack_compatible))
+            with self.naming():
+                return self._dump(value, memory, True)
 
     def load(self, packed: bytes, memory: Memory | None = None) -> Any:
         """Deserialize a value, or raise `BadValue`.
 
         Stored fields that the value's classes no longer have are saved in `memory`.
         """
-        try:
-            data, mark = split(packed)
-        except (ValueError, TypeError, msgpack.UnpackException) as error:
-            raise BadValue(f"the stored bytes cannot be read ({error!r})").within(self._name) from None
+        data, mark = self.split(packed)
         return self.decode(data, mark, memory or Memory())
+
+    def split(self, packed: bytes) -> tuple[Any, Mark]:
+        """Return the data and the type annotation of a serialized value, or raise `BadValue`."""
+        try:
+            return split(packed)
+        except (ValueError, TypeError, zlib.error, msgpack.UnpackException) as error:
+            raise BadValue(f"the stored bytes cannot be read ({error!r})").within(self._name) from None
 
     def decode(self, data: Any, mark: Mark, memory: Memory) -> Any:
         """Decode `data` with its type annotation `mark`, both as returned by `split`. Raises `BadValue`."""
         try:
-            return Decoder(memory).decode(data, mark, self.hint)
-        except Exception as error:
-            with self._naming():
-                if isinstance(error, Mismatch) and not self.hint.is_any and not error.path.startswith("."):
-                    return validated(data, self.hint)
+            return Decoder(memory).decode_root(data, mark, self.hint)
+        except Exception:
+            with self.naming():
                 raise
 
-    def _dump(self, value: Any, encoder: Encoder) -> bytes:
+    def _dump(self, value: Any, memory: Memory, is_careful: bool) -> bytes:
+        encoder = Encoder(memory, is_careful, self._msgpack_compatible, True)
         data, mark = encoder.encode(value, self.hint)
+        if encoder.needs_overlay:
+            encoder.omits_unset = True
+            data, mark = encoder.encode(value, self.hint)
         return join(data, mark, sealed=self._msgpack_compatible and not encoder.is_msgpack)
 
     @contextmanager
-    def _naming(self) -> Iterator[None]:
+    def naming(self) -> Iterator[None]:
+        """Turn any exception into a `BadValue` that names the value."""
         try:
             yield
         except BadValue as error:

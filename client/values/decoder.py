@@ -1,6 +1,7 @@
 """Rebuilds a value from its data and type annotation.
 
-This reverses ``encoder``, but also accepts data that other code wrote.
+This reverses ``encoder``, but also accepts data that other code wrote. Stored data has passed its validators, so they
+run only where the data must change: see `Decoder._or_validated`, `Decoder._upgraded` and `Decoder._deserialized`.
 """
 
 from __future__ import annotations
@@ -8,15 +9,18 @@ from __future__ import annotations
 import contextlib
 import copy
 from collections import defaultdict, deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import MISSING
 from enum import Enum, Flag
+from functools import partial
 from itertools import repeat
 from typing import Any, Final
 
 import pydantic
 
+from trilogue.client.values.arrays import is_array, is_numpy, is_numpy_scalar, load_array, load_numpy
 from trilogue.client.values.classes import class_named, set_attributes
+from trilogue.client.values.conversion import as_numpy, converted, validated
 from trilogue.client.values.encoder import (
     BASES,
     FACTORIES,
@@ -26,22 +30,50 @@ from trilogue.client.values.encoder import (
     Encoder,
     check,
     enum_data,
-    is_numpy_scalar,
     item_hints,
     record_for,
 )
-from trilogue.client.values.hints import ANY, COLLECTIONS, UNDECLARED, Hint, Option, is_record, members_of
-from trilogue.client.values.models import RecordSchema
+from trilogue.client.values.equality import are_equal
+from trilogue.client.values.hints import (
+    ANY,
+    COLLECTIONS,
+    UNDECLARED,
+    Hint,
+    Option,
+    has_own_schema,
+    hint_of,
+    is_record,
+    members_of,
+)
+from trilogue.client.values.migrations import VALIDATED, Fields, migrated, supplied
+from trilogue.client.values.models import RecordSchema, hints_within
+from trilogue.client.values.overlay import with_overlay
 from trilogue.client.values.scalars import SCALARS
-from trilogue.client.values.value_format import PRIMITIVES, BadValue, Mark, Memory, Mismatch, Raw
+from trilogue.client.values.upgrades import former_upgrades, unseen_upgrades
+from trilogue.client.values.value_format import (
+    ARRAY,
+    DECLARED,
+    FORMER,
+    INPUT,
+    OVERLAY,
+    PRIMITIVES,
+    BadValue,
+    Mark,
+    Memory,
+    Mismatch,
+    Raw,
+)
 
 _BY_TAG: Final = {tag: cls for cls, tag in TAGS.items()}
+_Field = tuple[str, dict[str, Any], RecordSchema]
+"""A field's name, and the data and the class of its instance."""
 _NO_MARK: Final = (None, None, None)
+_WRAPPING_TAGS: Final = frozenset({ARRAY, DECLARED, INPUT, VALIDATED})
 
 
 def _is_expected(cls: type, hint: Hint, package: str) -> bool:
     """Whether the decoder may instantiate `cls` from untrusted data. The risk is that this runs the class's code."""
-    if cls.__module__.partition(".")[0] in (package, "__main__") or cls in SCALARS or is_numpy_scalar(cls):
+    if cls.__module__.partition(".")[0] in (package, "__main__") or cls in SCALARS or is_numpy(cls):
         return True
     return any(
         issubclass(cls, one) for one in hint.by_class if one.__module__.partition(".")[0] not in ("builtins", "collections")
@@ -51,10 +83,16 @@ def _is_expected(cls: type, hint: Hint, package: str) -> bool:
 class Decoder:
     """Decodes values. Stored fields that a class no longer has are saved in `memory`."""
 
-    __slots__ = ("_memory",)
+    __slots__ = ("_has_converted", "_is_validated", "_memory")
 
     def __init__(self, memory: Memory) -> None:
         self._memory = memory
+        self._has_converted = False  # Whether a part of the current field did not have its declared type.
+        self._is_validated = False  # Whether the data is known to have passed its "before" validators, whatever its marks say.
+
+    def decode_root(self, data: Any, mark: Mark, hint: Hint) -> Any:
+        """Like `decode`, but let the hint's validators convert a value whose declared type has changed."""
+        return self._or_validated(data, mark, hint, None)
 
     def decode(self, data: Any, mark: Mark, hint: Hint) -> Any:
         """Return the value. Raises `Mismatch` if it does not fit the hint, and `BadValue` if it cannot be built."""
@@ -62,8 +100,23 @@ class Decoder:
             if type(data) in hint.exact or hint.is_any:
                 return data
             if hint.is_custom:
-                self._keep_unknown(value := validated(data, hint), data)
+                self._keep_unknown(value := validated(data, hint), data, None, hint)
                 return value
+        elif mark[0] in _WRAPPING_TAGS:
+            return self._unwrapped(data, mark[0], mark[1], hint)
+        try:
+            return self._exactly(data, mark, hint)
+        except Mismatch as mismatch:
+            if hint.is_open:
+                raise
+            try:
+                value = converted(data, hint)
+            except Mismatch:
+                raise mismatch from None
+            self._has_converted = True
+            return value
+
+    def _exactly(self, data: Any, mark: Mark, hint: Hint) -> Any:
         tag, detail, marks = mark or _NO_MARK
         cls = hint.implied.get(type(data)) if tag is None else self._class(tag, hint)
         option = None if cls is None else hint.by_class.get(cls) or hint.option_for(cls)
@@ -71,20 +124,51 @@ class Decoder:
             declared = " | ".join(one.__qualname__ for one in hint.by_class)
             raise Mismatch(f"the stored value is a {tag or type(data).__name__}, but {declared} is declared")
         if mark is None and hint.is_ambiguous and cls in COLLECTIONS:
-            with contextlib.suppress(Mismatch):  # Only pydantic can choose between list[int] and list[date].
-                return validated(data, hint)
+            for convert in (converted, validated):
+                with contextlib.suppress(Mismatch):  # Only pydantic can choose between list[int] and list[date].
+                    return convert(data, hint)
         value = self._build(cls, data, detail, marks, option)
         if hint.checks or hint.literals:
             check(value, hint, option)
         return value
 
+    def _unwrapped(self, data: Any, tag: str, detail: Any, hint: Hint) -> Any:
+        """Decode a value whose tag names no class. A mismatch is final, because pydantic must not see its raw data."""
+        if tag == VALIDATED:
+            with self._already_validated():
+                return self.decode(data, detail, hint)
+        if tag == ARRAY:
+            value = load_array(data, detail)
+        elif tag == INPUT:
+            value = self.decode(data, detail, ANY)
+        elif (cls := self._class(detail[0], hint)) is not None and has_own_schema(cls):
+            value = self.decode(data, detail[1], hint_of(cls))
+        else:
+            raise BadValue(f"a {detail[0]} cannot be loaded")
+        try:
+            if (option := hint.option_for(type(value))) is None:
+                return converted(value.tolist() if tag == ARRAY else value, hint)
+            return as_numpy(value, option) if is_array(option.cls) and not hint.is_ambiguous else value
+        except Mismatch as mismatch:
+            raise BadValue(mismatch.args[0]) from None
+
+    @contextlib.contextmanager
+    def _already_validated(self) -> Iterator[None]:
+        outer, self._is_validated = self._is_validated, True
+        try:
+            yield
+        finally:
+            self._is_validated = outer
+
     def _class(self, tag: str, hint: Hint) -> type | None:
         if tag in _BY_TAG:
             return _BY_TAG[tag]
-        qualname = tag.partition(":")[2]
+        module, _, qualname = tag.partition(":")
         declared = [cls for cls in hint.by_class if cls.__qualname__ == qualname]
         if known := self._memory.classes.get(tag) or (declared[0] if len(declared) == 1 else None):
             return known
+        if module == "numpy":
+            load_numpy()
         cls, package = class_named(tag), self._memory.package
         if package is not None and not _is_expected(cls, hint, package):
             raise BadValue(f"the class {cls.__module__}.{qualname} is not accepted here: declare it in the type hint")
@@ -179,24 +263,32 @@ class Decoder:
         hints = (members.get(key, hint) for key in keys) if members else repeat(hint)
         return dict(zip(keys, self._each(items, item_marks, hints, keys), strict=True))
 
-    def _record(self, data: Any, detail: dict[str, Any], marks: dict[str, Mark], record: RecordSchema) -> Any:
+    def _record(self, data: Any, detail: dict[str, Any], marks: dict[Any, Mark], record: RecordSchema) -> Any:
         if record.has_serializers and not detail:
-            return self._deserialized(data, marks, record)
-        if record.is_root:
-            data = {"root": data}
+            value = self._deserialized(data, marks, record)
+        else:
+            value = self._assembled({"root": data} if record.is_root else data, detail, marks, record)
+        return with_overlay(value, marks[OVERLAY][1]) if OVERLAY in marks else value
+
+    def _assembled(self, data: Any, detail: dict[str, Any], marks: dict[str, Mark], record: RecordSchema) -> Any:
+        """Build an instance from its stored fields."""
         _expect(data, dict)
-        if record.migrate is not None:
-            data, marks = self._migrated(data, marks, record.migrate)
-        if record.upgrades and not record.is_root and detail.get("stamp") != record.stamp:
-            for upgrade in record.upgrades:
-                takes_info = upgrade.__code__.co_argcount > 1 + hasattr(upgrade, "__self__")
-                data, marks = (data, marks) if takes_info else self._migrated(data, marks, upgrade)
+        unset = detail.get("unset", ())
+        if record.migrate is not None or record.upgrades:
+            stored, (data, marks) = data, self._upgraded((data, marks), detail, record)
+            unset = [name for name in unset if name in data and name in stored and are_equal(data[name], stored[name])]
         fields = self._fields(data, marks, record)
-        if record.is_simple and len(fields) == len(data) == len(record.hints):
-            return record.build(fields)
+        former = former_upgrades(record, detail) if record.is_declared and ("stamp" in detail or "former" in detail) else ()
+        if record.is_simple and len(fields) == len(data) == len(record.hints) and not former:
+            value = record.build(fields)
+            if unset and record.is_model:
+                value.__pydantic_fields_set__.difference_update(unset)
+            return value
         unknown = {name: Raw(one, marks.get(name)) for name, one in data.items() if name not in fields}
         if record.allows_extra:
             fields |= {name: self.decode(*unknown.pop(name), ANY) for name in [*unknown] if name not in record.excluded}
+        if unknown:
+            self._check_unknown(unknown, unset, record)
         missing = [name for name in record.hints if name not in fields]
         for name in (*missing, *record.excluded):
             if (default := record.default_of(name, fields)) is not MISSING:
@@ -206,11 +298,34 @@ class Decoder:
         value = record.build({name: fields[name] for name in record.hints if name in fields} | fields, self._attributes(detail))
         if record.initializers and (missing or record.excluded or not detail.get("complete")):
             self._initialize(value, record, [name for name in record.hints if name not in missing])
-        if "unset" in detail and record.is_model:
-            value.model_fields_set.difference_update(detail["unset"])
+        if record.is_model:
+            value.__pydantic_fields_set__.difference_update(unset, missing, record.excluded)
+        if former:
+            unknown[FORMER] = Raw(former, None)
         if unknown:
             self._memory.unknown[id(value)] = value, unknown
         return value
+
+    def _check_unknown(self, unknown: dict[str, Raw], unset: Iterable[str], record: RecordSchema) -> None:
+        """Accept stored fields that the class lacks. A subclass may refuse them."""
+
+    def _upgraded(self, stored: Fields, detail: dict[str, Any], record: RecordSchema) -> Fields:
+        """Apply `__migrate__`, and the "before" validators that have not seen the data. The others may only supply fields."""
+        if record.migrate is not None:
+            stored = self._migrated(stored, record, [record.migrate])
+        if record.is_root or self._is_validated or not record.upgrades:
+            return stored
+        unseen = unseen_upgrades(record, detail)
+        stored = self._migrated(stored, record, _without_info(record.upgrades[name] for name in unseen))
+        if detail.get("stamp") == record.stamp or len(unseen) == len(record.upgrades):
+            return stored
+        return supplied(stored, record, lambda fields: self._migrated(fields, record, _without_info(record.upgrades.values())))
+
+    def _migrated(self, stored: Fields, record: RecordSchema, functions: list[Callable[[Any], Any]]) -> Fields:
+        decode = partial(Decoder(self._memory).decode, hint=ANY)
+        for function in functions:
+            stored = migrated(stored, record, function, decode, self._memory)
+        return stored
 
     def _fields(self, data: dict[str, Any], marks: dict[str, Mark], record: RecordSchema) -> dict[str, Any]:
         """Decode the stored fields of the class. If a field's declared type has changed, pydantic converts its value."""
@@ -226,73 +341,87 @@ class Decoder:
         return fields
 
     def _field(self, name: str, data: dict[str, Any], mark: Mark, record: RecordSchema) -> Any:
-        hint = record.hints[name]
+        if not record.is_declared:
+            return self.decode(data[name], mark, ANY)
+        return self._or_validated(data[name], mark, record.hints[name], (name, data, record) if record.has_validators else None)
+
+    def _or_validated(self, data: Any, mark: Mark, hint: Hint, field: _Field | None) -> Any:
+        """Decode a value. If it does not have its declared type, its validators may be there to convert the older type.
+
+        But they may also have converted this very value before. So if pydantic can convert it without them, their result
+        counts only if they leave that result as it is.
+        """
+        outer, self._has_converted = self._has_converted, False
         try:
-            return self.decode(data[name], mark, hint)
+            value = self.decode(data, mark, hint)
+            has_converted = self._has_converted
         except Mismatch as mismatch:
-            if not record.is_declared:
+            if hint.is_any or (field is None and hint.is_custom and mark is None):
                 raise
-            known = data["root"] if record.is_root else {key: one for key, one in data.items() if key in record.hints}
             try:
-                has_validators = hasattr(record.cls, "__pydantic_decorators__")
-                value = getattr(validated(known, record.whole), name) if has_validators else validated(data[name], hint)
+                value = _revalidated(data, hint, field)
             except Mismatch:
                 raise mismatch from None
-        self._keep_unknown(value, data[name])
+            self._keep_unknown(value, data, None, hint)
+            return value
+        finally:
+            self._has_converted = outer
+        if has_converted and (field is not None or any(one.takes_input for one in hints_within(hint, enters_records=False))):
+            with contextlib.suppress(Exception):  # The validators need not expect this input.
+                found = _revalidated(copy.deepcopy(data), hint, field)
+                if are_equal(found, _revalidated(copy.deepcopy(found), hint, field)):
+                    self._keep_unknown(value := found, data, None, hint)
         return value
 
     def _deserialized(self, data: Any, marks: dict[str, Mark], record: RecordSchema) -> Any:
         """Load data that the class's custom serializers wrote. Only the class's validators can parse such data."""
         if record.migrate is not None and type(data) is dict:
-            data, marks = self._migrated(data, marks, record.migrate)
+            data, marks = self._migrated((data, marks), record, [record.migrate])
         forbids_extra = record.is_model and record.cls.model_config.get("extra") == "forbid" and type(data) is dict
         known = {name: one for name, one in data.items() if name in record.hints} if forbids_extra else data
-        value = validated(known, record.whole)
-        self._keep_unknown(value, data, marks)
+        value = validated(copy.deepcopy(known) if record.has_validators else known, record.whole)
+        self._memory.has_attributes = True
+        if type(data) is dict and not record.is_root:
+            self._undo_validators(value, data, marks, record)
+        self._keep_unknown(value, data, marks, record.whole)
         return value
 
-    def _keep_unknown(self, value: Any, data: Any, marks: dict[str, Mark] | None = None) -> None:
+    def _undo_validators(self, value: Any, data: dict[str, Any], marks: dict[str, Mark], record: RecordSchema) -> None:
+        """Restore the fields that have no custom serializer, and that a new or edited validator has changed."""
+        try:
+            again = record.whole.serialize(value)
+        except Exception:  # The user's serializers may raise anything.
+            return
+        for name in record.hints.keys() & data.keys():
+            if not record.has_serializer(name) and again.get(name) != data[name]:
+                with contextlib.suppress(BadValue), self._already_validated():
+                    outer, self._has_converted = self._has_converted, False
+                    stored = self.decode(data[name], marks.get(name), record.hints[name])
+                    if not self._has_converted:
+                        set_attributes(value, {name: stored})
+                    self._has_converted = outer
+
+    def _keep_unknown(self, value: Any, data: Any, marks: dict[str, Mark] | None, hint: Hint) -> None:
         """Save the fields that pydantic dropped when it converted `data` to `value`, so that they can be written back."""
         if isinstance(value, list | tuple | deque) and type(data) is list:
             for one, item in zip(value, data, strict=False):
-                self._keep_unknown(one, item)
+                self._keep_unknown(one, item, None, ANY)
         elif isinstance(value, dict) and type(data) is dict:
-            self._keep_unknown([*value.values()], [*data.values()])
+            self._keep_unknown([*value.values()], [*data.values()], None, ANY)
         elif is_record(type(value)) and type(data) is dict and not isinstance(value, pydantic.RootModel):
             fields = record_for(type(value), UNDECLARED).fields_of(value)
             if unknown := {name: Raw(one, (marks or {}).get(name)) for name, one in data.items() if name not in fields}:
                 self._memory.unknown[id(value)] = value, unknown
             for name in fields.keys() & data.keys():
-                self._keep_unknown(fields[name], data[name])
-
-    def _migrated(self, data: dict[str, Any], marks: dict[str, Mark], migrate: Any) -> tuple[dict[str, Any], dict[str, Mark]]:
-        """Pass the stored fields through the user's migration function. Nested instances appear as plain dicts."""
-        shown, stored = {}, {}
-        for name, one in data.items():
-            mark, shown[name] = marks.get(name), copy.deepcopy(one)
-            if mark is not None and _is_self_contained(mark):
-                with contextlib.suppress(BadValue):  # The migration can still drop or rename an undecodable field.
-                    shown[name] = self.decode(shown[name], mark, ANY)
-            stored[name] = shown[name], copy.deepcopy(shown[name]), Raw(one, mark)
-        untouched = dict(shown)
-        fields = migrate(shown)
-        fields = shown if fields is None else fields
-        if not isinstance(fields, dict):
-            raise BadValue(f"{migrate.__qualname__} must return the dict of fields, not a {type(fields).__name__}")
-        data, marks = {}, {}
-        for name, one in fields.items():
-            sources = [name] if untouched.get(name, MISSING) is one else [key for key in stored if key not in fields]
-            raw = next((raw for given, copied, raw in map(stored.__getitem__, sources) if given is one and copied == one), None)
-            data[name], mark = raw or Encoder(self._memory).encode(one, ANY)
-            marks |= {} if mark is None else {name: mark}
-        return data, marks
+                self._keep_unknown(fields[name], data[name], None, ANY)
 
     def _initialize(self, value: Any, record: RecordSchema, stored: list[str]) -> None:
         """Run the class's initializers to compute the attributes that are not stored.
 
         If an initializer changes a stored field, undo that change.
         """
-        encoder = Encoder(self._memory)
+        self._memory.has_attributes = True
+        encoder = Encoder(self._memory, may_declare=True)
         before = {name: copy.deepcopy(encoder.encode(getattr(value, name), record.hints[name])) for name in stored}
         for initialize in record.initializers:
             initialize(value)
@@ -300,28 +429,21 @@ class Decoder:
             with contextlib.suppress(BadValue):
                 if encoder.encode(getattr(value, name), record.hints[name]) == encoded:
                     continue
-            set_attributes(value, {name: self.decode(*encoded, record.hints[name])})
+            set_attributes(value, {name: Decoder(self._memory).decode(*encoded, record.hints[name])})
 
 
-def validated(data: Any, hint: Hint) -> Any:
-    """Convert the data with pydantic, or raise `Mismatch`."""
-    try:
-        return hint.validate(data)
-    except pydantic.ValidationError as error:
-        first = error.errors()[0]
-        raise Mismatch(first["msg"]).within("".join(f".{part}" for part in first["loc"])) from None
-    except pydantic.PydanticUserError as error:
-        raise Mismatch(str(error).splitlines()[0]) from None
+def _revalidated(given: Any, hint: Hint, field: _Field | None) -> Any:
+    """Convert a value with all its validators. Those of a `field` may belong to its class."""
+    if field is None:
+        return validated(given, hint)
+    name, data, record = field
+    known = {key: copy.deepcopy(one) for key, one in data.items() if key in record.hints}
+    return getattr(validated(given if record.is_root else known | {name: given}, record.whole), name)
 
 
-def _is_self_contained(mark: Mark) -> bool:
-    """Whether a stored type annotation can be decoded without the type hint that was used to write it."""
-    tag, detail, marks = mark
-    if tag is None and detail is not None:
-        return False
-    tables = marks if type(marks) is list else [marks]
-    is_declared_record = tag is not None and ":" in tag and not (detail or {}).get("undeclared") and type(marks) is dict
-    return not is_declared_record and all(_is_self_contained(one) for table in tables for one in (table or {}).values())
+def _without_info(validators: Iterable[Any]) -> list[Callable[[Any], Any]]:
+    """Leave out the validators that take an `info` argument, which only pydantic can provide."""
+    return [one for one in validators if one.__code__.co_argcount <= 1 + hasattr(one, "__self__")]
 
 
 def _expect(data: Any, *types: type) -> None:

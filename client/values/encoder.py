@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Sequence
 from enum import Enum
@@ -13,11 +12,37 @@ from typing import Any, Final, Literal
 import msgpack
 import pydantic
 
+from trilogue.client.values.arrays import are_equal_arrays, dump_array, is_array, is_numpy, is_numpy_scalar
 from trilogue.client.values.classes import attributes_of, name_of
-from trilogue.client.values.hints import ANY, COLLECTIONS, UNDECLARED, Hint, Option, is_record, members_of
+from trilogue.client.values.conversion import as_numpy, converted, validated
+from trilogue.client.values.equality import are_equal
+from trilogue.client.values.hints import (
+    ANY,
+    COLLECTIONS,
+    UNDECLARED,
+    Hint,
+    Option,
+    has_own_schema,
+    hint_of,
+    is_record,
+    members_of,
+)
 from trilogue.client.values.models import RecordSchema, record_of
+from trilogue.client.values.overlay import overlay_of
 from trilogue.client.values.scalars import SCALARS
-from trilogue.client.values.value_format import PRIMITIVES, BadValue, Mark, Memory, Mismatch, Raw, pack_exact
+from trilogue.client.values.value_format import (
+    ARRAY,
+    DECLARED,
+    FORMER,
+    OVERLAY,
+    PRIMITIVES,
+    BadValue,
+    Mark,
+    Memory,
+    Mismatch,
+    Raw,
+    pack_exact,
+)
 
 SECRETS: Final = (pydantic.SecretStr, pydantic.SecretBytes)
 URLS: Final = (pydantic.AnyUrl, pydantic.HttpUrl, pydantic.AnyHttpUrl)
@@ -81,6 +106,8 @@ def _is_same(one: Any, other: Any) -> bool:
         return len(one) == len(other) and all(map(_is_same, one, other))
     if isinstance(one, dict):
         return _is_same([*one.items()], [*other.items()])
+    if is_array(cls):  # The overlay restores the dtype. Older releases can read the serializer's output, but no array.
+        return are_equal_arrays(one, other)
     with contextlib.suppress(BadValue):
         return Encoder(Memory()).encode(one, ANY) == Encoder(Memory()).encode(other, ANY)
     if not any("__eq__" in vars(base) for base in cls.__mro__[:-1]):
@@ -92,17 +119,25 @@ def _is_same(one: Any, other: Any) -> bool:
 class Encoder:
     """Encodes one value. `is_careful` selects a slower mode, which also supports huge integers and invalid Unicode text.
 
-    With `tuples_as_lists`, a tuple that is nested only in lists and dicts becomes a list.
+    With `tuples_as_lists`, a tuple that is nested only in lists and dicts becomes a list. With `may_declare`, an undeclared
+    instance that cannot be stored otherwise is stored as if its class were declared.
     """
 
-    __slots__ = ("_is_careful", "_memory", "_tuples_as_lists", "is_msgpack")
+    __slots__ = ("_is_careful", "_may_declare", "_memory", "_tuples_as_lists", "is_msgpack", "needs_overlay", "omits_unset")
 
-    def __init__(self, memory: Memory, is_careful: bool = False, tuples_as_lists: bool = False) -> None:
+    def __init__(
+        self, memory: Memory, is_careful: bool = False, tuples_as_lists: bool = False, may_declare: bool = False
+    ) -> None:
         self._memory = memory
-        self._is_careful = is_careful
+        self._is_careful = is_careful or memory.tags_all
         self._tuples_as_lists = tuples_as_lists
+        self._may_declare = may_declare
         self.is_msgpack = True
         """Whether msgpack alone would have accepted the value."""
+        self.needs_overlay = False
+        """Whether a custom serializer has lost something that no enclosing class has put into its ``overlay`` yet."""
+        self.omits_unset = False
+        """Whether custom serializers leave out unset fields. That replaces the overlay where no class encloses them."""
 
     def encode(self, value: Any, hint: Hint) -> Encoded:
         """Return the data and the type annotation of a value that is declared with this hint."""
@@ -114,12 +149,14 @@ class Encoder:
                 return value.data, value.mark
             if cls in (bytearray, memoryview):
                 return bytes(value), None
-            if cls in (msgpack.ExtType, msgpack.Timestamp) or ((cls is dict or cls is list) and _is_data(value)):
+            if cls in (msgpack.ExtType, msgpack.Timestamp):
+                return value, None
+            if (cls is dict or cls is list) and not self._memory.tags_all and _is_data(value):
                 return value, None
             if cls is tuple and self._tuples_as_lists:
                 value, cls = [*value], list
-        elif hint.is_custom and (serialized := _serialized(value, hint)) is not None:
-            return serialized[0], None
+        elif hint.is_custom and (output := self._serialized(value, hint)) is not None:
+            return output[0], None
         option = hint.by_class.get(cls) or hint.option_for(cls)
         if option is None:
             return self.encode(_converted(value, hint), hint)
@@ -129,14 +166,54 @@ class Encoder:
             (data, detail) = SCALARS[cls].dump(value)
             marks = None
             self.is_msgpack = False
+        elif cls not in TAGS and is_numpy(cls) and not is_numpy_scalar(cls):
+            return self._array(value, hint, option)
         else:
-            data, detail, marks = self._contents(value, cls, option)
-        if hint.implied.get(type(data)) is cls and not hint.is_custom and not (hint.is_ambiguous and cls in COLLECTIONS):
+            try:
+                data, detail, marks = self._contents(value, cls, option)
+            except BadValue:
+                if option is UNDECLARED and self._may_declare and (encoded := self._as_declared(value)) is not None:
+                    return encoded
+                raise
+        is_implied = hint.implied.get(type(data)) is cls and not hint.is_custom and not self._memory.tags_all
+        if is_implied and not (hint.is_ambiguous and cls in COLLECTIONS):
             return data, None if detail is None and not marks else [None, detail, marks]
         tag = TAGS.get(cls)
         if tag is None:
             self._memory.classes[tag := name_of(cls)] = cls
         return data, [tag, detail, marks]
+
+    def _array(self, value: Any, hint: Hint, option: Option) -> Encoded:
+        self.is_msgpack = False
+        if option.parts and not hint.is_ambiguous:
+            value = as_numpy(value, option)
+        data, detail = dump_array(value)
+        return data, [ARRAY, detail, None]
+
+    def _as_declared(self, value: Any) -> Encoded | None:
+        """Encode an undeclared instance with the hints and serializers of its class. Return None if that fails too."""
+        cls: type = type(value)
+        if not has_own_schema(cls):
+            return None
+        if is_record(cls) and (record := record_of(cls, cls, True)).others_of(value) and not record.initializers:
+            return None  # Nothing would restore its other attributes.
+        self._may_declare = False
+        try:
+            data, mark = self.encode(value, hint_of(cls))
+        except BadValue:
+            return None
+        finally:
+            self._may_declare = True
+        self.is_msgpack = False
+        self._memory.classes[name := name_of(cls)] = cls
+        return data, [DECLARED, [name, mark], None]
+
+    def _serialized(self, value: Any, hint: Hint) -> tuple[Any, Any] | None:
+        output = (serialized(value, hint, omits_unset=True) if self.omits_unset else None) or serialized(value, hint)
+        if output is not None and type(value) not in PRIMITIVES:
+            self._memory.has_attributes = True
+            self.needs_overlay |= overlay_of(value) != overlay_of(output[1])
+        return output
 
     def _contents(self, value: Any, cls: type, option: Option) -> tuple[Any, Any, Any]:
         """Return (the value's data, extra type information such as a time zone, the type annotations of its items)."""
@@ -241,7 +318,7 @@ class Encoder:
         self.is_msgpack = False
         return [keys, items], {"pairs": True}, both
 
-    def _fields(self, fields: dict[str, Any], hints: dict[str, Hint]) -> tuple[dict[str, Any], dict[str, Mark]]:
+    def _fields(self, fields: dict[str, Any], hints: dict[str, Hint]) -> tuple[dict[str, Any], dict[Any, Mark]]:
         data = {}
         marks = {}
         is_careful = self._is_careful
@@ -259,22 +336,31 @@ class Encoder:
 
     def _record(self, value: Any, record: RecordSchema) -> tuple[Any, Any, Any]:
         detail: dict[str, Any] = {}
-        marks: dict[str, Mark]
-        serialized = _serialized(value, record.whole) if record.has_serializers else None
-        if serialized is not None:
-            data, marks = serialized[0], {}
+        marks: dict[Any, Mark] = {}
+        outer, self.needs_overlay = self.needs_overlay, False
+        output = self._serialized(value, record.whole) if record.has_serializers else None
+        if output is not None:
+            data = output[0]
         else:
             fields, hints = record.fields_of(value), record.hints
             if record.allows_extra:
                 hints = hints | dict.fromkeys(value.__pydantic_extra__ or (), ANY)
             data, marks = self._fields(fields, hints)
-            if not record.is_simple:
+            if record.is_model or not record.is_simple:
                 detail = self._record_detail(value, record)
-            if record.is_root:
-                return data["root"], detail or None, marks
+            is_initialized = record.initializers and "complete" not in detail
+            if len(fields) > len(data) or is_initialized or (record.has_slots and not record.is_closed):
+                self._memory.has_attributes |= record.is_declared
+        if self.needs_overlay and (overlay := overlay_of(value)) is not None:
+            marks[OVERLAY] = [None, overlay, None]
+        self.needs_overlay = outer
+        if record.is_root and output is None:
+            return data["root"], detail or None, marks
         if (unknown := self._memory.unknown.get(id(value))) and type(data) is dict:
             for name, raw in unknown[1].items():
-                if name not in data:
+                if name == FORMER:
+                    detail |= {"former": raw.data} if output is None else {}
+                elif name not in data:
                     data[name] = raw.data
                     marks |= {} if raw.mark is None else {name: raw.mark}
         return data, detail or None, marks or None
@@ -285,21 +371,15 @@ class Encoder:
             detail["undeclared"] = True
             if others := record.others_of(value):
                 detail["attributes"] = self._attributes(others)
-            if record.is_model and (unset := [name for name in record.hints if name not in value.model_fields_set]):
-                detail["unset"] = unset
+        if unset := record.unset_in(value):
+            detail["unset"] = unset
         if record.upgrades or record.has_serializers:
             detail["stamp"] = record.stamp
+        if record.upgrades:
+            detail["seen"] = [*record.upgrades]
         if record.initializers and not (record.cls.__private_attributes__ if record.is_model else record.others_of(value)):
             detail["complete"] = True
         return detail
-
-
-def is_numpy_scalar(cls: type) -> bool:
-    """Whether `cls` is a numpy number, bool or string type whose values fit a built-in Python type."""
-    numpy = sys.modules.get("numpy")
-    if numpy is None or cls.__module__ != "numpy" or not issubclass(cls, numpy.generic):
-        return False
-    return numpy.dtype(cls).char in "?bBhHiIlLqQefdUS"
 
 
 def _is_data(value: Any) -> bool:
@@ -310,13 +390,14 @@ def _is_data(value: Any) -> bool:
     return True
 
 
-def _serialized(value: Any, hint: Hint) -> tuple[Any] | None:
-    """Return the output of the user's serializers, or None if the exact value cannot be restored from that output."""
+def serialized(value: Any, hint: Hint, omits_unset: bool = False) -> tuple[Any, Any] | None:
+    """Return the output of the user's serializers and the value that it restores, or None if that is not the same value."""
     try:
-        data = hint.serialize(value)
-        return (data,) if _is_same(value, hint.validate(hint.serialize(value))) else None
+        data = hint.serialize(value, omits_unset)
+        restored = hint.validate(hint.serialize(value, omits_unset))
+        return (data, restored) if _is_same(value, restored) else None
     except pydantic.ValidationError as error:
-        if hint.is_custom:
+        if hint.is_custom and not omits_unset:
             raise Mismatch(error.errors()[0]["msg"]) from None
         return None
     except Exception:  # The caller falls back to storing the value itself.
@@ -325,12 +406,11 @@ def _serialized(value: Any, hint: Hint) -> tuple[Any] | None:
 
 def _converted(value: Any, hint: Hint) -> Any:
     """Return an equal value of the declared type, such as 1.0 for 1, or raise `Mismatch`."""
-    try:
-        converted = float(value) if type(value) is int and float in hint.by_class else hint.validate(value)
-        if converted == value and hint.option_for(type(converted)):
-            return converted
-    except (ValueError, TypeError, OverflowError, pydantic.PydanticUserError):
-        pass
+    for convert in (converted, validated) if hint.takes_input else (converted,):
+        with contextlib.suppress(Mismatch, ValueError, TypeError, OverflowError):
+            found = float(value) if type(value) is int and float in hint.by_class else convert(value, hint)
+            if hint.option_for(type(found)) and ((is_array(type(found)) and convert is converted) or are_equal(found, value)):
+                return found
     declared = " | ".join(one.__qualname__ for one in hint.by_class)
     raise Mismatch(f"the value is a {type(value).__qualname__}, but {declared} is declared")
 

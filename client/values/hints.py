@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
+import re
 import types
 import typing
 from collections import Counter, abc, deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from enum import Enum
 from functools import cached_property, lru_cache
 from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar, get_args, get_origin
@@ -17,14 +18,16 @@ import pydantic
 from pydantic.fields import FieldInfo
 from pydantic_core import to_jsonable_python
 
+from trilogue.client.values.arrays import is_array, is_numpy
 from trilogue.client.values.scalars import SCALARS
 from trilogue.client.values.value_format import PRIMITIVES, unpack_plain
 
 COLLECTIONS: Final = (dict, list, tuple, set, frozenset, deque)
 CLASSES_CACHED_MAX: Final = 4096
-_VALIDATORS: Final = (pydantic.AfterValidator, pydantic.BeforeValidator, pydantic.WrapValidator)
-_WRAPPERS: Final = frozenset({"Required", "NotRequired", "ReadOnly", "Final"})
-_ALIAS_DEPTH_MAX: Final = 6
+VALIDATORS: Final = (pydantic.AfterValidator, pydantic.BeforeValidator, pydantic.WrapValidator)
+_INPUT_VALIDATORS: Final = (pydantic.BeforeValidator, pydantic.WrapValidator, pydantic.PlainValidator)
+WRAPPERS: Final = frozenset({"Required", "NotRequired", "ReadOnly", "Final"})
+ALIAS_DEPTH_MAX: Final = 6
 Variables = Mapping[Any, Any]
 
 
@@ -49,15 +52,20 @@ class Hint:
     """A parsed type hint.
 
     If `options` is empty, any value fits. `is_custom` is true if the hint has a user-defined pydantic serializer.
+    `has_validators` is true if the hint has rules that the codec does not check, or that may change a value. `takes_input` is
+    true if one of them may accept other types than the declared ones. All three ignore the hints of type arguments.
     """
 
     def __init__(self, source: Any = Any, variables: Variables | None = None, depth: int = 0) -> None:
         self.source = source
+        self.variables = variables or {}
         self.options: list[Option] = []
         self.checks: list[tuple[type, Callable[[Any], Any]]] = []
         self.literals: list[Any] = []
         self.is_custom = self.is_open = False
-        self._add(source, variables or {}, depth)
+        self.has_validators = self.takes_input = False
+        self._add(source, self.variables, depth)
+        self.has_validators |= self.is_custom
         self.is_open |= not self.options
         self.by_class = {one.cls: one for one in reversed(self.options)}
         self.is_ambiguous = len(self.by_class) < len(self.options)
@@ -77,16 +85,16 @@ class Hint:
         try:
             return pydantic.TypeAdapter(self.source)
         except pydantic.PydanticSchemaGenerationError:
-            return pydantic.TypeAdapter(self.source, config={"arbitrary_types_allowed": True})
+            return lenient_adapter(self.source)
 
     def option_for(self, cls: type) -> Option | None:
         """Return the union member (`Option`) that accepts instances of `cls`, or None if there is none."""
         found = self.by_class.get(cls) or next((one for one in self.by_class.values() if issubclass(cls, one.cls)), None)
         return found or (UNDECLARED if self.is_open else None)
 
-    def serialize(self, value: Any) -> Any:
+    def serialize(self, value: Any, omits_unset: bool = False) -> Any:
         """Return the data that pydantic's serializers produce."""
-        dumped = self.adapter.dump_python(value, by_alias=False, round_trip=True, warnings="error")
+        dumped = self.adapter.dump_python(value, by_alias=False, exclude_unset=omits_unset, round_trip=True, warnings="error")
         return unpack_plain(msgpack.packb(dumped, default=_plain))
 
     def validate(self, data: Any) -> Any:
@@ -99,7 +107,7 @@ class Hint:
         others = [cls for cls in self.by_class if cls not in PRIMITIVES]
         if data_type is int and float in self.by_class:
             return float
-        if len(others) != 1 or data_type is type(None):
+        if len(others) != 1 or data_type is type(None) or (is_numpy(others[0]) and not _is_native(others[0])):
             return None
         if inspect.isabstract(others[0]) and others[0].__module__ == abc.__name__:
             return data_type if issubclass(data_type, others[0]) else None
@@ -112,7 +120,7 @@ class Hint:
             self._add(variables.get(source, source.__bound__ or Any), {}, depth)
         elif origin is Annotated:
             self._add_annotated(arguments[0], arguments[1:], variables, depth)
-        elif origin in (typing.Union, types.UnionType) or getattr(origin, "_name", None) in _WRAPPERS:
+        elif origin in (typing.Union, types.UnionType) or getattr(origin, "_name", None) in WRAPPERS:
             for one in arguments:
                 self._add(one, variables, depth)
         elif origin is Literal:
@@ -120,12 +128,15 @@ class Hint:
             self.options += [Option(one, source=Literal) for one in dict.fromkeys(map(type, arguments))]
         elif isinstance(source, typing.NewType):
             self._add(source.__supertype__, variables, depth)
-        elif type(cls).__name__ == "TypeAliasType" and depth < _ALIAS_DEPTH_MAX:
+        elif type(cls).__name__ == "TypeAliasType" and depth < ALIAS_DEPTH_MAX:
             self._add(cls.__value__, dict(zip(cls.__type_params__, arguments, strict=False)), depth + 1)
         elif not isinstance(cls, type) or cls in (Any, object) or getattr(cls, "_is_protocol", False):
             self.is_open = True
         elif issubclass(cls, dict) and hasattr(cls, "__total__"):  # a TypedDict
             self.options.append(Option(dict, source=source))
+        elif is_numpy(cls):  # The only part of an array is the type of its items.
+            items = get_args(arguments[1]) if is_array(cls) and len(arguments) == 2 else ()
+            self.options.append(Option(cls, tuple(Hint(one, variables, depth) for one in items), source=source))
         else:
             parts = tuple(Hint(one, variables, depth) for one in arguments if one is not ...)
             self.options.append(Option(cls, parts, cls is tuple and bool(parts) and ... not in arguments, source))
@@ -136,15 +147,50 @@ class Hint:
     def _add_annotated(self, base: Any, metadata: tuple[Any, ...], variables: Variables, depth: int) -> None:
         first = len(self.options)
         self._add(base, variables, depth)
-        metadata = tuple(item for one in metadata for item in (one.metadata if isinstance(one, FieldInfo) else [one]))
-        constraints = [one for one in metadata if _is_constraint(one)]
-        others = [one for one in metadata if not _is_constraint(one) and not isinstance(one, _VALIDATORS)]
-        if any(hasattr(one, "__get_pydantic_core_schema__") and not isinstance(one, pydantic.Discriminator) for one in others):
-            self.is_custom = self.is_open = True
-        for cls in (one.cls for one in self.options[first:] if constraints):
-            if cls is not type(None) and (cls in PRIMITIVES or cls in SCALARS or cls in COLLECTIONS):
+        metadata = metadata_in(metadata)
+        classes = [one.cls for one in self.options[first:] if one.cls is not type(None)]
+        checked = [cls for cls in classes if cls in PRIMITIVES or cls in SCALARS or cls in COLLECTIONS]
+        if constraints := [one for one in metadata if _is_constraint(one)]:
+            for cls in checked:
                 constrained: Any = Annotated[cls, *constraints]
                 self.checks.append((cls, pydantic.TypeAdapter(constrained).validate_python))
+        takes_input = any(isinstance(one, _INPUT_VALIDATORS) for one in metadata)
+        if any(map(is_custom_metadata, metadata)) or (takes_input and any(map(is_array, classes))):
+            self.is_custom = self.is_open = True
+        self.takes_input |= takes_input
+        is_checked = bool(classes) and checked == classes
+        self.has_validators |= any(_is_rule(one) and not (is_checked and _only_refuses(one)) for one in metadata)
+
+
+def lenient_adapter(source: Any) -> pydantic.TypeAdapter[Any]:
+    """Return a pydantic adapter that accepts the instances of classes for which pydantic has no schema."""
+    new_type: Any = typing.NewType  # An adapter refuses a configuration if its type is a dataclass or a model.
+    return pydantic.TypeAdapter(new_type("Value", source), config={"arbitrary_types_allowed": True})
+
+
+def metadata_in(metadata: Iterable[Any]) -> tuple[Any, ...]:
+    """Return the metadata of an `Annotated` hint, with each ``Field(…)`` replaced by its constraints."""
+    return tuple(item for one in metadata for item in (one.metadata if isinstance(one, FieldInfo) else [one]))
+
+
+def is_custom_metadata(item: Any) -> bool:
+    """Whether this metadata may change how a value is serialized."""
+    is_known = _is_constraint(item) or isinstance(item, (*VALIDATORS, pydantic.Discriminator))
+    return not is_known and hasattr(item, "__get_pydantic_core_schema__")
+
+
+def has_own_schema(cls: type) -> bool:
+    """Whether pydantic can convert the instances of a class without a hint that adds a serializer."""
+    return is_record(cls) or hasattr(cls, "__get_pydantic_core_schema__") or cls is re.Pattern
+
+
+def _is_rule(item: Any) -> bool:
+    is_known = type(item).__module__.partition(".")[0] in ("pydantic", "annotated_types") or isinstance(item, VALIDATORS)
+    return is_known and not isinstance(item, pydantic.Discriminator)
+
+
+def _only_refuses(item: Any) -> bool:
+    return _is_constraint(item) and not any(getattr(item, one, None) for one in ("strip_whitespace", "to_lower", "to_upper"))
 
 
 def _is_path(cls: type) -> bool:
@@ -202,6 +248,12 @@ def members_of(source: Any) -> dict[str, Hint]:
     if not (hasattr(cls, "__total__") or hasattr(cls, "_fields")):
         return {}
     return {name: Hint(one, variables_of(source)) for name, one in annotations_of(cls).items()}
+
+
+@lru_cache(CLASSES_CACHED_MAX)
+def hint_of(cls: type) -> Hint:
+    """Return the hint that declares exactly this class."""
+    return Hint(cls)
 
 
 ANY: Final = Hint()

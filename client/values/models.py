@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from enum import Enum
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from typing import Annotated, Any
 from zlib import crc32
 
 import pydantic
 from pydantic.fields import FieldInfo
 
-from trilogue.client.values.classes import attributes_of, set_attributes
-from trilogue.client.values.hints import ANY, CLASSES_CACHED_MAX, Hint, annotations_of, variables_of
+from trilogue.client.values.classes import attributes_of, set_attributes, slots_of
+from trilogue.client.values.hints import ANY, CLASSES_CACHED_MAX, Hint, annotations_of, is_record, members_of, variables_of
 
 _set = object.__setattr__
 
@@ -31,6 +31,8 @@ class RecordSchema:
         self.is_model = issubclass(cls, pydantic.BaseModel)
         self.is_root = issubclass(cls, pydantic.RootModel)
         self.has_slots = not self.is_model and any(vars(base).get("__slots__") for base in cls.__mro__)
+        self.is_closed = self.has_slots and not cls.__dictoffset__ and len(slots_of(cls)) == len(dataclasses.fields(cls))
+        """Whether an instance has no room for attributes that are not fields."""
         self.allows_extra = self.is_model and cls.model_config.get("extra") == "allow"
         self.whole = Hint(source) if is_declared else ANY
         self._fields: dict[str, Any] = {}
@@ -41,14 +43,15 @@ class RecordSchema:
         validators = [*decorators.model_validators.values()] if decorators else []
         self.has_serializers = bool(decorators and (decorators.field_serializers or decorators.model_serializers))
         self.migrate: Callable[[Any], Any] | None = getattr(cls, "__migrate__", None) if is_declared else None
-        self.upgrades = [one.func for one in reversed(validators) if one.info.mode == "before" and self.is_model]
-        """The model's "before" validators, which may convert older data.
-
-        They run only if their code has changed since the value was stored. `stamp`, a checksum of that code, detects this.
-        """
+        self.has_validators = bool(decorators and (validators or decorators.field_validators or decorators.validators))
+        self.upgrades = {
+            one.cls_var_name: one.func for one in reversed(validators) if one.info.mode == "before" and self.is_model
+        }
+        """The model's "before" validators by name, in the order in which they run. They may convert older data."""
         self.initializers = self._initializers(validators) if is_declared else []
         """Functions that compute the attributes that are not fields. Such attributes are not stored."""
-        self.stamp = crc32(repr([_code_of(one) for one in self.upgrades]).encode())
+        self.stamp = crc32(repr([_code_of(one) for one in self.upgrades.values()]).encode())
+        """Release 0.2.0 runs the "before" validators on stored data unless it finds this checksum there (``upgrades``)."""
         self.is_simple = is_declared and not (
             self.is_root
             or self.allows_extra
@@ -101,6 +104,36 @@ class RecordSchema:
         if field.is_required():
             return dataclasses.MISSING
         return field.get_default(call_default_factory=True, validated_data=others if self.is_declared else {})
+
+    def is_required(self, name: str) -> bool:
+        """Whether a field has no default."""
+        field = self._fields[name]
+        if isinstance(field, FieldInfo):
+            return field.is_required()
+        return field.default is dataclasses.MISSING and field.default_factory is dataclasses.MISSING
+
+    def has_serializer(self, name: str) -> bool:
+        """Whether one of the class's own serializers writes this field."""
+        decorators = self.cls.__pydantic_decorators__
+        names = {one for serializer in decorators.field_serializers.values() for one in serializer.info.fields}
+        return bool(decorators.model_serializers or {name, "*"} & names)
+
+    @cached_property
+    def names_by_alias(self) -> dict[str, str]:
+        """Maps the keys that the fields may have in JSON to their names."""
+        names = {name: name for name in self.hints}
+        for name, hint in self.hints.items():
+            for one in (self._fields[name], *getattr(hint.source, "__metadata__", ())):
+                aliases = (one.alias, one.validation_alias, one.serialization_alias) if isinstance(one, FieldInfo) else ()
+                names |= {alias: name for alias in aliases if isinstance(alias, str)}
+        return names
+
+    def unset_in(self, value: Any) -> list[str]:
+        """Return the fields of a model that were neither passed to it nor assigned."""
+        if not self.is_model:
+            return []
+        given = value.__pydantic_fields_set__
+        return [name for name in self.hints if name not in given]
 
     def fields_of(self, value: Any) -> dict[str, Any]:
         """Return the attributes of an instance, which include its fields. The caller must not change the result."""
@@ -155,3 +188,19 @@ def _code_of(function: Any) -> Any:
 def record_of(cls: type, source: Any, is_declared: bool) -> RecordSchema:
     """Return the `RecordSchema` of a class. `source` is the class itself, or a generic alias of it."""
     return RecordSchema(cls, source, is_declared)
+
+
+def hints_within(hint: Hint, *, enters_records: bool) -> Iterator[Hint]:
+    """Yield a hint and the hints of its items at any depth. With `enters_records`, also those of its classes' fields."""
+    entered: list[Any] = []
+    waiting = [hint]
+    while waiting:
+        yield (hint := waiting.pop())
+        for option in hint.options:
+            waiting += option.parts
+            if option.source not in entered:
+                entered.append(option.source)
+                if not is_record(option.cls):
+                    waiting += members_of(option.source).values() if not option.parts else ()
+                elif enters_records:
+                    waiting += record_of(option.cls, option.source, True).hints.values()

@@ -1,4 +1,4 @@
-"""A fast path for encoding and decoding common dataclasses and models, whose values need no stored type annotation.
+"""A fast path for encoding and decoding common dataclasses and models, whose only marks are the unset fields of models.
 
 A `Shortcut` gives the same result as ``encoder`` or ``decoder``. If it cannot, it raises an exception, and the caller falls
 back to those modules.
@@ -6,24 +6,45 @@ back to those modules.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from enum import Enum
 from typing import Any, Final, NamedTuple
 
+from trilogue.client.values.classes import attributes_of
 from trilogue.client.values.hints import Hint, Option, is_record
-from trilogue.client.values.models import record_of
+from trilogue.client.values.models import RecordSchema, record_of
 from trilogue.client.values.scalars import SCALARS
-from trilogue.client.values.value_format import PRIMITIVES
+from trilogue.client.values.value_format import PRIMITIVES, Mark
 
 Convert = Callable[[Any], Any]
 _DEPTH_MAX: Final = 6
 
 
+class UnsetFields(NamedTuple):
+    """`mark_of` returns the mark of a value that a shortcut has dumped. `restore` applies a mark to one that it has loaded."""
+
+    mark_of: Callable[[Any], Mark]
+    restore: Callable[[Any, Mark], None]
+
+
 class Shortcut(NamedTuple):
-    """A fast encoder and decoder for one hint. `dump` relies on msgpack to reject wrong types. `load` may modify its input."""
+    """A fast encoder and decoder for one hint. `dump` relies on msgpack to reject wrong types. `load` may modify its input.
+
+    `unset` is None if the hint has no models, and so needs no mark.
+    """
 
     dump: Convert
     load: Convert
+    unset: UnsetFields | None = None
+
+    def decode(self, data: Any, mark: Mark) -> Any:
+        """Like `load`, but for data that may have a mark. Raises an exception unless it only names unset fields."""
+        if mark is None:
+            return self.load(data)
+        if self.unset is None:
+            raise TypeError
+        self.unset.restore(value := self.load(data), mark)
+        return value
 
 
 def _miss(_: Any) -> Any:
@@ -78,6 +99,8 @@ def _enum(cls: type[Enum]) -> Shortcut:
 
 def _collection(option: Option, depth: int) -> Shortcut:
     exact, items = option.part(0).exact, shortcut_for(option.part(0), depth + 1)
+    if items.unset is not None and option.cls is not list:  # Marks refer to positions, which a set does not keep.
+        return _NONE
 
     def converter(source: Any, target: Any, convert: Convert) -> Convert:
         def run(value: Any) -> Any:
@@ -90,7 +113,11 @@ def _collection(option: Option, depth: int) -> Shortcut:
 
         return run
 
-    return Shortcut(converter(option.cls, list, items.dump), converter(list, option.cls, items.load))
+    return Shortcut(
+        converter(option.cls, list, items.dump),
+        converter(list, option.cls, items.load),
+        items.unset and _unset_in_items(items.unset, False),
+    )
 
 
 def _dict(option: Option, depth: int) -> Shortcut:
@@ -108,7 +135,7 @@ def _dict(option: Option, depth: int) -> Shortcut:
 
         return run
 
-    return Shortcut(converter(items.dump), converter(items.load))
+    return Shortcut(converter(items.dump), converter(items.load), items.unset and _unset_in_items(items.unset, True))
 
 
 def _record(option: Option, depth: int) -> Shortcut:
@@ -116,15 +143,18 @@ def _record(option: Option, depth: int) -> Shortcut:
     record = record_of(cls, option.source, True)
     if not record.is_simple:
         return _NONE
-    fields = [(name, hint.exact, *shortcut_for(hint, depth + 1)) for name, hint in record.hints.items()]
+    shortcuts = {name: shortcut_for(hint, depth + 1) for name, hint in record.hints.items()}
+    fields = [(name, record.hints[name].exact, one.dump, one.load) for name, one in shortcuts.items()]
+    nested = {name: one.unset for name, one in shortcuts.items() if one.unset is not None}
     count = len(fields)
     build = record.build
     has_slots = record.has_slots
+    is_closed = record.is_closed
 
     def dump(value: Any) -> Any:
         if type(value) is not cls:
             raise TypeError
-        data = record.fields_of(value) if has_slots else value.__dict__.copy()
+        data = (record.fields_of(value) if is_closed else attributes_of(value)) if has_slots else value.__dict__.copy()
         for name, exact, convert, _ in fields:
             if type(data[name]) not in exact:
                 data[name] = convert(data[name])
@@ -138,4 +168,46 @@ def _record(option: Option, depth: int) -> Shortcut:
                 data[name] = convert(data[name])
         return build(data)
 
-    return Shortcut(dump, load)
+    return Shortcut(dump, load, _unset_in_record(record, nested) if record.is_model or nested else None)
+
+
+def _unset_in_record(record: RecordSchema, nested: dict[str, UnsetFields]) -> UnsetFields:
+    unset_in = record.unset_in
+
+    def mark_of(value: Any) -> Mark:
+        marks = {}
+        for name, inner in nested.items():
+            if type(one := getattr(value, name)) not in PRIMITIVES and (mark := inner.mark_of(one)) is not None:
+                marks[name] = mark
+        unset = unset_in(value)
+        return [None, {"unset": unset} if unset else None, marks or None] if unset or marks else None
+
+    def restore(value: Any, mark: Mark) -> None:
+        tag, detail, marks = mark
+        if tag is not None or (detail and len(detail) > 1):
+            raise TypeError
+        if detail:
+            value.__pydantic_fields_set__.difference_update(detail["unset"])
+        if marks:
+            for name, one in marks.items():
+                nested[name].restore(getattr(value, name), one)
+
+    return UnsetFields(mark_of, restore)
+
+
+def _unset_in_items(inner: UnsetFields, is_dict: bool) -> UnsetFields:
+    def mark_of(value: Any) -> Mark:
+        items: Iterable[Any] = value.values() if is_dict else value
+        marks = {at: mark for at, one in enumerate(items) if type(one) not in PRIMITIVES and (mark := inner.mark_of(one))}
+        return [None, None, [None, marks] if is_dict else marks] if marks else None
+
+    def restore(value: Any, mark: Mark) -> None:
+        tag, detail, marks = mark
+        key_marks, marks = marks if is_dict else (None, marks)
+        if tag or detail or key_marks:
+            raise TypeError
+        items = [*value.values()] if is_dict else value
+        for at, one in marks.items():
+            inner.restore(items[at], one)
+
+    return UnsetFields(mark_of, restore)

@@ -2,34 +2,40 @@
 
 from __future__ import annotations
 
+import contextlib
+import json
 from functools import cached_property
-from typing import Any
+from typing import Any, Final
 
 import pydantic
 from msgpack import UnpackException, unpackb
+from pydantic_core import from_json
 
+from trilogue.client.values.arrays import as_lists
 from trilogue.client.values.codec import ValueCodec
+from trilogue.client.values.conversion import mismatch_of
 from trilogue.client.values.hints import Hint
 from trilogue.client.values.json_hints import json_hint
+from trilogue.client.values.json_values import JsonDecoder, has_conversions, has_foreign_types, with_foreign_types
+from trilogue.client.values.models import hints_within
 from trilogue.client.values.value_format import BadValue, Memory, pack_exact
 
 # An encoded map, array or type-annotated value starts with one of these bytes.
 _CONTAINER_BYTES = frozenset((*range(0x80, 0xA0), 0xC1, *range(0xDC, 0xE0)))
+_UNTYPED: Final = ValueCodec()
 
 
 class TypedValue:
     """The codec for one type hint. Equal values have equal bytes in every process, apart from the order of a dict's items.
 
-    All errors are `BadValue`, and mention `name`. If `package` is set, decoding treats its input as untrusted, and restricts
-    the classes that it instantiates (see `Memory.package`).
+    All errors are `BadValue`, and mention `name`.
     """
 
-    def __init__(self, hint: Any, name: str, package: str | None = None) -> None:
+    def __init__(self, hint: Any, name: str) -> None:
         self._codec = ValueCodec(hint, name)
         self._name = name
-        self._package = package
         self.hint = self._codec.hint
-        self._exact = self.hint.exact
+        self._dumped_as_is = self._loaded_as_is = self.hint.exact
 
     @cached_property
     def json_adapter(self) -> pydantic.TypeAdapter[Any]:
@@ -39,35 +45,76 @@ class TypedValue:
 
     def dump(self, value: Any) -> bytes:
         """Serialize a value in the binary format of `ValueCodec`."""
-        if type(value) in self._exact:
+        if type(value) in self._dumped_as_is:
             try:
                 packed: bytes = pack_exact(value)
                 return packed
             except (OverflowError, ValueError, TypeError):
                 pass  # The full codec handles huge integers and invalid text.
-        return self._codec.dump(value, Memory(sorts_sets=True))
+        return self._dump(value)
 
     def load(self, packed: bytes) -> Any:
         """Decode what `dump` has encoded."""
         if packed and packed[0] not in _CONTAINER_BYTES:
             try:
-                if type(value := unpackb(packed)) in self._exact:
+                if type(value := unpackb(packed)) in self._loaded_as_is:
                     return value
             except (ValueError, UnpackException):
                 pass  # The full codec reports the error.
-        return self._codec.load(packed, Memory(package=self._package))
+        return self._load(packed)
+
+    def dump_untyped(self, value: Any) -> bytes:
+        """Serialize a value with its types, for a reader that may have another hint."""
+        packed = self.dump(value)
+        try:
+            return _UNTYPED.dump(self.load(packed), Memory(sorts_sets=True, tags_all=self._has_serializers))
+        except BadValue:
+            return packed  # Only this hint can store the value, so only a reader with the same hint could load it.
 
     def dump_json(self, value: Any) -> bytes:
         """Encode a value as JSON, with pydantic's rules. Fields have their aliases, as in the value's JSON Schema."""
         try:
-            return self.json_adapter.dump_json(value, by_alias=True, warnings=False)
+            return self.json_adapter.dump_json(value, by_alias=True, warnings=False, fallback=as_lists)
         except (ValueError, TypeError) as error:
             raise BadValue(f"the value cannot be represented in JSON: {error}").within(self._name) from None
 
     def load_json(self, text: str) -> Any:
         """Decode and validate JSON, with pydantic's rules."""
         try:
-            return self.json_adapter.validate_json(text)
+            if not self._has_foreign_types:
+                return self.json_adapter.validate_json(text)
+            with self._codec.naming():
+                data = with_foreign_types(from_json(text), self.hint)
+            return self.json_adapter.validate_python(data, strict=False)
         except pydantic.ValidationError as error:
-            first = error.errors()[0]
-            raise BadValue(first["msg"]).within(".".join(map(str, (self._name, *first["loc"])))) from None
+            raise mismatch_of(error).within(self._name) from None
+
+    def restore_json(self, text: str) -> Any:
+        """Decode what `dump_json` has encoded. The validators run only if nothing else restores the value."""
+        if has_conversions(self.hint):
+            with contextlib.suppress(Exception):
+                value = JsonDecoder().decode(json.loads(text), None, self.hint)
+                if _unordered(json.loads(self.dump_json(value))) == _unordered(json.loads(text)):
+                    return value
+        return self.load_json(text)
+
+    def _dump(self, value: Any) -> bytes:
+        return self._codec.dump(value, Memory(sorts_sets=True))
+
+    def _load(self, packed: bytes) -> Any:
+        return self._codec.load(packed)
+
+    @cached_property
+    def _has_foreign_types(self) -> bool:
+        return has_foreign_types(self.hint)
+
+    @cached_property
+    def _has_serializers(self) -> bool:
+        return any(one.is_custom for one in hints_within(self.hint, enters_records=True))
+
+
+def _unordered(data: Any) -> Any:
+    """Return parsed JSON with sorted arrays, because the order of a set's items differs between processes."""
+    if type(data) is list:
+        return sorted(map(_unordered, data), key=repr)
+    return {key: _unordered(one) for key, one in data.items()} if type(data) is dict else data

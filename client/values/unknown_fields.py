@@ -22,7 +22,7 @@ def _fields_of(value: Any) -> dict[str, Any]:
     return {name: one for name, one in record.fields_of(value).items() if name in record.hints}
 
 
-def _records(value: Any, path: Path = ()) -> Iterator[tuple[Path, Any]]:
+def records_in(value: Any, path: Path = ()) -> Iterator[tuple[Path, Any]]:
     """Yield each dataclass instance and model in the value, with its path from the root."""
     parts: Any = ()
     if is_record(type(value)):
@@ -34,12 +34,12 @@ def _records(value: Any, path: Path = ()) -> Iterator[tuple[Path, Any]]:
         parts = (((_ITEM, index), one) for index, one in enumerate(value))
     for key, one in parts:
         if type(one) not in PRIMITIVES:
-            yield from _records(one, (*path, key))
+            yield from records_in(one, (*path, key))
 
 
 def owners_in(state: Any, memory: Memory) -> dict[Path, Any]:
     """Return the instances that have unknown fields, keyed by their path in the state."""
-    return {path: one for path, one in _records(state) if id(one) in memory.unknown}
+    return {path: one for path, one in records_in(state) if id(one) in memory.unknown}
 
 
 def pass_on_unknown_fields(owners: dict[Path, Any], state: Any, memory: Memory) -> None:
@@ -48,7 +48,7 @@ def pass_on_unknown_fields(owners: dict[Path, Any], state: Any, memory: Memory) 
     An instance counts as the replacement if it has the same class and the same path in the state. In a sequence, items may have
     shifted, so at least half of the old and new field values must also be equal.
     """
-    current = dict(_records(state))
+    current = dict(records_in(state))
     present = {id(one) for one in current.values()}
     for path, old in owners.items():
         new = current.get(path)

@@ -8,6 +8,12 @@ There are three layouts:
                 wins, so a reader that does not support marks sees only the data
     sealed      the byte 0xc1, which msgpack never uses, then ``[data, mark]``. A reader that does not support marks fails
                 instead of losing types
+
+Three tags name no class. Release 0.2.0 refuses a value that has one of them:
+
+    ndarray     a numpy array (``arrays``)
+    declared    the detail is ``[class, mark]``, and the data is encoded as if a hint had declared that class
+    input       an argument that only its parameter's validators can convert; the detail is its mark without a hint
 """
 
 from __future__ import annotations
@@ -22,6 +28,15 @@ from trilogue.actors.protocol.errors import UsageError
 Mark = Any
 PRIMITIVES: Final = frozenset({type(None), bool, int, float, str, bytes})
 SEALED: Final = b"\xc1"
+ARRAY: Final = "ndarray"
+DECLARED: Final = "declared"
+INPUT: Final = "input"
+OVERLAY: Final = -1
+"""The key of the ``overlay`` among the marks of a class's fields."""
+FORMER: Final = ""
+"""The key of a model's former validators (``upgrades``) among its unknown fields."""
+UNEXPECTED_FIELD: Final = "got an unexpected field"
+"""Workers recognize by these words that a later deploy may accept the call."""
 _MAP32: Final = b"\xdf"
 _UNCOMPRESSED_MARK_BYTES_MAX: Final = 256
 _MARK_BYTES_MAX: Final = 64 << 20
@@ -62,9 +77,9 @@ class Memory:
     It caches classes by their stored names. It also keeps *unknown fields*: stored fields that a class no longer defines.
     """
 
-    __slots__ = ("classes", "package", "sorts_sets", "unknown")
+    __slots__ = ("classes", "has_attributes", "package", "sorts_sets", "tags_all", "unknown")
 
-    def __init__(self, *, sorts_sets: bool = False, package: str | None = None) -> None:
+    def __init__(self, *, sorts_sets: bool = False, package: str | None = None, tags_all: bool = False) -> None:
         self.sorts_sets = sorts_sets
         """Whether the items of sets are sorted, so that equal values have equal bytes in all processes."""
         self.package = package
@@ -72,6 +87,10 @@ class Memory:
 
         The decoder then instantiates only classes of this top-level package, and subclasses of the classes in type hints.
         """
+        self.tags_all = tags_all
+        """Whether even built-in types are named, so that a reader cannot take a value for the output of its serializer."""
+        self.has_attributes = False
+        """Whether an instance of a declared class may have had attributes that are not stored."""
         self.classes: dict[str, type] = {}
         self.unknown: dict[int, tuple[Any, dict[str, Raw]]] = {}
         """Unknown fields, by the `id` of the instance that they belong to."""
@@ -123,7 +142,7 @@ def split(packed: bytes) -> tuple[Any, Mark]:
     data = msgpack.unpackb(packed, strict_map_key=False)
     if first != _MAP32 or int.from_bytes(packed[1:5]) == len(data):
         return data, None
-    reader = msgpack.Unpacker(strict_map_key=False)
+    reader = msgpack.Unpacker(strict_map_key=False, read_size=len(packed))  # The default buffer of 1 MiB is slow to create.
     reader.feed(packed[5:])
     reader.skip()
     return data, unpack_mark(reader.unpack())

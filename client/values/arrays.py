@@ -1,0 +1,176 @@
+"""numpy's arrays and scalars. numpy is slow to load, so it is imported only when a stored value needs it.
+
+An array's data is its items' bytes in C order. Its detail is ``[dtype, shape]``, with the dtype as in an `.npy` file. A scalar
+that fits no built-in type is stored in the same way, with nil as its shape. Arrays of objects are refused.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+import warnings
+from collections.abc import Sequence
+from datetime import date, timedelta
+from typing import Any, Final
+
+from trilogue.client.values.value_format import BadValue, Mismatch
+
+ARRAY_BYTES_MAX: Final = 16 << 20
+EMPTY_ARRAY_ROWS_MAX: Final = 1 << 16
+"""An empty array has no bytes, whatever its other dimensions, but each of its rows becomes a list in JSON."""
+_DIMENSIONS_MAX: Final = 32
+_BUILT_IN_CODES: Final = "?bBhHiIlLqQefdUS"
+
+
+def is_numpy(cls: type) -> bool:
+    """Whether `cls` is `numpy.ndarray` itself, or one of numpy's scalar types."""
+    numpy = sys.modules.get("numpy")
+    return numpy is not None and cls.__module__ == "numpy" and (cls is numpy.ndarray or issubclass(cls, numpy.generic))
+
+
+def is_array(cls: type) -> bool:
+    """Whether `cls` is `numpy.ndarray` itself."""
+    return cls.__name__ == "ndarray" and is_numpy(cls)
+
+
+def is_numpy_scalar(cls: type) -> bool:
+    """Whether `cls` is a numpy number, bool or string type whose values fit a built-in Python type."""
+    return is_numpy(cls) and any(cls is load_numpy().dtype(code).type for code in _BUILT_IN_CODES)
+
+
+def load_numpy() -> Any:
+    """Return the module `numpy`."""
+    import numpy
+
+    return numpy
+
+
+def dump_array(value: Any) -> tuple[bytes, list[Any]]:
+    """Return the data and the detail of an array or a scalar. Raises `BadValue`."""
+    _check(value.dtype, value.shape)
+    return value.tobytes(), [dtype_text(value.dtype), [*value.shape] if is_array(type(value)) else None]
+
+
+def load_array(data: Any, detail: Any) -> Any:
+    """Return a new, writable array, or a scalar. The input may be untrusted. Raises `BadValue`."""
+    try:
+        stored_dtype, shape = detail[:2]
+        dtype = dtype_of(stored_dtype)
+        _check(dtype, shape or ())
+        array = load_numpy().frombuffer(data, dtype).reshape(shape or ()).copy()
+    except (TypeError, ValueError, OverflowError, SyntaxError) as error:
+        raise BadValue(f"the stored array is not valid: {error}") from None
+    return array[()] if shape is None else array
+
+
+def dtype_text(dtype: Any) -> Any:
+    """Return the stored form of a dtype: text, or nested lists for a structured one."""
+    return _nested(dtype.descr) if dtype.names else dtype.str
+
+
+def dtype_of(stored: Any) -> Any:
+    """Reverse `dtype_text`."""
+    return load_numpy().lib.format.descr_to_dtype(_description(stored))
+
+
+def _nested(description: Any) -> Any:
+    return [*map(_nested, description)] if isinstance(description, list | tuple) else description
+
+
+def _description(stored: Any) -> Any:
+    if isinstance(stored, str):
+        return stored
+    return [(name, _description(kind), *map(tuple, shape)) for name, kind, *shape in stored]
+
+
+def _check(dtype: Any, shape: Sequence[int]) -> None:
+    if not is_storable(dtype):
+        raise BadValue(f"an array with the dtype {dtype} cannot be stored: convert it with `astype` or `tolist`")
+    if len(shape) > _DIMENSIONS_MAX or any(type(one) is not int or one < 0 for one in shape):
+        raise BadValue(f"an array's shape must have at most {_DIMENSIONS_MAX} sizes")
+    if (size_bytes := math.prod(shape) * dtype.itemsize) > ARRAY_BYTES_MAX:
+        raise BadValue(f"the array takes {size_bytes:,} bytes, but the limit is {ARRAY_BYTES_MAX:,}: keep it elsewhere")
+    if not size_bytes and math.prod(one or 1 for one in shape) > EMPTY_ARRAY_ROWS_MAX:
+        raise BadValue(f"the other sizes of an empty array may multiply to at most {EMPTY_ARRAY_ROWS_MAX:,}")
+
+
+def is_storable(dtype: Any) -> bool:
+    """Whether the bytes of this dtype mean the same on every machine. Those of objects and of `longdouble` do not."""
+    if not dtype.itemsize or dtype.hasobject:
+        return False
+    if dtype.names:
+        return all(len(field) == 2 and is_storable(field[0]) for field in dtype.fields.values())  # A third item is a title.
+    if dtype.subdtype:
+        return is_storable(dtype.base)
+    return dtype.kind in "biufcmMSUV" and dtype.char not in "gG"
+
+
+def as_array(value: Any, kinds: Sequence[type], *, may_round: bool = False) -> Any:
+    """Return the value as an array whose dtype is one of `kinds`, or any dtype if there are none. Raises `Mismatch`.
+
+    The items must stay equal. With `may_round`, floats may lose precision, and text may become times or complex numbers.
+    """
+    numpy = load_numpy()
+    found = type(value).__qualname__
+    try:
+        with warnings.catch_warnings(action="ignore"):
+            array = numpy.asarray(value)
+            found = f"{found} of {array.dtype}"
+            if is_storable(array.dtype) and (not kinds or issubclass(array.dtype.type, tuple(kinds))):
+                return array
+            for kind in kinds:
+                converted = array.astype(_concrete(kind))
+                if is_storable(converted.dtype) and _is_faithful(array, converted, may_round):
+                    return converted
+    except (TypeError, ValueError, OverflowError):
+        pass
+    declared = " | ".join(one.__name__ for one in kinds) or "a regular array of numbers or text"
+    raise Mismatch(f"the value is a {found}, but {declared} is declared, which cannot hold it exactly")
+
+
+def _concrete(kind: type) -> Any:
+    """Return a dtype for a scalar type, which may be abstract, such as `numpy.floating`."""
+    numpy = load_numpy()
+    return next((one for one in (numpy.float64, numpy.int64, numpy.uint64, numpy.complex128) if issubclass(one, kind)), kind)
+
+
+def _is_faithful(array: Any, converted: Any, may_round: bool) -> bool:
+    source, target = array.dtype.kind, converted.dtype.kind
+    if not array.size or (may_round and source == "U" and target in "cMS"):
+        return True
+    if may_round and source in "iuf" and target in "fc":
+        return bool(load_numpy().isfinite(converted).all())
+    if may_round and source == "i" and target == "m":
+        return True
+    is_equal = are_equal_arrays(array, converted) and are_equal_arrays(array, converted.astype(array.dtype))
+    return source != "O" and is_equal
+
+
+def are_equal_arrays(one: Any, other: Any) -> bool:
+    """Whether two arrays have the same shape and equal items. NaN counts as equal to itself."""
+    try:
+        return one.shape == other.shape and bool(load_numpy().all((one == other) | ((one != one) & (other != other))))
+    except (TypeError, ValueError):
+        return False
+
+
+def as_lists(value: Any) -> Any:
+    """Return an array or a scalar as nested lists of JSON's types and bytes. Times and complex numbers become text.
+
+    Raises `TypeError` for any other value.
+    """
+    if not is_numpy(type(value)):
+        raise TypeError(f"a {type(value).__qualname__} has no JSON form")
+    if value.dtype.kind == "M":
+        return value.astype(str).tolist()
+    if value.dtype.kind == "m":
+        return value.astype("int64").tolist()
+    return _plain(value.tolist()) if value.dtype.kind in "cV" else value.tolist()
+
+
+def _plain(item: Any) -> Any:
+    if isinstance(item, list | tuple):
+        return [*map(_plain, item)]
+    if is_numpy(type(item)):
+        return as_lists(item)
+    return str(item).strip("()") if isinstance(item, complex | date | timedelta) else item

@@ -1,0 +1,38 @@
+"""Compares supported values. `==` alone fails on an array, and on everything that contains one."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+from collections import OrderedDict, deque
+from typing import Any
+
+import pydantic
+
+from trilogue.client.values.arrays import are_equal_arrays, is_array
+
+
+def are_equal(one: Any, other: Any) -> bool:
+    """Whether `one == other`, or they have the same class and equal fields or items. NaN counts as equal to itself."""
+    if is_array(type(one)) or is_array(type(other)):
+        return type(one) is type(other) and are_equal_arrays(one, other)
+    with contextlib.suppress(Exception):  # An array raises when it is used as a truth value.
+        if one == other or (one != one and other != other and not hasattr(one, "__len__") and not _fields_of(one)):
+            return True
+    if type(one) is not type(other):
+        return False
+    if isinstance(one, list | tuple | deque):
+        return len(one) == len(other) and all(map(are_equal, one, other))
+    if isinstance(one, OrderedDict):
+        return are_equal([*one.items()], [*other.items()])
+    if isinstance(one, dict):
+        return one.keys() == other.keys() and all(are_equal(item, other[key]) for key, item in one.items())
+    return (fields := _fields_of(one)) is not None and are_equal(fields, _fields_of(other))
+
+
+def _fields_of(value: Any) -> dict[str, Any] | None:
+    if isinstance(value, pydantic.BaseModel):
+        return {name: getattr(value, name, None) for name in type(value).model_fields} | (value.__pydantic_extra__ or {})
+    if dataclasses.is_dataclass(value):
+        return {one.name: getattr(value, one.name, None) for one in dataclasses.fields(value) if one.compare}
+    return None

@@ -1,0 +1,147 @@
+"""The JSON of the values that pydantic alone gets wrong.
+
+These are results that validators would change, and *foreign* types, for which pydantic has no schema: numpy's types,
+`bytearray`, and subclasses of `int`, `float`, `str` and `bytes`.
+"""
+
+from __future__ import annotations
+
+from enum import Enum
+from itertools import repeat
+from typing import Any, Final
+
+from pydantic.json_schema import GenerateJsonSchema
+
+from trilogue.client.values.arrays import is_array, is_numpy, load_numpy
+from trilogue.client.values.conversion import as_numpy
+from trilogue.client.values.decoder import Decoder
+from trilogue.client.values.encoder import item_hints, record_for
+from trilogue.client.values.hints import ANY, Hint, Option, has_own_schema, is_record, members_of
+from trilogue.client.values.models import RecordSchema, hints_within
+from trilogue.client.values.value_format import PRIMITIVES, BadValue, Mark, Memory
+
+_SCALAR_TYPES: Final = {
+    "bool_": "boolean",
+    "timedelta64": "integer",
+    "integer": "integer",
+    "floating": "number",
+    "complexfloating": "string",
+    "character": "string",
+    "datetime64": "string",
+}
+"""The JSON type of each of numpy's scalar types."""
+_BASE_TYPES: Final = {int: "integer", float: "number", str: "string", bytes: "string", bytearray: "string"}
+
+
+class JsonSchemas(GenerateJsonSchema):
+    """Adds the JSON Schemas of the foreign types."""
+
+    def is_instance_schema(self, schema: Any) -> dict[str, Any]:
+        cls = schema["cls"]
+        if not (isinstance(cls, type) and _is_foreign(cls)):
+            return super().is_instance_schema(schema)
+        if not is_numpy(cls):
+            return {"type": next(kind for base, kind in _BASE_TYPES.items() if issubclass(cls, base))}
+        if is_array(cls):
+            return {"type": "array", "items": {}}
+        kinds = [kind for name, kind in _SCALAR_TYPES.items() if issubclass(cls, getattr(load_numpy(), name))]
+        return {"type": kinds[0]} if kinds else {}
+
+
+def _is_foreign(cls: type) -> bool:
+    is_derived = issubclass(cls, tuple(_BASE_TYPES)) and cls not in PRIMITIVES and not issubclass(cls, Enum)
+    return is_numpy(cls) or (is_derived and not has_own_schema(cls))
+
+
+def has_foreign_types(hint: Hint) -> bool:
+    """Whether the hint declares a foreign type at any depth, and no validator creates its instances."""
+    hints = hints_within(hint, enters_records=True)
+    return any(_is_foreign(option.cls) for one in hints if not one.takes_input for option in one.options)
+
+
+def has_conversions(hint: Hint) -> bool:
+    """Whether pydantic would run any of the user's code to validate a value of this hint."""
+    for one in hints_within(hint, enters_records=True):
+        records = [record_for(option.cls, option) for option in one.options if is_record(option.cls)]
+        if one.has_validators or any(record.has_validators or record.initializers for record in records):
+            return True
+    return False
+
+
+def with_foreign_types(data: Any, hint: Hint) -> Any:
+    """Convert the parts of parsed JSON that are declared as foreign types. The result is input for pydantic."""
+    if data is None or hint.takes_input or type(data) in hint.by_class.keys() - {list, dict}:
+        return data
+    option = _option_for(data, hint)
+    if option is None:
+        return data
+    if is_numpy(option.cls):
+        return as_numpy(data, option, may_round=True)
+    if _is_foreign(option.cls):
+        return option.cls(data.encode() if issubclass(option.cls, bytes | bytearray) else data)
+    if is_record(option.cls):
+        record = record_for(option.cls, option)
+        if record.is_root:
+            return with_foreign_types(data, record.hints["root"])
+        members = {key: record.hints[name] for key, name in record.names_by_alias.items()}
+    else:
+        members = {} if option.parts else members_of(option.source)
+    if type(data) is dict:
+        return {key: _part(one, members.get(key, option.part(1)), f".{key}") for key, one in data.items()}
+    if type(data) is list:
+        hints = repeat(ANY) if option.is_fixed and len(data) != len(option.parts) else item_hints(option.cls, option, len(data))
+        return [_part(one, part, f"[{at}]") for at, (one, part) in enumerate(zip(data, hints, strict=False))]
+    return data
+
+
+def _part(data: Any, hint: Hint, path: str) -> Any:
+    try:
+        return with_foreign_types(data, hint)
+    except BadValue as error:
+        raise error.within(path) from None
+
+
+def _option_for(data: Any, hint: Hint) -> Option | None:
+    """Return the member of a union that parsed JSON most probably has."""
+
+    def fit(option: Option) -> tuple[bool, int]:
+        if is_record(option.cls) and not (record := record_for(option.cls, option)).is_root:
+            return (True, _fitting_fields(data, record)) if type(data) is dict else (False, 0)
+        if is_numpy(option.cls):
+            return type(data) is not dict and is_array(option.cls) == (type(data) is list), 0
+        if _is_foreign(option.cls):
+            bases = {int: (int, float), float: (float,), str: (str, bytes, bytearray)}.get(type(data), ())
+            return issubclass(option.cls, bases), 0
+        has_items = bool(option.parts) or option.cls is type(data) or is_record(option.cls) or hasattr(option.cls, "_fields")
+        return has_items and (is_record(option.cls) or hasattr(option.cls, "keys") == (type(data) is dict)), 0
+
+    best = max(hint.options, key=fit, default=None)
+    return best if best is not None and fit(best)[0] else None
+
+
+def _fitting_fields(data: dict[str, Any], record: RecordSchema) -> int:
+    """Rate how well a class fits an object: by its literals first, and then by the fields that only one of the two has."""
+    given = {record.names_by_alias.get(key, key): one for key, one in data.items()}
+    literals = [(given[name], hint.literals) for name, hint in record.hints.items() if hint.literals and name in given]
+    if any(one not in [getattr(literal, "value", literal) for literal in allowed] for one, allowed in literals):
+        return -len(given) - len(record.hints) - 1
+    return -len(given.keys() ^ record.hints.keys())
+
+
+class JsonDecoder(Decoder):
+    """Rebuilds a value from the JSON that pydantic wrote for it, without running its validators again."""
+
+    __slots__ = ()
+
+    def __init__(self) -> None:
+        super().__init__(Memory())
+        self._is_validated = True
+
+    def _exactly(self, data: Any, mark: Mark, hint: Hint) -> Any:
+        option = _option_for(data, hint) if type(data) is dict else None
+        if option is None or not is_record(option.cls) or (record := record_for(option.cls, option)).is_root:
+            return super()._exactly(data, mark, hint)
+        return self._record({record.names_by_alias.get(key, key): one for key, one in data.items()}, {}, {}, record)
+
+    def _field(self, name: str, data: dict[str, Any], mark: Mark, record: RecordSchema) -> Any:
+        return self.decode(data[name], mark, record.hints[name])

@@ -1,0 +1,127 @@
+"""A parameter of an actor's method: its default, its constraints and its validators, which apply alike on every route."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import inspect
+import typing
+from functools import cached_property
+from typing import Annotated, Any, Final, get_args, get_origin
+
+import pydantic
+from pydantic.fields import FieldInfo
+
+from trilogue.client.values.arguments import ArgumentDecoder, ValidatorRaised, needs_validation, unexpected_field
+from trilogue.client.values.codec import ValueCodec
+from trilogue.client.values.conversion import validated_argument
+from trilogue.client.values.json_fields import UnknownJsonFields
+from trilogue.client.values.json_marks import may_have_marks, parse_marked
+from trilogue.client.values.json_values import JsonSchemas
+from trilogue.client.values.models import hints_within
+from trilogue.client.values.shortcuts import Shortcut, shortcut_for
+from trilogue.client.values.typed_value import TypedValue
+from trilogue.client.values.value_format import INPUT, Memory, Mismatch, join, split
+
+_EMPTY: Final = inspect.Parameter.empty
+_DOCUMENTATION: Final = ("title", "description", "examples", "json_schema_extra", "discriminator")
+_UNTYPED: Final = ValueCodec()
+
+
+class Parameter(TypedValue):
+    """The codec of one parameter. Decoding treats its input as untrusted, and restricts its classes to those of `package`.
+
+    `field` is the ``Field(…)`` that gives the parameter's default or makes it required, and None if the signature does.
+    """
+
+    def __init__(self, hint: Any, parameter: inspect.Parameter, package: str) -> None:
+        hint, self.field = _without_default(hint, parameter.default)
+        self.is_required = parameter.default is _EMPTY if self.field is None else self.field.is_required()
+        self._default = parameter.default if self.field is None else self.field.default
+        if self._default is None and hint is not Any:
+            hint = typing.Optional[hint]  # noqa: UP045
+        super().__init__(hint, parameter.name)
+        self._package = package
+        if needs_validation(self.hint):
+            self._loaded_as_is = frozenset()
+
+    def default(self, others: dict[str, Any]) -> Any:
+        """Return the value of an omitted argument, given the other arguments. Raises `BadValue`."""
+        if self.field is None:
+            return self._default
+        value = self.field.get_default(call_default_factory=True, validated_data=others)
+        try:
+            return validated_argument(value, self.hint) if self.field.validate_default else value
+        except Mismatch as error:
+            raise error.within(self._name) from None
+
+    def default_json(self) -> bytes | None:
+        """Return the default as JSON, or None if there is none, or a factory creates it. Raises `BadValue`."""
+        has_factory = self.field is not None and self.field.default_factory is not None
+        return None if self.is_required or has_factory else self.dump_json(self._default)
+
+    def load_json(self, text: str) -> Any:
+        """Decode and validate JSON. A field that only newer code declares is refused."""
+        if may_have_marks(text) and (schema := self._schema) is not None:
+            with self._codec.naming():
+                if (name := UnknownJsonFields(schema).first(parse_marked(text), schema)) is not None:
+                    raise unexpected_field(name)
+        return super().load_json(text)
+
+    @cached_property
+    def _schema(self) -> dict[str, Any] | None:
+        with contextlib.suppress(Exception):  # A type's own schema hook may raise anything.
+            return self.json_adapter.json_schema(schema_generator=_QuietSchemas)
+        return None
+
+    @cached_property
+    def _shortcut(self) -> Shortcut | None:
+        hints = hints_within(self.hint, enters_records=True)
+        return None if any(one.has_validators for one in hints) else shortcut_for(self.hint)
+
+    def _dump(self, value: Any) -> bytes:
+        try:
+            return super()._dump(value)
+        except Mismatch as mismatch:
+            if not any(one.takes_input for one in hints_within(self.hint, enters_records=False)):
+                raise
+            try:  # Send the value as it is if the validators can convert it. This trial is made on a copy.
+                packed = _UNTYPED.dump(value, Memory(sorts_sets=True))
+                validated_argument(_UNTYPED.load(packed), self.hint)
+            except Mismatch as refusal:
+                raise refusal.within(self._name) from None
+            except Exception:
+                raise mismatch from None
+        data, mark = split(packed)
+        return join(data, [INPUT, mark, None], sealed=True)
+
+    def _load(self, packed: bytes) -> Any:
+        if self._shortcut is not None:
+            with contextlib.suppress(Exception):  # The full codec handles the rest, and reports errors.
+                return self._shortcut.decode(*split(packed))
+        data, mark = self._codec.split(packed)
+        try:
+            return ArgumentDecoder(Memory(package=self._package)).decode_root(data, mark, self.hint)
+        except ValidatorRaised as raised:
+            error = raised.args[0]
+        except Exception:
+            with self._codec.naming():
+                raise
+        raise error
+
+
+class _QuietSchemas(JsonSchemas):
+    def emit_warning(self, kind: Any, detail: str) -> None:
+        """Do not warn about the defaults that the schema leaves out."""
+
+
+def _without_default(hint: Any, default: Any) -> tuple[Any, FieldInfo | None]:
+    """Move the constraints of a ``Field(…)`` default into the hint, and a default in the hint out of it."""
+    metadata = get_args(hint)[1:] if get_origin(hint) is Annotated else ()
+    has_default = any(isinstance(one, FieldInfo) and not one.is_required() for one in metadata)
+    if not (has_default or isinstance(default, FieldInfo | dataclasses.Field)):
+        return hint, None
+    field = FieldInfo.from_annotation(hint) if default is _EMPTY else FieldInfo.from_annotated_attribute(hint, default)
+    documentation: dict[str, Any] = {name: one for name in _DOCUMENTATION if (one := getattr(field, name)) is not None}
+    metadata = (*field.metadata, pydantic.Field(**documentation))
+    return Annotated[field.annotation, *metadata], field

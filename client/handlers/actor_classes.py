@@ -15,6 +15,7 @@ from trilogue.client.calls.interface import INTERFACE, ActorInterface, MethodInt
 from trilogue.client.connection.queries import check_count
 from trilogue.client.durable.states import check_state_class
 from trilogue.client.handlers.context import Context
+from trilogue.client.handlers.context_parameter import is_context, is_named_context
 from trilogue.client.handlers.group import Group, Handler, is_async_function
 from trilogue.client.handlers.method_runner import ActorRunner
 from trilogue.client.handlers.retries import RetryPolicy
@@ -51,10 +52,10 @@ def retried(policy: RetryPolicy) -> Callable[[F], F]:
 
 def add_actor_class(group: Group, cls: type, name: str | None, retry: RetryPolicy, concurrency: int | None) -> None:
     """Implement `App.actor`."""
-    name = _check_class(cls, name, group.name)
+    name = _check_class(cls, name, group)
     if not isinstance(retry, RetryPolicy):
         raise UsageError(f"retry={retry!r}: pass a RetryPolicy, such as RetryPolicy(attempts=5)")
-    methods = {key: _method(cls, key, function) for key, function in _public_functions(cls).items()}
+    methods = {key: _method(group, cls, key, function) for key, function in _public_functions(cls).items()}
     if not methods:
         raise UsageError(f"{cls.__name__} has no public method, so nothing could call it")
     policies = {key: getattr(one.function, _RETRY) for key, one in methods.items() if hasattr(one.function, _RETRY)}
@@ -77,7 +78,7 @@ def _function(method: Any, decorator: str) -> Any:
     return method
 
 
-def _check_class(cls: Any, name: str | None, group: str) -> str:
+def _check_class(cls: Any, name: str | None, group: Group) -> str:
     """Return the name that the class has in session names, or raise `UsageError`."""
     if not isinstance(cls, type):
         raise UsageError(f"@app.actor applies to a class, not to {cls!r:.100}; to set its name, write @app.actor(name=…)")
@@ -85,12 +86,12 @@ def _check_class(cls: Any, name: str | None, group: str) -> str:
     if not hasattr(cls, "model_fields") and (not dataclasses.is_dataclass(cls) or own_fields):
         advice = "put @dataclass below @app.actor, and declare the state as fields with defaults"
         raise UsageError(f"{cls.__name__} must be a dataclass or a pydantic model: {advice}")
-    if (known := vars(cls).get(INTERFACE)) is not None and known.group != group:
+    if (known := vars(cls).get(INTERFACE)) is not None and known.group != group.name:
         raise UsageError(f"{cls.__name__} is already an actor class of the app {known.group}: a class belongs to one app")
     name = cls.__name__ if name is None else name
     if not isinstance(name, str) or not re.fullmatch(r"\w[\w.-]{0,63}", name):
         raise UsageError(f"{name!r} cannot name an actor class: use up to 64 letters, digits, '-', '_' and '.'")
-    check_state_class(cls)
+    check_state_class(cls, group.warn)
     return name
 
 
@@ -107,26 +108,37 @@ def _public_functions(cls: type) -> dict[str, Callable[..., Any]]:
     return {key: one for key, one in members.items() if inspect.isfunction(one) and key[0] != "_" and key not in excluded}
 
 
-def _method(cls: type, name: str, function: Callable[..., Any]) -> MethodInterface:
+def _method(group: Group, cls: type, name: str, function: Callable[..., Any]) -> MethodInterface:
     label, parameters = f"{cls.__name__}.{name}", [*inspect.signature(function).parameters.values()]
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise UsageError(f"{label} has a `yield`, but a call has one result: stream with ctx.send")
     if not parameters:
         raise UsageError(f"{label} has no `self` parameter")
-    contexts = [at for at, one in enumerate(parameters) if at and _is_context(one)]
-    if contexts not in ([], [1]) or (contexts and parameters[1].kind is inspect.Parameter.KEYWORD_ONLY):
-        raise UsageError(f"the context of {label} must be its first parameter after `self`")
+    takes_context = _takes_context(group, cls, label, function, parameters)
     is_read_only, policy = hasattr(function, _READ_ONLY), getattr(function, _RETRY, None)
     if policy is not None and is_read_only:
         raise UsageError(f"{label} is read-only, so it is never retried: remove @retried")
     if policy is not None and policy.timeout_s is not None and not is_async_function(function):
         raise UsageError(f"{label} cannot be interrupted at timeout_s: write it as `async def`")
-    return MethodInterface(cls, name, function, bool(contexts), is_read_only)
+    return MethodInterface(cls, name, function, takes_context, is_read_only)
 
 
-def _is_context(parameter: inspect.Parameter) -> bool:
-    """Whether a parameter is declared as `Context`, or is named `ctx` and has no other type."""
-    hint = parameter.annotation
-    if isinstance(hint, str):
-        return hint.strip("'\"").rpartition(".")[2] == Context.__name__
-    return hint is Context or (parameter.name == "ctx" and hint in (inspect.Parameter.empty, Any))
+def _takes_context(
+    group: Group, cls: type, label: str, function: Callable[..., Any], parameters: list[inspect.Parameter]
+) -> bool:
+    """Return whether a method's first parameter is its context. A context in another place is refused, or warned about.
+
+    The warning is for hints such as `Context | None`, which release 0.2.0 accepted in any place, as an ordinary argument.
+    """
+    takes_context = False
+    for at, one in enumerate(parameters):
+        if not at or not is_context(cls, function, one):
+            continue
+        text = f"the context of {label} must be its first parameter after `self`"
+        if at == 1 and one.kind is not inspect.Parameter.KEYWORD_ONLY:
+            takes_context = True
+        elif is_named_context(one) or one.annotation in (Context, inspect.Parameter.empty, Any):
+            raise UsageError(text)
+        else:
+            group.warn(f"{text}: `{one.name}` is treated as an argument")
+    return takes_context

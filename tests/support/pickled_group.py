@@ -8,6 +8,7 @@ import sys
 from dataclasses import dataclass, field
 from decimal import Decimal
 from pathlib import Path
+from typing import ClassVar
 
 from ray import cloudpickle
 
@@ -38,7 +39,7 @@ def dump(path):
     @app.actor(name="Basket", concurrency=2)
     @dataclass
     class Cart:
-        attempts = 0  # Not a field, so it counts failed attempts too.
+        attempts: ClassVar[int] = 0  # Not a field, so it counts failed attempts too.
 
         @retried(RetryPolicy(attempts=2, first_delay_s=0))
         async def pay(self, ctx: Context, amount: Decimal) -> str:

@@ -23,6 +23,7 @@ PROGRAMS = {
         "golden_dataset",
         "golden_thread",
         "pickled_group",
+        "stored_states",
         "local_system.steady_sender",
         "local_system.steady_caller",
     ),

@@ -32,7 +32,11 @@ SLOW_WITHOUT_A_SYSTEM = (
 
 WITH_A_SYSTEM = {
     "released programs": ("compat/test_surface.py", "compat/test_deprecated.py"),
-    "released data": ("compat/test_golden_forms.py", "compat/test_golden.py::test_backup_is_intact"),
+    "released data": (
+        "compat/test_golden_forms.py",
+        "compat/test_stored_states.py",
+        "compat/test_golden.py::test_backup_is_intact",
+    ),
     "the quick start: commands, actors, export": ("e2e/test_readme.py::TestWhileTheSystemIsUp",),
     "the gateway and its page": ("e2e/test_page.py::test_messages_written_offline_are_sent_later",),
     "failover": ("fault/test_batches_under_kills.py", "fault/test_following_under_kills.py"),

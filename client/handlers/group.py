@@ -60,7 +60,7 @@ class Group:
         """Add a handler, replacing any with the same pattern. Raises `UsageError` if its state cannot be stored."""
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise UsageError(f"the handler of {pattern!r} has a `yield`, and so would never run: use ctx.send")
-        check_state_class(state)
+        check_state_class(state, self.warn)
         is_async = is_async_function(function)
         if not isinstance(retry, RetryPolicy):
             raise UsageError(f"retry={retry!r}: pass a RetryPolicy, such as RetryPolicy(attempts=5)")

@@ -92,6 +92,8 @@ class Caller:
         self._waits: set[_Wait] = set()
         self._expected: dict[tuple[str, int], list[_Wait]] = {}  # The acked calls, by (session, seq).
         self._outdated: set[PartitionLink] = set()  # Links that were opened to a SessionActor that is too old for calls.
+        # The calls for the next AWAIT. A SessionActor needs one lookup for all calls to an actor that arrive together.
+        self._unannounced: dict[PartitionLink, list[Any]] = {}
         self._timer = Timer(self._sweep)
         self._sweep_at_s = math.inf
         self._reminded_s = 0.0
@@ -141,7 +143,9 @@ class Caller:
         self._links.notify(self)
         self._check_version(session)
         self.expect(wait := _Wait(self, group, session, timeout_s, True), seq)
-        self._send(link, [MessageType.AWAIT, [(session, group, seq)]])
+        if not self._unannounced:
+            self.loop.call_soon(self._announce)
+        self._unannounced.setdefault(link, []).append((session, group, seq))
         outcome: bytes = await self._wait(wait)
         return outcome
 
@@ -315,8 +319,16 @@ class Caller:
                     (session, group, seq) for group in {w.group for w in waits}
                 )
         for link in links:
-            for at in range(0, len(calls[link.partition]), AWAIT_CALLS_MAX):
-                self._send(link, [MessageType.AWAIT, calls[link.partition][at : at + AWAIT_CALLS_MAX]])
+            self._send_awaits(link, calls[link.partition])
+
+    def _announce(self) -> None:
+        unannounced, self._unannounced = self._unannounced, {}
+        for link, calls in unannounced.items():
+            self._send_awaits(link, calls)
+
+    def _send_awaits(self, link: PartitionLink, calls: list[Any]) -> None:
+        for at in range(0, len(calls), AWAIT_CALLS_MAX):
+            self._send(link, [MessageType.AWAIT, calls[at : at + AWAIT_CALLS_MAX]])
 
     def _send(self, link: PartitionLink, message: list[Any]) -> None:
         if link.connection is not None and link.connection.version >= _CALLS_SINCE:

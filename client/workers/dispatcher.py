@@ -146,6 +146,7 @@ class Dispatcher:
         self.effects: list[Effect] = []
         self.is_owner = False
         self.busy: dict[str, HandledSession] = {}
+        self.awaiting: set[HandledSession] = set()  # The busy sessions whose running calls await actors.
         self._idle: OrderedDict[str, HandledSession] = OrderedDict()  # In LRU order.
         self._idle_bytes = 0
         self._names = names
@@ -358,8 +359,13 @@ class Dispatcher:
                 self._give_up_after_deaths(effect)
                 return
         handled.is_called, handled.called_us = True, self.now_us
-        handled.call_seqs = commit.call_seqs
+        self._note_call_seqs(handled, commit)
         self.effects.append(effect)
+
+    def _note_call_seqs(self, handled: HandledSession, commit: HandlerCommit) -> None:
+        handled.call_seqs = commit.call_seqs
+        if commit.call_seqs and handled.is_called:
+            self.awaiting.add(handled)
 
     def loaded(self, handled: HandledSession, number: int, body: bytes | None, head: int) -> None:
         """Handle a loaded commit.
@@ -615,6 +621,8 @@ class Dispatcher:
         """
         require(handled.is_called, "only a handler that was called has a result")
         handled.is_called = result is not None and result.waiter is not None
+        if handled.call_seqs and not handled.is_called:
+            self.awaiting.discard(handled)
         if result is not None:
             handled.results.append(result)
         self._advance(handled)
@@ -640,7 +648,7 @@ class Dispatcher:
             self._commit(handled, commit, sends)
         elif result.is_claim and cursor == last.cursor and self._holds(last) and not sends:
             # Concurrent steps share one claim. All earlier sends are stored by now, so their seqs are known.
-            handled.call_seqs = last.call_seqs
+            self._note_call_seqs(handled, last)
             self.effects.append(ResumeCallEffect(waiter, True))
         else:
             deaths = _deaths(handled, last) if result.is_claim else 0

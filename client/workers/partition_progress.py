@@ -15,6 +15,7 @@ This continues the rules of the ``dispatcher``:
 15. If the group has a new pattern, the log is scanned again from the group's starting frame.
 16. While more sessions are busy than a checkpoint can list, no checkpoint is written and no alarm fires. The dispatcher still
     consumes the feed, because each commit can then cover more messages. It pauses the feed once the checkpoint is overdue.
+    Sessions that await actors do not count towards that pause, because their calls may still be in the feed.
 """
 
 from __future__ import annotations
@@ -45,6 +46,7 @@ from trilogue.client.workers.effects import (
 )
 
 NEVER: Final = 1 << 62
+AWAITING_SESSIONS_MAX: Final = 50_000
 
 
 class Sessions(Protocol):
@@ -54,6 +56,7 @@ class Sessions(Protocol):
     is_owner: bool
     effects: list[Effect]
     busy: dict[str, HandledSession]
+    awaiting: set[HandledSession]
 
     def fire_alarm(self, due_us: int, session: str, begins_after: int | None = None) -> None:
         """Make the session reload its commit, and do whatever work is due."""
@@ -95,7 +98,8 @@ class PartitionProgress:
         limits = self._limits
         is_overdue = abs(self._sessions.now_us - self._checkpoint_us) >= 1000 * limits.checkpoint_overdue_ms
         busy_max = limits.checkpoint_sessions_max if is_overdue else limits.busy_sessions_max
-        return self.frame if len(self._sessions.busy) <= busy_max else None
+        awaiting = min(len(self._sessions.awaiting), AWAITING_SESSIONS_MAX)
+        return self.frame if len(self._sessions.busy) - awaiting <= busy_max else None
 
     def has_seen(self, frame: int) -> bool:
         """Return whether the feed has been consumed up to `frame`, and no timer wake-ups are still being loaded."""

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from hashlib import blake2b
 from typing import Any, Final, Protocol
 
-from trilogue.actors.protocol.errors import CallTimeout, NoResult, UsageError
+from trilogue.actors.protocol.errors import CallTimeout, MessageTooLarge, NoResult, UsageError
 from trilogue.actors.protocol.format.headers import Content, HeadedBody
 from trilogue.client.calls.call_messages import CALL, pack_call, unpack_call
 from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome
@@ -202,7 +202,11 @@ class AwaitedCalls:
                 leaving.append((session, self._as_awaited(wait.call, content)))
                 new.append(wait)
         records = [_Record(wait.call.session, wait.call.method, wait.digest) for wait in new]
-        self._host.send_early(leaving, positions, sum(map(_size_of, (*self._records, *records))) + self._outcomes_bytes)
+        try:
+            self._host.send_early(leaving, positions, sum(map(_size_of, (*self._records, *records))) + self._outcomes_bytes)
+        except MessageTooLarge as error:
+            self._refuse(waits, error)
+            return
         self._host.sends = staying
         self._made = made
         self._left |= made
@@ -215,6 +219,15 @@ class AwaitedCalls:
             if wait.index is None:
                 advice = "await the calls to one actor in the order in which they were made, or with asyncio.gather"
                 wait.error = UsageError(f"the call of {wait.call.method} to {wait.call.session!r} has left one-way: {advice}")
+
+    def _refuse(self, waits: dict[int, _Wait], error: MessageTooLarge) -> None:
+        """Fail calls that do not fit into one commit. None of them leaves."""
+        self._host.sends = [send for send in self._host.sends if id(send) not in waits]
+        for key, wait in waits.items():
+            del self._waits[key]
+            wait.is_issued = True
+            wait.error = MessageTooLarge(f"{len(waits):,} awaited calls do not fit into one commit: await them in batches")
+            wait.error.__cause__ = error
 
     def _has_left(self, kind: tuple[str, str], made: Counter[tuple[str, str]]) -> bool:
         """Count a one-way send in `made`, and return whether an earlier attempt has sent it."""

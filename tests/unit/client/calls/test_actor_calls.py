@@ -19,6 +19,7 @@ from trilogue.client import (
     ConflictingKey,
     InvalidArguments,
     InvalidSession,
+    Limits,
     MessageTooLarge,
     NoResult,
     SessionParked,
@@ -336,3 +337,23 @@ async def test_a_read_only_call_sees_the_commits_of_a_competing_worker(system):
         for k in range(1, 30):
             await ann.deposit(1)
             assert await ann.statement() == ("ann", k)
+
+
+@in_system
+async def test_actors_that_await_each_other_do_not_pause_the_feed(system: System) -> None:
+    relays = App("relays")
+
+    @relays.actor
+    @dataclass
+    class Relay:
+        async def forward(self, ctx: Context) -> str:
+            await asyncio.sleep(10)  # By now the checkpoint is overdue.
+            return await ctx.actor(Relay, f"{ctx.id}'").echo()
+
+        def echo(self, ctx: Context) -> str:
+            return ctx.id
+
+    limits = Limits(checkpoint_sessions_max=4, calls_at_once_max=8)
+    async with system.working(relays, limits=limits):
+        results = await asyncio.gather(*(system.client.actor(Relay, k).forward() for k in range(30)))
+    assert results == [f"{k}'" for k in range(30)]

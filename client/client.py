@@ -35,7 +35,7 @@ from trilogue.client.calls.call_messages import ActorId
 from trilogue.client.calls.references import ActorRef
 from trilogue.client.connection.discovery import find
 from trilogue.client.connection.links import Links
-from trilogue.client.connection.queries import SEQ_MAX, Since, check_count
+from trilogue.client.connection.queries import SEQ_MAX, START, Since, check_count
 from trilogue.client.connection.routes import Routes
 from trilogue.client.connection.state import ClientState, ClientStateTracker, States
 from trilogue.client.direct.batches import BatchHeaders, bodies_of
@@ -141,7 +141,7 @@ class Client:
 
         `key` is an idempotency key. For 24 hours of log time, the session stores no second message with that key, from any
         client or sender. The second message's `Ack` has the original's seq, and `duplicate` is true. If the two bodies differ,
-        the second message fails with `ConflictingKey`.
+        the second message fails with `ConflictingKey`. Deleting or forgetting the session frees its keys.
 
         `headers` maps text to text, and readers get it as `Message.headers`. A message may have 64 headers, with 8,192 bytes in
         all. These bytes count towards the body's size limit. Duplicate detection ignores headers, and the stored message keeps
@@ -237,8 +237,8 @@ class Client:
 
         A batch has 1 to 1,000 messages. All bodies and headers together, plus 16 bytes per message, must fit in
         `body_bytes_max`. `headers` is one mapping for all messages, or a list with one mapping per message. With
-        `expected_seq`, the batch is stored only if the session's last seq equals it (0 for a new session). If not, the call
-        raises `UnexpectedSeq`, which has the actual `last_seq`.
+        `expected_seq`, the batch is stored only if the session's last seq equals it (0 for a new or deleted session). If not,
+        the call raises `UnexpectedSeq`, which has the actual `last_seq`.
 
         The batch bypasses the outbox, but is stored after the messages that this client has already posted to the session under
         the same sender.
@@ -360,7 +360,7 @@ class Client:
         return await list_sessions(parts_of(self).links, NameFilter(pattern, prefix), after, limit)
 
     async def history(
-        self, session: str, after: int = 0, limit: int = 100, last: int | None = None, *, since: Since | None = None
+        self, session: str, after: int = START, limit: int = 100, last: int | None = None, *, since: Since | None = None
     ) -> list[Message]:
         """Return up to `limit` messages after seq `after`, in order and without gaps. `last=50` returns the newest 50 instead.
 
@@ -368,7 +368,8 @@ class Client:
         Raises `InvalidSession`, `InvalidRange`, or `Unavailable` if the system does not respond in time.
 
         Raises `HistoryTrimmed` if a requested message was trimmed, before or during the read. Pass
-        ``after=error.first_available - 1`` to read the rest. With `last`, trimmed messages are omitted instead.
+        ``after=error.first_available - 1`` to read the rest. With `last`, trimmed messages are omitted instead. Without
+        `after`, a deleted session is read from its first new message. Any `after` in the deleted part raises, even 0.
 
         `since` leaves out the messages that were stored before a given time. Pass a `datetime` with a time zone, or a
         `timedelta` to mean that long ago. `since` applies in addition to `after` or `last`. With `since` but no `after`,
@@ -376,12 +377,13 @@ class Client:
         """
         return await parts_of(self).history.history(session, after, limit, last, since)
 
-    async def table(self, session: str, after: int = 0, limit: int | None = None) -> pyarrow.Table:
+    async def table(self, session: str, after: int = START, limit: int | None = None) -> pyarrow.Table:
         """Return up to `limit` messages after seq `after` as a `pyarrow.Table`, in order and without gaps.
 
         Columns: session, seq, sender, sender_id, n, sent_at and stored_at (timestamps, µs, UTC), body (binary; null if erased)
         and headers (a map). Names are dictionary-encoded. The table ends at the session's last message at the time of the call.
-        It is read in pages of about 1 MiB, so it needs little memory beyond the table itself. Raises the errors of `history`.
+        It is read in pages of about 1 MiB, so it needs little memory beyond the table itself. Deleted messages and errors are
+        as for `history`.
         """
         return await parts_of(self).tables.table(session, after, limit)
 
@@ -411,7 +413,7 @@ class Client:
     def subscribe(
         self,
         sessions: Sessions,
-        after: int | None = 0,
+        after: int | None = START,
         *,
         cursor: str | None = None,
         on_change: OnChange = None,
@@ -429,6 +431,8 @@ class Client:
 
         `since` leaves out older messages, as in `history`. If the time is in the future, delivery begins then. A `timedelta` is
         counted back from the start of the iteration. A cursor's saved position overrides `since` too.
+
+        Without `after`, or with 0 in a mapping, a deleted session is read from its first new message.
 
         Raises `InvalidSession`, `InvalidRange`, or `UsageError` for a cursor without an outbox file. The iteration raises
         `HistoryTrimmed` if the next message of a session was trimmed (see `Subscription`).
@@ -465,6 +469,8 @@ class Client:
         Only sessions with new messages are read. The mapping is not modified, so track your progress to resume an interrupted
         iteration. A cancelled wait consumes no message and leaves the iterator usable. Raises the same errors as `heads`.
 
+        The seq 0 means the session's start, which in a deleted session is its first new message.
+
         If missed messages were trimmed, `HistoryTrimmed` is raised after all other sessions are delivered. ``error.gone`` maps
         each affected session to its first available seq. To read the rest, call `sync` again with that seq minus one.
         """
@@ -495,10 +501,10 @@ class Client:
     async def delete(self, session: str, *, expected_seq: int | None = None, sender: str | None = None) -> bool:
         """Permanently delete the session's messages and properties, as HTTP's DELETE does. Returns False if it does not exist.
 
-        The session is open again afterwards, and later messages get later seqs. The stores remove the bodies from their files
-        within about `erase_every_ms`. Handlers keep their states for the session; use `forget` to delete those too. The
-        deletion needs the right to trim. It takes effect after the messages that this client has already posted to the session
-        under the same sender.
+        Afterwards the session is open, its idempotency keys are free, and nothing in it is unread. Later messages get later
+        seqs. The stores remove the bodies from their files within about `erase_every_ms`. Handlers skip the deleted messages
+        and keep their states; use `forget` to delete those too. The deletion needs the right to trim. It takes effect after the
+        messages that this client has already posted to the session under the same sender.
 
         Raises `UnexpectedSeq` if `expected_seq` is not the last seq; nothing was deleted. After `Unavailable` the deletion may
         still take effect. A repeated call also deletes the messages that have arrived since, unless it has `expected_seq`.
@@ -546,8 +552,8 @@ class Client:
     async def unread(self, member: str | None = None) -> dict[str, int]:
         """Return the unread count of each of the member's sessions. The member's own messages and trimmed messages count too.
 
-        The counts reflect every `send` and `read` that returned before the call, in any client. Sessions that the token may not
-        read are omitted. Raises the same errors as `heads`.
+        Deleted messages do not count. The counts reflect every `send`, `read` and `delete` that returned before the call, in
+        any client. Sessions that the token may not read are omitted. Raises the same errors as `heads`.
         """
         self._owner.check_open()
         rights = self._outbox.rights()

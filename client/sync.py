@@ -35,7 +35,7 @@ from trilogue.client import ownership, tracing
 from trilogue.client.calls.call_messages import ActorId
 from trilogue.client.calls.references import SyncActorRef
 from trilogue.client.client import Client
-from trilogue.client.connection.queries import Since
+from trilogue.client.connection.queries import START, Since
 from trilogue.client.connection.state import ClientState
 from trilogue.client.direct.batches import BatchHeaders, bodies_of
 from trilogue.client.durable.forgetting import check_not_own_session
@@ -239,12 +239,12 @@ class SyncClient:
         return self._call(lambda: self._client.sessions(pattern, prefix=prefix, after=after, limit=limit))
 
     def history(
-        self, session: str, after: int = 0, limit: int = 100, last: int | None = None, *, since: Since | None = None
+        self, session: str, after: int = START, limit: int = 100, last: int | None = None, *, since: Since | None = None
     ) -> list[Message]:
         """Return the session's messages after a seq, from a time on, or its `last` messages. See `Client.history`."""
         return self._call(lambda: self._client.history(session, after, limit, last, since=since))
 
-    def table(self, session: str, after: int = 0, limit: int | None = None) -> pyarrow.Table:
+    def table(self, session: str, after: int = START, limit: int | None = None) -> pyarrow.Table:
         """Return the session's messages as a `pyarrow.Table`. See `Client.table`."""
         return self._call(lambda: self._client.table(session, after, limit))
 
@@ -292,7 +292,7 @@ class SyncClient:
     def subscribe(
         self,
         sessions: Sessions,
-        after: int | None = 0,
+        after: int | None = START,
         *,
         cursor: str | None = None,
         on_change: OnChange = None,

@@ -494,16 +494,19 @@ class PartitionIndex:
     # ------------------------------------------------------------------ deleted sessions
 
     def deleted_upto(self, session: str) -> int:
-        """Return the session's last seq at its latest deletion, or 0 if it was never deleted."""
+        """Return the session's last deleted seq, or 0 if it was never deleted."""
         if not self.trimmed(session):
             return 0
         return self._properties(self._disk_index.segments_with(self.partition, session), session).after
 
     def erased_or_deleted(self, item: list[Any]) -> list[int]:
         """Like `erased`, but include the messages that were deleted with their session."""
-        if item[KIND] != EDIT and item[FIRST_SEQ] <= self.deleted_upto(item[SESSION]):
-            return [*range(item[FIRST_SEQ], item[FIRST_SEQ] + len(item[BODIES]))]
-        return self.erased(item)
+        if item[KIND] == EDIT or (upto := self.deleted_upto(item[SESSION])) < item[FIRST_SEQ]:
+            return self.erased(item)
+        seqs = range(item[FIRST_SEQ], item[FIRST_SEQ] + len(item[BODIES]))
+        if seqs[-1] <= upto:
+            return [*seqs]
+        return [*range(seqs.start, upto + 1), *(seq for seq in self.erased(item) if seq > upto)]
 
     def frames_of_deleted(self, session: str) -> Iterator[int]:
         """Yield each frame that held a body of the session's deleted messages. The index may change during iteration."""
@@ -651,6 +654,7 @@ class PartitionIndex:
             self._disk_index.numbers(segments, session, sender_id, first_n, last_n),
             *(entry.numbers(sender_id, first_n, last_n) for entry in self._in_memory(session)),
         )
+        deleted_upto = self.deleted_upto(session)
         found: list[Numbered] = []
         for location in locations:
             record = unpack_record(msgpack.unpackb(read(session, location), raw=False))
@@ -661,6 +665,12 @@ class PartitionIndex:
                 if not isinstance(part, Run):
                     found.append(part)
                     continue
+                # Compaction may have removed the first bodies of a run in which a deletion ends.
+                if (deleted := min(len(part.bodies), deleted_upto + 1 - part.first_seq)) > 0:
+                    found.append(TrimmedRun._make((GONE, *part[SESSION:SENT_AT_US], deleted, [])))
+                    if deleted == len(part.bodies):
+                        continue
+                    part = part_of(part, deleted_upto + 1, len(part.bodies) - deleted)
                 for run in edited(Run._make(part[:RUN_FIELDS]), dict.fromkeys(self.erased([*part]))):
                     found.append(TrimmedRun._make((GONE, *run[SESSION:SENT_AT_US], 1, [])) if run.kind == ERASED else run)
                     bytes_max -= sum(map(len, run.bodies))

@@ -255,7 +255,7 @@ class Recent:
         frame_index = self.upto + 1
         if isinstance(record, Revised):
             self.properties[record.session] = record.properties
-            # A session's deletion appears in the log as a TRIM record followed by a REVISED record in the same frame.
+            # A session's deletion appears in the log as a TRIM record followed by its properties in the same frame.
             if self._last_trim == (frame_index, record.session, record.properties.after + 1):
                 self.changes.append(TrimOrEdit(frame_index, record.session, 0, record.properties.after + 1))
             return EDIT_BYTES + 2 * len(record.session)

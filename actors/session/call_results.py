@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from trilogue.actors.net.connection import Connection, Refused
-from trilogue.actors.protocol.delivery.result_waiters import ResultLookup, ResultWaiters
+from trilogue.actors.protocol.delivery.result_waiters import ResultLookup, ResultWaiters, Returned
 from trilogue.actors.protocol.errors import InvalidSession, ProtocolError, Unavailable
 from trilogue.actors.protocol.format.handler_sessions import (
     COMMITS,
@@ -58,7 +58,13 @@ class CallResults:
 
     def committed(self, runs: list[Run]) -> None:
         """Send the results in these newly committed runs."""
-        returned, lookups = self.waiters.committed(runs)
+        self._answer(*self.waiters.committed(runs))
+
+    def revised(self, session: str) -> None:
+        """Send the results that have waited for a deletion in this session."""
+        self._answer(*self.waiters.deleted(session, self._partition.sequencer.deleted_upto(session)))
+
+    def _answer(self, returned: Returned, lookups: list[ResultLookup]) -> None:
         for connection, results in returned.items():
             _send(connection, results)
         for connection in {lookup.source for lookup in lookups}:
@@ -111,7 +117,9 @@ class CallResults:
                 await self._partition.log.confirm_epoch()
                 await self._partition.load([session], lambda heads: self._answer_absent(lookup, heads[0]))
             commit = await self._newest_commit(commits)
-            cursor, newest = results_in_commit(commit)
+            cursor, newest, forgets = results_in_commit(commit)
+            if forgets and await self._partition.load([session], lambda _: self._holds(lookup, cursor, newest)):
+                return
             identity = archive_identity_in(commit)
             older: Results = {}
             for seq in sorted(seq for seq in seqs if seq <= cursor):
@@ -122,6 +130,13 @@ class CallResults:
                 await connection.drained()
         except (Unavailable, Refused):
             self.waiters.found(lookup, seqs)  # Drop the failed lookup. The client will repeat its request.
+
+    def _holds(self, lookup: ResultLookup, cursor: int, results: Results) -> bool:
+        """Hold the results of a commit that forgets its actor, and return True. Return False if the messages are deleted."""
+        if self._partition.sequencer.deleted_upto(lookup.session) >= cursor:
+            return False
+        self.waiters.hold(lookup, cursor, results)
+        return True
 
     def _answer_absent(self, lookup: ResultLookup, head: int) -> None:
         """Report that the calls after seq `head` do not exist. The report must be sent before a new call gets one of those seqs

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable, UsageError
-from trilogue.actors.protocol.format.records import ERASED, run_of
+from trilogue.actors.protocol.format.records import CLEARED, ERASED, run_of
 from trilogue.actors.protocol.format.wire_messages import SINCE, Code, MessageType
 from trilogue.actors.protocol.ids import check_sender_id, check_session, sender_of
 from trilogue.actors.protocol.invariants import require
@@ -60,6 +60,12 @@ class MutationRequests:
         asker = _Asker(connection, request)
         if not self._admit(asker, mutation.session):
             return
+        if mutation.action == DELETE and mutation.seq:
+            if self._log.stores_too_old_for(CLEARED):  # Such a store would erase the whole run in which the deletion ends.
+                mutation = mutation._replace(seq=0, if_head=mutation.seq)
+            elif not self._log.allow_record(CLEARED):
+                self._respond(asker, mutation, MutationResult(MutationOutcome.UNAVAILABLE))
+                return
         if mutation.action == REPLACE:
             spawn(self._replace(asker, mutation), "an edit")
         elif mutation.action == DELETE and (wait_s := self._partition.lease_left_s()) > 0:

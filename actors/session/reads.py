@@ -1,4 +1,4 @@
-"""Serves clients' requests about sessions: HISTORY, NEWEST, HEADS, HOLDERS and TRIM. Rules:
+"""Serves clients' requests about sessions: HISTORY, NEWEST, HEADS, EXTENTS, HOLDERS and TRIM. Rules:
 
 1. Only committed messages are returned, either immediately from the cache (``protocol.sequencing.message_cache``) or from a
    store. A bulk reader queries the stores directly (`HOLDERS`), so that it does not delay the writer.
@@ -9,6 +9,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -24,6 +25,9 @@ from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.protocol.sequencing.message_cache import SessionTail
 from trilogue.actors.session.open_partition import OpenPartition
 from trilogue.actors.session.router import UnknownShape
+
+Describe = Callable[[list[str], list[int]], list[Any]]
+"""Takes cached sessions and their last seqs, and returns each session's item of a response."""
 
 
 class Reads:
@@ -103,6 +107,16 @@ class Reads:
 
     def heads(self, connection: Connection, request: int, arguments: list[Any]) -> None:
         """Serve HEADS."""
+        self._describe(connection, request, arguments, lambda _, heads: heads)
+
+    def extents(self, connection: Connection, request: int, arguments: list[Any]) -> None:
+        """Serve EXTENTS."""
+        self._describe(connection, request, arguments, self._extents_of)
+
+    def _extents_of(self, sessions: list[str], heads: list[int]) -> list[tuple[int, int]]:
+        return [*zip(heads, map(self._partition.sequencer.deleted_upto, sessions), strict=True)]
+
+    def _describe(self, connection: Connection, request: int, arguments: list[Any], describe: Describe) -> None:
         if [*map(type, arguments)] != [list]:
             raise UnknownShape
         [sessions] = arguments
@@ -111,18 +125,19 @@ class Reads:
             raise InvalidRange(f"a HEADS request names {len(sessions)} sessions: {self._limits.heads_sessions_max} at most")
         if {*map(type, sessions)} == {str} and (heads := partition.sequencer.hot_heads(sessions)) is not None:
             partition.counts.lookups += len(sessions)
-            connection.reply(request, heads)
+            connection.reply(request, describe(sessions, heads))
             return
         for session in sessions:
             partition.check_session(session)
-        respond_later(connection, request, partial(self._load_heads, sessions))
+        respond_later(connection, request, partial(self._load, sessions, describe))
 
-    async def _load_heads(self, sessions: list[str]) -> list[int]:
-        heads: list[int] = []
+    async def _load(self, sessions: list[str], describe: Describe) -> list[Any]:
+        items: list[Any] = []
         step = self._limits.subscribe_sessions_max
         for at in range(0, len(sessions), step):
-            heads += await self._partition.heads(sessions[at : at + step])
-        return heads
+            some = sessions[at : at + step]
+            items += await self._partition.load(some, partial(describe, some))
+        return items
 
     def holders(self, connection: Connection, request: int, arguments: list[Any]) -> None:
         """Serve HOLDERS."""

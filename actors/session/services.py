@@ -77,6 +77,7 @@ class PartitionServices:
                 MessageType.HISTORY: self._reads.history,
                 MessageType.NEWEST: self._reads.newest,
                 MessageType.HEADS: self._reads.heads,
+                MessageType.EXTENTS: self._reads.extents,
                 MessageType.HOLDERS: self._reads.holders,
                 MessageType.TRIM: self._reads.trim,
                 MessageType.SUBSCRIBE: self.readers.subscribe,
@@ -128,6 +129,7 @@ class PartitionServices:
                 self._mutations.decided(effect)
             elif isinstance(effect, RevisionChangedEffect):
                 self.readers.changed(effect.session)
+                self._results.revised(effect.session)
             elif isinstance(effect, LookupEffect):
                 self.partition.counts.cold_lookups += len(effect.asked)
                 self.partition.lookups.look_up(effect, self.partition.sequencer.uncached_names)

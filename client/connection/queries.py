@@ -8,17 +8,20 @@
 4. A read from a time (`since=`) starts at the first available message that is not older than that time. If `after` is given
    too, the message must also follow `after`. In that case, `HistoryTrimmed` is raised if a requested message may have been
    trimmed, so that a caller who reads page by page misses nothing.
+5. A read without a position (`START`) begins after the session's deleted messages, so that a deleted session reads like a new
+   one. Trimmed messages still raise `HistoryTrimmed`.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+import contextlib
+from collections.abc import Awaitable, Callable, Iterable
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import compress
 from operator import ne
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import HistoryTrimmed, InvalidRange, Unavailable, UsageError, VersionMismatch
@@ -39,6 +42,23 @@ Since = datetime | timedelta
 Item = TypeVar("Item")
 Decode = Callable[[str, Any, int], list[Item] | None]
 """Decodes (session, raw runs, after) into items. Returns None unless the runs follow seq `after` without a gap."""
+AskAbout = Callable[[list[str]], Awaitable[list[Item]]]
+"""Requests one item for each of these sessions, which are in one partition."""
+
+
+class Start(int):
+    """The type of `START`."""
+
+    __slots__ = ()
+
+
+START: Final[int] = Start(0)
+"""The default of `after`. It equals 0, but names no position (rule 5)."""
+
+
+def check_after(after: object) -> int:
+    """Return `after` if it is `START` or a seq; raise `InvalidRange` otherwise."""
+    return after if isinstance(after, Start) else check_count("after", after, 0, SEQ_MAX)
 
 
 def check_count(name: str, value: object, low: int, high: int) -> int:
@@ -86,6 +106,13 @@ class TimePosition(NamedTuple):
         return after if after and self.seq == self.first_available else max(after, self.seq - 1)
 
 
+class Extent(NamedTuple):
+    """A session's last seq, and the seq up to which it was deleted (0 if it never was)."""
+
+    last_seq: int
+    deleted_upto: int
+
+
 class History:
     """Reads and trims sessions for one client."""
 
@@ -98,10 +125,12 @@ class History:
     ) -> list[Message]:
         """Implement `Client.history`."""
         check_session(session)
-        check_count("after", after, 0, SEQ_MAX)
+        check_after(after)
         check_count("limit", limit, 1, LIMIT_MAX)
+        if last is None and since is not None:
+            return await self._since(session, int(after), limit, since)
         if last is None:
-            return await (self._pages(session, after, limit) if since is None else self._since(session, after, limit, since))
+            return await (self._first(session, limit) if isinstance(after, Start) else self._pages(session, after, limit))
         check_count("last", last, 1, LIMIT_MAX)
         if after:
             raise InvalidRange("last= and after= must not be combined: leave after= out")
@@ -115,6 +144,17 @@ class History:
         if len(newest) == head - after and (not newest or newest[-1].seq == head):
             return newest
         return await self.left(session, after, head)
+
+    async def _first(self, session: str, limit: int) -> list[Message]:
+        """Read from the session's start (rule 5). Most sessions were never deleted, so ask about that only after a gap."""
+        after = 0
+        while True:
+            try:
+                return await self._pages(session, after, limit)
+            except HistoryTrimmed:
+                if (deleted_upto := (await self.extent(session)).deleted_upto) <= after:
+                    raise
+                after = deleted_upto
 
     async def _since(self, session: str, after: int, limit: int, since: Since) -> list[Message]:
         position = (await self.seek([session], since))[session]
@@ -195,6 +235,22 @@ class History:
         """Implement `Client.heads`."""
         if isinstance(sessions, str):
             raise UsageError(f"heads takes a list of sessions: write heads([{sessions!r}])")
+        return await self._of_each(sessions, self._heads_chunk)
+
+    async def extents(self, sessions: Iterable[str]) -> dict[str, Extent]:
+        """Return each session's `Extent`. A SessionActor of an earlier release reports no deletions."""
+        return await self._of_each(sessions, self._extents_chunk)
+
+    async def extent(self, session: str) -> Extent:
+        """Like `extents`, for one valid session name."""
+        [extent] = await self._extents_chunk([session])
+        return extent
+
+    async def extents_by_partition(self, groups: list[list[str]]) -> list[list[Extent]]:
+        """Like `extents`. The sessions' names must be valid, and each inner list must be in one partition."""
+        return await self._by_partition(groups, self._extents_chunk)
+
+    async def _of_each(self, sessions: Iterable[str], ask: AskAbout[Item]) -> dict[str, Item]:
         wanted = list(dict.fromkeys(check_session(session) for session in sessions))
         if not wanted:
             return {}
@@ -202,35 +258,47 @@ class History:
         groups: dict[int, list[str]] = {}
         for session in wanted:
             groups.setdefault(partition_of(session, partitions), []).append(session)
-        found: dict[str, int] = {}
-        for group, heads in zip(groups.values(), await self.heads_by_partition([*groups.values()]), strict=True):
-            found.update(zip(group, heads, strict=True))
+        found: dict[str, Item] = {}
+        for group, items in zip(groups.values(), await self._by_partition([*groups.values()], ask), strict=True):
+            found.update(zip(group, items, strict=True))
         return {session: found[session] for session in wanted}
 
-    async def heads_by_partition(self, groups: list[list[str]]) -> list[list[int]]:
-        """Return the last seqs of the sessions. Their names must be valid, and each inner list must be in one partition."""
-
-        async def of(group: list[str]) -> list[int]:
+    async def _by_partition(self, groups: list[list[str]], ask: AskAbout[Item]) -> list[list[Item]]:
+        async def of(group: list[str]) -> list[Item]:
             size = self.links.limits.heads_sessions_max
-            heads: list[int] = []
+            items: list[Item] = []
             for at in range(0, len(group), size):
-                heads += await self._heads_chunk(group[at : at + size])
-            return heads
+                items += await ask(group[at : at + size])
+            return items
 
         return await asyncio.gather(*map(of, groups))
 
     async def _heads_chunk(self, sessions: list[str]) -> list[int]:
+        read = partial(self._read_heads, sessions, self.links.heads.of_all(sessions))
+        return await self.links.ask(sessions[0], read, MessageType.HEADS, sessions)
+
+    async def _extents_chunk(self, sessions: list[str]) -> list[Extent]:
         seen = self.links.heads.of_all(sessions)
 
-        def read(response: Any) -> list[int]:
-            if type(response) is not list or len(response) != len(sessions) or {*map(type, response)} != {int}:
-                raise Unavailable("the response to HEADS is malformed")
-            for session, head, before in compress(zip(sessions, response, seen, strict=True), map(ne, response, seen)):
-                check_head(session, head, before)
-                self.links.heads.note(session, head)
-            return response
+        def read(response: Any) -> list[Extent]:
+            extents = [*map(Extent._make, response)]
+            self._read_heads(sessions, seen, [one.last_seq for one in extents])
+            if not all(type(deleted_upto) is int and 0 <= deleted_upto <= last_seq for last_seq, deleted_upto in extents):
+                raise Unavailable("the response to EXTENTS is malformed")
+            return extents
 
-        return await self.links.ask(sessions[0], read, MessageType.HEADS, sessions)
+        with contextlib.suppress(VersionMismatch):
+            check = needs(MessageType.EXTENTS, "EXTENTS")
+            return await self.links.ask(sessions[0], read, MessageType.EXTENTS, sessions, check=check)
+        return [Extent(head, 0) for head in await self._heads_chunk(sessions)]
+
+    def _read_heads(self, sessions: list[str], seen: list[int], response: Any) -> list[int]:
+        if type(response) is not list or len(response) != len(sessions) or {*map(type, response)} != {int}:
+            raise Unavailable("the response to HEADS is malformed")
+        for session, head, before in compress(zip(sessions, response, seen, strict=True), map(ne, response, seen)):
+            check_head(session, head, before)
+            self.links.heads.note(session, head)
+        return response
 
     async def _pages(self, session: str, after: int, limit: int) -> list[Message]:
         messages: list[Message] = []

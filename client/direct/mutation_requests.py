@@ -7,6 +7,8 @@
 3. A CREATE is sent under the reserved producer name `_CREATOR`. The log keeps each sender's last number permanently, so the
    *creator* of a session needs no separate record. It is the sender that has a number under that name in the session's current
    generation (`life`).
+4. A batch's idempotency key is a producer name, so a new generation frees it. A partial deletion keeps the generation. If it
+   has removed the key's batch, the key's next batch uses the producer's next epoch.
 """
 
 from __future__ import annotations
@@ -39,6 +41,7 @@ from trilogue.actors.protocol.sequencing.mutations import (
     MutationOutcome,
     MutationResult,
     number_of,
+    split_number,
 )
 from trilogue.actors.protocol.sequencing.refusals import too_large_text
 from trilogue.client.connection.queries import History, check_head
@@ -98,12 +101,17 @@ class MutationSender:
         The mutation applies to the session generation `mutation.life`, or to the current generation if that is `ANY`.
         """
         life = max(mutation.life, 0)
+        n = mutation.n
         while True:
             sender_id = producer_id_of(sender, producer, life)
-            result = await self._ask(_numbered(mutation._replace(life=life), sender_id, mutation.n))
-            if result.outcome != MutationOutcome.OTHER_LIFE or mutation.life != ANY:
+            result = await self._ask(_numbered(mutation._replace(life=life), sender_id, n))
+            if result.outcome == MutationOutcome.OTHER_LIFE and mutation.life == ANY:
+                life = result.properties.life
+                n = mutation.n
+            elif mutation.batch and (epoch := _next_epoch_of_key(result)):
+                n = number_of(epoch, 0)
+            else:
                 return result
-            life = result.properties.life
 
     async def create(self, mutation: Mutation, sender: str) -> MutationResult:
         """Send a CREATE, and record `sender` as the creator (rule 3).
@@ -167,6 +175,15 @@ class MutationSender:
             raise MessageTooLarge(too_large_text(size_bytes, SMALL_BODY_BYTES_MAX))
         self._links.heads.note(mutation.session, result.head)
         return result
+
+
+def _next_epoch_of_key(result: MutationResult) -> int:
+    """Return the producer epoch in which a batch with a key must be sent again, or 0 if `result` is final (rule 4)."""
+    epoch, later_messages = split_number(result.last_n)
+    if result.outcome == MutationOutcome.STALE:
+        return epoch
+    is_used = result.outcome in (MutationOutcome.DUPLICATE, MutationOutcome.OTHER_BODY)
+    return epoch + 1 if is_used and 0 < result.seq <= result.properties.after - later_messages else 0
 
 
 def _numbered(mutation: Mutation, sender_id: str, n: int) -> Mutation:

@@ -3,7 +3,7 @@
 1. A member's positions are stored in the ordinary session `~read/NAME`. Each message is a JSON object {session: seq}. A
    session's position is the highest seq recorded for it, and null removes that position. Any other content is ignored.
 2. Counts are never stored. Each call reads the latest positions first and the sessions' heads second, so a count is never too
-   low.
+   low. Deleted messages count as read.
 3. When `~read/NAME` gets long, a client appends a snapshot of all positions, in consecutive messages, and trims the older
    messages. Retention does not apply to `~read/NAME`.
 """
@@ -78,11 +78,11 @@ class Positions:
         known = await self._load(member)
         positions = [some.copy() for some in known.positions.values()]
         sessions = [[*filter(may_read, some)] for some in positions]
-        heads = await self._history.heads_by_partition(sessions)
+        extents = await self._history.extents_by_partition(sessions)
         return {
-            session: count if (count := head - some[session]) > 0 else 0
-            for some, names, found in zip(positions, sessions, heads, strict=True)
-            for session, head in zip(names, found, strict=True)
+            session: max(0, last_seq - max(some[session], deleted_upto))
+            for some, names, found in zip(positions, sessions, extents, strict=True)
+            for session, (last_seq, deleted_upto) in zip(names, found, strict=True)
         }
 
     async def read(self, member: str, positions: Mapping[str, int | None]) -> None:

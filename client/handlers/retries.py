@@ -6,7 +6,7 @@ import json
 import math
 import re
 from base64 import b64decode, b64encode
-from dataclasses import KW_ONLY, asdict, dataclass
+from dataclasses import KW_ONLY, asdict, dataclass, field
 from typing import Final
 
 from trilogue.actors.protocol.errors import InvalidArguments, InvalidRange, TerminalError, UsageError
@@ -99,7 +99,7 @@ class DeadLetter:
     """An event that a handler gave up on: message `seq` of `session`, or its timer `timer` (then `seq` is 0).
 
     `error` is the last attempt's traceback. `body` is None if the event's body was too large for a commit. In that case, read
-    the message from `session`.
+    the message from `session`. `headers` has the message's headers, unless even those were too large.
     """
 
     app: str
@@ -110,10 +110,18 @@ class DeadLetter:
     attempts: int
     error: str
     body: bytes | None
+    headers: dict[str, str] = field(default_factory=dict, hash=False)
+
+    def __setstate__(self, values: list[object]) -> None:
+        """Unpickle a dead letter. That of an earlier release has no headers."""
+        for name, value in zip(self.__dataclass_fields__, [*values, {}], strict=False):
+            object.__setattr__(self, name, value)
 
     def to_bytes(self) -> bytes:
         """Encode the dead letter as a JSON object. A body that is not UTF-8 is stored under "body_base64"."""
         fields = asdict(self)
+        if not self.headers:
+            del fields["headers"]
         if self.body is not None:
             try:
                 fields["body"] = self.body.decode()
@@ -125,7 +133,7 @@ class DeadLetter:
     def from_bytes(cls, encoded: bytes) -> DeadLetter:
         """Decode the body of a message in a dead-letter session. Raises `UsageError` if it is something else."""
         try:
-            fields = json.loads(encoded)
+            fields = {"headers": {}} | json.loads(encoded)
             if "body_base64" in fields:
                 fields["body"] = b64decode(fields["body_base64"])
             elif fields["body"] is not None:

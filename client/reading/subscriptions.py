@@ -16,6 +16,8 @@ at the partition's SessionActor and fills the buffer. Rules:
 6. A cancelled wait consumes no message.
 7. With `since`, if a session has no message at or after that time, reading starts at the session's end. The time may be in the
    future, so new messages are dropped until the first one that was stored at or after it.
+8. A session without a position (`START`) begins after its deleted messages. It has a position once a message is received. In a
+   mapping, which cannot leave out a position, 0 stands for `START`.
 """
 
 from __future__ import annotations
@@ -53,7 +55,7 @@ from trilogue.actors.protocol.timing.backoff import reconnect_after_s
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import ownership
 from trilogue.client.connection.links import Delivery, PartitionLink
-from trilogue.client.connection.queries import SEQ_MAX, History, Since, check_count, check_since
+from trilogue.client.connection.queries import START, History, Since, Start, check_after, check_since
 from trilogue.client.outbox.sqlite_file import OutboxOnDisk
 from trilogue.client.ownership import ClientOwner
 
@@ -149,7 +151,9 @@ class PartitionReader:
         self._links = history.links
         self._any_session = next(iter(sessions))
         self._early_max = max(EARLY_MESSAGES // len(sessions), 1)
-        self._inboxes = {session: Inbox(after, self._early_max) for session, after in sessions.items() if after is not None}
+        self._inboxes = {session: Inbox(int(at), self._early_max) for session, at in sessions.items() if at is not None}
+        self._starts = {session: 0 for session, at in sessions.items() if isinstance(at, Start)}  # Where they begin (rule 8).
+        self._trimmed: HistoryTrimmed | None = None  # A gap at such a start, which a deletion may explain.
         # Runs of `after=None` sessions, buffered until the SUBSCRIBE response reports their starting seq.
         self._before: dict[str, list[Run]] = {session: [] for session in sessions if session not in self._inboxes}
         self._gaps: dict[str, None] = {}  # Sessions with missing messages.
@@ -191,7 +195,7 @@ class PartitionReader:
             session, first_available = gone
             if session not in self._inboxes or type(first_available) is not int:
                 raise ValueError(f"malformed TRIMMED details: {str(gone)[:80]}")
-            self._buffer.close(HistoryTrimmed(session, self._inboxes[session].at + 1, first_available))
+            self._on_trimmed(HistoryTrimmed(session, self._inboxes[session].at + 1, first_available))
         elif is_final(code):
             self._buffer.close(error_of(code, text))
         elif self._link is not None and has_moved(code):
@@ -215,16 +219,44 @@ class PartitionReader:
         attempt = 0
         while True:
             try:
-                if await self._subscribe():
+                if self._trimmed is None and await self._subscribe():
                     attempt = 0
                     await self._follow()
+                if self._trimmed is not None:
+                    await self._pass_deleted(self._trimmed)
+                    continue
             except Unavailable:
                 pass
+            except HistoryTrimmed as trimmed:
+                self._on_trimmed(trimmed)
             except TrilogueError as error:
                 self._buffer.close(error)
             self.leave()
             await asyncio.sleep(reconnect_after_s(attempt, random.random()))
             attempt += 1
+
+    def _is_at_start(self, session: str) -> bool:
+        return self._starts.get(session) == self._inboxes[session].at
+
+    def _on_trimmed(self, trimmed: HistoryTrimmed) -> None:
+        if self._is_at_start(trimmed.session):
+            self._trimmed = trimmed
+        else:
+            self._buffer.close(trimmed)
+
+    async def _pass_deleted(self, trimmed: HistoryTrimmed) -> None:
+        """Move each session that is still at its start past its deleted messages (rule 8).
+
+        If that does not move the session of `trimmed`, end the subscription with that error.
+        """
+        self.leave()
+        extents = await self._history.extents(filter(self._is_at_start, self._starts))
+        moved = {session: one.deleted_upto for session, one in extents.items() if one.deleted_upto > self._starts[session]}
+        self._starts |= moved
+        self._inboxes |= {session: Inbox(after, self._early_max) for session, after in moved.items()}
+        self._trimmed = None
+        if trimmed.session not in moved:
+            self._buffer.close(trimmed)
 
     async def _subscribe(self) -> bool:
         """Subscribe after the last seqs that were received in order. Return False if the subscription ended meanwhile."""
@@ -254,7 +286,7 @@ class PartitionReader:
                     inbox = self._inboxes[session] = Inbox(started_after, self._early_max)
                     self._take(session, inbox, self._before.pop(session))
             credit = 0, 0
-        self._buffer.begun()
+        self._buffer.begun(self)
         return True
 
     async def _follow(self) -> None:
@@ -318,7 +350,7 @@ class Buffer:
         self._window_bytes = min(WINDOW_BYTES, history.links.limits.credit_bytes_max)
         self._readers: list[PartitionReader] = []
         self._not_before: NotBefore = {}
-        self._begun = 0
+        self._begun: set[PartitionReader] = set()
         self._share_messages = WINDOW_MESSAGES
         self._share_bytes = self._window_bytes
         self._tasks = tasks
@@ -380,10 +412,10 @@ class Buffer:
         self._size_bytes += size_bytes
         self.changed.set()
 
-    def begun(self) -> None:
+    def begun(self, reader: PartitionReader) -> None:
         """Record that a PartitionReader has subscribed."""
-        self._begun += 1
-        if self._begun >= len(self._readers):
+        self._begun.add(reader)
+        if len(self._begun) >= len(self._readers):
             self.started.set()
 
     def share(self) -> tuple[int, int]:
@@ -605,8 +637,9 @@ class MissedMessages:
                 if self._closed:
                     raise StopAsyncIteration
                 if self._heads is None:
-                    heads = await self._history.heads(self._at)
-                    self._heads = {session: head for session, head in heads.items() if head > self._at[session]}
+                    extents = await self._history.extents(self._at)
+                    self._at = {session: after or extents[session].deleted_upto for session, after in self._at.items()}
+                    self._heads = {session: head for session, (head, _) in extents.items() if head > self._at[session]}
                 elif not self._heads:
                     if self._messages is not None:
                         await self._messages.aclose()
@@ -743,12 +776,12 @@ def _checked(sessions: Sessions, after: int | None) -> dict[str, int | None]:
     if isinstance(sessions, Mapping):
         if after != 0:
             raise InvalidRange("a mapping of starting seqs must not be combined with after=: leave after= out")
-        wanted = dict(sessions)
+        wanted = {session: START if type(at) is int and at == 0 else at for session, at in sessions.items()}
     else:
         check_session(sessions)
         wanted = {sessions: after}
     for session, begin in wanted.items():
         check_session(session)
         if begin is not None:
-            check_count("after", begin, 0, SEQ_MAX)
+            check_after(begin)
     return wanted

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from trilogue.actors.protocol.format.headers import unpack_headers
 from trilogue.actors.protocol.format.records import ERASED, HeadedRun, Run, size_of
 from trilogue.actors.protocol.ids import check_session, partition_of, sender_of
-from trilogue.client.connection.queries import SEQ_MAX, check_count
+from trilogue.client.connection.queries import SEQ_MAX, Start, check_after, check_count
 from trilogue.client.reading.bulk import BulkReader, SeqRange, each
 
 
@@ -26,10 +26,12 @@ class Tables(BulkReader):
     async def table(self, session: str, after: int, limit: int | None) -> pa.Table:
         """Implement `Client.table`."""
         check_session(session)
-        check_count("after", after, 0, SEQ_MAX)
+        check_after(after)
         if limit is not None:
             check_count("limit", limit, 1, SEQ_MAX)
-        head = (await self.heads([session]))[session]
+        head, deleted_upto = await self._history.extent(session)
+        if isinstance(after, Start):
+            after = deleted_upto
         upto = head if limit is None else min(head, after + limit)
         partition = partition_of(session, await self.partitions())
         columns = Columns()

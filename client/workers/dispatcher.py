@@ -16,7 +16,7 @@ and each of them may stop at any point. Work is then duplicated, but takes effec
 6. A failed event is retried according to its handler's policy. The first few short delays are kept only in memory. Later delays
    are committed with an alarm. After the last attempt, one commit skips the event, and also sends a dead letter or answers the
    caller. If there is no dead-letter session and no caller, the session is parked instead. A session is also parked if its next
-   message was trimmed.
+   message was trimmed. Messages that were deleted with their session are skipped.
 7. A session without a commit starts at its first untrimmed message, or at the first message after the group's starting frame.
    If this worker is the first to see the session's message 1, no commit can exist yet, so none is loaded.
 8. Only commits below the newest one are trimmed. They are trimmed from time to time, and at once when a handler clears its
@@ -70,7 +70,7 @@ from itertools import takewhile
 from typing import Any, Final, NamedTuple
 from zlib import crc32
 
-from trilogue.actors.protocol.format.headers import HEADERS_NEED_UPGRADE, Content
+from trilogue.actors.protocol.format.headers import HEADERS_NEED_UPGRADE, Content, unpack_headers
 from trilogue.actors.protocol.format.records import REPLACED, Run, headers_of
 from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.protocol.ids import HIDDEN, OUTBOX_ID_HEX_DIGITS, sender_id_of, sender_of
@@ -555,8 +555,11 @@ class Dispatcher:
         handled.delay_ms = 0
         self._responded(handled)
 
-    def read(self, effect: ReadMessagesEffect, runs: Sequence[Sequence[Any]]) -> None:
-        """Handle the result of a `ReadMessagesEffect`: the first untrimmed messages of the requested seq range."""
+    def read(self, effect: ReadMessagesEffect, runs: Sequence[Sequence[Any]], deleted_upto: int = 0) -> None:
+        """Handle the result of a `ReadMessagesEffect`: the first untrimmed messages of the requested seq range.
+
+        If messages are missing, `deleted_upto` is the seq up to which the session was deleted.
+        """
         handled, commit = effect.handled, effect.handled.commit
         assert commit is not None
         if effect.is_search:
@@ -570,6 +573,9 @@ class Dispatcher:
             self._read_after(handled, effect.upto)
         elif handled.is_new:
             handled.commit = _starting_after(last_gone, commit)
+        elif (last_deleted := min(last_gone, deleted_upto)) > commit.cursor:
+            handled.tries = 0
+            self._commit(handled, _passing_deleted(commit, last_deleted))
         elif last_gone > commit.cursor:
             reason = f"messages {commit.cursor + 1} to {last_gone} were trimmed before they were handled"
             self._commit(handled, commit._replace(parked=Parked(reason, self.now_us, last_gone), claim=None))
@@ -746,6 +752,7 @@ class Dispatcher:
             self._commit(handled, commit, sends)
             return
         seq, sender_id, body = _failed_event(handled, commit, failure)
+        headers = _failed_headers(handled, commit, failure)
         commit = commit.skipped()._replace(alarm_us=commit.alarm_us, sends=())
         if answer is not None:
             assert handled.commit is not None
@@ -759,9 +766,10 @@ class Dispatcher:
             session = handled.session
             sender = sender_of(sender_id)
             letter = partial(DeadLetter, group, session, seq, failure.timer, sender, failure.attempts, failure.reason)
-            encoded = letter(body).to_bytes()
-            if len(pack((commit, sends))) + len(encoded) > self._limits.commit_bytes_max:
-                encoded = letter(None).to_bytes()
+            room_bytes = self._limits.commit_bytes_max - len(pack((commit, sends)))
+            for one in (letter(body, headers), letter(None, headers), letter(None)):
+                if len(encoded := one.to_bytes()) <= room_bytes:
+                    break
             sends = [*sends, (target, encoded)]
         self._commit(handled, commit, sends)
 
@@ -962,6 +970,14 @@ def _starting_after(seq: int, stored: HandlerCommit) -> HandlerCommit:
     return HandlerCommit(seq, cancelled={other: why for other, why in stored.cancelled.items() if other > seq})
 
 
+def _passing_deleted(commit: HandlerCommit, upto: int) -> HandlerCommit:
+    """Return the commit that skips the deleted messages up to seq `upto`. An unfinished timer keeps its steps and attempts."""
+    passed = commit._replace(parked=Parked("", 0, upto)).skipped()._replace(alarm_us=commit.alarm_us)
+    if commit.parked is not None and commit.parked.timer:
+        passed = passed._replace(parked=commit.parked._replace(seq=upto))
+    return passed._replace(steps=commit.steps, call_seqs=commit.call_seqs) if commit.steps_timer else passed
+
+
 def _has_run_cancelled(last: HandlerCommit, result: CallResult) -> bool:
     """Return whether the call has begun a message that was cancelled while the call was running."""
     is_in_message = not result.steps_timer and (result.waiter is not None or result.failure is not None)
@@ -979,6 +995,13 @@ def _failed_event(handled: HandledSession, commit: HandlerCommit, failure: Parke
         return 0, sender_id_of(handled.sender, SHARED_ID), commit.timer_body(failure.timer)
     run = _after(handled, commit.cursor)[0]
     return failure.seq, run.sender_id, run.bodies[failure.seq - run.first_seq]
+
+
+def _failed_headers(handled: HandledSession, commit: HandlerCommit, failure: Parked) -> dict[str, str]:
+    if failure.timer:
+        return {}
+    run = _after(handled, commit.cursor)[0]
+    return unpack_headers(run.headers[failure.seq - run.first_seq]) if run.headers else {}
 
 
 def _policy_of(handled: HandledSession, commit: HandlerCommit, failure: Parked) -> RetryPolicy:

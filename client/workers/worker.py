@@ -31,7 +31,7 @@ from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.delivery.feeds import FeedOwnership, WorkerSlot
 from trilogue.actors.protocol.delivery.permits import HOST_PARTITION
 from trilogue.actors.protocol.errors import ClientClosed, HistoryTrimmed, TrilogueError, Unavailable
-from trilogue.actors.protocol.format.records import unpack_items
+from trilogue.actors.protocol.format.records import Run, unpack_items
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.invariants import violated
@@ -453,8 +453,11 @@ class _PartitionWorker:
     async def _read(self, reads: list[ReadMessagesEffect]) -> int:
         found = await self._access.read([SeqRange(one.handled.session, one.after, one.upto) for one in reads])
         ranges = [one if runs else await self._to_end_of_trim(one) for one, runs in zip(reads, found, strict=False)]
+        gaps = (one for one, runs in zip(ranges, found, strict=True) if _has_gap(one, runs))
+        extents = await self._access.history.extents(one.handled.session for one in gaps)
         for effect, runs in zip(ranges, found, strict=True):
-            self._now().read(effect, runs)
+            extent = extents.get(effect.handled.session)
+            self._now().read(effect, runs, extent.deleted_upto if extent is not None else 0)
         return len(found)
 
     async def _to_end_of_trim(self, read: ReadMessagesEffect) -> ReadMessagesEffect:
@@ -566,3 +569,9 @@ class _PartitionWorker:
 
     async def history(self, session: str, after: int, upto: int) -> list[Message]:
         return await retry_forever(partial(self._access.history.left, session, after, upto))
+
+
+def _has_gap(read: ReadMessagesEffect, runs: list[Run]) -> bool:
+    """Return whether the next message to handle is gone. `runs` is the result of the read."""
+    commit = read.handled.commit
+    return commit is not None and not read.is_search and (not runs or runs[0].first_seq > commit.cursor + 1)

@@ -31,7 +31,7 @@ from trilogue.actors.protocol.messages import Ack, Message, SessionInfo
 from trilogue.actors.protocol.name_filter import check_listing
 from trilogue.client import PatternSubscription
 from trilogue.client.client import parts_of
-from trilogue.client.connection.queries import LIMIT_MAX, SEQ_MAX, Since, check_since
+from trilogue.client.connection.queries import LIMIT_MAX, SEQ_MAX, START, Since, check_since
 from trilogue.client.reading.pattern_search import cursor_before, newest_matches
 from trilogue.client.reading.pattern_source import check_patterns
 from trilogue.cluster.locate import LocatedSystem, check_system_responds, client_of
@@ -165,11 +165,11 @@ async def tail(
     messages.
 
     With `follow`, wait for new messages too. If some of the newest messages were trimmed, call `on_trimmed` with the first
-    remaining seq.
+    remaining seq. An `after` of 0 means the session's start, which follows its deleted messages.
     """
     check_session(session)
-    if after is None and since is not None:
-        after = 0
+    if after == 0 or (after is None and since is not None):
+        after = START
     if after is None and limit is not None and limit > LIMIT_MAX:
         raise UsageError(f"--limit {limit}: must be at most {LIMIT_MAX:,} messages, unless you pass --after")
     if after is not None and not 0 <= after <= SEQ_MAX:
@@ -177,11 +177,12 @@ async def tail(
     left = sys.maxsize if limit is None else limit
     async with client_of(system) as client:
         if after is None:
-            last, head = limit or LAST_DEFAULT, (await client.heads([session]))[session]
+            last = limit or LAST_DEFAULT
+            head, deleted_upto = await parts_of(client).history.extent(session)
             page = await client.history(session, last=last)
             # With `follow`, the messages that were just read count toward `limit` too.
             after, left = page[-1].seq if page else head, left - len(page)
-            if len(page) < min(last, after):
+            if len(page) < min(last, after - deleted_upto):
                 on_trimmed(page[0].seq if page else after + 1)
             on_page(page)
         else:

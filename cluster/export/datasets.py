@@ -177,7 +177,7 @@ async def _ranges_of(client: Client, sessions: list[str]) -> list[SessionBounds]
     async def first(session: str) -> int:
         async with slots:
             try:
-                await client.history(session, limit=1)
+                await client.history(session, after=0, limit=1)
             except HistoryTrimmed as trimmed:
                 return trimmed.first_available
             return 1

@@ -572,6 +572,17 @@ def test_agent_session_survives_a_non_agent_message_and_a_trim_of_all_its_messag
     assert held(session) == ["b"]
 
 
+def test_agent_threads_start_anew_after_their_sessions_are_deleted(client: SyncClient, thread: Any, name: str) -> None:
+    session, graph = TrilogueSession(name, client), counter_on(saver_on(client))
+    for text in "abc":
+        assert (held(session), graph.get_state(thread).values) == ([], {})
+        asyncio.run(session.add_items(items(text)))
+        graph.invoke({"image": IMAGE, "count": 0}, thread)
+        assert (held(session), graph.get_state(thread).values["image"]) == ([text], IMAGE)
+        assert client.delete(f"openai/{name}")
+        assert client.forget(f"langgraph/{name}")
+
+
 def test_write_whose_response_is_lost_is_stored_once(client: SyncClient, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     session, write = TrilogueSession(name, client), Client.write
 

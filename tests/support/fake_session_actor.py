@@ -286,6 +286,8 @@ class FakeSessionActor:
                 return cluster.first(session)
             case MessageType.HEADS, [sessions]:
                 return [self._head(session) for session in sessions]
+            case MessageType.EXTENTS, [sessions]:
+                return [[self._head(session), 0] for session in sessions]
             case MessageType.HOLDERS, [_]:
                 return [1, [self.server.address]]  # The fake also acts as the store.
             case MessageType.RECORDS, [_, _, pieces]:

@@ -12,6 +12,8 @@ Pure. A *source* is a client's connection. Rules:
    that its result need not be buffered.
 5. Once a source waits for `WAITERS_MAX` calls, its further requests are ignored. This is safe, because clients repeat their
    requests periodically.
+6. The results in a commit that forgets its actor are *held* until the worker has deleted the actor's messages, or has written
+   the next commit. A caller that has such a result therefore finds the actor's idempotency keys free.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import ProtocolError
-from trilogue.actors.protocol.format.handler_sessions import COMMITS, plain_name, results_in_commit
+from trilogue.actors.protocol.format.handler_sessions import COMMITS, Results, plain_name, results_in_commit
 from trilogue.actors.protocol.format.records import BODIES, SESSION
 from trilogue.actors.protocol.ids import SESSION_BYTES_MAX
 
@@ -43,6 +45,14 @@ class ResultLookup(NamedTuple):
     seqs: list[int]
 
 
+class _Held(NamedTuple):
+    """The cursor and the results of a commit that forgets its actor (rule 6). `name` is a key of `ResultWaiters.actors`."""
+
+    name: str
+    cursor: int
+    results: Results
+
+
 class _AwaitedActor:
     __slots__ = ("group", "is_sorted", "late", "session", "waiters")
 
@@ -62,6 +72,7 @@ class ResultWaiters:
         self.listeners: dict[Hashable, dict[str, str]] = {}  # {source: {actor class: group}}
         self.actors: dict[str, _AwaitedActor] = {}  # The keys are built by `_commits_of`.
         self._counts: Counter[Hashable] = Counter()
+        self._held: dict[str, _Held] = {}  # By session, only for awaited actors.
 
     def listen(self, source: Hashable, groups: Mapping[Any, Any]) -> None:
         """Declare {actor class: group} for a source (rule 2). Raises `ProtocolError` if the declaration is malformed."""
@@ -114,11 +125,31 @@ class ResultWaiters:
             name = run[SESSION].rpartition("~")[0]
             if (actor := self.actors.get(name)) is not None:
                 for body in run[BODIES]:
-                    self._resolve(actor, body, returned, lookups)
+                    cursor, results, forgets = results_in_commit(body)
+                    if forgets:
+                        self._held[actor.session] = _Held(name, cursor, results)
+                    else:
+                        self._resolve(actor, cursor, results, returned, lookups)
                 if not actor.waiters:
-                    del self.actors[name]
-        for source, results in returned.items():
-            self._counts[source] -= len(results)
+                    self._drop(name)
+        return returned, lookups
+
+    def hold(self, lookup: ResultLookup, cursor: int, results: Results) -> None:
+        """End a lookup that has found a commit to hold (rule 6). Its source keeps waiting."""
+        name = _commits_of(lookup.group, lookup.session)
+        if name in self.actors:
+            self._held.setdefault(lookup.session, _Held(name, cursor, results))
+
+    def deleted(self, session: str, upto: int) -> tuple[Returned, list[ResultLookup]]:
+        """Like `committed`, for the results that were held until the session is deleted up to the seq `upto` (rule 6)."""
+        returned: Returned = {}
+        lookups: list[ResultLookup] = []
+        held = self._held.get(session)
+        if held is not None and held.cursor <= upto:
+            actor = self.actors[held.name]
+            self._resolve(actor, held.cursor, held.results, returned, lookups)
+            if not actor.waiters:
+                self._drop(held.name)
         return returned, lookups
 
     def found(self, lookup: ResultLookup, seqs: Iterable[int]) -> None:
@@ -138,8 +169,14 @@ class ResultWaiters:
         name = _commits_of(group, session)
         return self.actors.get(name) or self.actors.setdefault(name, _AwaitedActor(group, session))
 
-    def _resolve(self, actor: _AwaitedActor, commit: bytes, returned: Returned, lookups: list[ResultLookup]) -> None:
-        cursor, results = results_in_commit(commit)
+    def _drop(self, name: str) -> None:
+        self._held.pop(self.actors.pop(name).session, None)
+
+    def _resolve(
+        self, actor: _AwaitedActor, cursor: int, results: Results, returned: Returned, lookups: list[ResultLookup]
+    ) -> None:
+        if self._held:
+            self._held.pop(actor.session, None)
         if not actor.is_sorted:
             actor.waiters = dict(sorted(actor.waiters.items()))
             actor.is_sorted = True
@@ -152,8 +189,8 @@ class ResultWaiters:
             outcome = results.get(seq)
             is_late = actor.late is not None and seq in actor.late
             for source in actor.waiters.pop(seq):
+                self._counts[source] -= 1
                 if (outcome is None and is_late) or not self._can_receive(source):
-                    self._counts[source] -= 1
                     lookups.append(ResultLookup(source, actor.group, actor.session, [seq]))
                 else:
                     returned.setdefault(source, []).append((actor.session, seq, outcome))
@@ -171,7 +208,7 @@ class ResultWaiters:
                     if actor.late:
                         actor.late.discard(seq)
         if not actor.waiters:
-            del self.actors[name]
+            self._drop(name)
         return removed
 
 

@@ -23,6 +23,7 @@ CURSOR_FIELD: Final = 0
 RESULTS_FIELD: Final = 11
 """The index of the results in a commit's array of fields. Index 0 holds the cursor, which is the last handled seq."""
 ARCHIVE_FIELD: Final = 12
+FORGOTTEN_FIELD: Final = 17
 
 Results = Mapping[int, bytes]
 """{seq of a call: its outcome}, in ascending order."""
@@ -48,15 +49,16 @@ def name_in_partition(name: str, partition: int, partitions: int) -> str:
     return f"{name}~{k}"
 
 
-def results_in_commit(body: bytes) -> tuple[int, Results]:
-    """Return the cursor and the results of a commit. Return (0, {}) if the body is not a commit."""
+def results_in_commit(body: bytes) -> tuple[int, Results, bool]:
+    """Return a commit's cursor, its results, and whether it forgets its session. The cursor is 0 if the body is no commit."""
     try:
         fields = msgpack.unpackb(body, strict_map_key=False)
         cursor = fields[CURSOR_FIELD]
         results = fields[RESULTS_FIELD] if len(fields) > RESULTS_FIELD else {}
+        forgets = len(fields) > FORGOTTEN_FIELD and fields[FORGOTTEN_FIELD] is True
     except (ValueError, TypeError, LookupError, msgpack.UnpackException):
-        return 0, {}
-    return (cursor, results) if type(cursor) is int and type(results) is dict else (0, {})
+        return 0, {}, False
+    return (cursor, results, forgets) if type(cursor) is int and type(results) is dict else (0, {}, False)
 
 
 def archive_identity_in(body: bytes) -> int:

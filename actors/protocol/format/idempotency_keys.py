@@ -8,6 +8,7 @@
 3. A message that repeats a key with a different body is refused permanently. Dropping the message would lose it silently, and
    storing it would break the key's guarantee. Bodies are compared by a 128-bit digest.
 4. A duplicate does not extend a key's lifetime.
+5. Deleting a message with its session frees its key. Trimming or erasing it does not.
 """
 
 from __future__ import annotations
@@ -41,19 +42,19 @@ def digest_of(body: bytes | str) -> bytes:
     return bytes.fromhex(body) if isinstance(body, str) else blake2b(body, digest_size=DIGEST_BYTES).digest()
 
 
-def is_honoured(known: KnownKey | None, over_us: int) -> bool:
-    """Return whether the key is still valid, that is, its message was stored after `over_us`."""
-    return known is not None and known.seq > 0 and known.stored_at_us > over_us
+def is_honoured(known: KnownKey | None, over_us: int, deleted_upto: int = 0) -> bool:
+    """Return whether the key is still valid: its message was stored after `over_us`, and follows the seq `deleted_upto`."""
+    return known is not None and known.seq > deleted_upto and known.stored_at_us > over_us
 
 
-def new_upto(keys: Sequence[str | None], at: int, known: Mapping[str, KnownKey], over_us: int) -> int:
+def new_upto(keys: Sequence[str | None], at: int, known: Mapping[str, KnownKey], over_us: int, deleted_upto: int = 0) -> int:
     """Return the index of the first key from `at` onward that is a duplicate, or `len(keys)` if there is none. A duplicate is a
-    key that is unexpired in `known` or occurs earlier in `keys[at:]`."""
+    key that is valid in `known` or occurs earlier in `keys[at:]`."""
     seen: set[str] = set()
     for k in range(at, len(keys)):
         key = keys[k]
         if key is not None:
-            if key in seen or is_honoured(known.get(key), over_us):
+            if key in seen or is_honoured(known.get(key), over_us, deleted_upto):
                 return k
             seen.add(key)
     return len(keys)

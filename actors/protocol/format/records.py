@@ -15,6 +15,7 @@ numbers n = first_n + k and seq = first_seq + k. The kinds are:
                                                         run, with its unexpired keys (``compacted_frame``), or the seqs
                                                         before an imported session's first message (``placements``)
     REVISED [9, session, Properties, stored_at_us]      the session's new properties (``mutations``)
+    CLEARED [14, session, Properties, stored_at_us]     a REVISED for a partial deletion, which may end inside a run
     EDIT  [10, session, seq, revision, stored_at_us, body or None]   the message's new body; None erases it permanently
     EXPIRY [13, [[pattern, upto, kept] …], stored_at_us]   low watermarks by session name (`ExpiryRule`, ``watermarks``)
 
@@ -52,7 +53,8 @@ EDIT = 10
 REPLACED = 11
 ERASED = 12
 EXPIRY = 13
-KINDS_SINCE = {EXPIRY: 7}
+CLEARED = 14
+KINDS_SINCE = {EXPIRY: 7, CLEARED: 9}
 """The record kinds that older stores cannot read, with the wire version that introduced each."""
 EDITS = {RUN: "", REPLACED: "replaced", ERASED: "erased"}
 """Maps each kind of run that readers receive to its value of `Message.edit`."""
@@ -188,8 +190,8 @@ class Properties(NamedTuple):
 
     content_type: str = ""
     closed: bool = False
-    after: int = 0  # the session's last seq at its latest deletion
-    life: int = 0  # the number of times that the session was deleted
+    after: int = 0  # the last deleted seq
+    life: int = 0  # the number of times that the whole session was deleted
     revision: int = 0  # incremented by each edit and by each change of the other fields
 
     def exists_at(self, last_seq: int) -> bool:
@@ -314,6 +316,10 @@ def _is_expiry_rule(item: Any) -> bool:
     return bool(upto >= 0 and kept >= 0)
 
 
+def _is_revised(revised: Revised) -> bool:
+    return [*map(type, revised.properties)] == _PROPERTIES_TYPES
+
+
 class _Layout(NamedTuple):
     """How to read one kind of record: its class, the possible types of its items, and a check of their values."""
 
@@ -330,7 +336,8 @@ _LAYOUTS: Final = {
     FLOOR: _Layout(LowWatermark, [[int, int, int]], lambda floor: floor.upto > 0),
     JUMPS: _Layout(ClockJumps, [[int, list, int]], lambda record: all(map(_is_clock_jump, record.jumps))),
     EXPIRY: _Layout(Expiry, [[int, list, int]], lambda expiry: all(map(_is_expiry_rule, expiry.rules))),
-    REVISED: _Layout(Revised, [[int, str, list, int]], lambda revised: [*map(type, revised.properties)] == _PROPERTIES_TYPES),
+    REVISED: _Layout(Revised, [[int, str, list, int]], _is_revised),
+    CLEARED: _Layout(Revised, [[int, str, list, int]], _is_revised),
     EDIT: _Layout(
         Edit,
         [[int, str, int, int, int, body] for body in (bytes, str, type(None))],

@@ -99,6 +99,9 @@ class MessageType(IntEnum):
     TRIM = 29
     # [id, partition] -> [committed, [address …]]: the last committed frame, and the stores that hold the whole log
     HOLDERS = 30
+    # [id, [session …]] -> [[last_seq, deleted_upto] …]: like HEADS, with the seq up to which each session was deleted.
+    # Since version 9
+    EXTENTS = 150
 
     # ---------------------------------------------------------------- a worker or gateway to a SessionActor
 
@@ -325,6 +328,7 @@ SINCE: Final = {
     MessageType.SCAN: 7,
     MessageType.ORIGIN: 7,
     MessageType.KNOWN: 8,
+    MessageType.EXTENTS: 9,
 }
 """Requests that older peers do not support, with the wire version that introduced each."""
 

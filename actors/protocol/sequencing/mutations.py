@@ -10,13 +10,17 @@ Gateways forward HTTP requests as mutations, so a gateway needs no state. Rules,
 3. In the sender's current epoch, any number up to its last number is a duplicate, regardless of the session's current state.
 4. A mutation with a content type needs an existing session, whose content type must be the same or unset. A closed session
    accepts no new body.
-5. A number that would leave a gap is refused, and so is a mutation whose `if_head` is not the session's last seq.
+5. A number that would leave a gap is refused, and so is a mutation whose `if_head` is not the session's last seq. For an
+   APPEND, an `if_head` of 0 also matches a session whose messages are all deleted.
 6. A refused mutation consumes no number. An applied mutation consumes its number even if it appends no message, so it is
    applied only once (G5).
 7. A mutation's records share one frame. The response, even a refusal, waits until all the session's records are committed
    (G1, G8).
 8. An APPEND with a `batch` is logged as one ordinary run, which is never split across frames (G19). The batch takes the first
    numbers of a new producer epoch, one for each message.
+9. A DELETE with a `seq` below the last seq is *partial*: it deletes the messages up to `seq`, and ignores `if_head`. The life
+   continues, so that the retries of later messages are still recognized. A SessionActor before wire version 9 ignores `seq`,
+   so the caller sets `if_head` to the same number.
 """
 
 from __future__ import annotations
@@ -27,7 +31,19 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import InvalidBatch, MessageTooLarge, ProtocolError
 from trilogue.actors.protocol.format.headers import check_packed
-from trilogue.actors.protocol.format.records import EDIT, REVISED, RUN, SKIP, TRIM, Numbered, Properties, Run, Skip, TrimmedRun
+from trilogue.actors.protocol.format.records import (
+    CLEARED,
+    EDIT,
+    REVISED,
+    RUN,
+    SKIP,
+    TRIM,
+    Numbered,
+    Properties,
+    Run,
+    Skip,
+    TrimmedRun,
+)
 from trilogue.actors.protocol.ids import EPOCH_NUMBERS, HIDDEN, follows, has_epochs
 from trilogue.actors.protocol.limits import CONTENT_TYPE_BYTES_MAX, TIME_END_US, Limits
 
@@ -55,7 +71,7 @@ class Mutation(NamedTuple):
     closes: bool = False
     life: int = ANY
     if_head: int = ANY
-    seq: int = 0  # the message to replace
+    seq: int = 0  # the message to replace, or the last message to delete (rule 9)
     of_anyone: bool = False  # True if the replaced message may belong to another sender.
     headers: bytes = b""  # The packed headers of an appended message.
     batch: Sequence[Sequence[bytes]] = ()  # [body, packed headers] of each message to append, instead of `body` and `headers`
@@ -120,7 +136,8 @@ class MutationOutcome(IntEnum):
 class MutationResult(NamedTuple):
     """The response to a mutation, with the session's resulting state.
 
-    `seq` is the seq of the first message that the mutation appended, or 0 if it appended none.
+    `seq` is the seq of the first message that the mutation appended, or 0 if it appended none. If a batch's number was
+    used before, it is the seq of the earlier batch.
     """
 
     outcome: int
@@ -219,7 +236,12 @@ def decide(
     records: list[tuple[Any, ...]] = [(SKIP, session, sender_id, n, now_us)]
     seq = 0
     revision = properties.revision + 1
-    if action == DELETE:
+    kind = REVISED
+    if _is_partial_deletion(mutation, head):
+        kind = CLEARED
+        properties = properties._replace(after=mutation.seq, revision=revision)
+        records.append((TRIM, session, mutation.seq + 1, now_us))
+    elif action == DELETE:
         properties = Properties(after=head, life=properties.life + 1, revision=revision)
         records.append((TRIM, session, head + 1, now_us))
     elif action == REPLACE:
@@ -236,7 +258,7 @@ def decide(
             content_type = mutation.content_type if action == CREATE else properties.content_type
             properties = properties._replace(content_type=content_type, closed=mutation.closes, revision=revision)
     if properties.revision == revision:
-        records.append((REVISED, session, properties, now_us))
+        records.append((kind, session, properties, now_us))
     return MutationResult(0, seq, head, mutation.last_n, properties), records
 
 
@@ -265,7 +287,14 @@ def _refusal(mutation: Mutation, now: MutationResult) -> MutationOutcome | None:
         return MutationOutcome.OTHER_TYPE
     if not follows(mutation.sender_id, now.last_n, mutation.n):
         return MutationOutcome.GAP
-    return MutationOutcome.OVERTAKEN if mutation.if_head not in (ANY, now.head) else None
+    if _is_partial_deletion(mutation, now.head):
+        return MutationOutcome.MISSING if mutation.seq <= properties.after else None
+    is_anew = action == APPEND and mutation.if_head == 0 and now.head == properties.after
+    return None if is_anew or mutation.if_head in (ANY, now.head) else MutationOutcome.OVERTAKEN
+
+
+def _is_partial_deletion(mutation: Mutation, head: int) -> bool:
+    return mutation.action == DELETE and 0 < mutation.seq < head
 
 
 def types_match(one: str, other: str) -> bool:
@@ -280,8 +309,9 @@ def resolve_duplicate(mutation: Mutation, duplicate: MutationResult, originals: 
     that the caller has lost the first response. The caller then gets a success, as if its mutation had just been stored.
     """
     bodies = mutation.bodies
-    other = duplicate._replace(outcome=MutationOutcome.OTHER_BODY)
     runs = [one for one in originals if isinstance(one, Run | TrimmedRun)]
+    seq = runs[0].first_seq + mutation.n - runs[0].first_n if runs else 0
+    other = duplicate._replace(outcome=MutationOutcome.OTHER_BODY, seq=seq if mutation.batch else 0)
     if not bodies:
         return duplicate if isinstance(originals[0], Skip) else other
     if len(runs) < len(originals) or (mutation.batch and duplicate.last_n != mutation.last_n):
@@ -291,4 +321,4 @@ def resolve_duplicate(mutation: Mutation, duplicate: MutationResult, originals: 
         return other
     is_retry = bool(intact) and intact[0].sent_at_us[0] == mutation.sent_at_us
     outcome = MutationOutcome.DONE if is_retry else MutationOutcome.DUPLICATE
-    return duplicate._replace(outcome=outcome, seq=runs[0].first_seq + mutation.n - runs[0].first_n)
+    return duplicate._replace(outcome=outcome, seq=seq)

@@ -41,6 +41,7 @@ from trilogue.actors.protocol.format.idempotency_keys import KnownKey, digest_of
 from trilogue.actors.protocol.format.records import (
     ALIAS,
     BODIES,
+    CLEARED,
     EXPIRY,
     FLOOR,
     GONE,
@@ -56,6 +57,7 @@ from trilogue.actors.protocol.format.records import (
     TRIM,
     Alias,
     ClockJumps,
+    Revised,
     Run,
     Skip,
     Unnumbered,
@@ -221,6 +223,11 @@ class Sequencer:
         state = self._states.hot.get(session)
         return state.committed_seq if state is not None else 0
 
+    def deleted_upto(self, session: str) -> int:
+        """Return the seq up to which committed deletions have removed a cached session, or 0 if the session is not cached."""
+        state = self._states.hot.get(session)
+        return state.deleted_upto if state is not None else 0
+
     def owns(self, session: str) -> bool:
         """Return whether the session belongs to this partition."""
         states = self._states
@@ -329,7 +336,7 @@ class Sequencer:
         end = 0
         while at < len(bodies) and first_n + at == expected:
             known_keys = state.keys or {}
-            end = new_upto(keys, at, known_keys, over_us)
+            end = new_upto(keys, at, known_keys, over_us, state.properties.after)
             if end > at and headers and not state.properties.closed and (code := self._headers_refusal()):
                 if type(contents[at]) is HeadedBody:
                     refusals.append(headers_refused(session, sender_id, expected, code))
@@ -625,11 +632,8 @@ class Sequencer:
                     if source is _MUTATION:
                         continue
                 elif source is _MUTATION:
-                    # These records make the session's cached messages stale. REVISED accompanies every edit and deletion, and
-                    # GONE means that an import has skipped seqs.
-                    if kind in (REVISED, GONE):
-                        self._tails.drop(record[SESSION])
-                        effects.append(RevisionChangedEffect(record[SESSION]))
+                    if kind in (REVISED, CLEARED, GONE):
+                        effects.append(self._revised(record))
                     continue
                 elif kind == KEYED:
                     run = readable_run(record)
@@ -663,6 +667,17 @@ class Sequencer:
         if self._states.too_many or self._states.crowded or self._states.full_of_keys:
             self._evict()
         return effects
+
+    def _revised(self, record: tuple[Any, ...]) -> RevisionChangedEffect:
+        """Handle a committed record that makes its session's cached messages stale.
+
+        New properties accompany every edit and deletion, and GONE means that an import has skipped seqs.
+        """
+        session = record[SESSION]
+        self._tails.drop(session)
+        if record[KIND] != GONE:
+            self._states.hot[session].deleted_upto = Revised._make(record).properties.after
+        return RevisionChangedEffect(session)
 
     def _noted(self, record: tuple[Any, ...]) -> None:
         """Drop the cached messages that a committed trim or low watermark removes."""

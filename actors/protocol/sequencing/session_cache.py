@@ -45,15 +45,30 @@ time lookups have found `sessions_hot_max` / HOT_PER_NEW_SESSION new sessions.""
 
 
 class SessionState:
-    """One session's sequencing state. Seqs up to `last_seq` are assigned, and seqs up to `committed_seq` are readable."""
+    """One session's sequencing state. Seqs up to `last_seq` are assigned, and seqs up to `committed_seq` are readable.
 
-    __slots__ = ("committed_seq", "held", "keys", "keys_whole", "last_n", "last_record", "last_seq", "properties", "whole")
+    `properties` includes changes that are not committed yet. `deleted_upto` reflects only committed deletions.
+    """
+
+    __slots__ = (
+        "committed_seq",
+        "deleted_upto",
+        "held",
+        "keys",
+        "keys_whole",
+        "last_n",
+        "last_record",
+        "last_seq",
+        "properties",
+        "whole",
+    )
 
     def __init__(self, last_seq: int, last_n: dict[str, int], whole: bool, keys_whole: bool = False) -> None:
         self.last_seq = self.committed_seq = last_seq
         self.last_n = last_n
         self.whole = whole
         self.properties = NO_PROPERTIES
+        self.deleted_upto = 0
         self.keys: dict[str, KnownKey] | None = None  # allocated on first use, because most sessions have no keys
         self.keys_whole = keys_whole
         self.last_record = 0  # k if the session's newest record is the k-th that this process has logged
@@ -193,6 +208,7 @@ class SessionStates:
             if state is None:
                 state = self.hot[session] = SessionState(last_seq, dict(last_n), whole, keys_whole)
                 state.properties = properties
+                state.deleted_upto = properties.after
                 self._senders += len(last_n)
                 for key, known in stored_keys.items():
                     self.note_key(session, state, key, known)

@@ -237,7 +237,7 @@ class PartitionChecker:
         for record, item in zip(records, items, strict=True):
             self._check_record(where, index, record)
             if isinstance(record, Run) and (keys := keys_of(item)):
-                self._keys.take(where, record, keys)
+                self._keys.take(where, record, keys, self._properties.get(record.session, NO_PROPERTIES).after)
             elif isinstance(record, TrimmedRun):
                 self._keys.take_gone(record)
             elif isinstance(record, Alias) and not self._trims.is_gone(record.session, record.seq):
@@ -383,14 +383,14 @@ class KeyChecker:
         # (session, seq) -> (key, stored_at_us, digest), oldest first
         self._keyed: dict[tuple[str, int], tuple[str, int, bytes]] = {}
 
-    def take(self, where: str, run: Run, keys: list[str | None]) -> None:
-        """Record the keys of a run's messages, and report duplicates."""
+    def take(self, where: str, run: Run, keys: list[str | None], deleted_upto: int = 0) -> None:
+        """Record the keys of a run's messages, and report duplicates. The keys of the seqs up to `deleted_upto` are free."""
         self._forget(run.stored_at_us)
         for k, key in enumerate(keys):
             if key is None:
                 continue
             seq, name = run.first_seq + k, (run.session, key)
-            if name in self._seqs:
+            if self._seqs.get(name, 0) > deleted_upto:
                 text = f"session {run.session!r}: key {key!r} is at seq {self._seqs[name]}, and again at {seq}"
                 self.findings.add("key-duplicate", where, text)
             self._seqs[name] = seq

@@ -638,8 +638,8 @@ def _without_keys(self: Any, tidying: bool = False, begin: Any = FileOutbox._beg
     self._start = start
 
 
-def _each_key_alone(keys: Any, at: int, known: Any, over_us: int, new_upto: Any = sequencer.new_upto) -> int:
-    repeats = (k for k in range(at, len(keys)) if not new_upto(keys[k : k + 1], 0, known, over_us))
+def _each_key_alone(keys: Any, at: int, known: Any, over_us: int, deleted: int, new_upto: Any = sequencer.new_upto) -> int:
+    repeats = (k for k in range(at, len(keys)) if not new_upto(keys[k : k + 1], 0, known, over_us, deleted))
     return next(repeats, len(keys))
 
 

@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 
 from trilogue.actors.index.disk_index import FILE, remove
+from trilogue.actors.protocol.format.compacted_frame import version_needed
 from trilogue.actors.protocol.format.idempotency_keys import digest_of
-from trilogue.actors.protocol.format.records import EDIT, KEYED, REVISED, RUN, SKIP, TRIM, Properties, messages_of
+from trilogue.actors.protocol.format.records import CLEARED, EDIT, KEYED, REVISED, RUN, SKIP, TRIM, Properties, messages_of
 from trilogue.actors.protocol.format.wire_messages import HistoryRange
 from trilogue.actors.protocol.ids import producer_id_of
 from trilogue.actors.protocol.limits import MIB, Limits
@@ -23,6 +24,7 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
     SessionStateQuery,
     StoredSessionState,
 )
+from trilogue.client.reading.bulk import unpack_runs
 from trilogue.cluster.admin.verify.log_checker import Findings, PartitionChecker
 from trimmed_store import ANN, Store, run
 
@@ -143,3 +145,27 @@ def test_mutation_gets_its_response_only_after_its_records_are_committed() -> No
         ("second", MutationOutcome.CLOSED, 8),
         ("reader", MutationOutcome.DONE, 8),
     ]
+
+
+@pytest.mark.parametrize("index", ["kept", "lost"])
+@pytest.mark.guarantee("G5")
+def test_a_deletion_that_ends_inside_a_run_erases_only_the_earlier_bodies(tmp_path: Path, index: str) -> None:
+    """The deleted message's key may be used again, and retries of the whole run are still recognized."""
+    store = Store(tmp_path)
+    store.append((KEYED, "s", ANN, 1, 1, 5, [1] * 3, BODIES, [None, "key", None]))
+    deletion = store.append((TRIM, "s", 3, 5), (CLEARED, "s", Properties(after=2, revision=1), 5))
+    store.append((KEYED, "s", ANN, 4, 4, 5, [1], [b"again"], ["key"]))
+    store.append()
+    assert version_needed(store.frame(deletion)) == 9
+    assert b"secret" not in compact(store)
+    if index == "lost":
+        store.close()
+        remove(tmp_path / FILE)
+        store = Store(tmp_path)
+    assert [one.body for found in store.runs("s", 2) for one in messages_of(found)] == [b"three", b"again"]
+    records, _ = store.indexes.of(0).records([HistoryRange("s", 2, 3, True)], bool, store.read)
+    assert unpack_runs(records)[-1].bodies[-1] == b"three"
+    originals = store.indexes.of(0).recall("s", ANN, 1, 3, store.read)
+    assert resolve_retry(Retry(0, "s", ANN, 1, BODIES), originals) == [AckedEffect(0, [("s", ANN, 1, 3, 1, True)])]
+    [[_, _, _, keys, _, properties]] = store.indexes.of(0).states([SessionStateQuery("s", [], ["key"])], 9, MIB)[2]
+    assert (keys["key"][0], properties.after, problems(store)) == (4, 2, [])

@@ -188,6 +188,30 @@ async def test_failed_messages_and_timers_become_dead_letters_and_the_session_co
     assert {(one.app, one.session, one.attempts, one.error[-15:]) for one in letters} == {("g", "s", 2, "ValueError: bad")}
 
 
+@in_system
+async def test_a_dead_letter_keeps_the_headers_of_its_message_even_without_the_body(system: System) -> None:
+    def handle(event: Event, ctx: Context) -> None:
+        if event.body:
+            raise ValueError
+
+    sent = [(b"a", {}), (b"b", {"tenant": "acme", "ü": "\0"}), (bytes(900_000), {"size": "large"}), (b"", {})]
+    acks = await asyncio.gather(*(system.client.post("s", body, headers=headers) for body, headers in sent))
+    async with system.working(app := app_of(handle, attempts=1, dead_letter="dead")):
+        await app.state(system.client, "s", after=acks[-1])
+    letters = [*map(DeadLetter.from_bytes, await system.bodies("dead"))]
+    assert [(one.body, one.headers) for one in letters] == [*sent[:2], (None, {"size": "large"})]
+    assert len({*letters}) == 3
+
+
+def test_a_dead_letter_without_headers_has_the_form_of_earlier_releases() -> None:
+    earlier = b'{"app": "g", "session": "s", "seq": 1, "timer": "", "sender": "ann", "attempts": 2, "error": "e", "body": "x"}'
+    letter = DeadLetter("g", "s", 1, "", "ann", 2, "e", b"x")
+    assert (DeadLetter.from_bytes(earlier), letter.to_bytes()) == (letter, earlier)
+    unpickled = DeadLetter.__new__(DeadLetter)
+    unpickled.__setstate__(["g", "s", 1, "", "ann", 2, "e", b"x"])
+    assert unpickled == letter
+
+
 def test_a_handler_commit_from_an_older_release_loads_with_defaults() -> None:
     commit = commit_of(msgpack.packb([3, b"", {}, 0, {}, "", [], 0, {}, ["why", 1, 4, "", [], False]]))
     assert (commit.cursor, commit.needs_operator, commit.claim) == (3, True, None)

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import msgpack
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from trilogue.actors.protocol.delivery.result_waiters import ResultWaiters
 
 
-def commit(cursor: int, results: dict[int, bytes]) -> list[list]:
-    body = msgpack.packb([cursor, *[None] * 10, results])
+def commit(cursor: int, results: dict[int, bytes], *more: object) -> list[list]:
+    body = msgpack.packb([cursor, *[None] * 10, results, *more])
     return [[1, "$trilogue/commits/bank/Account/ann~0", "$", 1, 1, 0, [0], [body]]]
 
 
@@ -32,3 +33,18 @@ def test_each_call_gets_its_result_in_whatever_order_the_callers_are_acked(seqs:
         waiters.acked(callers[seq], [("Account/ann", callers[seq], 1, 1, seq, False)])
     for seq in sorted(seqs):
         assert waiters.committed(commit(seq, {seq: b"%d" % seq})) == ({callers[seq]: [("Account/ann", seq, b"%d" % seq)]}, [])
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+@pytest.mark.parametrize("ended_by", ["deletion", "next commit"])
+def test_the_result_of_a_call_that_forgets_its_actor_waits_for_the_deletion(ended_by: str, is_late: bool) -> None:
+    waiters = ResultWaiters(lambda _: True)
+    [lookup] = waiters.wait_late("caller", "bank", "Account/ann", [2])
+    if is_late:
+        waiters.hold(lookup, 2, {2: b"bye"})
+    else:
+        assert waiters.committed(commit(2, {2: b"bye"}, *[None] * 5, True)) == ({}, [])
+    assert waiters.deleted("Account/ann", 1) == ({}, [])
+    ended = waiters.deleted("Account/ann", 2) if ended_by == "deletion" else waiters.committed(commit(2, {2: b"bye"}))
+    assert ended == ({"caller": [("Account/ann", 2, b"bye")]}, [])
+    assert (waiters.deleted("Account/ann", 2), waiters.actors) == (({}, []), {})

@@ -74,6 +74,8 @@ class SessionActorStatus(ProcessStatus):
     waiting_bytes: int
     floor: int
     retention_waits_for: NotRequired[list[str]]  # the stores that must be upgraded first
+    retention_behind_s: NotRequired[int]  # how long the deletion of expired messages is overdue
+    retention_problem: NotRequired[str]  # the reason, if it is known
     clock_ahead_s: float
     min_copies: int
     keep_s: int

@@ -235,7 +235,11 @@ def _retention(actors: Sequence[SupervisorStatus | SessionActorStatus]) -> Reten
     policy = policy_in(known)
     if not policy.rules:
         return {"keep_s": policy.keep_s, "keep_bytes": policy.keep_bytes}
-    return cast(RetentionStatus, policy_as_json(policy))
+    retention = policy_as_json(policy)
+    record = record_of(known.get("record", {})) if known["role"] == "supervisor" else None
+    if record is not None and record.keep_grace is not None:
+        retention["omitted"] = [{**one.rule._asdict(), "until_s": one.until_s} for one in record.keep_grace.omitted]
+    return cast(RetentionStatus, retention)
 
 
 def _partition(
@@ -261,6 +265,7 @@ def _partition(
             "address": address,
             "committed": 0,
             "floor": 0,
+            "retention_behind_s": None,
             "hot_sessions": 0,
             "clock_ahead_s": 0.0,
             "since": since,
@@ -277,6 +282,7 @@ def _partition(
         "address": writer["address"],
         "committed": writer["committed"],
         "floor": writer["floor"],
+        "retention_behind_s": writer.get("retention_behind_s"),
         "hot_sessions": writer["hot_sessions"],
         "clock_ahead_s": writer.get("clock_ahead_s"),
         "actor": writer["name"],

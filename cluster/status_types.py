@@ -130,6 +130,7 @@ class PartitionSummary(TypedDict):
     address: str
     committed: int
     floor: int  # all messages in frames up to this one were deleted
+    retention_behind_s: int | None  # how long the deletion of expired messages is overdue, if the writer reports that
     hot_sessions: int
     clock_ahead_s: float | None  # how far the log's timestamps are ahead of the stores' clocks
     since: str | None
@@ -171,10 +172,17 @@ class RetentionRuleStatus(TypedDict):
     last: int
 
 
-class RetentionStatus(TypedDict):
-    """The retention settings. The numbers are None if no actor reports them, and `rules` is present only if there are any."""
+class OmittedRuleStatus(RetentionRuleStatus):
+    """A rule that the newest list omits or overrides."""
 
-    rules: NotRequired[list[RetentionRuleStatus]]
+    until_s: int  # the Unix time at which it ends
+
+
+class RetentionStatus(TypedDict):
+    """The retention settings. The numbers are None if no actor reports them, and a list is present only if it is not empty."""
+
+    rules: NotRequired[list[RetentionRuleStatus]]  # the rules in force
+    omitted: NotRequired[list[OmittedRuleStatus]]
     keep_s: int | None
     keep_bytes: int | None
 

@@ -133,6 +133,8 @@ class SessionActor:
             "waiting_bytes": services.partition.sequencer.waiting_bytes if services else 0,
             "floor": services.retention.floor if services else 0,
             "retention_waits_for": services.retention.waits_for if services else [],
+            "retention_behind_s": services.retention.behind_s if services else 0,
+            "retention_problem": services.retention.problem if services else "",
             "clock_ahead_s": services.partition.time.ahead_s if services else 0.0,
             "min_copies": self._config.min_copies,
             "keep_s": self._config.keep_s,

@@ -12,20 +12,25 @@ Rules:
    records instead, which apply to every session. That is safe only without `--keep` rules and internal sessions. If there are
    any, retention pauses, and reports which stores must be upgraded.
 5. Each retention rule has its own watermark, and one `Expiry` record holds them all. The record is logged only if a watermark
-   has advanced past a frame with messages, so an idle partition does not keep logging records. If the retention settings change
-   while the watermarks are being computed, those watermarks are discarded.
+   has advanced, so an idle partition stops logging records (``store.retention_search``). If the retention settings change while
+   the watermarks are being computed, those watermarks are discarded.
+6. A *round* applies the settings to the frames that were committed when it began. If no store can respond, the round is soon
+   repeated for the same frames. A store whose index lags behind a growing log therefore still gets there.
+7. Retention is *behind* by the time since the last finished round began, less the interval between rounds.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
+import math
 from collections.abc import Sequence
+from functools import partial
 from itertools import zip_longest
 from typing import Final
 
 from trilogue.actors.config import SessionConfig
+from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.handler_sessions import COMMITS, RESULTS
 from trilogue.actors.protocol.format.records import EXPIRY, FLOOR, Expiry, ExpiryRule, LowWatermark
@@ -36,6 +41,7 @@ from trilogue.actors.session.open_partition import OpenPartition
 
 logger = logging.getLogger(__name__)
 
+RETRY_S_MAX: Final = 1.0
 KEEP_ALL_BYTES: Final = 1 << 62
 ANY_AGE_US: Final = 1 << 62
 ALL_RESULTS: Final = f"{RESULTS}*"
@@ -73,6 +79,9 @@ class Retention:
         self._time = partition.time
         self.floor = 0  # All ordinary messages up to this frame are deleted.
         self.waits_for: list[str] = []  # The stores that must be upgraded before retention continues (rule 4).
+        self.problem = ""  # Why the current round has not finished, if that is known.
+        self._clock = asyncio.get_running_loop().time
+        self._done_s = self._clock()  # When the last finished round began.
 
     def change(self, config: SessionConfig) -> None:
         """Apply new retention settings."""
@@ -87,33 +96,47 @@ class Retention:
         rules, keep_s, keep_bytes = self._policy
         return not keep_s and not keep_bytes and all(rule.is_forever for rule in rules)
 
+    @property
+    def behind_s(self) -> int:
+        """The seconds by which the deletion of expired messages is overdue (rule 7)."""
+        return 0 if self.keeps_all else max(0, int(self._clock() - self._done_s - self._interval_s))
+
     async def run(self) -> None:
         """Enforce retention periodically. Never returns."""
         while True:
             await asyncio.sleep(self._interval_s)
-            with contextlib.suppress(Unavailable):
-                await self._enforce()
+            began_s = self._clock()
+            enforce = partial(self._enforce, self._log.committed)
+            await retry_until(math.inf, enforce, self._failed, lambda _: min(self._interval_s, RETRY_S_MAX))
+            self.problem = ""
+            if not self.waits_for:
+                self._done_s = began_s
 
-    async def _enforce(self) -> None:
+    def _failed(self, error: Unavailable) -> None:
+        self.problem = str(error)
+
+    async def _enforce(self, committed: int) -> None:
+        """Run one round for the frames up to `committed`. Raises `Unavailable` if it must be repeated."""
         if self.keeps_all:
             self.waits_for = []
             return
         policy = self._policy
         if too_old := self._log.stores_too_old_for(EXPIRY):
-            await self._enforce_for_all_sessions(policy, too_old)
+            await self._enforce_for_all_sessions(policy, committed, too_old)
             return
         self.waits_for = []
-        own, rules = await self._watermarks(policy)
+        own, rules = await self._watermarks(policy, committed)
         uptos = [one.upto for one in rules]
         has_risen = any(now > before for now, before in zip_longest(uptos, self._logged, fillvalue=0))
-        if has_risen and policy == self._policy and self._log.allow_record(EXPIRY):
+        if has_risen and policy == self._policy:
+            if not self._log.allow_record(EXPIRY):
+                raise Unavailable(f"the partition waits for {self._log.why_waiting() or 'an upgrade of a store'}")
             self._logged = uptos
             await self._partition.append(Expiry(EXPIRY, rules, self._time.now_us()))
             self.floor = max(self.floor, min(0 if one.kept else one.upto for one in (*own, rules[-1])))
 
-    async def _watermarks(self, policy: RetentionPolicy) -> tuple[list[ExpiryRule], tuple[ExpiryRule, ...]]:
+    async def _watermarks(self, policy: RetentionPolicy, committed: int) -> tuple[list[ExpiryRule], tuple[ExpiryRule, ...]]:
         """Return the user's rules with their current watermarks, and the full list of rules for the next `Expiry` record."""
-        committed = self._log.committed
         own: list[ExpiryRule] = []
         for rule in policy.rules:
             own.append(ExpiryRule(rule.pattern, 0, rule.last))
@@ -136,17 +159,17 @@ class Retention:
     def _limits_of_others(self, policy: RetentionPolicy) -> tuple[int, int]:
         return self._time.ago(policy.keep_s * 1_000_000) if policy.keep_s else 0, policy.keep_bytes or KEEP_ALL_BYTES
 
-    async def _enforce_for_all_sessions(self, policy: RetentionPolicy, too_old: list[str]) -> None:
+    async def _enforce_for_all_sessions(self, policy: RetentionPolicy, committed: int, too_old: list[str]) -> None:
         """Log a `LowWatermark` if that is safe (rule 4).
 
         An internal session that is created meanwhile loses nothing, because its frames lie above the watermark.
         """
-        committed = self._log.committed
         if policy.rules or await self._has_internal_sessions(committed):
             if too_old != self.waits_for:
                 logger.warning("retention waits until these stores are upgraded, or it would delete too much: %s", too_old)
             self.waits_for = too_old
             return
+        self.waits_for = []
         upto = await self._last_expired(committed, self._limits_of_others(policy))
         if upto > self.floor and policy == self._policy:
             await self._partition.append(LowWatermark(FLOOR, upto, self._time.now_us()))

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_right
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from itertools import islice
 from threading import Lock
 from typing import Final, NamedTuple
@@ -247,13 +247,12 @@ class FramePositions:
             found.append(position)
         return found
 
-    def before_last(self, upto: int, floor: int, bytes_max: int, may_continue: Callable[[], bool] = lambda: True) -> int:
+    def before_last(self, upto: int, floor: int, bytes_max: int) -> int:
         """Return the lowest index i >= `floor` such that frames i + 1 to `upto` total at most `bytes_max` bytes.
 
-        If `may_continue` returns False before the search is done, return `floor`. Partial sums are cached, so the next call
-        gets further.
+        Partial sums are cached, so only the first call adds up all sizes.
         """
-        while upto > floor and may_continue():
+        while upto > floor:
             first = max(floor + 1, upto & -_SUMMED_AT_ONCE)
             is_whole = upto + 1 - first == _SUMMED_AT_ONCE
             size = self._sums.get(first) if is_whole else None

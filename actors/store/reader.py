@@ -13,7 +13,8 @@ The same thread maintains the indexes and compacts the journal. Rules:
 5. An index that lags by more than one journal segment is updated even while the store is writing, because the space of trimmed
    messages cannot be freed until the trims are indexed.
 6. Closed segments are summarised (``journal.summary``) even while indexes lag, because a restart must read every segment that
-   has no summary. When there is no other work, closed segments are compacted in small steps (``compactor``).
+   has no summary. Closed segments are compacted in small steps (``compactor``): when there is no other work, and in every
+   `COMPACTS_EVERY_SLICES`-th step while indexes lag. So a store that never catches up still frees its disk.
 7. `found_bad` is called in this thread for each unreadable frame, so that the frame is backfilled.
 8. All other reads of the journal also run in this thread, because compaction moves frames in this thread.
 9. At most `records_pages_at_once_max` pages of records are in flight. A client gets no new page until it has read its previous
@@ -83,8 +84,7 @@ ASKED_SLICE_S = 0.25
 STATES_SLICE_S = 0.05
 """The maximum time that one request may spend looking up sessions (70 µs each) or reading records. When the time is up, the
 response is cut short."""
-OLD_SLICE_S = 0.02
-"""The maximum duration of one retention search. The search resumes after `retention_look_ms`."""
+COMPACTS_EVERY_SLICES = 16
 READ_AHEAD_BYTES = 256 * 1024
 QUIET_S = 0.25
 """A store counts as busy for this long after its last write."""
@@ -117,6 +117,7 @@ class StoreReader:
         self._warm: set[int] = set()  # Partitions whose next writer would query this store first.
         self._awaited: set[int] = set()  # Partitions whose lagging index has delayed a request.
         self._turn = count(1)
+        self._slices = count(1)
         self._turns: dict[int, int] = {}  # partition -> the turn in which it was last indexed; the lowest goes next
         self._ahead: dict[int, ReadAhead] = {}
         self._expired: dict[tuple[int, int], RetentionSearch] = {}  # by (partition, position of the retention rule)
@@ -260,11 +261,13 @@ class StoreReader:
                 if monotonic() < began + SLICE_S:
                     self._turns[partition] = next(self._turn)
                 lacking[partition] = self._catch_up(partition, began + SLICE_S)
-            more = any(lacking.values())
-            more = self._indexes.tidy(monotonic() + SLICE_S, rest=rest and not more) or more
+            lags = any(lacking.values())
+            more = self._indexes.tidy(monotonic() + SLICE_S, rest=rest and not lags)
             if not self._awaited:
                 more = self._summarise(monotonic() + SLICE_S) or more
-            more = more or self.compactor.work(monotonic() + SLICE_S)
+            if not more and (not lags or next(self._slices) % COMPACTS_EVERY_SLICES == 0):
+                more = self.compactor.work(monotonic() + SLICE_S)
+            more = more or lags
         except (DiskIndexDamaged, sqlite3.Error) as damage:
             self._discard(damage)
             more = True
@@ -397,7 +400,7 @@ class StoreReader:
             frame_bytes_max = self._limits.frame_bytes_max
             expired = RetentionSearch(places, partial(self._frame, partition), frame_bytes_max)
             self._expired[partition, len(shape)] = expired
-        return expired.upto(floor, upto, before_us, bytes_max, monotonic() + OLD_SLICE_S)
+        return expired.upto(floor, upto, before_us, bytes_max)
 
     def _read(self, partition: int, index: int, read: Callable[[], bytes]) -> bytes:
         try:

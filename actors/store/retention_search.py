@@ -1,20 +1,23 @@
 """Finds a partition's newest frame that exceeds the retention limit for age or size. ``session.retention`` uses the result.
 
-The search runs in the reader thread. It caches its results, so it is cheap regardless of the log's length.
+The search runs in the reader thread. Rules:
 
-1. A search stops soon after its deadline, and the next search resumes from there.
-2. The result is never a frame without messages. Otherwise an idle partition would log low watermarks forever: the frame that
-   holds one watermark would expire, and cause the next.
-3. The search remembers which frames have no messages. That never changes, so each frame is read only once for rule 2.
+1. A search always finishes. Its work is bounded by counts and not by time, so a slow machine gets the same result.
+2. The result does not advance over a few frames that hold only retention's own records. Otherwise an idle partition would log
+   low watermarks forever: the frame that holds one watermark would expire, and cause the next.
+3. The search remembers those frames, so an idle partition does not read them again for rule 2.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from time import monotonic
+from typing import Final
 
-from trilogue.actors.protocol.format.compacted_frame import holds_messages, last_stored
+from trilogue.actors.protocol.format.compacted_frame import holds_only_watermarks, last_stored
 from trilogue.actors.store.frame_positions import FramePositions
+
+IDLE_FRAMES_MAX: Final = 256
+"""How many frames rule 2 applies to. It must exceed 68: each of 34 rules may log a watermark, which takes two frames."""
 
 ReadFrame = Callable[[int], bytes]
 
@@ -26,44 +29,34 @@ class RetentionSearch:
         self._places = places
         self._frame = read_frame
         self._frame_bytes_max = frame_bytes_max
-        self._nothing = 0, 0  # (a, b): frames a + 1 to b are known to have no messages.
+        self._idle = range(0)  # Frames that are known to hold only watermarks.
 
-    def upto(self, floor: int, upto: int, before_us: int, bytes_max: int, deadline: float) -> int:
-        """Return the last frame from `floor` to `upto` that is expired and has messages, or `floor` if there is none. A frame
-        is expired if it is older than `before_us` or lies outside the newest `bytes_max` bytes."""
+    def upto(self, floor: int, upto: int, before_us: int, bytes_max: int) -> int:
+        """Return the last expired frame from `floor` to `upto`, or `floor` if there is nothing to remove. A frame is expired if
+        it is older than `before_us` or lies outside the newest `bytes_max` bytes."""
         old = self._older_than(before_us, floor, upto)
         if bytes_max < (upto - floor) * self._frame_bytes_max:
-            old = max(old, self._places.before_last(upto, floor, bytes_max, lambda: monotonic() < deadline))
-        return self._last_with_messages(old, floor, deadline)
+            old = max(old, self._places.before_last(upto, floor, bytes_max))
+        return floor if self._are_idle(range(floor + 1, old + 1)) else old
 
     def _older_than(self, before_us: int, floor: int, upto: int) -> int:
         low, high = floor, upto  # Invariant: frame `low` is expired, and no frame after `high` is.
         while low < high:
             middle = at = (low + high + 1) // 2
-            stored_at_us = None
-            while at > low and stored_at_us is None:  # An empty frame has the age of the previous frame.
-                stored_at_us = last_stored(self._frame(at))
+            # A frame has no time if it is empty, or was lost on every store. It expires with the previous frame.
+            while at > low and not (stored_at_us := last_stored(self._frame(at))):
                 at -= 1
-            if stored_at_us is None or stored_at_us < before_us:
+            if at == low or (stored_at_us or 0) < before_us:
                 low = middle
             else:
-                high = middle - 1
+                high = at - 1
         return low
 
-    def _last_with_messages(self, old: int, floor: int, deadline: float) -> int:
-        behind, upto = self._nothing
-        top = upto if behind < old <= upto else old
-        at = old
-        found = False
-        while at > floor and not found:
-            if behind < at <= upto:
-                at = behind
-            elif monotonic() >= deadline:
-                break
-            elif holds_messages(self._frame(at)):
-                found = True
-            else:
-                at -= 1
-        if at < top:
-            self._nothing = at, top
-        return at if found else floor
+    def _are_idle(self, frames: range) -> bool:
+        """Return whether rule 2 applies to these frames."""
+        if len(frames) > IDLE_FRAMES_MAX:
+            return False
+        if not all(index in self._idle or holds_only_watermarks(self._frame(index)) for index in frames):
+            return False
+        self._idle = frames
+        return True

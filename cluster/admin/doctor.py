@@ -24,12 +24,13 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.platforms import platform_problem
 from trilogue.cluster.admin.problems import niceness_in_words, problems_in_words
+from trilogue.cluster.config.descriptions import grace_in_words
 from trilogue.cluster.config.ports import PORT_TRIES, PORTS, is_free
 from trilogue.cluster.config.settings import LOOPBACK
 from trilogue.cluster.files import read_record
 from trilogue.cluster.locate import LocatedSystem, connection_to, data_unless_running, locate
 from trilogue.cluster.on_ray.head import HEAD_PORTS
-from trilogue.cluster.status import gather, leading
+from trilogue.cluster.status import gather, leading, record_in
 from trilogue.cluster.status_types import AnyActorStatus
 from trilogue.cluster.terminal import size
 
@@ -64,6 +65,8 @@ async def examine_system(system: LocatedSystem) -> list[Finding]:
     findings = [Finding("system", "", text, "see `trilogue status` and `trilogue logs`") for text in problems]
     if not problems:
         findings.append(Finding("system", "", "every partition takes messages, and has all its copies"))
+    if grace := grace_in_words(record_in(status), status["data"]):
+        findings.append(Finding("retention", "", grace))
     machines: dict[str, Any] = {}
     for store in status["stores"]:  # Check the stores one at a time, because they may share a disk.
         try:

@@ -8,19 +8,22 @@ from typing import Final
 
 from trilogue.actors.protocol.retention_policy import RULES_SINCE
 from trilogue.actors.status import SessionActorStatus
+from trilogue.cluster.config.descriptions import grace_in_words
 from trilogue.cluster.locate import restart_command
 from trilogue.cluster.metrics.definitions import backfilling_replicas
-from trilogue.cluster.status import leading, session_actors_in
+from trilogue.cluster.status import leading, record_in, session_actors_in
 from trilogue.cluster.status_types import AnyActorStatus, Margin, Margins, RegisterStatus, RunFacts, SystemStatus
 from trilogue.cluster.terminal import shell_command_line
 
 CLOCK_SHOWN_S: Final = 5
+RETENTION_BEHIND_SHOWN_S: Final = 60
 
 
 def warnings_in_words(found: SystemStatus) -> list[str]:
     """Return the warnings that `trilogue status` prints below its tables."""
     warnings = [*clocks_in_words(found), niceness_in_words(found["actors"]), head_in_words(found), missing_in_words(found)]
-    return [*filter(None, [*warnings, retention_in_words(found["actors"])])]
+    retention = [retention_in_words(found["actors"]), *_overdue_retention(found["actors"])]
+    return [*filter(None, [*warnings, *retention, grace_in_words(record_in(found), found["data"])])]
 
 
 def problems_in_words(found: SystemStatus) -> list[str]:
@@ -39,7 +42,8 @@ def problems_in_words(found: SystemStatus) -> list[str]:
             problems += _problems_of_writer(actor)
         elif actor["role"] == "store" and actor.get("frames_bad"):
             problems.append(f"{name} has damaged frames, which are being restored from other stores")
-    return [*problems, *filter(None, [retention_in_words(found["actors"])]), *clocks_in_words(found)]
+    problems += filter(None, [retention_in_words(found["actors"]), *_overdue_retention(found["actors"])])
+    return [*problems, *clocks_in_words(found)]
 
 
 def _problems_of_writer(one: SessionActorStatus) -> Iterator[str]:
@@ -59,6 +63,14 @@ def retention_in_words(actors: Mapping[str, AnyActorStatus]) -> str:
         old |= {name for name, one in actors.items() if one.get("version", 0) < RULES_SINCE}
         at_risk = "messages that the rules keep"
     return f"retention is paused, because it would delete {at_risk}: upgrade {', '.join(sorted(old))}" if old else ""
+
+
+def _overdue_retention(actors: Mapping[str, AnyActorStatus]) -> Iterator[str]:
+    """Describe each partition whose retention is behind, unless `retention_in_words` explains that."""
+    for one in session_actors_in(actors).values():
+        if (behind_s := one.get("retention_behind_s", 0)) > RETENTION_BEHIND_SHOWN_S and not one.get("retention_waits_for"):
+            why = one.get("retention_problem") or "its stores are slow, or accept no writes"
+            yield f"partition {one['partition']}: retention is {_span(behind_s)} behind, so expired messages remain ({why})"
 
 
 def _knows_of_rules(actor: AnyActorStatus) -> bool:

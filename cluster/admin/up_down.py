@@ -13,11 +13,15 @@ from typing import Any, NamedTuple
 
 from trilogue.actors.protocol.errors import LaunchError, NotAuthorized, SettingsDiffer, TrilogueError
 from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.actors.protocol.retention_policy import RULES_SINCE
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.protocol.retention_policy import GRACE_SINCE, RULES_SINCE
 from trilogue.actors.runtime.platforms import check_platform
 from trilogue.cluster.admin.nodes import request_supervisor
+from trilogue.cluster.config.descriptions import grace_in_words
+from trilogue.cluster.config.keep_rules import options_text
 from trilogue.cluster.config.placement import machine_of
 from trilogue.cluster.config.settings import Settings, changes, check_running, settings_of
+from trilogue.cluster.config.settings import changed as changed_record
 from trilogue.cluster.files import (
     RayRun,
     RunFile,
@@ -45,7 +49,8 @@ from trilogue.cluster.on_ray.startup import (
     start_lock,
     start_system,
 )
-from trilogue.cluster.status import gather, is_change_complete, leading
+from trilogue.cluster.status import gather, is_change_complete, leading, record_in
+from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import Progress, run, shell_command_line
 
 
@@ -57,6 +62,7 @@ class UpResult(NamedTuple):
     overshadowed: str  # the previous default system's data directory if that system is still running, otherwise ""
     changed: dict[str, tuple[Any, Any]]  # the settings that changed on a running system: {name: (before, now)}
     http: str = ""  # the URL of the gateway that `up` started, if any
+    warning: str = ""  # about omitted retention rules
 
     @property
     def report(self) -> dict[str, Any]:
@@ -69,6 +75,7 @@ class UpResult(NamedTuple):
             "token_file": self.run.token_file,
             "http": self.http or None,
             "changed": {name: {"before": was, "now": now} for name, (was, now) in self.changed.items()},
+            **({"warning": self.warning} if self.warning else {}),
         }
 
 
@@ -88,7 +95,7 @@ def up(settings: Settings, ray_address: str | None, timeout_s: float, progress: 
             return _start(settings, ray_address, timeout_s, progress)
         check_same(settings, run_file, None if joins else ray_address)
         overshadowed = _other_system(settings.data)
-        changed = _change(settings, run_file, timeout_s, progress)
+        changed, warning = _change(settings, run_file, timeout_s, progress)
         if joins:
             run_file = _record_addresses_on_machines(run_file)
         else:  # Fetch the current addresses: the run file lacks a new actor until the Supervisor has connected to it.
@@ -98,7 +105,7 @@ def up(settings: Settings, ray_address: str | None, timeout_s: float, progress: 
             run_file = replace(run_file, actors=known | _current_addresses(run_file))
         if run_file.started_by == "up" and (users := writable_user_run_file()) is not None:
             run_file.write(users)  # Commands without --data use the system of the last `up`.
-        return UpResult(run_file, True, overshadowed, changed)
+        return UpResult(run_file, True, overshadowed, changed, warning=warning)
 
 
 def _has_other_head(run_file: RunFile, ray_address: str | None) -> bool:
@@ -149,24 +156,60 @@ def _record_addresses_on_machines(run_file: RunFile) -> RunFile:
     return run_file
 
 
-def _change(settings: Settings, run_file: RunFile, timeout_s: float, progress: Progress) -> dict[str, tuple[Any, Any]]:
-    """Send any new settings to the Supervisor, and wait until all partitions are open. Return {setting: (before, now)}."""
+def _request_for(settings: Settings, system: LocatedSystem) -> tuple[dict[str, Any], str]:
+    """Return the settings for a CHANGE request that the leading Supervisor understands, and a warning or "".
+
+    A Supervisor without grace periods gets the omitted retention rules as ordinary rules.
+    """
     requested = changes(settings)
+    if settings.keep_rules is None and not settings.confirm_keep:
+        return requested, ""
+    status = wait_for(lambda: _with_supervisor(run(gather(system))), DEFAULT_LIMITS.come_back_ms)
+    if not status or (supervisor := leading(status["actors"])) is None or (record := record_in(status)) is None:
+        raise LaunchError("no Supervisor responds, so the retention rules were not changed: see `trilogue status`")
+    if supervisor["version"] >= GRACE_SINCE:
+        return requested | ({"confirm_keep": True} if settings.confirm_keep else {}), ""
+    if settings.keep_rules is None:
+        raise SettingsDiffer("the Supervisor runs an earlier release: give --confirm-keep together with all --keep rules")
+    if supervisor["version"] < RULES_SINCE:
+        raise SettingsDiffer("--keep needs a newer release on every actor: upgrade the running system first")
+    record = changed_record(record, requested | {"confirm_keep": settings.confirm_keep})
+    if record.keep_grace is None:
+        return requested, ""
+    omitted = options_text(one.rule for one in record.keep_grace.omitted)
+    advice = "to end that, repeat this command after the Supervisor's upgrade, or with --confirm-keep"
+    return requested | {"keep_rules": record.keep_rules}, f"{omitted} stays in force, or messages would be deleted: {advice}"
+
+
+def _with_supervisor(status: SystemStatus) -> SystemStatus | None:
+    return status if record_in(status) is not None else None
+
+
+def _change(
+    settings: Settings, run_file: RunFile, timeout_s: float, progress: Progress
+) -> tuple[dict[str, tuple[Any, Any]], str]:
+    """Send any new settings to the Supervisor, and wait until all partitions are open.
+
+    Return {setting: (before, now)}, and a warning about omitted retention rules or "".
+    """
     system = LocatedSystem.of(run_file)
-    if "keep_rules" in requested:
-        supervisor = leading(run(gather(system))["actors"])
-        if supervisor is not None and supervisor.get("version", RULES_SINCE) < RULES_SINCE:
-            raise SettingsDiffer("--keep needs a newer release on every actor: upgrade the running system first")
+    requested, warning = _request_for(settings, system)
     changed = run(request_supervisor(system, MessageType.CHANGE, requested)) if requested else {}
     was, now = changed.get("stores", (0, 0))
     new = [store_name(number) for number in range(was + 1, now + 1)]
     _, copies = changed.get("copies", (0, 0))
     spares = changed.get("spare_sessions", (0, 0))
     progress("changing the system" if changed else "waiting until every partition accepts messages")
-    if not wait_for(lambda: is_change_complete(run(gather(system)), new, copies, spares), int(1000 * timeout_s)):
+
+    def complete() -> SystemStatus | None:
+        status = run(gather(system))
+        return status if is_change_complete(status, new, copies, spares) else None
+
+    if not (status := wait_for(complete, int(1000 * timeout_s))):
         subject = "the settings are applied, but a new actor or a partition" if changed else "the system is up, but a partition"
         raise LaunchError(f"{subject} is not open yet: see `{shell_command_line('status', '--data', run_file.data)}`")
-    return {name: (was, now) for name, (was, now) in changed.items() if name in requested}
+    shown = {name: (was, now) for name, (was, now) in changed.items() if name in requested or name == "keep_rules"}
+    return shown, warning or grace_in_words(record_in(status), run_file.data)
 
 
 def _start(settings: Settings, ray_address: str | None, timeout_s: float, progress: Progress) -> UpResult:
@@ -188,7 +231,7 @@ def _start(settings: Settings, ray_address: str | None, timeout_s: float, progre
             progress("starting Ray")
             ray_run = start_head(settings.data, on_ray_started, timeout_s, prepare_join)
             join(ray_run.address, head_environment(Path(ray_run.token_file)))
-        start_system(settings, ray_run, "up", timeout_s=timeout_s, users=users, progress=progress)
+        desired, _ = start_system(settings, ray_run, "up", timeout_s=timeout_s, users=users, progress=progress)
     except NeedsRescue:
         raise  # Leave the system running, because a rescue needs its stores.
     except BaseException:
@@ -200,7 +243,7 @@ def _start(settings: Settings, ray_address: str | None, timeout_s: float, progre
     written = find_run_file(settings.data)
     if written is None:
         raise LaunchError(f"the system of {settings.data} was stopped while it was starting: start it again")
-    return UpResult(written, False, overshadowed, {})
+    return UpResult(written, False, overshadowed, {}, warning=grace_in_words(desired.record, written.data))
 
 
 def check_same(settings: Settings, run_file: RunFile, ray_address: str | None) -> None:

@@ -21,7 +21,7 @@ from trilogue.actors.protocol.errors import TrilogueError, UsageError
 from trilogue.cluster.commands import actor_calls, data, deployment, importing, lifecycle, monitoring, sessions
 from trilogue.cluster.commands.options import flag
 from trilogue.cluster.commands.output import FAILURE, SUCCESS, USAGE_ERROR
-from trilogue.cluster.config.quantities import UnitWarning
+from trilogue.cluster.config.quantities import SettingsWarning
 from trilogue.cluster.terminal import INTERRUPTED, Interrupted, prepare_streams, silence, stop_once
 
 PLUGINS: Final = "trilogue.commands"
@@ -62,7 +62,7 @@ def run(arguments: list[str]) -> int:
     logging.getLogger("trilogue").addHandler(logging.NullHandler())
     _add_plugins(arguments)
     try:
-        with _unit_warnings_as_lines():
+        with _settings_warnings_as_lines():
             code = app(arguments, prog_name="trilogue", standalone_mode=False)
         sys.stdout.flush()
         # The option parser turns Ctrl-C into this exit code, and prints nothing.
@@ -84,18 +84,18 @@ def run(arguments: list[str]) -> int:
 
 
 @contextlib.contextmanager
-def _unit_warnings_as_lines() -> Iterator[None]:
-    """Print each `UnitWarning` immediately as one line on standard error, regardless of PYTHONWARNINGS."""
+def _settings_warnings_as_lines() -> Iterator[None]:
+    """Print each `SettingsWarning` immediately as one line on standard error, regardless of PYTHONWARNINGS."""
     show_other = warnings.showwarning
 
     def show(message: Warning | str, category: type[Warning], *details: Any, **named: Any) -> None:
-        if category is UnitWarning:
+        if issubclass(category, SettingsWarning):
             print(f"warning: {message}", file=sys.stderr)
         else:
             show_other(message, category, *details, **named)
 
     with warnings.catch_warnings():
-        warnings.simplefilter("always", UnitWarning)
+        warnings.simplefilter("always", SettingsWarning)
         warnings.showwarning = show
         yield
 

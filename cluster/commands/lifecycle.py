@@ -12,6 +12,7 @@ import typer
 from trilogue.actors.protocol.errors import UsageError, counted
 from trilogue.cluster.commands.options import Address, Data, Json, flag, named_path, option, seconds_option, warn_deprecated
 from trilogue.cluster.commands.output import end_with, print_lines, step_progress
+from trilogue.cluster.config.quantities import SettingsWarning, warn
 from trilogue.cluster.config.settings import option_text, settings_of
 from trilogue.cluster.config.spread import spread_advice
 from trilogue.cluster.files import data_run_file
@@ -58,6 +59,10 @@ KeepRules = Annotated[
         "Keep matching sessions for a time ('chat-*=1y'), `forever`, or by count (`last:100`, `1h+last:100`); repeatable. "
         "The first match wins, and overrides --keep-for and --keep-bytes. Replaces all earlier rules; `none` clears them.",
     ),
+]
+ConfirmKeep = Annotated[
+    bool,
+    flag("End the rules that --keep omits now. By default they last another day if messages depend on them.", "--confirm-keep"),
 ]
 Listen = Annotated[
     str | None,
@@ -116,6 +121,7 @@ def up(
     keep_for: KeepForText = None,
     keep_bytes: KeepBytesText = None,
     keep: KeepRules = None,
+    confirm_keep: ConfirmKeep = False,
     data: Data = None,
     listen: Listen = None,
     ray_address: RayAddress = None,
@@ -163,6 +169,7 @@ def up(
         mutual=mutual,
         spread=spread,
         keep=keep or None,
+        confirm_keep=confirm_keep,
     )
 
     def state_left() -> str:
@@ -174,6 +181,8 @@ def up(
         result = up_down.up(settings, ray_address, timeout, progress)
         if http:
             result = result._replace(http=gateway.replace_gateway_actor(result.run, options))
+    if result.warning:
+        warn(result.warning, SettingsWarning)
     end_with(result.report, json, lambda _: _print_started(result))
 
 

@@ -3,7 +3,7 @@
 1. WHAT is a duration, `forever`, `last:N`, or a duration and `last:N` joined by `+`.
 2. A rule that can never apply is refused, because its author expects it to protect or delete something.
 3. The rules are always replaced as a whole. New rules may not omit an existing `forever` rule if its sessions would then lose
-   messages.
+   messages, unless the user confirms that. ``omitted_rules`` protects the sessions of other rules.
 """
 
 from __future__ import annotations
@@ -94,7 +94,7 @@ def check_change(before: Sequence[RetentionRule], now: RetentionPolicy) -> None:
         if rule.is_forever and rule.pattern not in named and _may_delete(now, rule.pattern):
             raise InvalidSettings(
                 f"--keep replaces all rules, and without {options_text([rule])} those sessions would lose messages: repeat "
-                f"that rule, or give its pattern a limit first, as in {options_text([rule._replace(keep_s=30 * 86_400)])}"
+                "that rule, or add --confirm-keep to delete them now"
             )
 
 

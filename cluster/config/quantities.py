@@ -67,7 +67,11 @@ _DATE: Final = re.compile(r"\d{4}-|\d{8}T")
 _ISO_8601: Final = re.compile(r"P((?:[\d.]+[YMWD])*)(?:T((?:[\d.]+[HMS])+))?")
 
 
-class UnitWarning(UserWarning):
+class SettingsWarning(UserWarning):
+    """A setting is accepted, but is probably not what the user wants."""
+
+
+class UnitWarning(SettingsWarning):
     """A number without a unit is so small that a larger unit was probably meant."""
 
 
@@ -144,7 +148,7 @@ def seconds_of(value: KeepFor, option: str = "--keep-for") -> int:
         advice = f"write how long, as in 30d, 12h, 90m or 45s (1s to {KEEP_S_MAX // 86_400}d), or {FOREVER}"
         raise InvalidSettings(f"{option} {_shown(value)}: {advice}{cause}")
     if is_number and seconds < PLAUSIBLE_KEEP_S_MIN:
-        _warn(f"{option} {value} has no unit, so it means {value} seconds: write {value}d for days, or {value}s to confirm")
+        warn(f"{option} {value} has no unit, so it means {value} seconds: write {value}d for days, or {value}s to confirm")
     return math.ceil(seconds)
 
 
@@ -176,7 +180,7 @@ def size_of(
         raise InvalidSettings(f"{option} {_shown(value)}: write how much, as in 50GiB, 500MB or 1000000{or_else}{cause}")
     if size < warn_below_bytes and (number := str(value).strip())[-1].isdecimal():
         advice = f"write {number}MB or {number}GB for more, or {number}B to confirm"
-        _warn(f"{option} {number} has no unit, so it means {int(size)} bytes{effect}: {advice}")
+        warn(f"{option} {number} has no unit, so it means {int(size)} bytes{effect}: {advice}")
     return int(size)
 
 
@@ -185,14 +189,14 @@ def _shown(value: object) -> str:
     return text if text.isprintable() and text else repr(text)
 
 
-def _warn(message: str) -> None:
-    """Issue a `UnitWarning`, attributed to the first caller outside this package."""
+def warn(message: str, category: type[SettingsWarning] = UnitWarning) -> None:
+    """Issue a warning, attributed to the first caller outside this package."""
     # The public way, `skip_file_prefixes`, needs Python 3.12.
     frame = inspect.currentframe()
     level = 1
     while frame is not None and str(frame.f_globals.get("__name__")).startswith("trilogue."):
         frame, level = frame.f_back, level + 1
-    warnings.warn(message, UnitWarning, stacklevel=level)
+    warnings.warn(message, category, stacklevel=level)
 
 
 def time_text(seconds: int) -> str:

@@ -30,10 +30,12 @@ from trilogue.actors.protocol.errors import DirectoryUnusable, InvalidSettings, 
 from trilogue.actors.protocol.ids import PARTITIONS_MAX
 from trilogue.actors.protocol.limits import COPIES_MAX, STORES_MAX
 from trilogue.actors.protocol.retention_policy import RetentionRule, rules_of
+from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.text_files import read_text
 from trilogue.client.addresses import host_problem, shown_address
 from trilogue.client.paths import absolute_data_path
-from trilogue.cluster.config.keep_rules import Keep, check_change, options_text, parse_rules
+from trilogue.cluster.config.keep_rules import Keep, options_text, parse_rules
+from trilogue.cluster.config.omitted_rules import with_rules, without_expired
 from trilogue.cluster.config.quantities import (
     PLAUSIBLE_CAPACITY_BYTES_MIN,
     KeepBytes,
@@ -80,6 +82,7 @@ class Settings:
 
     `keep_s` and `keep_bytes` are 0 to keep everything. `urls` are the stores' locations; "" is the default directory. `on`
     lists the labels and resources that a Ray node needs. Ray reserves `cpus` and `memory` for each store and SessionActor.
+    `confirm_keep` ends omitted retention rules at once.
     """
 
     data: Path
@@ -101,6 +104,7 @@ class Settings:
     mutual: bool | None = None
     spread: bool | None = None  # deprecated: see ``spread``
     keep_rules: tuple[RetentionRule, ...] | None = None
+    confirm_keep: bool = False
 
 
 def settings_of(
@@ -123,6 +127,7 @@ def settings_of(
     mutual: bool | None = None,
     spread: bool | None = None,
     keep: Keep | None = None,
+    confirm_keep: bool = False,
 ) -> Settings:
     """Validate the options and return `Settings`. `stores` is a count, or one URL per store. Raises `InvalidSettings`."""
     directory = _data_directory(data, name)
@@ -140,6 +145,7 @@ def settings_of(
         keep_s=seconds_of(keep_for) if keep_for is not None else None,
         keep_bytes=bytes_of(keep_bytes) if keep_bytes is not None else None,
         keep_rules=parse_rules(keep) if keep is not None else None,
+        confirm_keep=_checked_flag("confirm_keep", confirm_keep),
         urls=urls,
         listen=listen,
         allow_tmpfs=allow_tmpfs,
@@ -157,6 +163,12 @@ def settings_of(
     if listen is not None:
         split_listen(listen)
     return settings
+
+
+def _checked_flag(name: str, value: object) -> bool:
+    if not isinstance(value, bool):
+        raise InvalidSettings(f"{name}={value!r}: pass True or False")
+    return value
 
 
 def _data_directory(data: str | os.PathLike[str] | None, name: str | None) -> Path:
@@ -260,7 +272,7 @@ def open_data(settings: Settings, nodes: int | None = None) -> tuple[ClusterReco
     Raises `DirectoryUnusable`, `NewerFormat`, `InvalidSettings`, or `SettingsDiffer` if an immutable setting differs.
     """
     make_directory(settings.data)
-    record = read_record(settings.data) or _create(settings)
+    record = without_expired(read_record(settings.data) or _create(settings), wall_us() // 1_000_000)
     record = _apply(settings, record, 1 if nodes is None or settings.spread is False else nodes)
     if nodes is not None:
         record = apply_spread(record, settings.spread, nodes)
@@ -342,7 +354,7 @@ def _apply(settings: Settings, record: ClusterRecord, nodes: int) -> ClusterReco
         )
     if stores < copies:
         raise InvalidSettings(f"{copies} copies need as many stores: --stores {copies} at least")
-    may_change = {name: getattr(settings, name) for name in {*CHANGEABLE_AT_RESTART, *CHANGEABLE} - {"stores"}}
+    may_change = {name: getattr(settings, name) for name in {*CHANGEABLE_AT_RESTART, *CHANGEABLE} - {"stores", "keep_rules"}}
     changed: dict[str, Any] = {"min_copies": min(record.min_copies, copies)}
     changed |= {name: value for name, value in may_change.items() if value is not None}
     # Default to enough spare SessionActors to take over all partitions of a lost node, even if another node is already down.
@@ -350,9 +362,8 @@ def _apply(settings: Settings, record: ClusterRecord, nodes: int) -> ClusterReco
         changed.setdefault("spare_sessions", min(math.ceil(record.partitions / max(1, nodes - 2)), SPARE_SESSIONS_MAX))
     if settings.stores is not None:
         changed["stores_asked"] = True
-    rules_before = record.keep_rules
     record = record._replace(urls=urls, stores=stores, first_stores=record.first_stores or stores, **changed)
-    check_change(rules_before, record.retention)
+    record = with_rules(record, settings.keep_rules, wall_us() // 1_000_000, is_confirmed=settings.confirm_keep)
     if record.mutual and not record.tls:
         raise InvalidSettings("--mutual needs certificates: give --tls DIR, too")
     least = min(LEAST_COPIES, record.copies)
@@ -366,12 +377,13 @@ def changed(record: ClusterRecord, requested: Mapping[Any, Any]) -> ClusterRecor
     """Return a running system's record with the `requested` settings applied. Raises `UsageError` or `SettingsDiffer`."""
     requested = {**requested}
     rules = rules_of(requested.pop("keep_rules")) if "keep_rules" in requested else None
+    is_confirmed = _checked_flag("confirm_keep", requested.pop("confirm_keep", False))
     requested = {
         name: tuple(map(str, value)) if isinstance(value, list | tuple) else value for name, value in requested.items()
     }
     if not all(name in CHANGEABLE and type(value) is (tuple if name == "on" else int) for name, value in requested.items()):
         raise UsageError(f"only {', '.join(CHANGEABLE)} of a running system can be changed")
-    return _apply(Settings(Path("the data"), keep_rules=rules, **requested), record, 1)
+    return _apply(Settings(Path("the data"), keep_rules=rules, confirm_keep=is_confirmed, **requested), record, 1)
 
 
 def partitions_for(machines: int, cores: int) -> int:

@@ -6,6 +6,7 @@
    gets the new tokens as soon as one of its actors is seen again.
 3. An actor is stopped only to evacuate a machine, to rebalance, or to scale down. SessionActors are stopped one at a time. A
    store is stopped only when no partition needs it and it is no longer a voter. Until then, it is recreated if it dies.
+4. The leading Supervisor ends omitted retention rules when their time is up. It ignores a short-lived jump of its clock.
 """
 
 import asyncio
@@ -20,7 +21,10 @@ from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable, UsageError
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.retention_policy import RULES_SINCE
+from trilogue.actors.protocol.timing.log_clock import SteadyClock
+from trilogue.actors.runtime.clocks import boot_us, wall_us
 from trilogue.actors.runtime.process import aligned_delay_s, spawn
+from trilogue.cluster.config.omitted_rules import without_expired
 from trilogue.cluster.config.placement import drained, misplaced_supervisor, session_actor_to_rebalance, undrained
 from trilogue.cluster.config.settings import LOOPBACK
 from trilogue.cluster.control.growth import Growth
@@ -38,6 +42,7 @@ class Reconfigurer:
         self._leadership, self._coordinator = watcher.leadership, watcher.coordinator
         self._changing = asyncio.Lock()
         self._usable: set[str] = set()  # the machines that Ray reports as live and that are not drained
+        self._clock = SteadyClock(wall_us(), boot_us(), self._state.limits)
         self.growth = Growth(self._state.limits)
 
     async def run(self) -> None:
@@ -50,7 +55,9 @@ class Reconfigurer:
                 state.is_current.set()
                 coordinator.publish()
             await asyncio.sleep(aligned_delay_s(state.limits.machines_look_ms / 1000))
+            now_s = self._clock.read(wall_us(), boot_us()).clock_us // 1_000_000
             if self._leadership.leads and state.is_current.is_set():
+                await self._end_omitted_rules(now_s)
                 # A system on loopback cannot use other machines: stores there could not reach its actors.
                 if state.desired.host not in LOOPBACK:
                     await self._check_machines()
@@ -83,6 +90,13 @@ class Reconfigurer:
                 await self._leadership.send_record(desired.record)  # The other Supervisor may become the leader at any moment.
                 self.adopt(desired)
             return changes
+
+    async def _end_omitted_rules(self, now_s: int) -> None:
+        if self._state.desired.record.keep_grace is not None:
+            try:
+                await self.change(lambda record: without_expired(record, now_s))
+            except TrilogueError as error:
+                logger.info("cannot end the omitted retention rules: %s", error)
 
     def _check_rules_are_understood(self) -> None:
         connections = self._state.connections(self._state.watched)

@@ -187,6 +187,13 @@ ALERTS: Final = (
         "{actor} will be full within a day: add disk space, or `trilogue up --keep-bytes SIZE`",
     ),
     Alert(
+        "RetentionBehind",
+        "max by (system, partition) (@retention_behind_seconds) > 60",
+        "5m",
+        "warning",
+        "partition {partition} keeps expired messages: `trilogue status` shows why",
+    ),
+    Alert(
         "Clock",
         "max by (system, actor) (abs(@log_time_ahead_seconds) > 5 or abs(@clock_jump_seconds) > 5)",
         "5m",

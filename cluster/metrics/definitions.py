@@ -92,6 +92,7 @@ OF_WRITERS: Final[tuple[Metric[SessionActorStatus], ...]] = (
     Metric("reader_lag_messages", "Committed messages not yet delivered (a lower bound)", lambda s: s["readers_lag"]),
     Metric("missing_copies", "Complete copies short of --copies", lambda s: max(0, s["copies_wanted"] - s["whole_copies"])),
     Metric("refilling_stores", "Replicas that are being backfilled", lambda s: len(backfilling_replicas(s))),
+    Metric("retention_behind_seconds", "How long retention is overdue", lambda s: s.get("retention_behind_s")),
     Metric("takeover_seconds", "Duration of the writer's takeover", lambda s: s["took_ms"]["open"] / 1000),
     Metric("log_time_ahead_seconds", "How far the log's time is ahead of the stores' clocks", lambda s: s["clock_ahead_s"]),
 )

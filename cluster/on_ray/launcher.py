@@ -25,8 +25,9 @@ from trilogue.actors.runtime.platforms import check_platform
 from trilogue.client import ownership
 from trilogue.client.connection.discovery import SUPERVISORS, DiscoveredSystem, forget, namespace_of, remember
 from trilogue.cluster import files
+from trilogue.cluster.config.descriptions import grace_in_words
 from trilogue.cluster.config.keep_rules import Keep
-from trilogue.cluster.config.quantities import KeepBytes, KeepFor
+from trilogue.cluster.config.quantities import KeepBytes, KeepFor, SettingsWarning, warn
 from trilogue.cluster.config.settings import Settings, changes, check_running, option_text, settings_of, system_name
 from trilogue.cluster.config.spread import spread_advice
 from trilogue.cluster.files import Desired, RayRun, RunFile
@@ -135,6 +136,7 @@ def launch(
     mutual: bool | None = None,
     timeout_s: float = 60,
     keep: Keep | None = None,
+    confirm_keep: bool = False,
 ) -> Cluster:
     """Start a system on Ray and wait until every partition accepts messages.
 
@@ -177,6 +179,8 @@ def launch(
         timeout_s: Seconds to wait for startup.
         keep: Retention rules by session name, such as `{"tokens-*": "1h", "order-*": "forever", "log-*": "last:100"}`. The
             first matching rule overrides `keep_for` and `keep_bytes`. The rules replace all earlier ones; `{}` clears them.
+            If messages depend on an omitted rule, `launch` warns, and that rule lasts another day.
+        confirm_keep: Whether to end omitted rules at once, which deletes their messages.
 
     Raises:
         InvalidSettings: An argument is invalid.
@@ -203,11 +207,18 @@ def launch(
         mutual=mutual,
         spread=spread,
         keep=keep,
+        confirm_keep=confirm_keep,
     )
     if spread is not None:
         warn_deprecated(f"launch(spread={spread})", spread_advice(spread))
     check_platform()
-    return _find_or_start(settings, ray_address, timeout_s, data_is_given=data is not None)
+    cluster = _find_or_start(settings, ray_address, timeout_s, data_is_given=data is not None)
+    with contextlib.ExitStack() as stack:  # A warning filter may turn the warning into an exception.
+        stack.push(cluster)
+        if warning := grace_in_words(cluster._desired.record, cluster._desired.data):
+            warn(f"{warning}, or launch(confirm_keep=True)" if cluster._created else warning, SettingsWarning)
+        stack.pop_all()
+    return cluster
 
 
 def _find_or_start(settings: Settings, ray_address: str | None, timeout_s: float, *, data_is_given: bool) -> Cluster:
@@ -291,7 +302,8 @@ def find_running(settings: Settings, *, data_is_given: bool) -> Cluster | None:
         )
     address = join_address(desired.host, desired.places.ports.get(files.store_name(1), 0))
     check_running(settings, desired.record, address)
-    if differ := {name: value for name, value in changes(settings).items() if value != getattr(desired.record, name)}:
+    asked = desired.record._replace(keep_rules=desired.record.asked_rules)
+    if differ := {name: value for name, value in changes(settings).items() if value != getattr(asked, name)}:
         options = " ".join(option_text(name, value) for name, value in differ.items())
         raise SettingsDiffer(
             f"the system runs with other settings: `{shell_command_line('up', '--data', desired.data)} {options}` changes them"

@@ -14,7 +14,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import psutil
+import psutilfrom typing import Any
+from unittest.mock import ANY
+
 import pytest
 
 from local_system.waiting import eventually
@@ -460,6 +462,21 @@ def test_running_up_with_new_settings_changes_the_running_system(running: Shell)
     machine = json.loads(running("nodes", "--json").stdout)["machines"]
     assert [one["state"] for one in machine] == ["in use"]
     assert "each message needs 2: add a machine" in running("drain", machine[0]["machine"], code=1).stderr
+
+
+def test_up_warns_about_an_omitted_retention_rule_until_the_user_confirms(running: Shell) -> None:
+    def retention() -> dict[str, Any]:
+        return json.loads(running("status", "--json").stdout)["retention"]
+
+    up = "up", "--data", str(running.data)
+    rule = {"pattern": "invoice-*", "keep_s": 365 * 86_400, "last": 0}
+    assert "warning" not in running(*up, "--keep", "invoice-*=1y", "--keep-for", "7d").stderr
+    assert "--keep 'invoice-*=365d' until" in running(*up, "--keep", "none").stderr
+    assert "--confirm-keep" in running("status").stdout
+    found = retention()
+    assert (found["rules"], found["omitted"]) == ([rule], [rule | {"until_s": ANY}])
+    assert "warning" not in running(*up, "--confirm-keep").stderr
+    assert {*retention()} == {"keep_s", "keep_bytes"}
 
 
 def test_down_stops_every_process_and_keeps_the_data(running: Shell) -> None:

@@ -37,8 +37,10 @@ from trilogue.actors.protocol.format.idempotency_keys import digest_of
 from trilogue.actors.protocol.format.records import (
     BODIES,
     EDIT,
+    EXPIRY,
     FIRST_N,
     FIRST_SEQ,
+    FLOOR,
     GONE,
     KEYED,
     KIND,
@@ -93,11 +95,16 @@ def payload_of_records(frame: bytes | memoryview) -> memoryview:
     return memoryview(frame)[at : at + size]
 
 
-def items_of(frame: bytes | memoryview) -> Iterator[tuple[list[Any], int, int]]:
-    """Yield (record as an array, byte offset in the frame, size in bytes) for each record of an intact frame."""
+def _unpacker_of(frame: bytes | memoryview) -> msgpack.Unpacker:
     payload = payload_of_records(frame)
     unpacker = msgpack.Unpacker(raw=False, max_buffer_size=max(len(payload), 1), read_size=max(len(payload), 1))
     unpacker.feed(payload)
+    return unpacker
+
+
+def items_of(frame: bytes | memoryview) -> Iterator[tuple[list[Any], int, int]]:
+    """Yield (record as an array, byte offset in the frame, size in bytes) for each record of an intact frame."""
+    unpacker = _unpacker_of(frame)
     at = records_at(frame)
     try:
         count = unpacker.read_array_header()
@@ -113,15 +120,17 @@ def items_of(frame: bytes | memoryview) -> Iterator[tuple[list[Any], int, int]]:
 
 def last_stored(frame: bytes | memoryview) -> int | None:
     """Return the `stored_at_us` of an intact frame's last record, or None if the frame has no records."""
-    stored_at_us: int | None = None
-    for item, _, _ in items_of(frame):
-        stored_at_us = unpack_record(item).stored_at_us
-    return stored_at_us
+    unpacker = _unpacker_of(frame)
+    if not (count := unpacker.read_array_header()):
+        return None
+    for _ in range(count - 1):  # Skipping a record is much faster than decoding it.
+        unpacker.skip()
+    return unpack_record(unpacker.unpack()).stored_at_us
 
 
-def holds_messages(frame: bytes | memoryview) -> bool:
-    """Return whether an intact frame contains message bodies that compaction could remove."""
-    return any(item[KIND] in (RUN, KEYED, EDIT) for item, _, _ in items_of(frame))
+def holds_only_watermarks(frame: bytes | memoryview) -> bool:
+    """Return whether an intact frame has no records other than those that retention logs."""
+    return all(item[KIND] in (FLOOR, EXPIRY) for item, _, _ in items_of(frame))
 
 
 def version_needed(frame: bytes | memoryview) -> int:

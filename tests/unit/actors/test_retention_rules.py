@@ -13,10 +13,14 @@ from retention_model import RetentionModel, first_available
 from trilogue.actors.config import SessionConfig
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import Limits
-from trilogue.client import Client, Forbidden, Rights, new_token
+from trilogue.actors.replication.replicated_log import ReplicatedLog
+from trilogue.client import Client, Forbidden, Rights, Unavailable, new_token
 from trilogue.client.workers.group_start import retention_warnings
 from trilogue.cluster import App, Context, Event
+from trilogue.cluster.admin.problems import problems_in_words, warnings_in_words
 from trilogue.cluster.locate import connection_to
+from trilogue.cluster.metrics.definitions import samples_of
+from trilogue.cluster.status import gather
 
 LOOK_S = 0.02
 
@@ -112,6 +116,44 @@ async def test_a_rule_for_all_sessions_deletes_neither_handler_states_nor_read_p
     for rules in ([["*", 60, 1]], [["ca*", 0, 0], ["*", 0, 1]], [["log-*", 0, 1]]):
         await plan(system, rules)
         assert await retention_warnings(client, app.group) == []
+
+
+@in_system
+async def test_retention_reports_that_it_is_behind_and_catches_up_with_a_lagging_index(
+    system: System, request: pytest.FixtureRequest
+) -> None:
+    """The index reaches each frame only at the second request for it, and the log keeps growing."""
+    client, ask, asked = system.client, ReplicatedLog.ask, set()
+    is_stuck = True
+
+    async def lagging(log: ReplicatedLog, kind: MessageType, *items: Any) -> Any:
+        if kind == MessageType.OLD and (is_stuck or items[:2] not in asked):
+            asked.add(items[:2])
+            await client.send("s", b"more")
+            await asyncio.sleep(1)
+            raise Unavailable("the index lags")
+        return await ask(log, kind, *items)
+
+    async def reported() -> tuple[list[str], list[str], float]:
+        status = await gather(system.known)
+        samples = (one for actor in status["actors"].values() for one in samples_of("s", actor))
+        behind_s = max(one.value for one in samples if one.name.endswith("retention_behind_seconds"))
+        lines = warnings_in_words(status), problems_in_words(status)
+        return *([line for line in some if "retention" in line] for some in lines), behind_s
+
+    request.getfixturevalue("monkeypatch").setattr(ReplicatedLog, "ask", lagging)
+    await client.send("s", b"first")
+    await plan(system, [], keep_bytes=1)
+    await asyncio.sleep(70)
+    warnings, problems, behind_s = await reported()
+    assert warnings == problems
+    assert "behind, so expired messages remain (the index lags)" in warnings[0]
+    assert behind_s > 60
+    is_stuck = False
+    await asyncio.sleep(10)
+    assert await first_available(client, "s") > 60
+    warnings, problems, behind_s = await reported()
+    assert (warnings, problems, behind_s < 10) == ([], [], True)
 
 
 @in_system

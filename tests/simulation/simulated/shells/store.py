@@ -330,7 +330,7 @@ class StoreProcess(Process):
                 return self._states(upto, [SessionStateQuery(*one) for one in asked])
             case MessageType.OLD, [before_us]:
                 frames = ((at, self.frames.by_index[at]) for at in range(upto, 0, -1))
-                with_messages = ((at, frame) for at, frame in frames if compaction.holds_messages(frame))
+                with_messages = ((at, frame) for at, frame in frames if not compaction.holds_only_watermarks(frame))
                 return next((at for at, frame in with_messages if (compaction.last_stored(frame) or 0) < before_us), 0)
             case MessageType.RUNS, [session, after, limit, *_]:
                 return index.runs(session, after, limit, 200, self._record)

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from trilogue.actors.journal.control_records import Position
+from trilogue.actors.protocol.format.records import FLOOR
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.store import reader as reader_module
 from trilogue.actors.store.frame_positions import FramePositions
@@ -65,6 +66,22 @@ def test_closed_segments_are_summarised_even_while_the_index_is_behind(tmp_path:
     slices = [reader.work_slice(busy=True, rest=False) for _ in range(10)]
     assert 0 < slices[-1].warm_frames < slices[0].warm_frames
     assert len([*tmp_path.glob("*.sum")]) == len(store.journal.closed_segments()) > 2
+    store.close()
+
+
+def test_trimmed_messages_are_compacted_even_while_the_index_is_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = filled(tmp_path)
+    store.append((FLOOR, 200, 6))
+    store.append()
+    store.catch_up()
+    for k in range(20):
+        store.append(run("u", 4 * k + 1))
+    monkeypatch.setattr(store.indexes, "advance", lambda *_: False)
+    reader = StoreReader(store.journal, store.held, store.indexes, store.found_bad, SMALL)
+    reader.keep_warm(0, True)
+    before = store.disk_bytes()
+    assert all(reader.work_slice(busy=True, rest=False).warm_frames for _ in range(100))
+    assert store.disk_bytes() < before / 2
     store.close()
 
 

@@ -1,23 +1,25 @@
-"""The search for frames beyond the age or size limit is incremental and caches its results."""
+"""The search for frames beyond the age or size limit reads few frames, and always finishes."""
 
 from __future__ import annotations
 
 from array import array
+from itertools import count
 from pathlib import Path
 from random import Random
-from threading import Thread
+from typing import Any
+from unittest.mock import MagicMock
 
 import pytest
 
-from trilogue.actors.protocol.format.records import FLOOR, TRIM
-from trilogue.actors.store import retention_search
+from trilogue.actors.protocol.format.records import EXPIRY, FLOOR, GONE, TRIM
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.store import frame_positions, reader, retention_search
 from trilogue.actors.store.frame_positions import _SUMMED_AT_ONCE, FramePositions
-from trilogue.actors.store.retention_search import RetentionSearch
-from trimmed_store import FOR_EVER, SMALL, Store, filled, run
+from trilogue.actors.store.retention_search import IDLE_FRAMES_MAX, RetentionSearch
+from trimmed_store import ANN, SMALL, Store, filled, run
 
 FRAMES = 3 * _SUMMED_AT_ONCE + 100
 KEEP_ALL = 1 << 62
-DEADLINE_S = 300
 
 
 class Looking:
@@ -31,10 +33,10 @@ class Looking:
         self.read.append(index)
         return self.store.frame(index)
 
-    def look(self, before_us: int, keep_bytes: int = KEEP_ALL, deadline: float = FOR_EVER) -> int:
+    def look(self, before_us: int, keep_bytes: int = KEEP_ALL) -> int:
         self.read.clear()
         floor = self.store.indexes.of(0).watermarks.floor
-        return self.expired.upto(floor, self.store.places.last_index, before_us, keep_bytes, deadline)
+        return self.expired.upto(floor, self.store.places.last_index, before_us, keep_bytes)
 
 
 @pytest.fixture
@@ -81,21 +83,12 @@ def test_the_cutoff_frame_for_a_size_limit_stays_correct_while_compaction_change
         places.move(ready)
 
 
-def test_frame_positions_can_be_read_while_retention_searches_a_long_log() -> None:
-    """Regression: searching a million frames stalled acks for 0.45 s."""
-    places = places_of([80] * FRAMES)
-    looked = 0
-
-    def may_continue() -> bool:
-        nonlocal looked
-        looked += 1
-        other = Thread(target=places.at, args=(1,), daemon=True)
-        other.start()
-        other.join(DEADLINE_S)
-        return not other.is_alive()
-
-    assert places.before_last(FRAMES, 0, KEEP_ALL, may_continue) == 0
-    assert looked >= FRAMES // _SUMMED_AT_ONCE
+def test_the_search_of_a_long_log_releases_its_lock_between_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The event loop needs that lock to ack a frame."""
+    lock = MagicMock()
+    monkeypatch.setattr(frame_positions, "Lock", lambda: lock)
+    assert places_of([80] * FRAMES).before_last(FRAMES, 0, KEEP_ALL) == 0
+    assert lock.__exit__.call_count >= FRAMES // _SUMMED_AT_ONCE
 
 
 def test_a_log_that_cannot_exceed_the_size_limit_is_not_searched(looking: Looking, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -103,39 +96,41 @@ def test_a_log_that_cannot_exceed_the_size_limit_is_not_searched(looking: Lookin
     assert looking.look(1) == 0
 
 
-def test_retention_search_reads_frames_without_messages_only_once(looking: Looking) -> None:
-    """Regression: each search read all manually trimmed frames down to the low watermark."""
-    assert looking.look(7) == 0
-    assert len(looking.read) > 100
-    assert looking.look(7) == 0
-    assert len(looking.read) < 12, "those by which the age is found, half of what is left each"
+def test_retention_search_reads_only_a_few_frames_even_if_most_are_compacted(looking: Looking) -> None:
+    for before_us, expected in (7, 101), (21, 171):
+        assert looking.look(before_us) == expected
+        assert len(looking.read) < 12
+
+
+def test_retention_does_not_advance_over_its_own_records_unless_they_are_many(looking: Looking) -> None:
     store = looking.store
-    store.append(run("t", 281, at_us=30))
-    assert looking.look(21) == 171
-    assert len(looking.read) < 12
     store.append((FLOOR, 171, 31))
+    for _ in range(50):
+        store.append()
+        store.append((EXPIRY, [["x", 1, 0]], 31))
     store.catch_up()
-    assert looking.look(21) == 171
+    assert looking.look(99) == looking.look(99) == 171
+    assert len(looking.read) < 20, "the second search remembers them"
+    for _ in range(IDLE_FRAMES_MAX):
+        last = store.append((EXPIRY, [["x", 1, 0]], 31))
+    assert looking.look(99) == last
 
 
-def test_retention_search_resumes_where_the_previous_search_hit_its_deadline(
-    looking: Looking, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    now = 0.0
+def test_a_frame_that_was_lost_on_all_stores_does_not_make_earlier_frames_expire(tmp_path: Path) -> None:
+    store = Store(tmp_path)
+    for k in range(7):
+        store.append((GONE, "s", ANN, 13, 13, 0, 4, []) if k == 3 else run("s", 4 * k + 1, at_us=10 + k))
+    assert [Looking(store).look(before_us) for before_us in (10, 12, 14, 15)] == [0, 2, 4, 5]
 
-    def monotonic() -> float:
-        nonlocal now
-        now += 1
-        return now
 
-    monkeypatch.setattr(retention_search, "monotonic", monotonic)
-    looks, read = 0, set[int]()
-    while not read >= {*range(1, 102)}:
-        assert looking.look(7, deadline=now + 10) == 0
-        read |= set(looking.read)
-        looks += 1
-        assert looks < 20
-    assert looks >= 10
+@pytest.mark.parametrize("limits", [(7, KEEP_ALL), (0, 1)], ids=["age", "size"])
+def test_a_slow_store_finds_the_expired_frames(looking: Looking, monkeypatch: pytest.MonkeyPatch, limits: Any) -> None:
+    """A second passes whenever the store looks at its clock."""
+    store, seconds = looking.store, count()
+    for module in (reader, retention_search):
+        monkeypatch.setattr(module, "monotonic", lambda: next(seconds), raising=False)
+    reads = reader.StoreReader(store.journal, store.held, store.indexes, store.found_bad, SMALL)
+    assert reads.reading(MessageType.OLD, [0, 171, *limits])() == (101 if limits[0] else 171)
 
 
 def test_retention_search_finds_the_newest_frame_that_exceeds_the_size_limit(tmp_path: Path) -> None:
@@ -144,4 +139,3 @@ def test_retention_search_finds_the_newest_frame_that_exceeds_the_size_limit(tmp
     size = looking.store.places.at(last)
     assert size is not None
     assert looking.look(0, 50 * size.size) == pytest.approx(last - 50, abs=1)
-    assert looking.look(0, 50 * size.size, deadline=0.0) == 0, "it is not known in time"

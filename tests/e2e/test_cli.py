@@ -13,10 +13,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
-
-import psutilfrom typing import Any
 from unittest.mock import ANY
 
+import psutil
 import pytest
 
 from local_system.waiting import eventually

@@ -37,7 +37,7 @@ class RetentionSearch:
         old = self._older_than(before_us, floor, upto)
         if bytes_max < (upto - floor) * self._frame_bytes_max:
             old = max(old, self._places.before_last(upto, floor, bytes_max))
-        return floor if self._are_idle(range(floor + 1, old + 1)) else old
+        return self._before_idle(floor, old)
 
     def _older_than(self, before_us: int, floor: int, upto: int) -> int:
         low, high = floor, upto  # Invariant: frame `low` is expired, and no frame after `high` is.
@@ -52,11 +52,12 @@ class RetentionSearch:
                 high = at - 1
         return low
 
-    def _are_idle(self, frames: range) -> bool:
-        """Return whether rule 2 applies to these frames."""
-        if len(frames) > IDLE_FRAMES_MAX:
-            return False
-        if not all(index in self._idle or holds_only_watermarks(self._frame(index)) for index in frames):
-            return False
-        self._idle = frames
-        return True
+    def _before_idle(self, floor: int, old: int) -> int:
+        """Step back from frame `old` over the frames that hold only watermarks (rule 2). Return `old` if they are too many."""
+        at = old
+        while at > floor and (at in self._idle or holds_only_watermarks(self._frame(at))):
+            at -= 1
+            if old - at > IDLE_FRAMES_MAX:
+                return old
+        self._idle = range(at + 1, old + 1)
+        return at

@@ -114,6 +114,7 @@ class GatewaySystemRun(SystemRun):
             elif what in "cd":
                 await (ask(204, "POST", path, stream_closed="true") if what == "c" else ask(204, "DELETE", path))
                 state = "closed" if what == "c" else "missing"
+                position = position if what == "c" else head  # Deleted messages count as read.
             if state != "missing":
                 self._expect(name, (await ask(200, "GET", path)).body, str([*values.values()]).replace(" ", "").encode())
 

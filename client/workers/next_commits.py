@@ -45,6 +45,14 @@ def starting_after(seq: int, stored: HandlerCommit) -> HandlerCommit:
     return HandlerCommit(seq, cancelled={other: why for other, why in stored.cancelled.items() if other > seq})
 
 
+def passing_deleted(commit: HandlerCommit, upto: int) -> HandlerCommit:
+    """Return the commit that skips the deleted messages up to seq `upto`. An unfinished timer keeps its steps and attempts."""
+    passed = commit._replace(parked=Parked("", 0, upto)).skipped()._replace(alarm_us=commit.alarm_us)
+    if commit.parked is not None and commit.parked.timer:
+        passed = passed._replace(parked=commit.parked._replace(seq=upto))
+    return passed._replace(steps=commit.steps, call_seqs=commit.call_seqs) if commit.steps_timer else passed
+
+
 def has_run_cancelled(last: HandlerCommit, result: CallResult) -> bool:
     """Return whether the call has begun a message that was cancelled while the call was running."""
     is_in_message = not result.steps_timer and (result.waiter is not None or result.failure is not None)

@@ -580,6 +580,10 @@ class PartitionIndex:
         before, floor = self.removed(session)
         return max(before, self._first_after(session, floor) if floor else 1)
 
+    def head_at(self, session: str, frame: int) -> int:
+        """Return the session's last seq in the frames up to `frame`."""
+        return self._first_after(session, frame) - 1
+
     def _first_after(self, session: str, floor: int) -> int:
         """Return the session's first seq in the frames after `floor`, or its next seq if they have none."""
         at = (floor + 1 << POSITION_BITS) - 1  # The highest log location in frame `floor`.

@@ -4,19 +4,19 @@ Format number 1 was used for two layouts:
 
 - The *JSON layout* has a folder `_trilogue` with `manifest.json`, one Arrow file `….ranges` for each data file, the file
   `lock`, and unfinished files `….writing`. Its data files declare the column `body` as not null.
-- The *Parquet layout* keeps its metadata in Parquet files. It is the same as format 2.
+- The *Parquet layout* keeps its metadata in Parquet files. So do the later formats.
 
-Neither layout has the column `headers`. Every field of their manifests also exists in the current manifest. A migration follows
-these rules:
+Neither layout has the column `headers`, and format 2 lacks the column `text`. Every field of their manifests also exists in the
+current manifest. A migration follows these rules:
 
 1. The new manifest is written only after all other files are written and verified. `manifest.json` is removed once the new
    manifest has been read back. The rest of the folder `_trilogue` is removed last. An interrupted migration is run again, and
    then skips the data files that are finished.
 2. While both manifests exist, `manifest.json` takes precedence if it names more files. That happens only if an earlier release
    continued the export after the new manifest was written.
-3. Each data file is rewritten under the same name with a nullable `body` and an empty `headers`. All files need the same
-   columns, because readers take a dataset's schema from any one of its files. The copy replaces the original only after their
-   rows have been compared.
+3. Each data file is rewritten under the same name with the current columns. All files need the same columns, because readers
+   take a dataset's schema from one of its files. Most take the first, and ignore further columns in the others, so the files
+   are rewritten last to first. The copy replaces the original only after their rows have been compared.
 4. A missing or damaged file stays missing or damaged, and `verify --export` reports it.
 """
 
@@ -79,6 +79,7 @@ class Migration:
     manifest_path: str
     current_format: int
     schema: pa.Schema
+    with_current_columns: Callable[[pa.Table], pa.Table]
     parquet_writer: Callable[[Any], Any]
     progress: Callable[[str], object]
 
@@ -130,30 +131,38 @@ def _leave_json_layout(migration: Migration, manifest: Fields) -> Fields:
     return {**manifest, "files": moved}
 
 
-def _add_headers(migration: Migration, manifest: Fields) -> Fields:
+def _add_columns(migration: Migration, manifest: Fields) -> Fields:
     location = migration.location
     files = manifest["files"]
     if (before := location.read(migration.manifest_path)) is None:
-        return manifest  # The previous step has just converted the JSON layout, and has already added `headers`.
+        return manifest  # The previous step has just converted the JSON layout, and has already added the columns.
 
     def check_alone() -> None:
         if location.read(migration.manifest_path) != before:
             raise TrilogueError(f"another export writes to {location.name} now: this export stops; no data was lost")
 
     _check_free_space(location, files)
-    for done, file in enumerate(files):
-        migration.progress(f"migrating the export: file {done + 1} of {len(files)}")
-        _update_columns(migration, file["path"], check_alone)
+    data_paths = {file["path"] for file in files}
+    paths = sorted({migration.manifest_path, *data_paths, *(file["ranges"] for file in files)}, reverse=True)
+    done = 0
+    for path in paths:
+        if path in data_paths:
+            done += 1
+            migration.progress(f"migrating the export: file {done} of {len(files)}")
+            _update_columns(migration, path, check_alone)
+            continue
         with contextlib.suppress(pa.ArrowInvalid):  # A damaged file stays damaged (rule 4).
-            if (ranges := location.read(file["ranges"])) is not None:  # The ranges file needs the new columns too.
-                _write_verified(location, file["ranges"], ranges)
+            if (content := location.read(path)) is not None:  # The metadata files need the new columns too.
+                check_alone()
+                _write_verified(location, path, content)
     check_alone()
     return manifest
 
 
 STEPS: Final[tuple[Step[Callable[[Migration, Fields], Fields]], ...]] = (
     Step(JSON_LAYOUT, 1, _leave_json_layout),
-    Step(1, 2, _add_headers),
+    Step(1, 2, lambda _, manifest: manifest),  # The next step adds `headers` too, so each file is rewritten only once.
+    Step(2, 3, _add_columns),
 )
 
 
@@ -195,14 +204,22 @@ def _lock_file_held(location: Location) -> Iterator[None]:
 
 
 def _check_free_space(location: Location, files: list[Fields]) -> None:
-    """Raise unless there is space for a copy of the largest data file, plus all `.ranges` files encoded in base64."""
+    """Raise unless there is space for the column `text`, a copy of the largest data file, and all ranges in base64."""
     if not location.is_local:
         return
 
     def sizes(field: str) -> list[int]:
         return [info.size or 0 for info in location.system.get_file_info([f"{location.root}/{one[field]}" for one in files])]
 
-    needed_bytes = max(sizes("path"), default=0) + 2 * sum(sizes("ranges")) + (len(files) + 1) * NOTE_OVERHEAD_BYTES
+    def lacks_text(file: Fields) -> bool:
+        with contextlib.suppress(_UnreadableFile), _reading_original():
+            return "text" not in pq.read_schema(f"{location.root}/{file['path']}").names
+        return False
+
+    old_sizes = [size for file, size in zip(files, sizes("path"), strict=True) if lacks_text(file)]
+    needed_bytes = (
+        sum(old_sizes) + max(old_sizes, default=0) + 2 * sum(sizes("ranges")) + (len(files) + 1) * NOTE_OVERHEAD_BYTES
+    )
     free_bytes = shutil.disk_usage(location.root).free
     if free_bytes < needed_bytes:
         text = f"migrating the export {location.name} needs {needed_bytes:,} bytes of disk space, and {free_bytes:,} are free"
@@ -246,17 +263,16 @@ def _rewrite(migration: Migration, path: str, check_alone: Callable[[], None]) -
         with _reading_original():
             original = pq.ParquetFile(source)
             stored_schema = original.schema_arrow
-        earlier = schema.remove(schema.get_field_index("headers"))
+        previous = schema.remove(schema.get_field_index("text"))
+        earlier = previous.remove(previous.get_field_index("headers"))
         earliest = earlier.set(earlier.get_field_index("body"), pa.field("body", pa.binary(), nullable=False))
-        if not stored_schema.equals(earlier) and not stored_schema.equals(earliest):
+        if not any(map(stored_schema.equals, (previous, earlier, earliest))):
             return  # The file is already migrated, or another program has rewritten it.
 
         def row_group(number: int) -> pa.Table:
             with _reading_original():
                 rows = original.read_row_group(number)
-            return pa.table(
-                [*rows.columns, pa.repeat(pa.scalar([], schema.field("headers").type), rows.num_rows)], schema=schema
-            )
+            return migration.with_current_columns(rows)
 
         def verify(written: Any) -> None:
             copy = pq.ParquetFile(written)

@@ -90,7 +90,9 @@ class Rights:
             case [MessageType.RELAY, _, item]:
                 mutation = mutation_of(item, DEFAULT_LIMITS)
                 return self.relay_refusal(mutation, sender_of(mutation.sender_id))
-            case [MessageType.HOLDERS | MessageType.FOLLOW | MessageType.SCAN | MessageType.ORIGIN, *_]:
+            case [MessageType.DELETED | MessageType.HEADS_AT, _, _, _, [*sessions], *_]:
+                return self._refusal("read", sessions)
+            case [MessageType.HOLDERS | MessageType.FOLLOW | MessageType.SCAN | MessageType.ORIGIN | MessageType.MARK, *_]:
                 return "" if self.read else self._may_not("read", "--read")
             case [MessageType.SESSIONS, *_] | [MessageType.EDITS, _, _, _, _, _, int()]:
                 return "" if "*" in self.read else self._may_not("list all sessions", "--read '*'")

@@ -158,6 +158,11 @@ class ReplicatedLog:
         return self._log.committed if self._log is not None else 0
 
     @property
+    def committed_crc(self) -> int:
+        """The header CRC of the last committed frame."""
+        return self._log.committed_crc if self._log is not None else 0
+
+    @property
     def copies(self) -> int:
         """The minimum number of stores that hold each committed frame."""
         return self._log.copies if self._log is not None else self._config.copies
@@ -217,6 +222,10 @@ class ReplicatedLog:
     def stores_version(self) -> int:
         """The newest protocol version that all connected stores support."""
         return min((connection.version for connection in self._links.by_key.values()), default=0)
+
+    def stores_older_than(self, version: int) -> list[str]:
+        """Return the stores below this wire version. A store that is down is judged by its last known version."""
+        return self._links.older_than(version)
 
     def stores_too_old_for(self, kind: int) -> list[str]:
         """Return the stores that cannot read this kind of record. A store that is down is judged by its last known version."""

@@ -6,6 +6,8 @@
 3. A newer writer may have removed messages that are still in this writer's feed. The feed is therefore served only while this
    writer holds the cache lease (rule 5 of ``message_cache``), or right after the stores have confirmed its epoch.
 4. A restricted token gets only the sessions that it may read, and is charged for the time that its pages take to build.
+5. A request may carry the reader's mark, and is refused if the log does not have it (``log_marks``). Readers that use the
+   stores get their marks with MARK.
 """
 
 from __future__ import annotations
@@ -13,14 +15,18 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
+from functools import partial
 from time import thread_time
 from typing import Any
 
 from trilogue.actors.net.connection import Connection
+from trilogue.actors.net.server import respond_later
 from trilogue.actors.protocol.delivery.pattern_pages import PageBuilder, PageQuery
 from trilogue.actors.protocol.errors import InvalidRange, Unavailable
+from trilogue.actors.protocol.format.marks import Mark
 from trilogue.actors.protocol.format.wire_messages import SINCE, Code, MessageType
 from trilogue.actors.runtime.process import spawn
+from trilogue.actors.session.log_marks import LogMarks
 from trilogue.actors.session.open_partition import OpenPartition
 from trilogue.actors.session.router import UnknownShape
 
@@ -35,15 +41,17 @@ class Followers:
         self._partition = partition
         self._limits = partition.limits
         self._log = partition.log
+        self._marks = LogMarks(partition.log)
         self._loop = asyncio.get_running_loop()
         self._commit = asyncio.Event()
         self._requests = Counter[object]()  # by the token's name, or by connection for the system's own token
 
     def follow(self, connection: Connection, request: int, arguments: list[Any]) -> None:
         """Serve FOLLOW."""
-        if len(arguments) != 1:
+        if len(arguments) not in (1, 2):
             raise UnknownShape
-        [item] = arguments
+        item, *marked = arguments
+        known = Mark.of(*marked) if marked else None
         rights = connection.rights
         asker = rights.name if rights is not None else connection
         query = PageQuery.of(item).bounded(self._limits.history_bytes_max, rights.read if rights is not None else None)
@@ -54,18 +62,34 @@ class Followers:
             connection.refuse(request, Code.OVERLOADED, f"{most} pattern readers wait already: close some of them")
         else:
             self._requests[asker] += 1
-            spawn(self._respond(connection, request, query, asker), "a pattern reader")
+            spawn(self._respond(connection, request, query, known, asker), "a pattern reader")
+
+    def mark(self, connection: Connection, request: int, arguments: list[Any]) -> None:
+        """Serve MARK."""
+        match arguments:
+            case [int(partition), int() | None as frame, known] if frame is None or frame >= 0:
+                self._partition.check_number(partition)
+                respond_later(connection, request, partial(self._mark, frame, Mark.of(known)))
+            case _:
+                raise UnknownShape
+
+    async def _mark(self, frame: int | None, known: Mark) -> tuple[Mark, int] | None:
+        await self._marks.check(known)
+        return await self._marks.at(self._partition.last_frame_with_records if frame is None else frame)
 
     def wake(self) -> None:
         """Let the waiting requests check the feed."""
         self._commit.set()
         self._commit.clear()
 
-    async def _respond(self, connection: Connection, request: int, query: PageQuery, asker: object) -> None:
+    async def _respond(self, connection: Connection, request: int, query: PageQuery, known: Mark | None, asker: object) -> None:
         try:
-            await self._check(query)
+            await self._marks.check_reached(query.position.frame)
+            if known is not None:
+                await self._marks.check(known)
             page = await self._next_page(connection, query) if query.size_bytes else None
-            connection.reply(request, [self._partition.last_frame_with_records, page])
+            response = [self._partition.last_frame_with_records, page]
+            connection.reply(request, response if known is None else [*response, self._marks.newest()])
         except InvalidRange as error:
             connection.refuse(request, Code.INVALID_RANGE, str(error))
         except Unavailable as error:
@@ -73,16 +97,6 @@ class Followers:
         self._requests[asker] -= 1
         if not self._requests[asker]:
             del self._requests[asker]
-
-    async def _check(self, query: PageQuery) -> None:
-        """Refuse a reader whose position is past the end of the log. The refusal is temporary if this writer may have been
-        replaced, because the position may come from the newer writer."""
-        if query.position.frame > self._log.committed:
-            await self._log.confirm_epoch()
-            raise InvalidRange(
-                f"the cursor is ahead of partition {self._log.partition}, as after a restore from a backup: "
-                'follow again from "start" or from "now"'
-            )
 
     async def _next_page(self, connection: Connection, query: PageQuery) -> list[Any] | None:
         """Wait for a page with entries, for at most `feed_wait_ms`. Return None if the reader must ask a store."""

@@ -83,6 +83,7 @@ class PartitionServices:
                 MessageType.LIST: self._search.list_sessions,
                 MessageType.SEEK: self._search.seek,
                 MessageType.FOLLOW: self._followers.follow,
+                MessageType.MARK: self._followers.mark,
                 MessageType.FEED: self._worker_feed.feed,
                 MessageType.DISMISS: self._worker_feed.dismiss,
                 MessageType.QUERY: self._read_only_calls.query,

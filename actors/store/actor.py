@@ -337,6 +337,8 @@ class StoreActor:
             connection.reply(request, self._held.partitions())
         elif message_type in _ABOUT_A_PARTITION and len(arguments) == 1 and arguments[0] in range(self._partitions):
             self._report_partition(connection, message_type, request, *arguments)
+        elif message_type == MessageType.FRAME_CRC and [*map(type, arguments)] == [int, int]:
+            self._report_frame(connection, request, *arguments)
         elif message_type in READS and (reader := self._reader) is not None:
             read = reader.reading(message_type, arguments, connection.rights.read if connection.rights is not None else None)
             if connection.version < HEADERS_SINCE:
@@ -357,6 +359,13 @@ class StoreActor:
         else:
             # The writer may have sent messages while this store was busy. Wait two loop iterations, so they are read first.
             self._loop.call_soon(self._loop.call_soon, self._report_heartbeat, connection, request, partition)
+
+    def _report_frame(self, connection: Connection, request: int, partition: int, index: int) -> None:
+        state = self._held.state.partitions.get(partition)
+        if state is not None and (found := state.crc_and_epoch_at(index)) is not None:
+            connection.reply(request, found)
+        else:
+            connection.refuse(request, Code.UNAVAILABLE, f"{self._config.name} lacks frame {index} of partition {partition}")
 
     def _read_for_principal(self, read: Callable[[], Any], message_type: int, partition: int, upto: int) -> Any:
         """Serve a read for a token with restricted rights.

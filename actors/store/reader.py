@@ -31,7 +31,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import count
 from time import monotonic
-from typing import Any
+from typing import Any, TypeVar
 
 import msgpack
 
@@ -60,6 +60,7 @@ from trilogue.actors.store.retention_search import RetentionSearch
 
 logger = logging.getLogger(__name__)
 
+Query = TypeVar("Query")
 READS = (
     MessageType.FRAMES,
     MessageType.OUTLINE,
@@ -75,6 +76,8 @@ READS = (
     MessageType.KNOWN,
     MessageType.SCAN,
     MessageType.ORIGIN,
+    MessageType.DELETED,
+    MessageType.HEADS_AT,
 )
 SLICE_S = 0.002
 """The maximum duration of one step of background work. A read that arrives during the step waits for it to end."""
@@ -215,6 +218,15 @@ class StoreReader:
             case MessageType.TIMES, [int(partition), int(upto), sessions, int(time_us)] if _are_strings(sessions):
                 return lambda: self._ask(
                     partition, upto, lambda index, read: find_times(index, sessions, time_us, _size_and_time_limit(most), read)
+                )
+            case MessageType.DELETED, [int(partition), int(upto), sessions] if _are_strings(sessions):
+                return lambda: self._ask(
+                    partition, upto, lambda index, _: [*map(index.deleted_upto, _within_time_slice(sessions))]
+                )
+            case MessageType.HEADS_AT, [int(partition), int(upto), sessions, int(frame)] if _are_strings(sessions):
+                at = max(0, min(frame, upto))
+                return lambda: self._ask(
+                    partition, upto, lambda index, _: [index.head_at(one, at) for one in _within_time_slice(sessions)]
                 )
         raise ProtocolError(f"a read {message_type} of unknown shape")
 
@@ -470,7 +482,7 @@ class ReadAhead:
         return self._frames.pop(index, None)
 
 
-def _within_time_slice(sessions: list[SessionStateQuery]) -> Iterator[SessionStateQuery]:
+def _within_time_slice(sessions: list[Query]) -> Iterator[Query]:
     """Yield session queries until the time slice ends, so that other requests get their turn. Always yield the first query."""
     deadline = monotonic() + STATES_SLICE_S
     for k, session in enumerate(sessions):

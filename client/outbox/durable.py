@@ -442,9 +442,13 @@ class FileOutbox(Outbox):
         if self.failed is not None:
             notify(self.failed)
             return
-        self._cursors[(name, session)] = max(seq, self._cursors.get((name, session), 0))
+        self.advance_cursor(name, session, seq)
         self._confirmers.append(notify)
         self.save()
+
+    def advance_cursor(self, name: str, session: str, seq: int) -> None:
+        """Advance the named cursor to `seq` with the next commit, without starting one."""
+        self._cursors[(name, session)] = max(seq, self._cursors.get((name, session), 0))
 
     def give_up(self, queue: SenderQueue, n: int, notify: OnDurable) -> None:
         """Record that number `n` was given up, and call `notify` when that is durable."""

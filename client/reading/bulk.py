@@ -39,6 +39,7 @@ from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.protocol.messages import Edit
 from trilogue.client.connection.links import Links, Read, Result
 from trilogue.client.connection.queries import History
+from trilogue.client.reading.marks import PartitionMarks
 
 PAGES_AHEAD = 4
 PAGE_SHARE = 4
@@ -392,6 +393,29 @@ class BulkReader:
             edits, more = await self.edits(stores, more, above)
             for edit in edits:
                 yield edit
+
+    def marks_of(self, partition: int) -> PartitionMarks:
+        """Return the source of the partition's marks."""
+        return PartitionMarks(self._links, partition)
+
+    async def deleted(self, stores: PartitionStores, sessions: list[str]) -> list[int]:
+        """Return the seq up to which each session is deleted, or 0. Call this only if the partition gives out marks."""
+        return await self._seqs(stores, MessageType.DELETED, sessions)
+
+    async def heads_at(self, stores: PartitionStores, sessions: list[str], frame: int) -> list[int]:
+        """Return each session's last seq in the frames up to `frame`. Call this only if the partition gives out marks."""
+        return await self._seqs(stores, MessageType.HEADS_AT, sessions, frame)
+
+    async def _seqs(self, stores: PartitionStores, message_type: MessageType, sessions: list[str], *more: int) -> list[int]:
+        def read(response: Any) -> list[int]:
+            if type(response) is not list or {*map(type, response)} != {int}:
+                raise ProtocolError(f"the response to {message_type.name} is malformed")
+            return response
+
+        seqs: list[int] = []
+        while some := sessions[len(seqs) : len(seqs) + self._links.limits.records_sessions_max]:
+            seqs += await stores.ask(read, message_type, some, *more)
+        return seqs
 
     async def runs(
         self, stores: PartitionStores, spans: AsyncIterator[SeqRange], *, passes_over_gone: bool = False

@@ -1,8 +1,10 @@
 """The text form of a cursor, which is a position in every partition of one system.
 
-A cursor is "c1" followed by unpadded URL-safe base64. The encoded bytes are a msgpack array and its CRC-32 (4 bytes,
-big-endian). The array starts with a digest of the system's id. Then come two numbers per partition: the fields `frame` and
-`passed` of its `LogPosition`.
+A cursor is "c2" followed by unpadded URL-safe base64. The encoded bytes are a msgpack array and its CRC-32 (4 bytes,
+big-endian). The array starts with a digest of the system's id. Then come four numbers per partition: the fields `frame` and
+`passed` of its `LogPosition`, how many frames later its `Mark` lies, and the mark's CRC.
+
+A cursor without marks begins with "c1", and has only the first two numbers. Earlier releases read and write only that form.
 """
 
 from __future__ import annotations
@@ -19,23 +21,32 @@ import msgpack
 
 from trilogue.actors.protocol.delivery.pattern_pages import NUMBER_END, LogPosition
 from trilogue.actors.protocol.errors import InvalidRange
+from trilogue.actors.protocol.format.marks import NO_MARK, Mark
 
 START: Final = "start"
 NOW: Final = "now"
-_PREFIX: Final = "c1"
+_UNMARKED: Final = "c1"
+_MARKED: Final = "c2"
 _CRC_BYTES: Final = 4
 
 Position = tuple[int, int]
 """The numbers of a `LogPosition`. A plain tuple is faster to create for each message."""
 
 
+class SavedPosition(NamedTuple):
+    """A cursor's position in one partition, and the mark of the log in which it lies."""
+
+    position: LogPosition = LogPosition()
+    mark: Mark = NO_MARK
+
+
 class Cursor(NamedTuple):
     """A parsed cursor."""
 
     system: bytes
-    positions: list[LogPosition]
+    positions: list[SavedPosition]
 
-    def positions_in(self, cluster: str, partitions: int) -> list[LogPosition]:
+    def positions_in(self, cluster: str, partitions: int) -> list[SavedPosition]:
         """Return the positions. Raises `InvalidRange` if the cursor is from another system."""
         if (self.system, len(self.positions)) != (_digest_of(cluster), partitions):
             raise InvalidRange("this cursor is from another system: connect to that system, or start again without the cursor")
@@ -46,20 +57,33 @@ def _digest_of(cluster: str) -> bytes:
     return hashlib.blake2b(cluster.encode(), digest_size=6).digest()
 
 
-def cursor_text(cluster: str, positions: Sequence[Position]) -> str:
-    """Return the cursor for these positions in the system `cluster`."""
-    packed = msgpack.packb([_digest_of(cluster), *chain.from_iterable(positions)])
-    return _PREFIX + base64.urlsafe_b64encode(packed + crc32(packed).to_bytes(_CRC_BYTES)).decode().rstrip("=")
+def cursor_text(cluster: str, positions: Sequence[Position], marks: Sequence[Mark] = ()) -> str:
+    """Return the cursor for these positions and their marks in the system `cluster`."""
+    prefix = _UNMARKED
+    numbers: Sequence[Sequence[int]] = positions
+    if any(mark.frame for mark in marks):
+        prefix = _MARKED
+        numbers = [(frame, passed, at - frame, crc) for (frame, passed), (at, crc) in zip(positions, marks, strict=True)]
+    packed = msgpack.packb([_digest_of(cluster), *chain.from_iterable(numbers)])
+    return prefix + base64.urlsafe_b64encode(packed + crc32(packed).to_bytes(_CRC_BYTES)).decode().rstrip("=")
 
 
 def parse_cursor(text: object) -> Cursor:
     """Parse a cursor, ignoring surrounding whitespace. Raises `InvalidRange` if it is incomplete or invalid."""
-    if isinstance(text, str) and (stripped := text.strip()).startswith(_PREFIX):
+    if isinstance(text, str) and (stripped := text.strip()).startswith((_UNMARKED, _MARKED)):
         with contextlib.suppress(ValueError):
-            raw = base64.urlsafe_b64decode(stripped.removeprefix(_PREFIX) + "==")
+            raw = base64.urlsafe_b64decode(stripped[len(_MARKED) :] + "==")
             packed = raw[:-_CRC_BYTES]
             crc = raw[-_CRC_BYTES:]
             match msgpack.unpackb(packed) if crc32(packed).to_bytes(_CRC_BYTES) == crc else None:
-                case [bytes(system), *numbers] if all(type(one) is int and 0 <= one < NUMBER_END for one in numbers):
-                    return Cursor(system, [LogPosition(*pair) for pair in zip(numbers[::2], numbers[1::2], strict=True)])
+                case [bytes(system), *numbers] if {*map(type, numbers)} <= {int}:
+                    each = 4 if stripped.startswith(_MARKED) else 2
+                    return Cursor(system, [_position_of(*one) for one in zip(*[iter(numbers)] * each, strict=True)])
     raise InvalidRange(f"{text!r:.60} is not a cursor, or is incomplete: pass the whole text that an earlier read has returned")
+
+
+def _position_of(frame: int, passed: int, ahead: int | None = None, crc: int = 0) -> SavedPosition:
+    saved = SavedPosition(LogPosition(frame, passed), NO_MARK if ahead is None else Mark(frame + ahead, crc))
+    if not all(0 <= number < NUMBER_END for number in (*saved.position, *saved.mark)):
+        raise ValueError("a number is out of range")
+    return saved

@@ -5,6 +5,7 @@
 2. Each request names the position after the previous page. So a retry neither repeats nor skips a message, even if it goes to
    another writer.
 3. The cursor advances at the moment when the program gets a message, or a `HistoryTrimmed` for missing messages.
+4. The cursor has a mark for each partition, so it is refused if the log is later set back to before it (``marks``).
 """
 
 from __future__ import annotations
@@ -22,13 +23,14 @@ from typing import Any, Protocol
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.delivery.pattern_pages import Filters, Gap
 from trilogue.actors.protocol.errors import ClientClosed, HistoryTrimmed, TrilogueError, UsageError
+from trilogue.actors.protocol.format.marks import Mark
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.connection.links import Links
 from trilogue.client.ownership import CLOSED, ClientOwner
 from trilogue.client.reading.bulk import BulkReader
 from trilogue.client.reading.cursors import NOW, START, Position, cursor_text, parse_cursor
-from trilogue.client.reading.pattern_source import LogSpan, MessagePage, PatternSource, open_sources
+from trilogue.client.reading.pattern_source import MarkedSpan, MessagePage, PatternSource, open_sources
 
 OnTrimmed = Callable[[HistoryTrimmed], object] | None
 
@@ -99,6 +101,7 @@ class PatternSubscription:
         self._is_live = live
         self._on_trimmed = on_trimmed
         self._positions: list[Position] = []
+        self._marks: list[Mark] = []
         self._steps: deque[Step] = deque()  # The rest of the page that the program is reading.
         self._pages: deque[tuple[int, MessagePage, asyncio.Event]] = deque()  # At most one for each partition.
         self._running: set[asyncio.Task[None]] = set()
@@ -114,7 +117,7 @@ class PatternSubscription:
         Raises `UsageError` if the subscription starts from "now" and has not been entered or read yet.
         """
         if self._positions:
-            return cursor_text(self._bulk.cluster, self._positions)
+            return cursor_text(self._bulk.cluster, self._positions, self._marks)
         if self._start == NOW:
             raise UsageError("this subscription has not started yet: enter it with `async with` before you read its cursor")
         return self._first_cursor
@@ -195,6 +198,7 @@ class PatternSubscription:
                 return True
             if self._pages:
                 partition, page, started = self._pages.popleft()
+                self._marks[partition] = max(self._marks[partition], page.mark)
                 self._steps.extend(steps_of(partition, page))
                 started.set()
                 await asyncio.sleep(0)  # Request the next page before the program works on this one.
@@ -240,19 +244,22 @@ class PatternSubscription:
 
     async def _begin(self, filters: Filters, size_bytes: int) -> None:
         opened = await open_sources(self._links, self._bulk, filters, self._start, size_bytes)
-        self._positions = [span.start for _, span in opened]
-        for partition, (source, span) in enumerate(opened):
-            self._spawn((self._read_live if self._is_live else self._read_stored)(partition, source, span))
+        self._marks = [marked.start_mark for _, marked in opened]
+        self._positions = [marked.span.start for _, marked in opened]
+        for partition, (source, marked) in enumerate(opened):
+            self._spawn((self._read_live if self._is_live else self._read_stored)(partition, source, marked))
 
-    async def _read_stored(self, partition: int, source: PatternSource, span: LogSpan) -> None:
-        async for page in source.stored_messages(span):
-            await self._offer(partition, page)
+    async def _read_stored(self, partition: int, source: PatternSource, marked: MarkedSpan) -> None:
+        async for page in source.stored_messages(marked.span):
+            await self._offer(partition, await source.marked(page, marked.last_mark))
 
-    async def _read_live(self, partition: int, source: PatternSource, span: LogSpan) -> None:
-        position = span.start
+    async def _read_live(self, partition: int, source: PatternSource, marked: MarkedSpan) -> None:
+        position = marked.span.start
+        mark = marked.start_mark
         while True:
-            page = await retry_until(math.inf, partial(source.next, position, span.baseline))
+            page = await retry_until(math.inf, partial(source.next, position, mark, marked.span.baseline))
             position = page.end
+            mark = max(mark, page.mark)
             await self._offer(partition, page)
 
     async def _offer(self, partition: int, page: MessagePage) -> None:

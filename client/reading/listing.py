@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -49,6 +49,13 @@ async def list_sessions(
             if scan.ticket:
                 on_long_scan()
     return found
+
+
+async def sessions_in(links: Links, partition: int, wanted: NameFilter) -> AsyncIterator[list[SessionInfo]]:
+    """Yield the selected sessions of one partition in pages, sorted by name."""
+    scan = _PartitionScan(partition, "")
+    while scan.ticket is not None:
+        yield await _next_page(links, wanted, scan, links.limits.records_sessions_max)
 
 
 async def _next_page(links: Links, wanted: NameFilter, scan: _PartitionScan, count: int) -> list[SessionInfo]:

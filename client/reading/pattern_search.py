@@ -8,6 +8,7 @@ from heapq import merge
 from typing import Final
 
 from trilogue.actors.protocol.delivery.pattern_pages import Gap, LogPosition
+from trilogue.actors.protocol.format.marks import Mark
 from trilogue.actors.protocol.messages import Message
 from trilogue.client.connection.links import Links
 from trilogue.client.reading.bulk import BulkReader
@@ -24,10 +25,11 @@ async def newest_matches(links: Links, bulk: BulkReader, patterns: list[str], co
     """Return the `count` matching messages that were stored last, and the cursor after them."""
     opened = await open_sources(links, bulk, [patterns], NOW, links.limits.credit_bytes_max)
     newest = deque[Message]()
-    for source, span in opened:
-        found = await _last_messages(source, span.last, count)
+    for source, marked in opened:
+        found = await _last_messages(source, marked.span.last, count)
         newest = deque(merge(newest, found, key=lambda message: message.stored_at_us), count)
-    return [*newest], cursor_text(bulk.cluster, [span.start for _, span in opened])
+    ends = [marked for _, marked in opened]
+    return [*newest], cursor_text(bulk.cluster, [one.span.start for one in ends], [one.start_mark for one in ends])
 
 
 async def _last_messages(source: PatternSource, last: int, count: int) -> list[Message]:
@@ -52,15 +54,17 @@ async def cursor_before(links: Links, bulk: BulkReader, patterns: list[str], tim
     A few older messages may also come after the cursor.
     """
     positions = list[LogPosition]()
-    for source, span in await open_sources(links, bulk, [patterns], NOW, PROBE_BYTES * await bulk.partitions()):
+    marks = list[Mark]()
+    for source, marked in await open_sources(links, bulk, [patterns], NOW, PROBE_BYTES * await bulk.partitions()):
         low = (await source.origin()).expired  # Matches in frames up to `low` are older than `time_us`.
-        high = span.last
+        high = marked.span.last
         while high - low > 1:
             middle = (low + high) // 2
             frame, stored_at_us = await _first_match(source, middle, high) or (middle, time_us)
             low, high = (frame, high) if stored_at_us < time_us else (low, middle)
         positions.append(LogPosition(low))
-    return cursor_text(bulk.cluster, positions)
+        marks.append(await source.marks.at(low, marked.last_mark))
+    return cursor_text(bulk.cluster, positions, marks)
 
 
 async def _first_match(source: PatternSource, above: int, last: int) -> tuple[int, int] | None:

@@ -1,6 +1,9 @@
 """Reads the messages that match a pattern from one partition, in pages.
 
 New messages come from the SessionActor's feed, and older messages from a store.
+
+A reader notices a restore by its marks (``protocol.format.marks``). The SessionActor checks the reader's mark before it serves
+a page from the feed. For a page from a store, a mark of the last requested frame is taken before the read, and checked after.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ from trilogue.actors.protocol.delivery.pattern_pages import (
     PageQuery,
 )
 from trilogue.actors.protocol.errors import InvalidSession, ProtocolError
+from trilogue.actors.protocol.format.marks import MARKS_SINCE, NO_MARK, Mark
 from trilogue.actors.protocol.format.records import GONE, Run, messages_of_all, unpack_items, unpack_record
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import HIDDEN
@@ -25,7 +29,8 @@ from trilogue.actors.protocol.messages import Message
 from trilogue.client.connection.links import Links
 from trilogue.client.connection.queries import needs
 from trilogue.client.reading.bulk import BulkReader
-from trilogue.client.reading.cursors import NOW, START, Cursor
+from trilogue.client.reading.cursors import NOW, START, Cursor, SavedPosition
+from trilogue.client.reading.marks import PartitionMarks
 
 _check_version = needs(MessageType.FOLLOW, "following a pattern")
 
@@ -36,11 +41,12 @@ class PatternPage(NamedTuple, Generic[Entry]):
     """A page of matching messages, and of gaps where messages were removed, in log order.
 
     Each entry is (frame, passed, item). Its first two fields are the `LogPosition` before the item. `end` is the position after
-    the page.
+    the page, and `mark` vouches for it.
     """
 
     entries: list[tuple[int, int, Entry | Gap]]
     end: LogPosition
+    mark: Mark = NO_MARK
 
 
 MessagePage = PatternPage[list[Message]]
@@ -55,6 +61,14 @@ class LogSpan(NamedTuple):
     start: LogPosition
     last: int
     baseline: Sequence[int] = ()
+
+
+class MarkedSpan(NamedTuple):
+    """A `LogSpan`, and the marks that vouch for its start and for its last frame."""
+
+    span: LogSpan
+    start_mark: Mark
+    last_mark: Mark
 
 
 class Origin(NamedTuple):
@@ -118,6 +132,7 @@ class PatternSource:
     def __init__(
         self, links: Links, bulk: BulkReader, partition: int, filters: Filters, size_bytes: int, host: str | None = None
     ) -> None:
+        self.marks = PartitionMarks(links, partition)
         self._links = links
         self._bulk = bulk
         self._partition = partition
@@ -137,6 +152,23 @@ class PatternSource:
             expired, baseline = await self.origin()
             return LogSpan(LogPosition(expired), last, baseline)
         return LogSpan(LogPosition(last) if start == NOW else position, last)
+
+    async def marked_span(self, start: SavedPosition | str) -> MarkedSpan:
+        """Like `span`, with marks. Also raises `InvalidRange` if the log was set back to before a saved position."""
+        known = start.mark if isinstance(start, SavedPosition) else NO_MARK
+        span = await self.span(start.position if isinstance(start, SavedPosition) else start)
+        last_mark = await self.marks.at(span.last, known)
+        frame = span.start.last_frame_read
+        if start == NOW:
+            return MarkedSpan(span, last_mark, last_mark)
+        if known.frame < frame:
+            find = self.marks.at if start == START else self.marks.adopt
+            known = max(known, await find(frame, last_mark))
+        return MarkedSpan(span, known, last_mark)
+
+    async def marked(self, page: MessagePage, last_mark: Mark) -> MessagePage:
+        """Return a store's page with its mark. `last_mark` must vouch for the page, and be older than the request for it."""
+        return page._replace(mark=await self.marks.at(page.end.last_frame_read, last_mark))
 
     async def origin(self) -> Origin:
         """Return how much of the partition retention has removed."""
@@ -158,13 +190,18 @@ class PatternSource:
             position = page.end
             yield page
 
-    async def next(self, position: LogPosition, baseline: Sequence[int]) -> MessagePage:
-        """Return the page after `position`. If nothing follows it yet, wait for at most `feed_wait_ms`."""
+    async def next(self, position: LogPosition, known: Mark, baseline: Sequence[int]) -> MessagePage:
+        """Return the page after `position`, whose mark is `known`. If nothing follows yet, wait for at most `feed_wait_ms`."""
         link = self._links.link(self._partition)
         query = PageQuery(position, self._filters, self._size_bytes)
-        _check_version(await link.readable(self._links.deadline()))
-        last, page = await link.poll(self._links.limits.feed_wait_ms, MessageType.FOLLOW, query)
-        return _page_of(page, _as_messages) if page is not None else await self._scan(position, last, baseline, _as_messages)
+        _check_version(connection := await link.readable(self._links.deadline()))
+        request = (query, known) if connection.version >= MARKS_SINCE else (query,)
+        last, page, *newest = await link.poll(self._links.limits.feed_wait_ms, MessageType.FOLLOW, *request)
+        last_mark = Mark.of(*newest) if any(newest) else known
+        if page is None:
+            return await self.marked(await self._scan(position, last, baseline, _as_messages), last_mark)
+        entries, end, _ = _page_of(page, _as_messages)
+        return PatternPage(entries, end, last_mark)
 
     async def _scan(
         self, position: LogPosition, last: int, baseline: Sequence[int], decode: Callable[[Any], Entry]
@@ -177,16 +214,16 @@ class PatternSource:
 
 async def open_sources(
     links: Links, bulk: BulkReader, filters: Filters, start: Cursor | str, size_bytes: int
-) -> list[tuple[PatternSource, LogSpan]]:
-    """Return a `PatternSource` and its `LogSpan` for each partition.
+) -> list[tuple[PatternSource, MarkedSpan]]:
+    """Return a `PatternSource` and its `MarkedSpan` for each partition.
 
     `start` is a cursor, `START` or `NOW`. `size_bytes` is divided among the partitions.
     """
     partitions = await bulk.partitions()
-    starts: list[LogPosition | str]
+    starts: list[SavedPosition | str]
     starts = [*start.positions_in(bulk.cluster, partitions)] if isinstance(start, Cursor) else [start] * partitions
     sources = [PatternSource(links, bulk, partition, filters, -(-size_bytes // partitions)) for partition in range(partitions)]
-    requests = [asyncio.ensure_future(source.span(one)) for source, one in zip(sources, starts, strict=True)]
+    requests = [asyncio.ensure_future(source.marked_span(one)) for source, one in zip(sources, starts, strict=True)]
     try:
         return [*zip(sources, await asyncio.gather(*requests), strict=True)]
     finally:

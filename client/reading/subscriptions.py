@@ -56,6 +56,7 @@ from trilogue.client.connection.links import Delivery, PartitionLink
 from trilogue.client.connection.queries import SEQ_MAX, History, Since, check_count, check_since
 from trilogue.client.outbox.sqlite_file import OutboxOnDisk
 from trilogue.client.ownership import ClientOwner
+from trilogue.client.reading.saved_cursors import SavedCursor
 
 CURSOR_NAME_BYTES_MAX = 255
 SYNC_BATCH_MESSAGES = 256
@@ -457,7 +458,7 @@ class Subscription:
         owner: ClientOwner,
         make: Callable[[], Buffer],
         forget: Callable[[Buffer], None],
-        confirm: Callable[[str, int], asyncio.Future[None]] | None = None,
+        confirm: Callable[[Message | HistoryTrimmed], asyncio.Future[None]] | None = None,
     ) -> None:
         self._owner = owner
         self._make = make
@@ -503,8 +504,7 @@ class Subscription:
         self._owner.check_loop()
         if self._confirm is None:
             raise UsageError('there is nothing to confirm without a cursor: use subscribe(..., cursor="a name")')
-        seq = message.first_available - 1 if isinstance(message, HistoryTrimmed) else message.seq
-        return self._confirm(message.session, seq)
+        return self._confirm(message)
 
     async def aclose(self) -> None:
         """Close the subscription. Idempotent. Does nothing in a forked child, because the parent owns the subscription."""
@@ -680,8 +680,9 @@ class SubscriptionManager:
         file = self._file
         if file is None:
             raise UsageError(f"cursor={cursor!r} needs an outbox file to store it: use Client(outbox=FILE)")
-        make = partial(self._make_buffer, partial(self._cursor_starts, file, cursor, wanted, since), on_change)
-        return Subscription(self._owner, make, self._buffers.discard, partial(file.confirm, cursor))
+        saved = SavedCursor(file, cursor, self._history)
+        make = partial(self._make_buffer, partial(self._cursor_starts, saved, wanted, since), on_change)
+        return Subscription(self._owner, make, self._buffers.discard, saved.confirm)
 
     def sync(self, cursors: Mapping[str, int]) -> MissedMessages:
         """Implement `Client.sync`."""
@@ -718,22 +719,22 @@ class SubscriptionManager:
         return {session: positions[session].start(after or 0) for session, after in wanted.items()}
 
     async def _cursor_starts(
-        self, file: OutboxOnDisk, cursor: str, wanted: StartSeqs, since: Since | None, not_before: NotBefore
+        self, saved: SavedCursor, wanted: StartSeqs, since: Since | None, not_before: NotBefore
     ) -> StartSeqs:
         """Return each session's starting seq for a cursor.
 
         With `after=None` or a `timedelta`, the start depends on the current time. Such a start is saved in the cursor first, so
         that a crash before the program's first `confirm` skips no messages.
         """
-        known = await file.cursors(cursor)
+        known = await saved.load(wanted)
         unsaved = await self._starts({name: after for name, after in wanted.items() if name not in known}, since, not_before)
         if isinstance(since, timedelta):
-            await asyncio.gather(*(file.confirm(cursor, session, after or 0) for session, after in unsaved.items()))
+            await asyncio.gather(*(saved.save(session, after or 0) for session, after in unsaved.items()))
         starts = {session: known[session] if session in known else unsaved[session] for session in wanted}
         new = [session for session, after in starts.items() if after is None]
         if new:
             heads = await self._history.heads(new)
-            await asyncio.gather(*(file.confirm(cursor, session, head) for session, head in heads.items()))
+            await asyncio.gather(*(saved.save(session, head) for session, head in heads.items()))
             starts |= heads
         return starts
 

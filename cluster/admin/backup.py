@@ -25,12 +25,12 @@ from trilogue.actors.journal.media.files import FilesMedium
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.protocol.errors import Corrupt, DirectoryInUse, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import header_of
+from trilogue.actors.protocol.format.marks import BACKUP_WRITER, EPOCH_STEP
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.register.voter_set import VoterSet, rescued
 from trilogue.actors.protocol.replication.partition_record import PartitionRecord, Range, Replica, encode_record, record_key
 from trilogue.actors.store.acceptor import Acceptor
-from trilogue.cluster.admin.rescue import EPOCH_STEP
 from trilogue.cluster.admin.rescue_plan import VACANT
 from trilogue.cluster.files import (
     MEMORY_DEFAULT,
@@ -117,7 +117,7 @@ async def _create_register(directory: Path, record: ClusterRecord, status: Syste
         for partition in range(record.partitions):
             # Add a margin, so that the epoch also exceeds those of writers that started during the backup.
             epoch = status["partitions"][partition]["epoch"] + EPOCH_STEP
-            written = encode_record(PartitionRecord(epoch, f"backup {name}", "", (Range(1, replicas),)))
+            written = encode_record(PartitionRecord(epoch, BACKUP_WRITER + name, "", (Range(1, replicas),)))
             await _vote(acceptor, voter_set, record_key(partition), written)
     finally:
         await asyncio.to_thread(acceptor.close)

@@ -26,6 +26,7 @@ from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.errors import Unavailable, UsageError
 from trilogue.actors.protocol.format.compacted_frame import header_of
 from trilogue.actors.protocol.format.frames import Header
+from trilogue.actors.protocol.format.marks import EPOCH_STEP, SET_BACK_EPOCH
 from trilogue.actors.protocol.format.wire_messages import Code, FenceResponse, MessageType, StoreView
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.register.proposal import VersionConflict
@@ -46,8 +47,6 @@ from trilogue.cluster.status import gather, leading
 from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import Progress
 
-EPOCH_STEP: Final = 1 << 20
-"""A rescue fences with the highest known epoch plus this margin, because the lost stores may have known higher epochs."""
 VERSION_STEP: Final = 1 << 40
 FENCE_ATTEMPTS: Final = 5
 VOTER_SETS_BACK: Final = 64
@@ -299,7 +298,8 @@ class Rescue:
         kept = set()
         for partition, recovery in recoveries.items():
             progress(f"restoring the record of partition {partition} of {self._layout.partitions}")
-            record = PartitionRecord(epochs[partition], writer, self._addresses.get(partition, ""), recovery.ranges)
+            epoch = epochs[partition] if facts.whole and not recovery.doubts else max(epochs[partition], SET_BACK_EPOCH)
+            record = PartitionRecord(epoch, writer, self._addresses.get(partition, ""), recovery.ranges)
             version = voter_set.number // ERA * VERSION_STEP
             if isinstance(await self._register.restore(record_key(partition), version, encode_record(record)), VersionConflict):
                 kept.add(partition)  # An earlier rescue already restored this record.

@@ -23,6 +23,7 @@ from trilogue.cluster.commands.options import flag
 from trilogue.cluster.commands.output import FAILURE, SUCCESS, USAGE_ERROR
 from trilogue.cluster.config.quantities import UnitWarning
 from trilogue.cluster.terminal import INTERRUPTED, Interrupted, prepare_streams, silence, stop_once
+from trilogue.cluster.urls import without_secrets
 
 PLUGINS: Final = "trilogue.commands"
 
@@ -119,7 +120,7 @@ def _add_plugins(arguments: list[str]) -> None:
 
 def _print_error(what: object, code: int) -> int:
     line = " ".join(filter(None, map(str.strip, str(what).splitlines()))) or type(what).__name__
-    print(f"trilogue: {printable_text(line)}", file=sys.stderr)
+    print(f"trilogue: {printable_text(without_secrets(line))}", file=sys.stderr)
     return code
 
 

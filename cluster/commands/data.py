@@ -11,9 +11,10 @@ import typer
 
 from trilogue.actors.protocol.errors import Unavailable, UsageError, counted
 from trilogue.cluster.commands.options import Address, Data, Json, flag, named_by, named_path, option, warn_deprecated
-from trilogue.cluster.commands.output import PROBLEMS_SHOWN, console, end_with, print_lines, progress_bars, step_progress
+from trilogue.cluster.commands.output import PROBLEMS_SHOWN, console, end_with, print_lines, progress_bars, steps_with_bar
 from trilogue.cluster.locate import locate
 from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line, size
+from trilogue.cluster.urls import shown_url
 
 if TYPE_CHECKING:
     from trilogue.cluster.admin.rescue import RescueFacts
@@ -24,7 +25,7 @@ app = typer.Typer()
 @app.command(help="Export messages as Parquet files, sorted by session and seq. Later runs add only the new messages.")
 def export(
     to: Annotated[str, option("DIR_OR_URL", "Where to add the files: a directory, s3://… or gs://….", "--to")],
-    session: Annotated[list[str] | None, option("S", "Export only this session (an exact name); repeatable.")] = None,
+    session: Annotated[list[str] | None, option("S", "Export only this session or pattern; repeatable.")] = None,
     partition: Annotated[int | None, option("P", "Export only this partition.")] = None,
     everything: Annotated[bool, flag("Export everything (the default).", "--all")] = False,
     after: Annotated[int, option("SEQ", "In each session, export only the messages after this seq.")] = 0,
@@ -32,14 +33,16 @@ def export(
     data: Data = None,
     json: Json = False,
 ) -> None:
-    from trilogue.cluster.export import exporting
+    from trilogue.cluster.export import exporting, selection
 
     if (session is not None) + (partition is not None) + everything > 1:
         raise UsageError("pass only one of --session, --partition and --all")
-    chosen = exporting.ExportSelection(session or [], partition, after)
-    state = f"the files in {to} are intact: repeat the command to add the rest"
-    with reporting_interruption("exporting", state), step_progress() as progress:
-        report = run(exporting.export(locate(address, data), to, chosen, progress))
+    chosen = selection.ExportSelection(session or [], partition, after)
+    state = f"the files in {shown_url(to)} are intact: repeat the command to add the rest"
+    with reporting_interruption("exporting", state), steps_with_bar() as (progress, on_fraction):
+        report = run(exporting.export(locate(address, data), to, chosen, progress, on_fraction=on_fraction))
+    for warning in report["warnings"]:
+        print_lines(f"warning: {warning}", stderr=True)
     end_with(report, json, _print_exported, report["ok"])
 
 
@@ -47,6 +50,8 @@ def _print_exported(report: dict[str, Any]) -> None:
     in_all = counted(report["messages_in_all"], "message")
     if report["edited"]:
         print_lines(f"{counted(report['edited'], 'message')} of earlier exports: replaced or erased")
+    if report["deleted"]:
+        print_lines(f"{counted(report['deleted'], 'message')} of earlier exports: deleted with their sessions")
     if not report["files"]:
         print_lines(f"nothing new: the export has {in_all}")
         return
@@ -56,9 +61,17 @@ def _print_exported(report: dict[str, Any]) -> None:
     )
 
 
+def _backup_path(text: str) -> Path:
+    if "://" in text:
+        raise typer.BadParameter(
+            f"{shown_url(text)} is a URL, and a backup needs a directory: back up to a disk, then copy that"
+        )
+    return named_path(text)
+
+
 @app.command(help="Back up all data into an empty directory while the system runs. `trilogue up --data COPY` restores it.")
 def backup(
-    to: Annotated[Path, option("DIR", "An empty or new directory for the backup.", "--to", parser=named_path)],
+    to: Annotated[Path, option("DIR", "An empty or new directory for the backup.", "--to", parser=_backup_path)],
     address: Address = None,
     data: Data = None,
     json: Json = False,

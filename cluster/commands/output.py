@@ -84,6 +84,18 @@ def step_progress() -> Iterator[Progress]:
         yield print_if_new
 
 
+@contextmanager
+def steps_with_bar() -> Iterator[tuple[Progress, Callable[[float], None]]]:
+    """Yield a function that displays the current step, and one that sets a terminal's progress bar to a share from 0 to 1."""
+    if not console(stderr=True).is_terminal:
+        with step_progress() as progress:
+            yield progress, lambda _: None
+        return
+    with _RichBars().progress as bars:
+        task = bars.add_task("…", total=1)
+        yield (lambda step: bars.update(task, description=step)), (lambda done: bars.update(task, completed=done))
+
+
 class _RichBars:
     def __init__(self) -> None:
         import rich.progress

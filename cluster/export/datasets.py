@@ -8,6 +8,8 @@
    The listing may include later messages, so the ranges are truncated at the dataset's cursor.
 4. One client does all the planning. During a failover, two clients could reach different writers, and the listing would then
    not match the cursor.
+5. Internal sessions are included only if they are named. A position in the log does not count their messages, so their seq
+   ranges are always looked up in a store's index. Their trimmed messages are skipped, because the system trims them itself.
 
 This module does not import Ray; ``datasource`` does.
 """
@@ -15,30 +17,32 @@ This module does not import Ray; ``datasource`` does.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from itertools import groupby
 from typing import TYPE_CHECKING, Any, Final
 
-import pyarrow as pa
-
 from trilogue.actors.protocol.delivery.pattern_pages import LogPosition
 from trilogue.actors.protocol.errors import HistoryTrimmed, UsageError, VersionMismatch
-from trilogue.actors.protocol.ids import check_session, partition_of
+from trilogue.actors.protocol.ids import HIDDEN, check_session, partition_of
 from trilogue.client import Client
 from trilogue.client.client import parts_of
 from trilogue.client.connection.discovery import DiscoveredSystem, find
 from trilogue.client.extras import install_advice
 from trilogue.client.reading.bulk import SessionBounds
-from trilogue.client.reading.cursors import NOW, START, Cursor, cursor_text, parse_cursor
+from trilogue.client.reading.cursors import NOW, START, Cursor, SavedPosition, cursor_text, parse_cursor
+from trilogue.client.reading.pattern_source import LogSpan
 from trilogue.cluster.config.placement import machine_name, machine_of
-from trilogue.cluster.export.manifest import RANGES, rows_of
+from trilogue.cluster.export.manifest import ranges_table, rows_of
 from trilogue.cluster.export.read_tasks import PLAIN, AnyPart, Part, SpanPart, source_of
 from trilogue.cluster.terminal import run
 
 if TYPE_CHECKING:
     import ray.data
+
+logger = logging.getLogger(__name__)
 
 HEADS_AT_ONCE: Final = 64
 """The maximum number of concurrent requests for a session's first seq."""
@@ -62,7 +66,10 @@ def read_sessions(
     the messages stored since. If some of those were trimmed, expired or deleted, executing the dataset fails unless you pass
     `skip_trimmed`. `cursor` is None while a part of the system is too old to support cursors.
 
-    Raises `UsageError`, `InvalidSession`, `InvalidRange` for a bad cursor, or `Unavailable` if the system is not found.
+    Internal sessions (`~read/…`, `$trilogue/…`) are included only if `sessions` names them.
+
+    Raises `UsageError`, `InvalidSession`, or `Unavailable` if the system is not found. Raises `InvalidRange` for a bad cursor,
+    and for one that a restore has made invalid.
     """
     if isinstance(sessions, str) or isinstance(columns, str):
         raise UsageError("read_sessions takes lists: write read_sessions(sessions=[…], columns=[…])")
@@ -102,27 +109,53 @@ async def plan_after(
     async with Client(address=located, token=found.token, tls=found.tls) as client:
         tables = parts_of(client).tables
         count = await tables.partitions()
-        positions = start.positions_in(tables.cluster, count) if isinstance(start, Cursor) else [LogPosition()] * count
+        saved = [*start.positions_in(tables.cluster, count)] if isinstance(start, Cursor) else [SavedPosition()] * count
         names = _by_partition(sessions, count)
         try:
-            starts = (source_of(client, p).span(positions[p] if isinstance(start, Cursor) else NOW) for p in names)
+            starts = (source_of(client, p).marked_span(saved[p] if isinstance(start, Cursor) else NOW) for p in names)
             spans = dict(zip(names, await asyncio.gather(*starts), strict=True))
         except VersionMismatch:
             if start is not None:
                 raise
             return *await plan(client, found, sessions), None
-        ends = [max(one, LogPosition(spans[p].last)) if p in spans else one for p, one in enumerate(positions)]
-        cursor = cursor_text(tables.cluster, ends)
+        for p, (span, start_mark, last_mark) in spans.items():
+            saved[p] = SavedPosition(max(span.start, LogPosition(span.last)), max(start_mark, last_mark))
+        cursor = cursor_text(tables.cluster, [one.position for one in saved], [one.mark for one in saved])
         if start is None:
             listed, hosts = await plan(client, found, sessions)
-            return await asyncio.gather(*(_cut_back(client, one, ends[one.partition]) for one in listed)), hosts, cursor
-        parts = [
-            SpanPart(located, found.token, p, span, names[p], skips_trimmed, tls=found.tls)
-            for p, span in spans.items()
-            if span.start.frame < span.last
-        ]
+            return (
+                await asyncio.gather(*(_cut_back(client, one, saved[one.partition].position) for one in listed)),
+                hosts,
+                cursor,
+            )
+        parts: list[AnyPart] = []
+        for p, (span, _, _) in spans.items():
+            if span.start.frame < span.last:
+                parts.append(SpanPart(located, found.token, p, span, names[p], skips_trimmed, tls=found.tls))
+                if ranges := await _internal_ranges(client, p, names[p] or (), span):
+                    parts.append(Part(located, found.token, p, ranges_table(ranges), tls=found.tls))
         stores = {part.partition: await tables.stores_of(part.partition).addresses() for part in parts}
         return parts, {p: [*map(machine_of, addresses)] for p, addresses in stores.items()}, cursor
+
+
+async def _internal_heads(client: Client, partition: int, sessions: Iterable[str], frame: int) -> dict[str, int]:
+    """Return the last seq that each internal one of these sessions has in the frames up to `frame` (rule 5)."""
+    tables = parts_of(client).tables
+    if not (names := [name for name in sessions if name.startswith(HIDDEN)]):
+        return {}
+    if await tables.marks_of(partition).find(frame) is None:
+        logger.warning("cursors do not cover internal sessions such as %r until trilogue is upgraded everywhere", names[0])
+        return {}
+    return dict(zip(names, await tables.heads_at(tables.stores_of(partition), names, frame), strict=True))
+
+
+async def _internal_ranges(client: Client, partition: int, sessions: Iterable[str], span: LogSpan) -> list[SessionBounds]:
+    """Return the seq ranges that the internal ones of these sessions have in a span of the log."""
+    before = await _internal_heads(client, partition, sessions, span.start.frame)
+    after = await _internal_heads(client, partition, before, span.last)
+    stored = await _ranges_of(client, [name for name in after if before[name] < after[name]])
+    ranges = (SessionBounds(name, max(first, before[name] + 1), after[name]) for name, first, _ in stored)
+    return [one for one in ranges if one.first_seq <= one.last_seq]
 
 
 def _by_partition(sessions: list[str] | None, partitions: int) -> dict[int, frozenset[str] | None]:
@@ -135,7 +168,9 @@ def _by_partition(sessions: list[str] | None, partitions: int) -> dict[int, froz
 
 async def _cut_back(client: Client, part: Part, end: LogPosition) -> Part:
     """Remove the messages after the position `end` from a read task's seq ranges (rule 3)."""
-    source, later = source_of(client, part.partition), dict[str, int]()
+    source = source_of(client, part.partition)
+    heads = await _internal_heads(client, part.partition, (name for name, _, _ in rows_of(part.ranges)), end.frame)
+    later = {name: head + 1 for name, head in heads.items()}
     async for page in source.stored(await source.span(end)):
         for *_, entry in page.entries:
             later.setdefault(entry.session, entry.first_seq)
@@ -144,11 +179,7 @@ async def _cut_back(client: Client, part: Part, end: LogPosition) -> Part:
     ranges = (
         SessionBounds(name, first, min(last, later.get(name, last + 1) - 1)) for name, first, last in rows_of(part.ranges)
     )
-    return part._replace(ranges=_table_of([one for one in ranges if one.first_seq <= one.last_seq]))
-
-
-def _table_of(ranges: list[SessionBounds]) -> pa.Table:
-    return pa.Table.from_arrays([pa.array(column) for column in zip(*ranges, strict=True)] or [[], [], []], schema=RANGES)
+    return part._replace(ranges=ranges_table([one for one in ranges if one.first_seq <= one.last_seq]))
 
 
 async def plan(client: Client, found: DiscoveredSystem, sessions: list[str] | None) -> tuple[list[Part], dict[int, list[str]]]:
@@ -159,11 +190,11 @@ async def plan(client: Client, found: DiscoveredSystem, sessions: list[str] | No
     async def planned(partition: int) -> tuple[Part, list[str]]:
         stores = tables.stores_of(partition)
         if sessions is None:
-            ranges = [one async for one in tables.sessions(stores)]
+            ranges = [one async for one in tables.sessions(stores) if not one.session.startswith(HIDDEN)]
         else:
             ranges = await _ranges_of(client, [s for s in sessions if partition_of(s, partitions) == partition])
         hosts = [machine_of(one) for one in await stores.addresses()]
-        return Part(",".join(found.addresses), found.token, partition, _table_of(ranges), tls=found.tls), hosts
+        return Part(",".join(found.addresses), found.token, partition, ranges_table(ranges), tls=found.tls), hosts
 
     named = None if sessions is None else {partition_of(session, partitions) for session in sessions}
     plans = await asyncio.gather(*(planned(p) for p in range(partitions) if named is None or p in named))

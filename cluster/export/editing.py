@@ -1,45 +1,88 @@
-"""Applies message edits to the files of earlier exports. Rules:
+"""Applies edits and deletions to the data files of earlier exports. Rules:
 
-1. A file with an edited message is rewritten under the same name, with the same rows. An erased body becomes null, and
-   its headers become empty.
+1. A file is rewritten under the same name. An erased body becomes null, and its headers become empty. The rows of deleted
+   messages are removed, so the file reads like a new export.
 2. Only the edited bodies are fetched from the stores. The rest is copied from the old file, because the stores may have trimmed
    those messages since.
-3. Applying an edit is idempotent.
+3. Rows are found by their own session and seq, so an interrupted change can be applied again.
+4. A missing file is skipped, because users may delete data files after loading them elsewhere.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Mapping
 
 import pyarrow as pa
+import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
-from trilogue.client.reading.tables import HEADERS, SCHEMA, with_headers_column
-from trilogue.cluster.export.manifest import DataFile, rows_of
+from trilogue.actors.protocol.errors import TrilogueError
+from trilogue.client.reading.tables import HEADERS, with_headers_column
+from trilogue.cluster.export.columns import file_rows, parquet_writer
+from trilogue.cluster.export.manifest import DataFile, per_row, rows_of
 from trilogue.cluster.export.target import ExportTarget
+from trilogue.cluster.terminal import one_line
 
 Bodies = dict[str, dict[int, bytes | None]]
 """Maps each session name to {seq: current body, or None if erased}."""
 
 
-def edit_file(target: ExportTarget, file: DataFile, ranges: pa.Table, bodies: Bodies, writer_of: Callable[[Any], Any]) -> int:
-    """Rewrite the file with the edited `bodies`, and return the number of its messages that were replaced."""
-    by_row, at = dict[int, bytes | None](), 0
-    for session, first, last in rows_of(ranges):
-        by_row |= {at + seq - first: body for seq, body in bodies.get(session, {}).items() if first <= seq <= last}
-        at += last - first + 1
-    if not by_row:
-        return 0
-    with target.open_input(file.path) as old, target.writing(file.path) as new, writer_of(new) as writer:
-        parquet, at = pq.ParquetFile(old), 0
-        for part in map(parquet.read_row_group, range(parquet.num_row_groups)):
-            column, headers = part["body"], with_headers_column(part)["headers"]
-            if any(at <= row < at + part.num_rows for row in by_row):
-                column = pa.array([by_row.get(row, body) for row, body in enumerate(column.to_pylist(), at)], pa.binary())
-                erased = {row - at for row, body in by_row.items() if body is None}
-                headers = pa.array([[] if row in erased else one for row, one in enumerate(headers.to_pylist())], HEADERS)
-            unchanged = part.columns[: SCHEMA.get_field_index("body")]
-            writer.write_table(pa.table([*unchanged, column, headers], schema=SCHEMA), row_group_size=part.num_rows)
-            at += part.num_rows
-    return len(by_row)
+def edit_file(target: ExportTarget, file: DataFile, ranges: pa.Table, bodies: Bodies, check: Callable[[], None]) -> int:
+    """Rewrite the file with the edited `bodies`, and return the number of its messages that were replaced.
+
+    `check` is called just before the file is replaced, and may raise.
+    """
+
+    def edited(rows: pa.Table) -> pa.Table:
+        places = enumerate(rows_of(rows.select(["session", "seq"])))
+        by_row = {row: bodies[session][seq] for row, (session, seq) in places if seq in bodies.get(session, ())}
+        if not by_row:
+            return rows
+        new = [by_row.get(row, body) for row, body in enumerate(rows["body"].to_pylist())]
+        headers = [one if body is not None else () for body, one in zip(new, rows["headers"].to_pylist(), strict=True)]
+        rows = rows.drop_columns(["body", "headers"]).append_column("body", pa.array(new, pa.binary()))
+        return rows.append_column("headers", pa.array(headers, HEADERS))
+
+    count = sum(first <= seq <= last for session, first, last in rows_of(ranges) for seq in bodies.get(session, ()))
+    if count:
+        _rewrite(target, file, edited, check)
+    return count
+
+
+def delete_rows(target: ExportTarget, file: DataFile, deleted: Mapping[str, int], check: Callable[[], None]) -> int:
+    """Rewrite the file without each session's messages up to the seq in `deleted`. Return the size of the remaining bodies."""
+    body_bytes = 0
+
+    def remaining(rows: pa.Table) -> pa.Table:
+        nonlocal body_bytes
+        rows = rows.filter(pc.greater(rows["seq"], per_row(rows, deleted)))
+        body_bytes += pc.sum(pc.binary_length(rows["body"])).as_py() or 0
+        return rows
+
+    _rewrite(target, file, remaining, check)
+    return body_bytes
+
+
+def _rewrite(target: ExportTarget, file: DataFile, change: Callable[[pa.Table], pa.Table], check: Callable[[], None]) -> None:
+    try:
+        old = target.open_input(file.path)
+    except FileNotFoundError:
+        return
+    try:
+        with old, target.writing(file.path, lambda _: check()) as new, parquet_writer(new) as writer:
+            parquet = pq.ParquetFile(old)
+            for number in range(parquet.num_row_groups):
+                rows = file_rows(change(with_headers_column(parquet.read_row_group(number))))
+                if rows.num_rows:
+                    writer.write_table(_without_unused_names(rows), row_group_size=rows.num_rows)
+    except (pa.ArrowException, KeyError) as error:
+        text = f"{file.path} in {target.name} has messages that were edited or deleted since, but cannot be read"
+        raise TrilogueError(f"{text} ({one_line(error)}): remove that file, or export into another directory") from None
+
+
+def _without_unused_names(rows: pa.Table) -> pa.Table:
+    """Rebuild the dictionaries, because Parquet would store the names of removed rows too."""
+    for at, field in enumerate(rows.schema):
+        if pa.types.is_dictionary(field.type):
+            rows = rows.set_column(at, field, rows[at].cast(pa.string()).dictionary_encode())
+    return rows

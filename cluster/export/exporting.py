@@ -12,8 +12,10 @@
 4. Rows are sorted by session, then by seq. Each row group has min/max statistics for session, seq, n, sender and the times, and
    a page index, so that readers can skip rows.
 5. Memory use is limited to the pages of messages being received, two row groups, and one partition's seq ranges.
-6. Before new messages are exported, edited messages are updated in the existing files (``editing``).
+6. Before new messages are exported, deletions and edits are applied to the existing files (``editing``).
 7. An export of an earlier format is migrated before it is resumed (``formats``).
+8. If the system was set back to before the export, nothing is changed (``history_checks``). Each change of the manifest saves a
+   new mark, after checking the mark from before the read. So a restore during an export is noticed too.
 """
 
 from __future__ import annotations
@@ -22,24 +24,26 @@ import asyncio
 import contextlib
 import secrets
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from dataclasses import replace
-from typing import Any, Final, NamedTuple
+from itertools import count
+from typing import Any, Final
 
 import pyarrow as pa
-import pyarrow.parquet as pq
 
 from trilogue.actors.protocol.delivery.fan_out import MESSAGE_COST_BYTES
 from trilogue.actors.protocol.errors import InvalidRange, TrilogueError, UsageError, WrongCluster, counted
-from trilogue.actors.protocol.format.records import Run
-from trilogue.actors.protocol.ids import check_session, partition_of
+from trilogue.actors.protocol.format.marks import NO_MARK, Mark
+from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Edit
 from trilogue.client.client import parts_of
-from trilogue.client.reading.bulk import PartitionStores, SeqRange
-from trilogue.client.reading.tables import SCHEMA, Columns, RowChunk, Tables
-from trilogue.cluster.export.editing import Bodies, edit_file
-from trilogue.cluster.export.formats import migrate, read_manifest, read_ranges_bytes
+from trilogue.client.reading.bulk import SeqRange, each
+from trilogue.client.reading.tables import Tables
+from trilogue.cluster.export.editing import Bodies, delete_rows, edit_file
+from trilogue.cluster.export.file_writer import FileWriter
+from trilogue.cluster.export.formats import migrate, read_manifest, read_ranges, write_ranges
+from trilogue.cluster.export.history_checks import SET_BACK, HistoryChecks
 from trilogue.cluster.export.manifest import (
     MANIFEST,
     RANGES,
@@ -47,10 +51,13 @@ from trilogue.cluster.export.manifest import (
     DataFile,
     Exported,
     Manifest,
-    Ranges,
+    deleted_among,
     is_ours,
     messages_in,
+    rows_of,
+    without_deleted,
 )
+from trilogue.cluster.export.selection import ExportSelection, Selector
 from trilogue.cluster.export.target import ExportTarget
 from trilogue.cluster.locate import LocatedSystem, client_of
 from trilogue.cluster.terminal import Progress
@@ -59,18 +66,18 @@ TAKEOVER_WAIT_S: Final = 2.0
 """If the destination has no locks, an export waits this long so that the previous export can finish writing the manifest."""
 
 
-class ExportSelection(NamedTuple):
-    """What to export: the listed sessions, one partition, or everything. Seqs up to `after` are left out."""
-
-    sessions: list[str]
-    partition: int | None
-    after: int
-
-
 async def export(
-    system: LocatedSystem, where: str, chosen: ExportSelection, progress: Progress, limits: Limits = DEFAULT_LIMITS
+    system: LocatedSystem,
+    where: str,
+    chosen: ExportSelection,
+    progress: Progress,
+    limits: Limits = DEFAULT_LIMITS,
+    on_fraction: Callable[[float], None] = lambda _: None,
 ) -> dict[str, Any]:
-    """Run an export and return the `--json` report. Raises `UsageError`, `Unavailable`, `WrongCluster`, `OSError`."""
+    """Run an export and return the `--json` report. `on_fraction` gets the share of the work that is done, from 0 to 1.
+
+    Raises `UsageError`, `Unavailable`, `OSError`, or `WrongCluster` for another system's export and after a restore.
+    """
     for session in chosen.sessions:
         check_session(session)
     if chosen.after < 0:
@@ -78,35 +85,40 @@ async def export(
     started = time.monotonic()
     target = ExportTarget.open(where)
     async with client_of(system) as client:
-        tables = parts_of(client).tables
+        parts = parts_of(client)
+        tables = parts.tables
         partitions = await tables.partitions()
         if chosen.partition is not None and not 0 <= chosen.partition < partitions:
             raise UsageError(f"there is no partition {chosen.partition}: the partitions are 0 to {partitions - 1}")
         await asyncio.to_thread(_check, target, tables.cluster, partitions)
+        selector = Selector(parts, tables, chosen, partitions)
+        await selector.resolve()
+        checks = HistoryChecks(parts, tables, target)
         with target.lock() as is_alone:
-            await asyncio.to_thread(migrate, target, _parquet, progress)
+            manifest, _ = await asyncio.to_thread(_check, target, tables.cluster, partitions)
+            marks = {}
+            for partition in selector.partitions:
+                if (mark := await checks.current_mark(manifest, partition)) is None:
+                    raise _set_back(target, partition)
+                marks[partition] = mark
+            await asyncio.to_thread(migrate, target, progress)
             manifest = await asyncio.to_thread(begin, target, tables.cluster, partitions, is_alone=is_alone)
-            work = _ExportRun(target, manifest, tables, chosen, progress, limits)
+            work = _ExportRun(target, manifest, chosen.after, progress)
             if not is_alone:
                 await work.remove_leftovers()
-            wanted = range(partitions) if chosen.partition is None else [chosen.partition]
-            if chosen.sessions:
-                wanted = sorted({partition_of(session, partitions) for session in chosen.sessions})
-            for partition in wanted:
-                await work.partition(partition)
-    return {
-        "ok": True,
-        "to": where,
-        "cluster": work.manifest.cluster,
-        "messages": work.messages,
-        "sessions": work.sessions,
-        "files": work.files,
-        "body_bytes": work.body_bytes,
-        "files_in_all": len(work.manifest.files),
-        "messages_in_all": sum(file.rows for file in work.manifest.files),
-        "edited": work.edited,
-        "seconds": round(time.monotonic() - started, 3),
-    }
+            for done, (partition, mark) in enumerate(marks.items()):
+                progress(f"partition {partition}")
+                one = _PartitionExport(work, tables, checks, partition, mark, limits)
+                async with contextlib.aclosing(one.run(selector)) as fractions:
+                    async for fraction in fractions:
+                        on_fraction((done + fraction) / len(marks))
+    return work.report() | {"warnings": selector.warnings, "seconds": round(time.monotonic() - started, 3)}
+
+
+def _set_back(target: ExportTarget, partition: int) -> WrongCluster:
+    return WrongCluster(
+        f"{target.name} cannot be continued: in partition {partition}, {SET_BACK}; keep it, and export into another directory"
+    )
 
 
 def _check(target: ExportTarget, cluster: str, partitions: int) -> tuple[Manifest, set[str]]:
@@ -143,143 +155,75 @@ class _Superseded(TrilogueError):
 
 
 class _ExportRun:
-    """One execution of `trilogue export`, with counters for what it has written."""
+    """One execution of `trilogue export`: the owner of the manifest, with counters for what it has written."""
 
-    def __init__(
-        self,
-        target: ExportTarget,
-        manifest: Manifest,
-        tables: Tables,
-        chosen: ExportSelection,
-        progress: Progress,
-        limits: Limits,
-    ) -> None:
-        self._target = target
-        self._tables = tables
-        self._chosen = chosen
-        self._progress = progress
-        self._limits = limits
+    def __init__(self, target: ExportTarget, manifest: Manifest, after: int, progress: Progress) -> None:
+        self.target = target
         self.manifest = manifest
+        self._after = after
+        self._progress = progress
         self.messages = 0
         self.sessions = 0
         self.files = 0
         self.body_bytes = 0
         self.edited = 0
+        self.deleted = 0
+
+    def report(self) -> dict[str, Any]:
+        """Return the counters for the `--json` report."""
+        return {
+            "ok": True,
+            "to": self.target.name,
+            "cluster": self.manifest.cluster,
+            "messages": self.messages,
+            "sessions": self.sessions,
+            "files": self.files,
+            "body_bytes": self.body_bytes,
+            "files_in_all": len(self.manifest.files),
+            "messages_in_all": sum(file.rows for file in self.manifest.files),
+            "edited": self.edited,
+            "deleted": self.deleted,
+        }
 
     async def remove_leftovers(self) -> None:
         """Remove the files left by interrupted exports, so that no row appears twice. For destinations without locks."""
-        leftovers = set(filter(is_ours, await asyncio.to_thread(self._target.files))) - self.manifest.names
+        leftovers = set(filter(is_ours, await asyncio.to_thread(self.target.files))) - self.manifest.names
         if leftovers:
             await asyncio.sleep(TAKEOVER_WAIT_S)
         for path in sorted(leftovers):
-            await asyncio.to_thread(self._check_ownership)
-            await asyncio.to_thread(self._target.remove, path)
+            await asyncio.to_thread(self.check_ownership)
+            await asyncio.to_thread(self.target.remove, path)
 
-    async def partition(self, partition: int) -> None:
-        """Export the new messages of a partition."""
-        self._progress(f"partition {partition}")
-        exported = await asyncio.to_thread(self._exported, partition)
-        stores = self._tables.stores_of(partition)
-        upto = await stores.committed()
-        await self._edit(stores, partition, upto)
-        spans = self._listed(partition, exported) if self._chosen.sessions else self._all(stores, exported)
-        file, number = self._file(partition, 0), 0
-        try:
-            async for runs in self._tables.runs(stores, spans, passes_over_gone=True):
-                file.take(runs)
-                if file.has_full_row_group:
-                    await file.write_part()
-                    if file.is_full:
-                        await self._publish(replace(await file.close(), upto=upto))
-                        number += 1
-                        file = self._file(partition, number)
-            if file.rows:
-                await self._publish(replace(await file.close(), upto=upto))
-        except BaseException as error:
-            await file.discard(error)
-            raise
-
-    async def _edit(self, stores: PartitionStores, partition: int, upto: int) -> None:
-        if not (files := self.manifest.of_partition(partition)):
-            return
-        bodies: Bodies = {}
-
-        def edit_files() -> None:
-            for file in files:
-                self.edited += edit_file(self._target, file, read_ranges(self._target, file), bodies, _parquet)
-
-        async def edits() -> AsyncIterator[Edit]:
-            above = min(file.upto for file in files) if self._tables.may_read_all else None
-            chosen = {name for name in self._chosen.sessions if partition_of(name, self.manifest.partitions) == partition}
-            for session in chosen if above is None else [""]:
-                async for edit in self._tables.all_edits(stores, (session, 0), above):
-                    yield edit
-
-        size = 0
-        async for edit in edits():
-            if size > self._limits.part_bytes:
-                await asyncio.to_thread(edit_files)
-                bodies, size = {}, 0
-            bodies.setdefault(edit.session, {})[edit.seq] = edit.body
-            size += len(edit.body or b"") + MESSAGE_COST_BYTES
-        if bodies:
-            await asyncio.to_thread(edit_files)
-        if bodies and self._tables.may_read_all:
-            await asyncio.to_thread(self._write_manifest, self.manifest.edited(partition, upto))
-
-    def _check_ownership(self) -> None:
-        found = read_manifest(self._target)
+    def check_ownership(self) -> None:
+        """Raise if another export has taken over the manifest."""
+        found = read_manifest(self.target)
         if found is None or (found.run_id, len(found.files)) != (self.manifest.run_id, len(self.manifest.files)):
-            raise _Superseded(self._target)
+            raise _Superseded(self.target)
 
-    def _write_manifest(self, manifest: Manifest) -> None:
-        self._check_ownership()
+    def write_manifest(self, manifest: Manifest) -> None:
+        """Replace the manifest, unless another export has taken it over."""
+        self.check_ownership()
         self.manifest = manifest
-        self._target.write(MANIFEST, manifest.as_json())
+        self.target.write(MANIFEST, manifest.as_json())
 
-    def _add_to_manifest(self, file: DataFile) -> None:
-        before, paths = self.manifest, (file.path, file.ranges)
+    def list_files(self, manifest: Manifest, *paths: str) -> None:
+        """Write a manifest that lists the new files at `paths` (rule 2)."""
+        before = self.manifest
         try:
-            self._write_manifest(before.with_file(file, self._chosen.after))
-            if not all(map(self._target.has_file, paths)):  # Another export removed the files while this process was paused.
-                self._write_manifest(before)
-                raise _Superseded(self._target)
+            self.write_manifest(manifest)
+            if not all(map(self.target.has_file, paths)):  # Another export removed the files while this process was paused.
+                self.write_manifest(before)
+                raise _Superseded(self.target)
         except _Superseded:
-            found = read_manifest(self._target)
+            found = read_manifest(self.target)
             for path in set(paths) - (found.names if found is not None else set()):
-                self._target.remove(path)
+                self.target.remove(path)
             raise
 
-    def _file(self, partition: int, number: int) -> _FileWriter:
-        return _FileWriter(self._target, partition, *self.manifest.paths(partition, number), self._limits)
-
-    def _exported(self, partition: int) -> Exported:
-        try:
-            return Exported(read_ranges(self._target, file) for file in self.manifest.of_partition(partition))
-        except (FileNotFoundError, pa.ArrowInvalid) as error:
-            raise TrilogueError(
-                f"{self._target.name} has lost its metadata for partition {partition}: {error}; export into another directory"
-            ) from None
-
-    async def _all(self, stores: PartitionStores, exported: Exported) -> AsyncIterator[SeqRange]:
-        async for session, first_seq, last_seq in self._tables.sessions(stores):
-            after = max(exported.last_seq(session), self._chosen.after, first_seq - 1)
-            if after < last_seq:
-                self.sessions += 1
-                yield SeqRange(session, after, last_seq)
-
-    async def _listed(self, partition: int, exported: Exported) -> AsyncIterator[SeqRange]:
-        partitions = self.manifest.partitions
-        names = sorted({name for name in self._chosen.sessions if partition_of(name, partitions) == partition})
-        heads = await self._tables.heads(names)
-        for session in names:
-            after = max(exported.last_seq(session), self._chosen.after)
-            if after < heads[session]:
-                self.sessions += 1
-                yield SeqRange(session, after, heads[session])
-
-    async def _publish(self, file: DataFile) -> None:
-        await asyncio.to_thread(self._add_to_manifest, file)
+    async def publish(self, file: DataFile, mark: Mark) -> None:
+        """Add a new data file to the export."""
+        manifest = self.manifest.with_file(file, self._after).marked(file.partition, mark)
+        await asyncio.to_thread(self.list_files, manifest, file.path, file.ranges)
         self.messages += file.rows
         self.files += 1
         self.body_bytes += file.body_bytes
@@ -288,147 +232,148 @@ class _ExportRun:
         )
 
 
-class _FileWriter:
-    """Writes one data file and the sidecar file with its seq ranges; both appear at `close`. Messages are buffered until they
-    fill a row group, which is written while the next row group is being filled."""
+class _PartitionExport:
+    """Brings the files of one partition up to date. `mark` was taken before, when the export was checked against the log."""
 
-    def __init__(self, target: ExportTarget, partition: int, path: str, ranges_path: str, limits: Limits) -> None:
-        self._target = target
+    def __init__(
+        self, work: _ExportRun, tables: Tables, checks: HistoryChecks, partition: int, mark: Mark, limits: Limits
+    ) -> None:
+        self._work = work
+        self._target = work.target
+        self._tables = tables
+        self._checks = checks
         self._partition = partition
-        self._path = path
-        self._ranges_path = ranges_path
+        self._mark = mark
         self._limits = limits
-        self._stack = contextlib.ExitStack()
-        self._parquet: Any = None
-        self._ranges = Ranges()
-        self._first_session = self._last_session = ""
-        self._columns = Columns()
-        self._part: list[RowChunk] = []
-        self._part_rows = self._part_bytes = 0
-        self._writing: asyncio.Task[None] | None = None
-        self.rows = self.body_bytes = 0
+        self._stores = tables.stores_of(partition)
+        self._numbers = count()  # for the names of new files
 
-    def take(self, runs: list[Run]) -> None:
-        self._first_session = self._first_session or runs[0].session
-        self._last_session = runs[-1].session
-        self._ranges.take(runs)
-        for run in runs:
-            self._columns.take(run)
-        rows, cut = self._columns.count, self._columns.cut()
-        self._part.append(cut)
-        self._part_rows += rows
-        self._part_bytes += cut.body.nbytes + cut.headers.values.nbytes
-        self.rows += rows
-        self.body_bytes += cut.body.nbytes
+    async def run(self, selector: Selector) -> AsyncGenerator[float, None]:
+        """Apply deletions and edits, and add the new messages. Yield the share of the new messages that has been read."""
+        upto = self._mark.frame or await self._stores.committed()
+        if self._files:
+            self._forget_unmarked_frames()
+            await self._delete()
+            await self._edit(upto)
+        new = await selector.new_ranges(self._partition, Exported([await asyncio.to_thread(self._all_ranges)]))
+        self._work.sessions += new.num_rows
+        spans = each(SeqRange(session, first_seq - 1, last_seq) for session, first_seq, last_seq in rows_of(new))
+        total = messages_in(new)
+        written = 0
+        file = self._new_file()
+        try:
+            async for runs in self._tables.runs(self._stores, spans, passes_over_gone=True):
+                file.take(runs)
+                yield (written + file.rows) / total
+                if file.has_full_row_group:
+                    await file.write_part()
+                    if file.is_full:
+                        await self._publish(file, upto)
+                        written += file.rows
+                        file = self._new_file()
+            if file.rows:
+                await self._publish(file, upto)
+        except BaseException as error:
+            await file.discard(error)
+            raise
+        if self._files and self._work.manifest.mark_of(self._partition) == NO_MARK != self._mark:
+            await self._save_mark()  # The next export then need not compare messages.
+        yield 1.0
 
     @property
-    def has_full_row_group(self) -> bool:
-        return self._part_rows >= self._limits.part_rows_max or self._part_bytes >= self._limits.part_bytes
+    def _files(self) -> list[DataFile]:
+        return self._work.manifest.of_partition(self._partition)
 
-    @property
-    def is_full(self) -> bool:
-        return (
-            self.rows >= self._limits.export_file_rows_max
-            or self.body_bytes >= self._limits.export_file_bytes
-            or self._ranges.count >= self._limits.export_file_ranges_max
-        )
+    def _new_file(self) -> FileWriter:
+        paths = self._work.manifest.paths(self._partition, next(self._numbers))
+        return FileWriter(self._target, self._partition, *paths, self._limits)
 
-    async def write_part(self) -> None:
-        """Wait for the previous row group to be written, then start writing the current one."""
-        await self._written()
-        columns = self._columns
-        part = self._part
-        rows = self._part_rows
-        self._columns = Columns()
-        self._part = []
-        self._part_rows = 0
-        self._part_bytes = 0
+    def _ranges(self, file: DataFile) -> pa.Table:
+        try:
+            return read_ranges(self._target, file)
+        except (FileNotFoundError, pa.ArrowInvalid) as error:
+            text = f"{self._target.name} has lost its metadata for partition {self._partition}"
+            raise TrilogueError(f"{text}: {error}; export into another directory") from None
 
-        def write() -> None:
-            if self._parquet is None:
-                self._parquet = _parquet(self._stack.enter_context(self._target.writing(self._path)))
-            self._parquet.write_table(pa.Table.from_batches([columns.batch(one) for one in part], SCHEMA), row_group_size=rows)
+    def _all_ranges(self) -> pa.Table:
+        return pa.concat_tables([RANGES.empty_table(), *map(self._ranges, self._files)])
 
-        self._writing = asyncio.create_task(asyncio.to_thread(write))
+    async def _next_mark(self) -> Mark:
+        """Return a mark that vouches for everything that was read so far (rule 8)."""
+        try:
+            self._mark = await self._tables.marks_of(self._partition).at(None, self._mark)
+        except InvalidRange:
+            raise _set_back(self._target, self._partition) from None
+        return self._mark
 
-    async def _written(self) -> None:
-        writing, self._writing = self._writing, None
-        if writing is not None:
-            await writing
+    async def _save_mark(self) -> None:
+        manifest = self._work.manifest.marked(self._partition, await self._next_mark())
+        await asyncio.to_thread(self._work.write_manifest, manifest)
 
-    async def close(self) -> DataFile:
-        """Write the remaining rows, finish the data file and then its sidecar file, and return the manifest entry."""
-        if self._part:
-            await self.write_part()
-        await self._written()
-        return await asyncio.to_thread(self._close)
+    async def _publish(self, file: FileWriter, upto: int) -> None:
+        mark = await self._next_mark()
+        await self._work.publish(replace(await file.close(), upto=upto), mark)
 
-    def _close(self) -> DataFile:
-        self._parquet.close()
-        self._stack.close()
-        table = self._ranges.table
-        buffer = pa.BufferOutputStream()
-        options = pa.ipc.IpcWriteOptions(compression="zstd")
-        with pa.ipc.new_file(buffer, table.schema, options=options) as file:
-            file.write_table(table, max_chunksize=64 * 1024)
-        self._target.write(self._ranges_path, buffer.getvalue().to_pybytes())
-        return DataFile(
-            self._path,
-            self._ranges_path,
-            self._partition,
-            self.rows,
-            self.body_bytes,
-            self._ranges.sessions,
-            self._first_session,
-            self._last_session,
-        )
+    def _forget_unmarked_frames(self) -> None:
+        """Without a mark, a file's `upto` may be a frame that a restore has taken back. So all edits are fetched again."""
+        manifest = self._work.manifest
+        if manifest.mark_of(self._partition) == NO_MARK != self._mark:
+            self._work.manifest = manifest.edited(self._partition, 0)
 
-    async def discard(self, error: BaseException) -> None:
-        with contextlib.suppress(Exception):
-            await self._written()
-        with contextlib.suppress(Exception):
-            if self._parquet is not None:
-                self._parquet.close()
-        with contextlib.suppress(type(error)):
-            self._stack.__exit__(type(error), error, error.__traceback__)
+    async def _delete(self) -> None:
+        exported = await asyncio.to_thread(self._all_ranges)
+        deleted = await self._checks.deleted(self._partition, exported, has_marks=self._mark != NO_MARK)
+        if deleted := deleted_among(exported, deleted):
+            await self._save_mark()
+            for file in self._files:
+                await asyncio.to_thread(self._delete_in, file, deleted)
 
+    def _delete_in(self, file: DataFile, deleted: dict[str, int]) -> None:
+        """Remove deleted messages from a data file, and then from its seq ranges, by which the next export would find them."""
+        work = self._work
+        ranges = self._ranges(file)
+        if not (deleted := deleted_among(ranges, deleted)):
+            return
+        body_bytes = delete_rows(self._target, file, deleted, work.check_ownership)
+        left = without_deleted(ranges, deleted)
+        _, path = work.manifest.paths(self._partition, next(self._numbers))
+        write_ranges(self._target, path, left)
+        work.list_files(work.manifest.with_changed(file.reduced_to(left, path, body_bytes)), path)
+        self._target.remove(file.ranges)
+        work.deleted += file.rows - messages_in(left)
 
-_NAMES: Final = ["session", "sender", "sender_id"]
-_NUMBERS: Final = ["seq", "n", "sent_at", "stored_at"]
+    async def _edit(self, upto: int) -> None:
+        work = self._work
+        bodies: Bodies = {}
 
+        def edit_files() -> None:
+            for file in self._files:
+                work.edited += edit_file(self._target, file, self._ranges(file), bodies, work.check_ownership)
 
-def _parquet(stream: Any) -> Any:
-    """Return a Parquet writer that compresses with zstd, which every reader supports.
+        async def apply() -> None:
+            await self._save_mark()
+            await asyncio.to_thread(edit_files)
 
-    At level 1, zstd makes chat text a third smaller than snappy does. Compression takes at most half of the write time. Names
-    are dictionary-encoded; numbers and times are delta-encoded.
-    """
-    return pq.ParquetWriter(
-        stream,
-        SCHEMA,
-        compression="zstd",
-        compression_level=1,
-        use_dictionary=_NAMES,
-        column_encoding=dict.fromkeys(_NUMBERS, "DELTA_BINARY_PACKED"),
-        write_statistics=[*_NAMES, *_NUMBERS],
-        write_page_index=True,
-        sorting_columns=[pq.SortingColumn(SCHEMA.get_field_index(name)) for name in ("session", "seq")],
-    )
+        size = 0
+        async for edit in self._edits():
+            if size > self._limits.part_bytes:
+                await apply()
+                bodies = {}
+                size = 0
+            bodies.setdefault(edit.session, {})[edit.seq] = edit.body
+            size += len(edit.body or b"") + MESSAGE_COST_BYTES
+        if bodies:
+            await apply()
+        if self._tables.may_read_all and bodies:
+            await asyncio.to_thread(work.write_manifest, work.manifest.edited(self._partition, upto))
 
-
-def read_ranges(target: ExportTarget, file: DataFile) -> pa.Table:
-    """Read the seq ranges that a data file covers. Raises `FileNotFoundError`, or `pyarrow.ArrowInvalid` if they are
-    damaged."""
-    data = read_ranges_bytes(target, file)
-    if data is None:
-        raise FileNotFoundError(f"{file.ranges}, which lists its seq ranges, is gone")
-    try:
-        ranges = pa.ipc.open_file(data).read_all()
-        ranges.validate(full=True)
-    except pa.lib.ArrowException as error:
-        raise pa.ArrowInvalid(str(error)) from None
-    if not ranges.schema.equals(RANGES) or any(column.null_count for column in ranges.columns):
-        raise pa.ArrowInvalid("it has no valid table of seq ranges")
-    if (messages := messages_in(ranges)) != file.rows:
-        raise pa.ArrowInvalid(f"its seq ranges cover {counted(messages, 'message')}, but the manifest lists {file.rows}")
-    return ranges
+    async def _edits(self) -> AsyncIterator[Edit]:
+        """Yield the edits that the files may lack."""
+        if self._tables.may_read_all:
+            async for edit in self._tables.all_edits(self._stores, ("", 0), min(file.upto for file in self._files)):
+                yield edit
+            return
+        for sessions in self._checks.readable_sessions(await asyncio.to_thread(self._all_ranges)):
+            for session in sessions:
+                async for edit in self._tables.all_edits(self._stores, (session, 0)):
+                    yield edit

@@ -6,20 +6,21 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
 from dataclasses import asdict
 from typing import Any, Final, NamedTuple
 
 import pyarrow as pa
 
-from trilogue.actors.protocol.errors import UsageError
-from trilogue.client.reading.tables import SCHEMA
-from trilogue.cluster.export.manifest import FORMAT, MANIFEST, DataFile, Manifest, is_ours
+from trilogue.actors.protocol.errors import UsageError, counted
+from trilogue.cluster.export.columns import FILE_SCHEMA, file_rows, parquet_writer
+from trilogue.cluster.export.manifest import FORMAT, MANIFEST, RANGES, DataFile, Manifest, is_ours, messages_in
 from trilogue.cluster.export.target import ExportTarget
 from trilogue.cluster.terminal import Progress
 
 EARLIER_FOLDER: Final = "_trilogue"
 """Only exports of an earlier format have this folder."""
+DAMAGED: Final = (OSError, pa.lib.ArrowException, UnicodeDecodeError)
+"""The errors that reading a damaged file may raise."""
 
 
 class _StoredManifest(NamedTuple):
@@ -33,7 +34,33 @@ def read_manifest(target: ExportTarget) -> Manifest | None:
     return stored.manifest if stored is not None else None
 
 
-def read_ranges_bytes(target: ExportTarget, file: DataFile) -> bytes | None:
+def read_ranges(target: ExportTarget, file: DataFile) -> pa.Table:
+    """Read the seq ranges that a data file covers. Raises `FileNotFoundError`, or `pyarrow.ArrowInvalid` if they are
+    damaged."""
+    data = _ranges_bytes(target, file)
+    if data is None:
+        raise FileNotFoundError(f"{file.ranges}, which lists its seq ranges, is gone")
+    try:
+        ranges = pa.ipc.open_file(data).read_all()
+        ranges.validate(full=True)
+    except pa.lib.ArrowException as error:
+        raise pa.ArrowInvalid(str(error)) from None
+    if not ranges.schema.equals(RANGES) or any(column.null_count for column in ranges.columns):
+        raise pa.ArrowInvalid("it has no valid table of seq ranges")
+    if (messages := messages_in(ranges)) != file.rows:
+        raise pa.ArrowInvalid(f"its seq ranges cover {counted(messages, 'message')}, but the manifest lists {file.rows}")
+    return ranges
+
+
+def write_ranges(target: ExportTarget, path: str, ranges: pa.Table) -> None:
+    """Write the sidecar file with a data file's seq ranges."""
+    buffer = pa.BufferOutputStream()
+    with pa.ipc.new_file(buffer, ranges.schema, options=pa.ipc.IpcWriteOptions(compression="zstd")) as file:
+        file.write_table(ranges, max_chunksize=64 * 1024)
+    target.write(path, buffer.getvalue().to_pybytes())
+
+
+def _ranges_bytes(target: ExportTarget, file: DataFile) -> bytes | None:
     """Return the seq ranges that a data file covers, as the bytes of an Arrow file, or None if they are missing."""
     if not file.ranges.startswith(f"{EARLIER_FOLDER}/"):
         return target.read(file.ranges)
@@ -42,7 +69,7 @@ def read_ranges_bytes(target: ExportTarget, file: DataFile) -> bytes | None:
     return earlier.read_file(target, file.ranges)
 
 
-def migrate(target: ExportTarget, parquet_writer: Callable[[Any], Any], progress: Progress) -> None:
+def migrate(target: ExportTarget, progress: Progress) -> None:
     """Migrate the export to the current format, if it has an earlier one. The caller holds `ExportTarget.lock`."""
 
     def fields_and_format() -> tuple[dict[str, Any], int] | None:
@@ -52,7 +79,9 @@ def migrate(target: ExportTarget, parquet_writer: Callable[[Any], Any], progress
     if target.has_folder(EARLIER_FOLDER) or ((stored := _stored_manifest(target)) is not None and stored.format != FORMAT):
         from trilogue.actors.migrations import export as earlier
 
-        earlier.migrate(earlier.Migration(target, MANIFEST, FORMAT, SCHEMA, parquet_writer, progress), fields_and_format)
+        earlier.migrate(
+            earlier.Migration(target, MANIFEST, FORMAT, FILE_SCHEMA, file_rows, parquet_writer, progress), fields_and_format
+        )
 
 
 def _stored_manifest(target: ExportTarget) -> _StoredManifest | None:

@@ -4,7 +4,8 @@
    interrupted export.
 2. Each data file `part-….parquet` has a sidecar `_part-….parquet` with its ranges: (session, first_seq, last_seq) in row order,
    as an Arrow file. This keeps the manifest small for any number of sessions.
-3. Rows are only added. A later export resumes each session after its last exported seq.
+3. A later export resumes each session after its last exported seq. Rows are removed only if their session was deleted. The
+   data file then gets a sidecar with a new name, which also records the deletions (`deletions_in`).
 4. Some programs, such as Polars, read every file in a directory as data, regardless of its name. The manifest and the ranges
    are therefore stored as *notes*. A note is a Parquet file with the message columns and no rows. Its content is in the Parquet
    metadata (``target``).
@@ -15,8 +16,8 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterable, Iterator
-from dataclasses import asdict, dataclass, replace
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass, field, replace
 from itertools import groupby
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
@@ -26,9 +27,10 @@ import pyarrow.compute as pc
 from pydantic import TypeAdapter, ValidationError
 
 from trilogue.actors.protocol.errors import NewerFormat, UsageError
+from trilogue.actors.protocol.format.marks import Mark
 from trilogue.actors.protocol.format.records import Run
 
-FORMAT: Final = 2
+FORMAT: Final = 3
 MANIFEST: Final = "partition=00000/_trilogue.parquet"
 UNFINISHED: Final = "_writing-"
 """The name prefix of a file that is still being written."""
@@ -36,6 +38,7 @@ _NAMES: Final = re.compile(
     rf"partition=[0-9]{{5,}}/({UNFINISHED}[^/]*|_?part-[0-9]{{6,}}-([0-9a-f]{{8}}-)?[0-9]{{5,}}\.parquet)", re.ASCII
 )
 RANGES: Final = pa.schema([("session", pa.string()), ("first_seq", pa.int64()), ("last_seq", pa.int64())])
+_DELETED: Final = b"deleted"
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +56,19 @@ class DataFile:
     upto: int = 0
     """The file includes all edits up to this frame number."""
 
+    def reduced_to(self, ranges: pa.Table, ranges_path: str, body_bytes: int) -> DataFile:
+        """Return the entry of this file after it has lost all rows except those of `ranges`."""
+        sessions = pc.unique(ranges["session"])
+        return replace(
+            self,
+            ranges=ranges_path,
+            rows=messages_in(ranges),
+            body_bytes=body_bytes,
+            sessions=len(sessions),
+            first_session=pc.min(sessions).as_py() or "",
+            last_session=pc.max(sessions).as_py() or "",
+        )
+
 
 @dataclass(frozen=True, slots=True)
 class Manifest:
@@ -66,6 +82,8 @@ class Manifest:
     """A random id for the latest `trilogue export`. Unlike the number `run`, it differs between concurrent exports."""
     after: int = 0
     """The highest `--after` with which any file was written. Messages up to this seq may have been skipped on purpose."""
+    marks: dict[int, tuple[int, int]] = field(default_factory=dict)
+    """For each partition, a `Mark` that vouches for all messages, edits and deletions in its files."""
 
     def as_json(self) -> bytes:
         """Serialize the manifest. The inverse of `of_json`."""
@@ -98,6 +116,18 @@ class Manifest:
     def edited(self, partition: int, upto: int) -> Manifest:
         """Return the manifest with the partition's files marked as including all edits up to frame `upto`."""
         return replace(self, files=tuple(replace(one, upto=upto) if one.partition == partition else one for one in self.files))
+
+    def with_changed(self, file: DataFile) -> Manifest:
+        """Return the manifest with `file` in place of the entry that has the same path."""
+        return replace(self, files=tuple(file if one.path == file.path else one for one in self.files))
+
+    def mark_of(self, partition: int) -> Mark:
+        """Return the partition's mark, which is `NO_MARK` if it has none."""
+        return Mark(*self.marks.get(partition, ()))
+
+    def marked(self, partition: int, mark: Mark) -> Manifest:
+        """Return the manifest with the partition's new mark. `NO_MARK` removes the old one, which covers too little."""
+        return replace(self, marks={**self.marks, partition: (mark.frame, mark.crc)})
 
     @property
     def names(self) -> set[str]:
@@ -206,6 +236,36 @@ def coverage(ranges: Iterable[pa.Table]) -> Iterator[Coverage]:
                 twice = twice or first
             last_seq = max(last_seq, last)
         yield Coverage(session, last_seq, holes, twice)
+
+
+def ranges_table(ranges: Sequence[tuple[str, int, int]]) -> pa.Table:
+    """Return (session, first_seq, last_seq) tuples as a table with the `RANGES` schema."""
+    return pa.table([[*column] for column in zip(*ranges, strict=True)] or [[], [], []], schema=RANGES)
+
+
+def per_row(rows: pa.Table, seqs: Mapping[str, int]) -> pa.ChunkedArray:
+    """Return each row's entry in `seqs`, by the row's session, or 0 if it has none."""
+    at = pc.index_in(rows["session"].cast(pa.string()), pa.array([*seqs], pa.string()))
+    return pc.fill_null(pc.take(pa.array([*seqs.values()], pa.int64()), at), 0)
+
+
+def deleted_among(ranges: pa.Table, deleted: Mapping[str, int]) -> dict[str, int]:
+    """Return the entries of {session: last deleted seq} that remove a message of these seq ranges."""
+    sessions = ranges["session"].filter(pc.less_equal(ranges["first_seq"], per_row(ranges, deleted)))
+    return {session: deleted[session] for session in sessions.to_pylist()}
+
+
+def without_deleted(ranges: pa.Table, deleted: Mapping[str, int]) -> pa.Table:
+    """Return the seq ranges without each session's seqs up to its entry in `deleted`, and record these deletions."""
+    first_seqs = pc.max_element_wise(ranges["first_seq"], pc.add(per_row(ranges, deleted), 1))
+    left = ranges.set_column(RANGES.get_field_index("first_seq"), "first_seq", first_seqs)
+    left = left.filter(pc.less_equal(left["first_seq"], left["last_seq"]))
+    return left.replace_schema_metadata({_DELETED: json.dumps({**deletions_in(ranges), **deleted})})
+
+
+def deletions_in(ranges: pa.Table) -> dict[str, int]:
+    """Return {session: last deleted seq} for the deletions that have removed rows from the data file of these seq ranges."""
+    return dict(json.loads((ranges.schema.metadata or {}).get(_DELETED, "{}")))
 
 
 def messages_in(ranges: pa.Table) -> int:

@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 
 import pyarrow as pa
 
-from trilogue.actors.protocol.delivery.pattern_pages import Gap
+from trilogue.actors.protocol.delivery.pattern_pages import Gap, LogPosition
 from trilogue.actors.protocol.errors import HistoryTrimmed, TrilogueError
 from trilogue.actors.protocol.format.headers import joined
 from trilogue.actors.protocol.format.records import Run, part_of, size_of
@@ -106,7 +106,9 @@ def _ranges(client: Client, part: Part, is_retry: bool) -> AsyncIterator[list[Ru
 
 
 async def _span(client: Client, part: SpanPart, is_retry: bool) -> AsyncIterator[list[Run]]:
-    async for page in source_of(client, part.partition, part.host or None).stored(part.span):
+    source = source_of(client, part.partition, part.host or None)
+    await source.span(LogPosition(part.span.last))  # This fails if a restore has shortened the log since the plan was made.
+    async for page in source.stored(part.span):
         entries = [one for *_, one in page.entries if part.sessions is None or one.session in part.sessions]
         if (gap := next((one for one in entries if isinstance(one, Gap)), None)) is not None:
             if not part.skips_trimmed:

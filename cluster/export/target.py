@@ -7,6 +7,7 @@ A file gets its final name only when it is complete. Rules:
    systems), the file is written as `_writing-…` and then renamed.
 2. Only files whose names match the export's pattern are ever removed (`manifest.is_ours`).
 3. An export locks the directory while it writes, if the file system has locks. The lock is released when the process exits.
+4. A URL may contain credentials, so all output uses `ExportTarget.name`, which hides them.
 """
 
 from __future__ import annotations
@@ -24,9 +25,10 @@ from pyarrow import fs
 
 from trilogue.actors.protocol.errors import DirectoryInUse, UsageError
 from trilogue.actors.runtime.locks import lock_directory
-from trilogue.client.reading.tables import SCHEMA
+from trilogue.cluster.export.columns import FILE_SCHEMA
 from trilogue.cluster.export.manifest import UNFINISHED, is_ours, is_read
 from trilogue.cluster.files import sync
+from trilogue.cluster.urls import has_unescaped_secret, shown_url, without_secrets
 
 NOTE: Final = b"trilogue"
 """The Parquet metadata key that holds the manifest or the seq ranges. The value is base64, since some readers require text."""
@@ -40,7 +42,7 @@ class ExportTarget:
     def __init__(self, system: Any, root: str, name: str) -> None:
         self.system = system
         self.root = root.rstrip("/")
-        self.name = name
+        self.name = shown_url(name)
         self.is_local = isinstance(system, fs.LocalFileSystem)
 
     @classmethod
@@ -48,19 +50,22 @@ class ExportTarget:
         """Open the destination `where`: a URL, or a directory that need not exist yet. Raises `UsageError`."""
         if not where:
             raise UsageError("an export needs a destination directory or URL: give --to DIR")
+        name = shown_url(where)
+        if has_unescaped_secret(where):
+            raise UsageError(f"the secret in {name!a} has a /, ? or #: write these as %2F, %3F and %23")
         if "://" not in where:
             system, root = fs.LocalFileSystem(), os.path.abspath(where)
         else:
             try:
                 system, root = fs.FileSystem.from_uri(where)
-            except (pa.lib.ArrowException, UnicodeError) as error:
-                raise UsageError(f"{where!a} is not a writable destination: {error}") from None
+            except (pa.lib.ArrowException, OSError, UnicodeError) as error:
+                raise UsageError(f"{name!a} is not a writable destination: {without_secrets(str(error), where)}") from None
         try:
             root.encode()
         except UnicodeError:
-            raise UsageError(f"{where!a} is not a writable destination: its name is not UTF-8") from None
+            raise UsageError(f"{name!a} is not a writable destination: its name is not UTF-8") from None
         if not root.strip("/"):
-            raise UsageError(f"{where} names neither a directory nor a bucket: give --to DIR")
+            raise UsageError(f"{name} names neither a directory nor a bucket: give --to DIR")
         return cls(system, root, where)
 
     @contextlib.contextmanager
@@ -108,7 +113,7 @@ class ExportTarget:
 
     def write(self, path: str, data: bytes) -> None:
         """Write `data` as a metadata file (a Parquet file without rows), replacing any file at `path`."""
-        with self.writing(path) as stream, pq.ParquetWriter(stream, SCHEMA) as note:
+        with self.writing(path) as stream, pq.ParquetWriter(stream, FILE_SCHEMA) as note:
             note.add_key_value_metadata({NOTE: b64encode(data)})
 
     @contextlib.contextmanager

@@ -124,7 +124,8 @@ class RowParser:
             if normal.count(_normal(name)) > 1:
                 raise ValueError(f"there are several columns named {name!r}: rename all but one")
         for name in names:
-            if name not in found.values() and _normal(name) not in _DERIVED:
+            is_export_text = name == "text" and "stored_at" in names  # An export repeats its bodies there.
+            if name not in found.values() and _normal(name) not in _DERIVED and not is_export_text:
                 self._findings.note(f"the column {_short(name)} is not imported")
         return found
 

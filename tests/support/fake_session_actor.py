@@ -291,6 +291,10 @@ class FakeSessionActor:
             case MessageType.RECORDS, [_, _, pieces]:
                 records = [run for session, after, last, _ in pieces for run in self.runs(session, after, last - after)]
                 return [b"".join(map(msgpack.packb, records[: self.page_messages])), None]
+            case MessageType.MARK, _:
+                return [[1, 7], self.epoch]
+            case MessageType.DELETED, [_, _, sessions]:
+                return [0] * len(sessions)
             case MessageType.EDITS, _:
                 return [[], None]
             case MessageType.SESSIONS, [_, _, above]:

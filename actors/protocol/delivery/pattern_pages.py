@@ -58,6 +58,11 @@ class LogPosition(NamedTuple):
     frame: int = 0
     passed: int = 0
 
+    @property
+    def last_frame_read(self) -> int:
+        """The last frame that the reader has certainly begun to read."""
+        return self.frame + 1 if self.passed else self.frame
+
 
 class Gap(NamedTuple):
     """Stands for `messages` removed messages from `first_seq` onward. The session now begins at `first_available`."""

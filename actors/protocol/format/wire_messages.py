@@ -158,7 +158,8 @@ class MessageType(IntEnum):
     # [id, `PageQuery`] -> [the last committed frame with records, page or None]: a pattern reader's long poll to a
     # SessionActor. A page is [[[frame, passed, Run or Gap] …], [frame, passed]]. Each frame and `passed` form a position in the
     # log: `passed` messages after that frame (``pattern_pages``). A SessionActor may put several packed runs in place of one
-    # Run. If the page is None, the client must query a store
+    # Run. If the page is None, the client must query a store. Since version 9, the request may end with a `Mark` to check. The
+    # response then ends with the mark of the last committed frame, or with None while a store is too old
     FOLLOW = 118
     # [id, partition, upto, `PageQuery`, last, baseline] -> page: a store builds a page from the frames up to `last`
     # (``pattern_scan``)
@@ -166,6 +167,20 @@ class MessageType(IntEnum):
     # [id, partition, upto] -> [frame, baseline]: where a pattern reader starts if it wants all retained messages. `baseline`
     # records how far retention had advanced at that time, and the reader passes it to SCAN
     ORIGIN = 120
+
+    # ---------------------------------------------------------------- continuing an earlier read. Since version 9
+
+    # [id, partition, frame or None, `Mark`] -> [`Mark`, epoch], or None while a store is too old: a SessionActor checks the
+    # mark, and describes the frame. The frame None is the last committed one with records (``marks``)
+    MARK = 170
+    # [id, partition, frame] -> [crc, epoch]: a SessionActor queries a store to serve MARK
+    FRAME_CRC = 171
+    # [id, partition, upto, [session …]] -> [seq …], for as many sessions as fit: a store reports up to which seq each session
+    # is deleted
+    DELETED = 172
+    # [id, partition, upto, [session …], frame] -> [seq …], for as many sessions as fit: a store reports each session's last seq
+    # in the frames up to `frame`
+    HEADS_AT = 173
 
     # ---------------------------------------------------------------- a SessionActor to a store: writing
 
@@ -325,6 +340,10 @@ SINCE: Final = {
     MessageType.SCAN: 7,
     MessageType.ORIGIN: 7,
     MessageType.KNOWN: 8,
+    MessageType.MARK: 9,
+    MessageType.FRAME_CRC: 9,
+    MessageType.DELETED: 9,
+    MessageType.HEADS_AT: 9,
 }
 """Requests that older peers do not support, with the wire version that introduced each."""
 

@@ -138,6 +138,11 @@ class LogWriter:
         return self.record.ranges[-1].members
 
     @property
+    def committed_crc(self) -> int:
+        """The header CRC of the last committed frame."""
+        return self._committed_crc
+
+    @property
     def copies(self) -> int:
         """The fewest copies of any committed frame. Old frames count too, because a retry's ack may be for an old message."""
         return min([len(one.members) for one in self.record.ranges])

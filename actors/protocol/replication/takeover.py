@@ -26,6 +26,7 @@ from typing import NamedTuple
 
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.frames import decode_frame
+from trilogue.actors.protocol.format.marks import BACKUP_WRITER, SET_BACK_EPOCH
 from trilogue.actors.protocol.format.wire_messages import FenceResponse
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.replication.ensemble import ReplicationOptions
@@ -308,6 +309,8 @@ class Takeover:
             return []
         self._silent = dict.fromkeys(silent, since_ms)
         self.epoch = max(self._record.epoch, *(heard.epoch for heard in self._heard.values())) + 1
+        if self._record.writer.startswith(BACKUP_WRITER):
+            self.epoch = max(self.epoch, SET_BACK_EPOCH)
         self._enter(_TakeoverPhase.CLAIM)
         claim = PartitionRecord(self.epoch, self._writer, self._address, self._record.ranges)
         self._record = claim

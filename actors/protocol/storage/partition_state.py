@@ -235,6 +235,12 @@ class PartitionState:
             piece = self.older[at]
         return piece.crcs[index - piece.first] if index <= piece.last else None
 
+    def crc_and_epoch_at(self, index: int) -> tuple[int, int] | None:
+        """Return the CRC and the epoch of the frame at `index`, or None if the chain does not have that frame."""
+        chain = self.chain
+        at = index - chain.first
+        return (chain.crcs[at], chain.epochs[at]) if chain.first <= index <= chain.last else None
+
     def crc_below(self, index: int) -> int | None:
         """Return the `prev_crc` of the frame at `index`, or None if the store does not hold that frame."""
         if self.crc_at(index) is None:

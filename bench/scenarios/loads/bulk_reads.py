@@ -21,7 +21,8 @@ from trilogue.bench.load.checker import Expected, Ledger, MessageColumns, ReadCh
 from trilogue.bench.load.driver import ClientLoad, LoadTarget, Report
 from trilogue.bench.load.subprocesses import Parent
 from trilogue.bench.load.workload import Workload
-from trilogue.cluster.export.exporting import ExportSelection, export
+from trilogue.cluster.export.exporting import export
+from trilogue.cluster.export.selection import ExportSelection
 from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.status import gather
 

@@ -4,6 +4,7 @@ Every message of every file in the manifest is compared with the stores, column 
 
 1. Anything that would mislead a reader of the export is a problem. A file may be missing, damaged or absent from the manifest.
    Rows may be wrong, missing or duplicated. An exported message may be absent from the stores although it was never trimmed.
+   The export may have messages that were deleted since, or that a restore has taken back.
 2. Messages trimmed after the export or during the comparison are not a problem. To recognize them, each session's range of
    stored seqs is fetched again after a difference is found. Messages that are newer than the export, or were skipped by
    `--after`, are only counted in the notes.
@@ -25,21 +26,31 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from trilogue.actors.protocol.errors import UsageError, WrongCluster, counted
+from trilogue.actors.protocol.format.marks import NO_MARK
 from trilogue.client.client import parts_of
 from trilogue.client.reading.bulk import PartitionStores, SeqRange
 from trilogue.client.reading.tables import SCHEMA, Columns, Tables, headers_column
 from trilogue.cluster.admin.verify.log_checker import Findings
-from trilogue.cluster.export.exporting import read_ranges
-from trilogue.cluster.export.formats import read_manifest
-from trilogue.cluster.export.manifest import MANIFEST, Coverage, DataFile, Manifest, coverage, is_ours, is_read, rows_of
+from trilogue.cluster.export.columns import FILE_SCHEMA, text_of
+from trilogue.cluster.export.formats import DAMAGED, read_manifest, read_ranges
+from trilogue.cluster.export.history_checks import SET_BACK, HistoryChecks
+from trilogue.cluster.export.manifest import (
+    MANIFEST,
+    Coverage,
+    DataFile,
+    Manifest,
+    coverage,
+    deleted_among,
+    is_ours,
+    is_read,
+    rows_of,
+)
 from trilogue.cluster.export.target import ExportTarget
 from trilogue.cluster.locate import LocatedSystem, client_of
 from trilogue.cluster.terminal import Bars, one_line
 
 Parts = AsyncGenerator[pa.Table, None]
 BATCH_ROWS: Final = 16 * 1024
-DAMAGED: Final = (OSError, pa.lib.ArrowException, UnicodeDecodeError)
-"""The errors that reading a damaged file may raise."""
 
 
 class Bounds(NamedTuple):
@@ -56,20 +67,20 @@ async def compare(system: LocatedSystem, where: str, bars: Bars) -> dict[str, An
     target = ExportTarget.open(where)
     manifest = await asyncio.to_thread(read_manifest, target)
     if manifest is None:
-        raise UsageError(f"{where} has no {MANIFEST}: it is no export, or its first run has not begun")
+        raise UsageError(f"{target.name} has no {MANIFEST}: it is no export, or its first run has not begun")
     async with client_of(system) as client:
         tables = parts_of(client).tables
         partitions = await tables.partitions()
         if (manifest.cluster, manifest.partitions) != (tables.cluster, partitions):
-            raise WrongCluster(f"{where} is an export of the system {manifest.cluster}, not of {tables.cluster}")
-        comparison = _Comparison(target, manifest, tables, bars)
+            raise WrongCluster(f"{target.name} is an export of the system {manifest.cluster}, not of {tables.cluster}")
+        comparison = _Comparison(target, manifest, tables, HistoryChecks(parts_of(client), tables, target), bars)
         for partition in range(partitions):
             await comparison.partition(partition)
     findings = comparison.findings
     await asyncio.to_thread(_report_unlisted_files, target, findings)
     return findings.report(
         time.monotonic() - started,
-        export=where,
+        export=target.name,
         cluster=manifest.cluster,
         files=len(manifest.files),
         messages=findings.messages,
@@ -94,7 +105,8 @@ def _report_unlisted_files(target: ExportTarget, findings: Findings) -> None:
 
 
 class _Comparison:
-    def __init__(self, target: ExportTarget, manifest: Manifest, tables: Tables, bars: Bars) -> None:
+    def __init__(self, target: ExportTarget, manifest: Manifest, tables: Tables, checks: HistoryChecks, bars: Bars) -> None:
+        self._checks = checks
         self._target = target
         self._manifest = manifest
         self._tables = tables
@@ -105,6 +117,7 @@ class _Comparison:
 
     async def partition(self, partition: int) -> None:
         """Compare the files of a partition, and count the messages that are not exported yet."""
+        mark = await self._checks.current_mark(self._manifest, partition)
         stores = self._tables.stores_of(partition)
         readable: list[pa.Table] = []
         for file in self._manifest.of_partition(partition):
@@ -115,7 +128,17 @@ class _Comparison:
                 continue
             readable.append(ranges)
             await self._file(stores, file, ranges)
+            await self._deleted(file, ranges, has_marks=mark not in (None, NO_MARK))
         await self._coverage(stores, partition, readable)
+        if mark is None:
+            self.findings.add("restored", f"partition {partition}", f"{SET_BACK}: export into another place")
+
+    async def _deleted(self, file: DataFile, ranges: pa.Table, *, has_marks: bool) -> None:
+        """Report the file's messages that were deleted with their session."""
+        deleted = deleted_among(ranges, await self._checks.deleted(file.partition, ranges, has_marks=has_marks))
+        if deleted:
+            text = f"it has deleted messages of {counted(len(deleted), 'session')}, such as {min(deleted)!r}"
+            self.findings.add("deleted", file.path, f"{text}: export again")
 
     async def _coverage(self, stores: PartitionStores, partition: int, ranges: list[pa.Table]) -> None:
         """Find messages that are in several files, and stored messages that are in no file."""
@@ -219,6 +242,9 @@ class _Comparison:
                 bounds.update(again)
             if batch is None:
                 return
+            if text := _text_problem(batch):
+                self.findings.add("differs", file.path, text)
+                return
             ours = ours.slice(rows.num_rows)
             self.findings.messages += rows.num_rows
             self._bars.advance("messages", self.findings.messages, self._rows_total)
@@ -259,13 +285,23 @@ async def _extended(ours: pa.Table, stored: Parts, bounds: dict[str, Bounds], co
 
 def _schema_problem(schema: pa.Schema) -> str:
     """Describe what is wrong with a file's columns, or return "" if they match the export schema of any release."""
-    if schema.names not in (SCHEMA.names, SCHEMA.names[:-1]):
+    if schema.names not in (FILE_SCHEMA.names, SCHEMA.names, SCHEMA.names[:-1]):
         return f"its columns are {', '.join(schema.names)}"
     for name in schema.names:
-        found, wanted = schema.field(name).type, _plain(SCHEMA.field(name).type)
+        found, wanted = schema.field(name).type, _plain(FILE_SCHEMA.field(name).type)
         if _plain(found) != wanted:
             return f"its column {name} is of type {found}, not {wanted}"
     return ""
+
+
+def _text_problem(batch: pa.RecordBatch) -> str:
+    """Describe the first row whose `text` is not its body, or return "" if there is none."""
+    if "text" not in batch.schema.names:
+        return ""
+    wanted = _plain_array(text_of(pa.chunked_array([batch["body"].cast(pa.binary())])))
+    if (at := _first_unequal(batch["text"].cast(pa.string()), wanted)) < 0:
+        return ""
+    return f"session {batch['session'][at].as_py()!r}, seq {batch['seq'][at].as_py()}: its text is not its body"
 
 
 def _with_export_schema(batch: pa.RecordBatch) -> pa.Table:

@@ -82,7 +82,7 @@ def rows_in(table):
 
 
 async def assert_complete(known, folder):
-    assert stored_manifest(folder)["trilogue_export"] == 2
+    assert stored_manifest(folder)["trilogue_export"] == 3
     assert not (folder / "_trilogue").exists()
     assert rows_in(dataset.dataset(folder).to_table()) == ALL_ROWS
     report = await compare(known, str(folder), NoBars())
@@ -104,7 +104,7 @@ async def test_continuing_a_json_export_gives_all_its_files_the_same_schema(old,
         assert (await continue_export(known, old))["messages"] == 4
         assert (await continue_export(known, old))["messages"] == 0
         await assert_complete(known, old)
-    assert caplog.messages == [f"migrated the export {old} from format 1 to format 2"]
+    assert caplog.messages == [f"migrated the export {old} from format 1 to format 3"]
     assert dataset.dataset(old).schema.field("body").nullable
     assert rows_in(pa.concat_tables(pq.ParquetFile(path).read() for path in data_files(old))) == ALL_ROWS
     assert rows_in(polars.read_parquet(old).to_arrow()) == ALL_ROWS

@@ -112,7 +112,7 @@ async def test_the_cursor_after_any_message_resumes_with_exactly_the_remaining_m
         for _ in range(36):
             got.append(await anext(messages))
             cursors.append(messages.cursor)
-    assert max(map(len, cursors)) < 40
+    assert max(map(len, cursors)) < 60
     for k, cursor in enumerate(cursors, 1):
         assert sorted(await all_of(client.follow("chat-*", cursor, live=False))) == sorted(got[k:])
         async with client.follow("chat-*", cursor) as messages:

@@ -131,7 +131,7 @@ def test_other_programs_can_read_the_whole_directory_even_during_an_export(reade
                 await export(known, str(tmp_path), EVERYTHING, look, SMALL)
                 table = READERS[reader](str(tmp_path))
                 assert counts == sorted({*counts, 120})
-                assert [*SCHEMA.names, "partition"] == table.schema.names
+                assert [*SCHEMA.names, "text", "partition"] == table.schema.names
                 found = zip(*(table[name].to_pylist() for name in ("session", "seq", "body")), strict=True)
                 assert sorted(found) == expected(actor)
 

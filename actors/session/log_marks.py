@@ -1,0 +1,64 @@
+"""Gives out and checks the marks of one partition's log (``protocol.format.marks``). Rules:
+
+1. The stores know the CRC of every frame. Recent marks are cached, so a reader that keeps up causes no request to a store.
+2. While a store is too old, no marks are given out, and only a mark beyond the end of the log is refused.
+3. A frame beyond the end of the log may come from a newer writer, so it is refused only after the stores have confirmed this
+   writer's epoch.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import Final
+
+from trilogue.actors.protocol.errors import InvalidRange
+from trilogue.actors.protocol.format.marks import MARKS_SINCE, Mark
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.replication.replicated_log import ReplicatedLog
+
+CACHED_MARKS_MAX: Final = 4096
+_ADVICE: Final = 'as after a restore from a backup or a rescue: read again from "start" or from "now"'
+
+
+class LogMarks:
+    """The marks of a log that this process writes. The async methods raise `Unavailable` if no store responds."""
+
+    def __init__(self, log: ReplicatedLog) -> None:
+        self._log = log
+        self._cached = OrderedDict[Mark, None]()
+
+    def newest(self) -> Mark | None:
+        """Return the mark of the last committed frame, or None while a store is too old."""
+        return self._remember(Mark(self._log.committed, self._log.committed_crc)) if self._is_supported else None
+
+    async def at(self, frame: int) -> tuple[Mark, int] | None:
+        """Return a frame's mark and epoch, or None while a store is too old. Raises `InvalidRange` like `check_reached`."""
+        await self.check_reached(frame)
+        if not self._is_supported:
+            return None
+        crc, epoch = await self._log.ask(MessageType.FRAME_CRC, self._log.partition, frame) if frame else (0, 0)
+        return self._remember(Mark(frame, crc)), epoch
+
+    async def check(self, mark: Mark) -> None:
+        """Raise `InvalidRange` if the log does not have this mark."""
+        if mark.frame and mark not in self._cached and (found := await self.at(mark.frame)) is not None:
+            own, _ = found
+            if own != mark:
+                raise InvalidRange(f"partition {self._log.partition} was set back to before the cursor, {_ADVICE}")
+
+    async def check_reached(self, frame: int) -> None:
+        """Raise `InvalidRange` if the log ends before this frame (rule 3)."""
+        if frame > self._log.committed:
+            await self._log.confirm_epoch()
+            raise InvalidRange(f"the cursor is ahead of partition {self._log.partition}, {_ADVICE}")
+
+    @property
+    def _is_supported(self) -> bool:
+        return not self._log.stores_older_than(MARKS_SINCE)
+
+    def _remember(self, mark: Mark) -> Mark:
+        self._cached[mark] = None
+        self._cached.move_to_end(mark)
+        if len(self._cached) > CACHED_MARKS_MAX:
+            self._cached.popitem(last=False)
+        return mark

@@ -76,6 +76,7 @@ nav:
   - Operating:
       - Operations: operations.md
       - Sizing: sizing.md
+      - Exports: exports.md
       - Importing: importing.md
       - Monitoring: watching.md
       - Security: security.md

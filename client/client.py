@@ -431,7 +431,8 @@ class Client:
         counted back from the start of the iteration. A cursor's saved position overrides `since` too.
 
         Raises `InvalidSession`, `InvalidRange`, or `UsageError` for a cursor without an outbox file. The iteration raises
-        `HistoryTrimmed` if the next message of a session was trimmed (see `Subscription`).
+        `HistoryTrimmed` if the next message of a session was trimmed (see `Subscription`), and `InvalidRange` if a restore has
+        taken back messages that the cursor has confirmed.
         """
         return parts_of(self).subscriptions.subscribe(sessions, after, cursor, on_change, since)
 
@@ -453,8 +454,9 @@ class Client:
         before it began.
 
         Raises `InvalidSession` for a bad pattern, and `InvalidRange` for a bad cursor. Entering or iterating raises
-        `InvalidRange` for another system's cursor, `VersionMismatch` if the system is too old, and `Unavailable` if a partition
-        does not respond at the start. Once started, a live subscription waits through any outage.
+        `InvalidRange` for another system's cursor and for one that a restore has made invalid, `VersionMismatch` if the system
+        is too old, and `Unavailable` if a partition does not respond at the start. Once started, a live subscription waits
+        through any outage.
         """
         return PatternSubscription(parts_of(self), [check_patterns(pattern)], cursor, live=live, on_trimmed=on_trimmed)
 

@@ -10,11 +10,12 @@ from typing import Any
 import pytest
 
 from local_system.bare import NEW, TOKEN, BareSystem
-from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.protocol.errors import InvalidRange, Unavailable
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.register.voter_set import ERA, founders_of
 from trilogue.actors.protocol.replication.partition_record import decode_record, record_key
 from trilogue.actors.replication.register_client import RegisterClient
+from trilogue.client.reading.cursors import cursor_text, parse_cursor
 from trilogue.cluster.admin.rescue import Layout, Rescue, RescueFacts
 from trilogue.cluster.admin.rescue_plan import is_vacant
 from trilogue.cluster.locate import connection_to
@@ -43,6 +44,22 @@ def rescue(
 
     done: tuple[RescueFacts, dict[str, Any]] = run(work())
     return done
+
+
+def follow(system: BareSystem, cursor: str | None) -> tuple[list[bytes], str]:
+    """Return the bodies after a cursor, and the next cursor."""
+
+    async def work() -> tuple[list[bytes], str]:
+        async with system.client("reader") as client, client.follow("*", cursor, live=False) as messages:
+            return [one.body async for one in messages], messages.cursor
+
+    return run(work())
+
+
+def cursors_at_the_end(system: BareSystem) -> list[str]:
+    """Return a cursor after all messages, and the same cursor as an earlier release writes it."""
+    _, cursor = follow(system, None)
+    return [cursor, cursor_text(NEW.cluster, [one.position for one in parse_cursor(cursor).positions])]
 
 
 def lose(system: BareSystem, *names: str) -> None:
@@ -91,6 +108,7 @@ def test_losing_two_of_three_voters_loses_no_message_and_the_partition_reopens(
         acks = send(system, b"1", b"2", b"3")
         assert [(ack.seq, ack.copies) for ack in acks] == [(1, 3), (2, 3), (3, 3)]
         former = system.status("session-0")["epoch"]
+        cursors = cursors_at_the_end(system)
         lose(system, "store-2", "store-3")
         system.start("store-2", "store-3")  # Like Ray, start empty stores under the old names.
         for name in ("store-2", "store-3"):
@@ -109,8 +127,32 @@ def test_losing_two_of_three_voters_loses_no_message_and_the_partition_reopens(
         assert read(system) == [b"1", b"2", b"3"]
         assert [(ack.seq, ack.copies) for ack in send(system, b"4")] == [(4, 3)]
         assert read(system) == [b"1", b"2", b"3", b"4"]
+        assert [follow(system, cursor)[0] for cursor in cursors] == [[b"4"]] * 2
+        assert [follow(system, cursor)[0] for cursor in cursors_at_the_end(system)] == [[]] * 2
         with pytest.raises(Unavailable, match="nothing to rescue"):
             rescue(system)
+
+
+def test_cursors_after_messages_that_a_rescue_lost_are_refused(tmp_path: Path) -> None:
+    with started(tmp_path, stores=3, min_copies=1) as system:
+        send(system, b"kept")
+        earlier = cursors_at_the_end(system)
+        system.kill("store-1")
+        send(system, b"lost", b"lost")
+        later = cursors_at_the_end(system)
+        system.kill("session-0")
+        lose(system, "store-2", "store-3")
+        system.start("store-1")
+        system.until("store-1", state="open")
+        rescue(system, "store-2", "store-3", min_copies=1, accept_loss=True)
+        system.take("session-1", epoch=known_epoch(system))
+        system.until("session-1", state="open")
+        for _ in range(8):
+            send(system, b"new")
+        assert [follow(system, cursor)[0] for cursor in earlier] == [[b"new"] * 8] * 2
+        for cursor in later:
+            with pytest.raises(InvalidRange, match="rescue"):
+                follow(system, cursor)
 
 
 @pytest.mark.guarantee("G1", "G11")

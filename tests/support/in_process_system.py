@@ -40,6 +40,7 @@ class System:
     async def start(self, root: Path) -> None:
         actors = InProcessActors(PARTITIONS, TOKEN, cluster="c", host="127.0.0.1", directory=root)
         await actors.start()
+        self.root, self.close = root, actors.close
         self.store_address, self.known = actors.store_address, LocatedSystem(actors.addresses, TOKEN, None)
         self.session_actors = actors._actors[1:]
 

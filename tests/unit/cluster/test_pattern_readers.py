@@ -141,3 +141,26 @@ async def test_datasets_that_each_start_at_the_cursor_of_the_previous_one_contai
     with pytest.raises(TrilogueError, match=r"'a' were removed since the cursor, from seq 4 .* skip_trimmed"):
         await rows_after(system, second)
     assert (await rows_after(system, second, skips_trimmed=True))[0] == [("a", 5), ("a", 6)]
+
+
+@in_system
+async def test_datasets_have_internal_sessions_only_if_they_are_named(system: System) -> None:
+    """This is the same with and without a cursor."""
+    client, named = system.client, ["b", "~read/alice"]
+    _, start = await rows_after(system, None)
+    await client.read("b", (await client.send("b", b"")).seq)
+    for cursor in (None, start):
+        assert {name for name, _ in (await rows_after(system, cursor))[0]} == {"a", "b"}
+        rows, middle = await rows_after(system, cursor, named)
+        assert rows == [("b", 1), ("~read/alice", 1)]
+    await client.read("b", (await client.send("b", b"")).seq)
+    plan = datasets.plan
+
+    async def plan_during_a_read(*arguments: Any) -> Any:
+        await client.read("a", 1)
+        return await plan(*arguments)
+
+    assert (await rows_after(system, middle, named))[0] == [("b", 2), ("~read/alice", 2)]
+    with mock.patch.object(datasets, "plan", plan_during_a_read):
+        rows, end = await rows_after(system, None, ["~read/alice"])
+    assert (rows[-1], (await rows_after(system, end, ["~read/alice"]))[0]) == (("~read/alice", 2), [("~read/alice", 3)])

@@ -10,16 +10,19 @@ import tarfile
 from pathlib import Path
 
 import duckdb
+import pandas
 import polars
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 from pyarrow import dataset, fs
 
+import golden
 from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop
 from trilogue.actors.protocol.errors import DirectoryInUse, TrilogueError, UsageError, WrongCluster
 from trilogue.cluster.admin.verify.export_comparison import compare
 from trilogue.cluster.export.exporting import ExportSelection, export
+from trilogue.cluster.export.formats import migrate
 from trilogue.cluster.export.target import ExportTarget
 from trilogue.cluster.locate import LocatedSystem
 
@@ -256,3 +259,35 @@ async def test_migration_keeps_the_original_data_file_if_the_migrated_copy_diffe
         with pytest.raises(TrilogueError, match="differs from it"):
             await continue_export(known, old)
     assert {path: path.read_bytes() for path in before} == before
+
+
+@pytest.mark.parametrize("release", ["8c22d5b", "df470a4"])
+def test_a_released_export_gets_the_column_text_and_is_readable_at_every_step(release, tmp_path):
+    """Polars needs an option while some files have the new column, and others do not."""
+    folder = golden.unpack(release, tmp_path, ("export",)).export
+    before = rows_in(dataset.dataset(folder).to_table())
+    steps = itertools.count()
+
+    def read_all():
+        next(steps)
+        assert rows_in(duckdb.sql(f"select * from '{folder}/**/*.parquet'").to_arrow_table()) == before
+        assert rows_in(pa.Table.from_pandas(pandas.read_parquet(folder, columns=["session", "seq", "body"]))) == before
+        assert rows_in(polars.scan_parquet(folder, extra_columns="ignore").collect().to_arrow()) == before
+
+    target = ExportTarget.open(str(folder))
+    writing = target.writing
+
+    @contextlib.contextmanager
+    def write_then_read(*arguments):
+        with writing(*arguments) as stream:
+            yield stream
+        read_all()
+
+    target.writing = write_then_read
+    migrate(target, lambda _: None)
+    assert next(steps) > 4
+    rows = polars.read_parquet(folder).select("body", "text").rows()
+    assert len(rows) == len(before)
+    for body, text in rows:
+        is_text = body is not None and body.decode(errors="ignore").encode() == body
+        assert text == (body.decode() if is_text else None)

@@ -103,6 +103,14 @@ def ended(effects: list[Any]) -> str:
 # ---------------------------------------------------------------------- rules 1 and 2: preconditions
 
 
+def test_the_first_writer_of_a_backup_has_an_epoch_that_shows_the_restore() -> None:
+    epochs = []
+    for writer in ("the writer before", "backup 0123"):
+        attempt = Attempt(RECORD._replace(writer=writer))
+        epochs.append(attempt.claimed(*ABC)[0].epoch)
+    assert epochs == [5, 1 << 28]
+
+
 def test_partition_without_a_record_is_reported_as_new() -> None:
     attempt = Attempt()
     attempt.up(*ABC)

@@ -54,8 +54,8 @@ async def delete_past(parts: ClientParts, names: GroupSessionNames, session: str
 
     The handler's worker then writes the next commit. If it fails to, the session starts anew, as any session without a commit.
     """
-    result = await parts.mutations.once(Mutation(session, DELETE, if_head=cursor, seq=cursor), "operator")
-    if result.outcome not in (MutationOutcome.DONE, MutationOutcome.MISSING):  # An old writer cannot spare later messages.
+    result = await parts.mutations.once(Mutation(session, DELETE, if_head=cursor), "operator")
+    if result.outcome not in (MutationOutcome.DONE, MutationOutcome.MISSING):  # Later messages wait, and must stay.
         await parts.history.trim(session, cursor + 1)
     commits = names.commits(session)
     results = names.results(session)

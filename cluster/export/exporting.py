@@ -16,27 +16,31 @@
 7. An export of an earlier format is migrated before it is resumed (``formats``).
 8. If the system was set back to before the export, nothing is changed (``history_checks``). Each change of the manifest saves a
    new mark, after checking the mark from before the read. So a restore during an export is noticed too.
+9. If a partition is unavailable, its export starts again after the last finished file, for a bounded time.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
+import random
 import secrets
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
+from functools import partial
 from itertools import count
 from typing import Any, Final
 
 import pyarrow as pa
 
+from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.delivery.fan_out import MESSAGE_COST_BYTES
-from trilogue.actors.protocol.errors import InvalidRange, TrilogueError, UsageError, WrongCluster, counted
+from trilogue.actors.protocol.errors import InvalidRange, TrilogueError, Unavailable, UsageError, WrongCluster, counted
 from trilogue.actors.protocol.format.marks import NO_MARK, Mark
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Edit
+from trilogue.actors.protocol.timing.backoff import reconnect_after_s
 from trilogue.client.client import parts_of
 from trilogue.client.reading.bulk import SeqRange, each
 from trilogue.client.reading.tables import Tables
@@ -64,6 +68,8 @@ from trilogue.cluster.terminal import Progress
 
 TAKEOVER_WAIT_S: Final = 2.0
 """If the destination has no locks, an export waits this long so that the previous export can finish writing the manifest."""
+OUTAGE_RETRIES_S: Final = 80.0
+"""How long an unavailable partition is retried. Each attempt itself waits half a minute, so two minutes pass in total."""
 
 
 async def export(
@@ -98,7 +104,8 @@ async def export(
             manifest, _ = await asyncio.to_thread(_check, target, tables.cluster, partitions)
             marks = {}
             for partition in selector.partitions:
-                if (mark := await checks.current_mark(manifest, partition)) is None:
+                deadline = asyncio.get_running_loop().time() + OUTAGE_RETRIES_S + DEFAULT_LIMITS.answer_s
+                if (mark := await retry_until(deadline, partial(checks.current_mark, manifest, partition))) is None:
                     raise _set_back(target, partition)
                 marks[partition] = mark
             await asyncio.to_thread(migrate, target, progress)
@@ -109,10 +116,12 @@ async def export(
             for done, (partition, mark) in enumerate(marks.items()):
                 progress(f"partition {partition}")
                 one = _PartitionExport(work, tables, checks, partition, mark, limits)
-                async with contextlib.aclosing(one.run(selector)) as fractions:
-                    async for fraction in fractions:
-                        on_fraction((done + fraction) / len(marks))
+                await one.run(selector, partial(_report_share, on_fraction, done, len(marks)))
     return work.report() | {"warnings": selector.warnings, "seconds": round(time.monotonic() - started, 3)}
+
+
+def _report_share(on_fraction: Callable[[float], None], done: int, partitions: int, share: float) -> None:
+    on_fraction((done + share) / partitions)
 
 
 def _set_back(target: ExportTarget, partition: int) -> WrongCluster:
@@ -246,17 +255,32 @@ class _PartitionExport:
         self._mark = mark
         self._limits = limits
         self._stores = tables.stores_of(partition)
+        self._sessions = 0  # how many have new messages
         self._numbers = count()  # for the names of new files
 
-    async def run(self, selector: Selector) -> AsyncGenerator[float, None]:
-        """Apply deletions and edits, and add the new messages. Yield the share of the new messages that has been read."""
+    async def run(self, selector: Selector, on_share: Callable[[float], None]) -> None:
+        """Apply deletions and edits, and add the new messages. `on_share` gets the share of those that has been read."""
+        clock = asyncio.get_running_loop().time
+        deadlines: dict[int, float] = {}  # By the number of finished files, so that each new outage has its own.
+        for attempt in count(1):
+            try:
+                await self._attempt(selector, on_share)
+                break
+            except Unavailable:
+                if clock() >= deadlines.setdefault(self._work.files, clock() + OUTAGE_RETRIES_S):
+                    raise
+            await asyncio.sleep(reconnect_after_s(attempt, random.random()))
+        self._work.sessions += self._sessions
+        on_share(1.0)
+
+    async def _attempt(self, selector: Selector, on_share: Callable[[float], None]) -> None:
         upto = self._mark.frame or await self._stores.committed()
         if self._files:
             self._forget_unmarked_frames()
             await self._delete()
             await self._edit(upto)
         new = await selector.new_ranges(self._partition, Exported([await asyncio.to_thread(self._all_ranges)]))
-        self._work.sessions += new.num_rows
+        self._sessions = max(self._sessions, new.num_rows)
         spans = each(SeqRange(session, first_seq - 1, last_seq) for session, first_seq, last_seq in rows_of(new))
         total = messages_in(new)
         written = 0
@@ -264,7 +288,7 @@ class _PartitionExport:
         try:
             async for runs in self._tables.runs(self._stores, spans, passes_over_gone=True):
                 file.take(runs)
-                yield (written + file.rows) / total
+                on_share((written + file.rows) / total)
                 if file.has_full_row_group:
                     await file.write_part()
                     if file.is_full:
@@ -278,7 +302,6 @@ class _PartitionExport:
             raise
         if self._files and self._work.manifest.mark_of(self._partition) == NO_MARK != self._mark:
             await self._save_mark()  # The next export then need not compare messages.
-        yield 1.0
 
     @property
     def _files(self) -> list[DataFile]:

@@ -17,8 +17,6 @@ Gateways forward HTTP requests as mutations, so a gateway needs no state. Rules,
    (G1, G8).
 8. An APPEND with a `batch` is logged as one ordinary run, which is never split across frames (G19). The batch takes the first
    numbers of a new producer epoch, one for each message.
-9. A DELETE with a `seq` below the session's last seq deletes only the messages up to it, and starts no new life. It ignores
-   `if_head`, which makes a writer of an earlier release refuse it.
 """
 
 from __future__ import annotations
@@ -57,7 +55,7 @@ class Mutation(NamedTuple):
     closes: bool = False
     life: int = ANY
     if_head: int = ANY
-    seq: int = 0  # the message to replace, or the last one to delete (rule 9)
+    seq: int = 0  # the message to replace
     of_anyone: bool = False  # True if the replaced message may belong to another sender.
     headers: bytes = b""  # The packed headers of an appended message.
     batch: Sequence[Sequence[bytes]] = ()  # [body, packed headers] of each message to append, instead of `body` and `headers`
@@ -92,10 +90,6 @@ class Mutation(NamedTuple):
         if self.batch:
             return sum([len(body) + len(headers) + BATCH_MESSAGE_BYTES for body, headers in self.batch])
         return len(self.body or b"") + len(self.headers)
-
-    def deletes_part(self, head: int) -> bool:
-        """Return whether this deletes only the older messages of a session whose last seq is `head` (rule 9)."""
-        return self.action == DELETE and 0 < self.seq < head
 
     @property
     def erases_anything(self) -> bool:
@@ -225,10 +219,7 @@ def decide(
     records: list[tuple[Any, ...]] = [(SKIP, session, sender_id, n, now_us)]
     seq = 0
     revision = properties.revision + 1
-    if mutation.deletes_part(head):
-        properties = properties._replace(after=max(properties.after, mutation.seq), revision=revision)
-        records.append((TRIM, session, properties.after + 1, now_us))
-    elif action == DELETE:
+    if action == DELETE:
         properties = Properties(after=head, life=properties.life + 1, revision=revision)
         records.append((TRIM, session, head + 1, now_us))
     elif action == REPLACE:
@@ -274,8 +265,7 @@ def _refusal(mutation: Mutation, now: MutationResult) -> MutationOutcome | None:
         return MutationOutcome.OTHER_TYPE
     if not follows(mutation.sender_id, now.last_n, mutation.n):
         return MutationOutcome.GAP
-    is_overtaken = mutation.if_head not in (ANY, now.head) and not mutation.deletes_part(now.head)
-    return MutationOutcome.OVERTAKEN if is_overtaken else None
+    return MutationOutcome.OVERTAKEN if mutation.if_head not in (ANY, now.head) else None
 
 
 def types_match(one: str, other: str) -> bool:

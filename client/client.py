@@ -435,7 +435,8 @@ class Client:
         Without `after`, or with 0 in a mapping, a deleted session is read from its first new message.
 
         Raises `InvalidSession`, `InvalidRange`, or `UsageError` for a cursor without an outbox file. The iteration raises
-        `HistoryTrimmed` if the next message of a session was trimmed (see `Subscription`).
+        `HistoryTrimmed` if the next message of a session was trimmed (see `Subscription`), and `InvalidRange` if a restore has
+        taken back messages that the cursor has confirmed.
         """
         return parts_of(self).subscriptions.subscribe(sessions, after, cursor, on_change, since)
 
@@ -457,8 +458,9 @@ class Client:
         before it began.
 
         Raises `InvalidSession` for a bad pattern, and `InvalidRange` for a bad cursor. Entering or iterating raises
-        `InvalidRange` for another system's cursor, `VersionMismatch` if the system is too old, and `Unavailable` if a partition
-        does not respond at the start. Once started, a live subscription waits through any outage.
+        `InvalidRange` for another system's cursor and for one that a restore has made invalid, `VersionMismatch` if the system
+        is too old, and `Unavailable` if a partition does not respond at the start. Once started, a live subscription waits
+        through any outage.
         """
         return PatternSubscription(parts_of(self), [check_patterns(pattern)], cursor, live=live, on_trimmed=on_trimmed)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from trilogue.client.durable.commits import (
-    HandlerCommit,
+    HandlerCommit, Parked,
 )
 from trilogue.client.durable.trails import with_timer
 from trilogue.client.workers.effects import (

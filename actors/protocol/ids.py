@@ -25,6 +25,10 @@ HIDDEN = RESERVED, POSITIONS
 RELAYED = "e90c00000000"
 """The outbox id prefix that marks a sender of mutations. Its message numbers encode a producer's epoch (``mutations``)."""
 EPOCH_NUMBERS = 1 << 32
+IMPORTED_ID = "1a9047ed".ljust(OUTBOX_ID_HEX_DIGITS, "0")
+"""Takes the place of the outbox id in imported messages. No live sender uses it."""
+FORMER_IMPORTED_ID = "1".zfill(OUTBOX_ID_HEX_DIGITS)
+"""The imports of an earlier release used this value, and so did the first sends of its handlers."""
 
 
 def check_session(session: object) -> str:
@@ -110,6 +114,11 @@ def is_handler_id(sender_id: str) -> bool:
     """Return whether this is a handler's sender id, which ends with a commit number instead of a random outbox id."""
     outbox_id = sender_id[-OUTBOX_ID_HEX_DIGITS:]
     return sender_id.startswith("@") and outbox_id.startswith("0" * 16) and outbox_id != "0" * OUTBOX_ID_HEX_DIGITS
+
+
+def is_imported_id(sender_id: str) -> bool:
+    """Return whether only an import can have stored a message under this sender id."""
+    return sender_id.endswith((IMPORTED_ID, FORMER_IMPORTED_ID)) and not is_handler_id(sender_id)
 
 
 def follows(sender_id: str, last_n: int, n: int) -> bool:

@@ -21,7 +21,15 @@ from typing import Any, Final
 
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.actors.protocol.ids import HIDDEN, POSITIONS, RESERVED, SESSION_BYTES_MAX, is_handler_id, sender_of
+from trilogue.actors.protocol.ids import (
+    HIDDEN,
+    POSITIONS,
+    RESERVED,
+    SESSION_BYTES_MAX,
+    is_handler_id,
+    is_imported_id,
+    sender_of,
+)
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, MIB, TIME_END_US, Limits
 from trilogue.actors.protocol.name_filter import matcher
 from trilogue.actors.protocol.sequencing.mutations import DELETE, LOOK, REPLACE, Mutation, mutation_of
@@ -109,6 +117,8 @@ class Rights:
             raise ProtocolError("a message has an invalid send time")
         if is_handler_id(sender_id):
             return f"the token of {self.name} may not send as a handler: {NEEDS_ALL}"
+        if is_imported_id(sender_id):  # An actor drops the sends of an imported call.
+            return f"the token of {self.name} may not send as an import: {NEEDS_ALL}"
         return self.write_refusal(session, sender_of(sender_id))
 
     def write_refusal(self, session: str, sender: str) -> str:

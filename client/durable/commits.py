@@ -46,6 +46,13 @@ RESULTS_MAX: Final = 32
 RESULTS_BYTES_MAX: Final = 2_048
 """When a commit's results reach this count or size, they are *archived*: moved to the results session."""
 
+FORMER_IDENTITY: Final = 1
+"""Earlier releases gave this identity to the sends of commit 1, and also to imported messages. No new send gets it."""
+FIRST_IDENTITY: Final = 1 << 62
+"""The identity that commit 1 starts. Any other commit starts the identity that equals its number."""
+DISPLACED_IDENTITIES: Final = 1 << 61
+"""If an import has taken number n of `FORMER_IDENTITY`, that send is message 1 of the identity with this offset + n."""
+
 FORGETTING: Final = "it is being forgotten: if that was interrupted, repeat `trilogue forget`"
 """The `Parked.reason` of a session that is paused while it is being forgotten."""
 
@@ -153,11 +160,17 @@ class HandlerCommit(NamedTuple):
         for target, body in sends:
             bodies.setdefault(target, []).append(body)
             has_headers = has_headers or type(body) is HeadedBody
-        identity = self.identity if self.next_n else number
-        runs = [(target, identity, self.next_n.get(target, 1), run) for target, run in bodies.items()]
-        next_n = {**self.next_n, **{target: n + len(run) for target, _, n, run in runs}}
+        identity, before = self._numbering(number)
+        runs = [(target, identity, before.get(target, 1), run) for target, run in bodies.items()]
+        next_n = {**before, **{target: n + len(run) for target, _, n, run in runs}}
         commit = self._replace(sends=runs, identity=identity, next_n=next_n if len(next_n) <= targets_max else {})
         return commit._with_separate_headers() if has_headers or self.headers else commit
+
+    def _numbering(self, number: int) -> tuple[int, Mapping[str, int]]:
+        """Return the identity of the sends of commit `number`, and their first numbers by target."""
+        if self.next_n and self.identity != FORMER_IDENTITY:
+            return self.identity, self.next_n
+        return FIRST_IDENTITY if number == 1 else number, {}
 
     def _with_separate_headers(self) -> HandlerCommit:
         """Move the headers of the new `sends` to the `headers` field. Existing entries are kept only for refused sends."""
@@ -173,8 +186,8 @@ class HandlerCommit(NamedTuple):
 
     def awaiting(self, sends: Sequence[tuple[str, Content]], positions: Collection[int], number: int) -> HandlerCommit:
         """Return a copy that awaits the calls at these `positions` of `sends`, which it will send as commit `number`."""
-        identity = self.identity if self.next_n else number
-        next_n = dict(self.next_n)
+        identity, before = self._numbering(number)
+        next_n = dict(before)
         calls = []
         for position, (target, _) in enumerate(sends):
             n = next_n.get(target, 1)
@@ -279,6 +292,11 @@ class HandlerCommit(NamedTuple):
         if self.parked:
             timer = self.parked.timer
         return self._replace(parked=Parked("an operator has paused it", now_us, self.cursor, timer, is_paused=True), claim=None)
+
+
+def rank_of(identity: int) -> int:
+    """Return a key that sorts a handler's identities from the oldest to the newest."""
+    return {FORMER_IDENTITY: 0, FIRST_IDENTITY: 1}.get(identity, identity)
 
 
 def commit_of(body: bytes) -> HandlerCommit:

@@ -13,7 +13,7 @@ from typing import Final
 from trilogue.actors.protocol.format.handler_sessions import identity_of
 from trilogue.actors.protocol.format.records import ERASED, REPLACED, Run
 from trilogue.actors.protocol.ids import is_handler_id, sender_of
-from trilogue.client.durable.commits import HandlerCommit
+from trilogue.client.durable.commits import HandlerCommit, rank_of
 from trilogue.client.durable.partition_io import partition_for
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SeqRange
@@ -23,7 +23,7 @@ KEPT_BYTES_MAX: Final = 256 << 20
 ENTRY_OVERHEAD_BYTES: Final = 256
 
 _Bodies = dict[tuple[int, int], bytes | None]
-"""{(identity, n): body}. The body is None if the message was edited."""
+"""{(rank of the identity, n): body}. The body is None if the message was edited."""
 
 
 class _Receiver:
@@ -41,7 +41,7 @@ class _Receiver:
         if run.sender_id.startswith(sender_prefix) and is_handler_id(run.sender_id):
             bodies = self.by_sender.setdefault(sender_of(run.sender_id), {})
             for n, body in enumerate(run.bodies, run.first_n):
-                bodies[identity_of(run.sender_id), n] = None if run.kind in (ERASED, REPLACED) else body
+                bodies[rank_of(identity_of(run.sender_id)), n] = None if run.kind in (ERASED, REPLACED) else body
                 self.size_bytes += len(body) + ENTRY_OVERHEAD_BYTES
 
     def clear(self) -> None:
@@ -66,9 +66,9 @@ class SentReplies:
         refused = commit.parked.refused if commit.parked is not None else ()
         for its_target, identity, first_n, unsent in (*refused, *commit.sends):  # These may not have arrived yet.
             if its_target == target:
-                bodies |= {(identity, n): body for n, body in enumerate(unsent, first_n)}
+                bodies |= {(rank_of(identity), n): body for n, body in enumerate(unsent, first_n)}
         # A later commit continues the numbers of `commit`, or uses its own number as a new identity.
-        end = (commit.identity, commit.next_n.get(target, 1)) if commit.next_n else (number + 1, 0)
+        end = (rank_of(commit.identity), commit.next_n.get(target, 1)) if commit.next_n else (number + 1, 0)
         return _until_edited(bodies[key] for key in sorted(bodies, reverse=True) if key < end)
 
     async def _read(self, session: str) -> _Receiver:

@@ -57,6 +57,7 @@ and each of them may stop at any point. Work is then duplicated, but takes effec
 23. A commit has the seq of each call that the unfinished event awaits, or else the numbers under which it sends that call.
 24. A failing timer is skipped once a later message cancels its schedule.
 25. After a commit that forgets the session, nothing runs until the session's past is deleted.
+26. An actor that begins with imported calls is paused before they run (``imports``).
 """
 
 from __future__ import annotations
@@ -115,6 +116,7 @@ from trilogue.client.workers.effects import (
     WarnEffect,
     WriteRunEffect,
 )
+from trilogue.client.workers.imports import displaced_writes, pause_before
 
 NEVER: Final = 1 << 62
 RUN_OVERHEAD_BYTES: Final = 400
@@ -505,6 +507,9 @@ class Dispatcher:
         return "", runs
 
     def _call(self, handled: HandledSession, commit: HandlerCommit, timer: str, runs: Sequence[PendingRun]) -> None:
+        if handled.is_new and handled.handler.runner is not None and (pause := pause_before(runs, commit.cursor, self.now_us)):
+            self._commit(handled, commit._replace(parked=pause))
+            return
         if commit.cancelled and runs:
             if (seq := min(commit.cancelled)) == commit.cursor + 1:
                 self._commit(handled, commit.passing_cancelled(cancelled_outcome(commit.cancelled[seq]), handled.number + 1))
@@ -906,8 +911,11 @@ class Dispatcher:
             return
         if (commit := handled.commit) is None:
             violated("a send was written before its commit")
-        if outcome.code != Code.OK:
-            handled.unsent, handled.refused = [*handled.unsent, write.what], True
+        if outcome.code == Code.CONFLICTING_RETRY and (instead := displaced_writes(write, commit)):
+            for one in instead:
+                self._await(handled, one)
+        elif outcome.code != Code.OK:
+            handled.unsent, handled.refused = [*(send for send in handled.unsent if send is not write.what), write.what], True
         elif commit.call_seqs:
             target, identity, _, _ = write.what
             handled.first_seqs[target, identity] = outcome.number

@@ -22,7 +22,7 @@ from typing import Any, Final, Protocol
 
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
 from trilogue.actors.protocol.format.headers import Content
-from trilogue.actors.protocol.ids import sender_of
+from trilogue.actors.protocol.ids import is_imported_id, sender_of
 from trilogue.actors.protocol.invariants import InvariantBroken, require
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Message
@@ -182,7 +182,8 @@ class HandlerCall:
         self._done_state = state
         self._done_forgets = self.forgets
         if self.sends:
-            self._done_sends += self.sends
+            if self.runner is None or not is_imported_id(self.sender_id):  # ``imports``, rule 2
+                self._done_sends += self.sends
             self.sends = []
         if timers.is_used:
             timers.finish_event()

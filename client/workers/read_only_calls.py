@@ -16,6 +16,7 @@ from trilogue.client.durable.commits import GroupSessionNames, commit_of
 from trilogue.client.durable.partition_io import PartitionAccess, retry_forever
 from trilogue.client.handlers.group import Group, Handler
 from trilogue.client.handlers.resources import Resources
+from trilogue.client.workers.imports import awaits_decision
 from trilogue.client.workers.permits import Permits
 
 
@@ -60,8 +61,10 @@ class ReadOnlyServer:
         if handler is None or handler.runner is None:
             return _refusal(f"the worker of {self._group.name} has no actor class for {session!r}: deploy the code that has it")
         state = self._cached_state(session, number) if number else b""
-        if state is None:
+        if state is None or (number and not state):
             [(_, commit)] = await retry_forever(partial(self._access.newest, [self._names.commits(session)]))
+            if commit is not None and awaits_decision(commit_of(commit)):
+                return _refusal(f"{session!r} has no state until its imported calls have run: see `trilogue handlers status`")
             state = b"" if commit is None else commit_of(commit).state
         outcome = await handler.runner.read(session, state, body, self._resources)
         if len(outcome) > bytes_max:

@@ -186,10 +186,10 @@ def _parked_in_words(group: str, parked: ParkedSession, named: Sequence[object])
     retry, skip, resume = (
         shell_command_line("handlers", what, *named, group, parked["session"]) for what in ("retry", "skip", "resume")
     )
-    if parked["paused"]:
-        return [(f"  paused  {session} {since}: `{resume}`", "yellow")]
-    at = f" at timer {parked['timer']!r}" if parked["timer"] else f" at message {parked['seq']}" if parked["seq"] else ""
     reason = textwrap.indent(parked["reason"], " " * 12), "dim"
+    if parked["paused"]:
+        return [(f"  paused  {session} {since}: `{resume}`", "yellow"), reason]
+    at = f" at timer {parked['timer']!r}" if parked["timer"] else f" at message {parked['seq']}" if parked["seq"] else ""
     if parked["retry_in_s"] is None:
         return [(f"  parked  {session}{at}, {since}", "red"), reason, (f"          fix it, then `{retry}`; or `{skip}`", None)]
     when = f"is in {_duration(parked['retry_in_s'])}" if parked["retry_in_s"] else "is due or running"

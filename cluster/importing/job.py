@@ -5,38 +5,48 @@ from __future__ import annotations
 import os
 import sqlite3
 import time
+from base64 import b64encode
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing
-from dataclasses import dataclass
-from fnmatch import fnmatchcase
+from dataclasses import dataclass, field
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable, UsageError, counted
+from trilogue.actors.protocol.format.headers import unpack_headers
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.client.client import Client, parts_of
+from trilogue.cluster.importing.columns import ORDER, Columns
+from trilogue.cluster.importing.findings import Findings, Unreadable
+from trilogue.cluster.importing.handled import warn_about_workers
 from trilogue.cluster.importing.loading import Loader
-from trilogue.cluster.importing.rows import Findings, Row, RowParser
-from trilogue.cluster.importing.sources import InputFile, Source
-from trilogue.cluster.importing.staging import Staging
-from trilogue.cluster.importing.text_tables import Unreadable
-from trilogue.cluster.terminal import Progress, run
+from trilogue.cluster.importing.meter import Meter
+from trilogue.cluster.importing.reading import FileRecords
+from trilogue.cluster.importing.rows import Row, RowParser
+from trilogue.cluster.importing.sources import Source
+from trilogue.cluster.importing.staging import StagedMessage, Staging
+from trilogue.cluster.importing.times import TimeReader
+from trilogue.cluster.importing.urls import hiding_secrets, without_secrets
+from trilogue.cluster.terminal import run
 
-PROGRESS_INTERVAL_S: Final = 1.0
+PREVIEW_ROWS: Final = 10
+UNSEEN_COLUMN_ROWS: Final = 1_000
+"""After this many rows, the user is told that none had a named column. Only the end of the input proves that it is wrong."""
 
 
 @dataclass(frozen=True, slots=True)
 class ImportReport:
-    """The result of `import_messages`. `messages` is the sum of `stored` and `already_present`.
+    """The result of `import_messages`. `messages` is the sum of `stored` and `already_present`, except in a dry run.
 
     Attributes:
         messages: The number of messages in the input, without the excluded ones.
         sessions: The number of sessions that those messages belong to.
         stored: The number of messages that this call stored.
-        already_present: The number of messages that the system had received before this call.
+        already_present: The number of messages that the system had received before this call, or has deleted.
         edited: The number of messages that were already present, and were replaced or erased to match the export.
         notes: Everything that was left out or assumed, such as unused columns and title rows.
         seconds: The duration of the call.
+        preview: In a dry run, the first ten rows that would be stored, with the keys of `trilogue tail --json`.
     """
 
     messages: int
@@ -46,6 +56,7 @@ class ImportReport:
     edited: int
     notes: tuple[str, ...]
     seconds: float
+    preview: tuple[dict[str, Any], ...] = field(default=(), hash=False)
 
 
 def import_messages(
@@ -59,109 +70,169 @@ def import_messages(
     token: str | os.PathLike[str] | None = None,
     tls: str | os.PathLike[str] | None = None,
     limits: Limits = DEFAULT_LIMITS,
+    defaults: Mapping[str, str] | None = None,
+    dialect: str | None = None,
+    time_format: str | None = None,
+    revive: Iterable[str] = (),
+    dry_run: bool = False,
 ) -> ImportReport:
-    """Import an export, or a JSON Lines, Parquet or CSV file with the columns session, sender and body. The call blocks.
+    """Import an export, or JSON, Parquet or CSV files with the columns session, sender and body. The call blocks.
 
     Each message keeps the seq that it has in the input. If the input has no seqs, each session's messages are numbered in
     order. The whole input and all its sessions are checked before anything is stored. The call may be repeated at any time, and
-    stores only the messages that are missing.
+    stores only the messages that are missing, and none that were deleted. It waits for up to two minutes for a failover.
 
     Args:
-        source: The directory or URL of an export, the path of a file, or "-" for standard input.
-        columns: Maps fields to column names, such as ``{"body": "message"}``. An empty name ignores an optional field.
+        source: The path or URL of an export, a folder or a file, or "-" for standard input.
+        columns: Maps fields to column names, such as ``{"body": "message", "sender": "author.name"}``. An empty name ignores
+            an optional field.
         exclude: Shell patterns for the sessions to leave out.
         encoding: The encoding of a text file that is not in UTF-8, UTF-16 or UTF-32.
-        progress: Called with a line of text at each step, and about once a second.
+        progress: Called with a line of text at each step, about once a second, and for each warning before anything is stored.
+            Without it, the warnings are logged. They are also among the report's notes.
         address: As for `Client`.
         token: As for `Client`. The token must be unrestricted.
         tls: As for `Client`.
         limits: As for `Client`.
+        defaults: The session, sender or body of the rows that have none, such as ``{"session": "general"}``.
+        dialect: How delimited text is quoted: "csv", "spark", "plain" or "postgres". By default it is recognized.
+        time_format: The `strptime` format of the times, if their spelling has several meanings.
+        revive: Shell patterns for the deleted sessions whose rows are stored even if the session had them before.
+        dry_run: Check everything and fill the report's `preview`, but store nothing.
 
     Raises `InvalidImport` for bad rows, and `ImportConflict` for sessions that already have different messages. It can also
     raise `Forbidden`, `UsageError` or `OSError`. After `Unavailable`, repeat the call to import the rest.
     """
-    if isinstance(exclude, str):
-        raise UsageError(f"exclude takes a list of patterns: write exclude=[{exclude!r}]")
-    started = time.monotonic()
-    where = os.fspath(source)
-    patterns = [*exclude]
-    findings, meter = Findings("standard input" if where == "-" else where), _Meter(progress)
-    parser = RowParser(columns or {}, limits.body_bytes_max, findings)
-    opened = Source(where, encoding, parser, findings)
-    new_client = partial(Client, address=address, token=token, tls=tls, limits=limits)
-    run(_check_access(new_client()))
-    try:
-        with closing(Staging(findings)) as staging:
-            _stage(opened, _RowReader(parser, patterns, findings, meter), staging, findings, meter)
-            loader = run(_load(new_client(), staging, findings, meter, is_export=opened.is_export))
-    except sqlite3.OperationalError as error:
-        raise TrilogueError(f"the temporary copy of the input failed ({error}): set TMPDIR to a directory with room") from None
-    return ImportReport(
-        staging.message_count,
-        staging.session_count,
-        loader.stored,
-        loader.present,
-        loader.edited,
-        tuple(findings.notes),
-        round(time.monotonic() - started, 3),
+    options = ImportOptions(
+        os.fspath(source), columns or {}, defaults or {}, exclude, revive, encoding, dialect, time_format, dry_run
     )
+    meter = Meter(progress)
+    return ImportJob(options, limits, meter).run(partial(Client, address=address, token=token, tls=tls, limits=limits))
 
 
-class _Meter:
-    """Limits how often the progress of the current step is shown."""
+@dataclass(frozen=True, slots=True)
+class ImportOptions:
+    """The arguments of `import_messages` that describe the input."""
 
-    def __init__(self, progress: Progress | None) -> None:
-        self._progress = progress
-        self._describe: Callable[[], str] = str
-        self._due_s = 0.0
-
-    def begin(self, describe: Callable[[], str]) -> None:
-        self._describe, self._due_s = describe, 0.0
-        self.tick()
-
-    def tick(self) -> None:
-        if self._progress is not None and (now_s := time.monotonic()) >= self._due_s:
-            self._due_s = now_s + PROGRESS_INTERVAL_S
-            self._progress(self._describe())
+    source: str
+    columns: Mapping[str, str]
+    defaults: Mapping[str, str]
+    exclude: Iterable[str]
+    revive: Iterable[str]
+    encoding: str | None
+    dialect: str | None
+    time_format: str | None
+    dry_run: bool
 
 
-@dataclass(slots=True)
-class _RowReader:
-    """Converts the records of files into rows to import. Invalid and excluded records are reported to `findings`."""
+class ImportJob:
+    """One import. The constructor raises `UsageError` for invalid options."""
 
-    parser: RowParser
-    excluded: list[str]
-    findings: Findings
-    meter: _Meter
-    count: int = 0
+    def __init__(self, options: ImportOptions, limits: Limits, meter: Meter) -> None:
+        self._options = options
+        self._meter = meter
+        self._revived = _patterns("revive", options.revive)
+        self._findings = findings = Findings("standard input" if options.source == "-" else without_secrets(options.source))
+        self._columns = Columns(options.columns, options.defaults, findings)
+        times = TimeReader(options.time_format, findings)
+        self._parser = RowParser(self._columns, times, _patterns("exclude", options.exclude), limits.body_bytes_max, findings)
+        self._source = Source(options.source, options.encoding, options.dialect, self._columns, findings)
+        self._rows_read = 0
 
-    def rows(self, file: InputFile) -> Iterator[tuple[int, Row]]:
+    def run(self, new_client: Callable[[], Client]) -> ImportReport:
+        """Run all steps. Raises the errors of `import_messages`."""
+        started_s = time.monotonic()
+        run(_check_access(new_client()))
+        try:
+            with closing(Staging(self._findings)) as staging:
+                with hiding_secrets(self._options.source):
+                    self._read(staging)
+                self._sort(staging)
+                loader = run(self._load(new_client(), staging))
+                first_rows = staging.first_rows(PREVIEW_ROWS) if self._options.dry_run else []
+        except sqlite3.OperationalError as error:
+            raise TrilogueError(
+                f"the temporary copy of the input failed ({error}): set TMPDIR to a directory with room"
+            ) from None
+        return ImportReport(
+            messages=staging.message_count,
+            sessions=staging.session_count,
+            stored=loader.stored,
+            already_present=loader.present,
+            edited=loader.edited,
+            notes=tuple(self._findings.notes),
+            seconds=round(time.monotonic() - started_s, 3),
+            preview=tuple(_previewed(*row) for row in first_rows),
+        )
+
+    def _read(self, staging: Staging) -> None:
+        findings, source = self._findings, self._source
+        self._meter.begin("reading", lambda: f"{counted(self._rows_read, 'row')} so far", lambda: source.fraction)
+        try:
+            for file in source.files():
+                staging.add(file.label, self._rows(file))
+        except Unreadable as error:
+            findings.problem(*error.args)
+        findings.check()
+        if unseen := self._columns.unseen():
+            findings.problem("in all rows", unseen)
+            findings.check()
+
+    def _rows(self, file: FileRecords) -> Iterator[tuple[int, Row]]:
         for number, record in file.records:
-            self.count += 1
-            self.meter.tick()
+            self._rows_read += 1
+            self._meter.tick()
             try:
-                if self.excluded and self._is_excluded(str(record[self.parser.layout(tuple(record))["session"]])):
-                    self.findings.note("excluded sessions were left out", 1)
-                else:
-                    yield number, self.parser.parse(record)
+                row = self._parser.parse(record, is_typed=file.is_typed)
             except (ValueError, UsageError) as error:
-                self.findings.problem(f"{file.label} {number}", error)
+                self._findings.problem(f"{file.label} {number}", error)
+                continue
+            if self._rows_read == UNSEEN_COLUMN_ROWS and (unseen := self._columns.unseen()):
+                self._meter.warn([f"in the first {UNSEEN_COLUMN_ROWS:,} rows, {unseen}"])
+            if row is not None:
+                yield number, row
 
-    def _is_excluded(self, session: str) -> bool:
-        return any(fnmatchcase(session, pattern) for pattern in self.excluded)
+    def _sort(self, staging: Staging) -> None:
+        rows, named = self._rows_read, self._columns.named
+        self._meter.begin("sorting", *_share(lambda: staging.message_count, rows, "row"))
+        for name in self._parser.float_ids if self._options.dialect is None else ():
+            self._findings.warn(
+                f"every {name} is a float such as 42.0, and was read as 42; to keep the text, name the --dialect"
+            )
+            staging.drop_fractions(name)
+        trusts_seqs = self._source.is_export or self._parser.is_copy or named.get("seq") == "seq"
+        staging.arrange(self._meter.tick, has_order=ORDER in named, trusts_seqs=trusts_seqs)
+        self._findings.check()
+        self._meter.warn(self._findings.new_warnings())
+
+    async def _load(self, client: Client, staging: Staging) -> Loader:
+        meter, findings = self._meter, self._findings
+        async with client:
+            loader = Loader(
+                client, staging, findings, is_export=self._source.is_export, is_copy=self._parser.is_copy, revived=self._revived
+            )
+            try:
+                meter.begin("checking", *_share(lambda: loader.checked, staging.session_count, "session"))
+                await loader.check(meter.tick)
+                warn_about_workers(staging, findings, meter.tick)
+                meter.warn(findings.new_warnings())
+                if not self._options.dry_run:
+                    meter.begin("storing", *_share(lambda: loader.present + loader.stored, staging.message_count, "message"))
+                    await loader.store(meter.tick)
+            except Unavailable as error:
+                raise Unavailable(f"{error}; a repeated import stores only what is missing") from None
+        return loader
 
 
-def _stage(source: Source, reader: _RowReader, staging: Staging, findings: Findings, meter: _Meter) -> None:
-    meter.begin(lambda: f"reading: {counted(reader.count, 'row')} so far")
-    try:
-        for file in source.files():
-            staging.add(file.label, reader.rows(file))
-    except Unreadable as error:
-        findings.problem(*error.args)
-    findings.check()
-    meter.begin(lambda: f"sorting: {staging.message_count:,} of {counted(reader.count, 'row')}")
-    staging.arrange(meter.tick)
-    findings.check()
+def _patterns(argument: str, patterns: Iterable[str]) -> list[str]:
+    if isinstance(patterns, str):
+        raise UsageError(f"{argument} takes a list of patterns: write {argument}=[{patterns!r}]")
+    return [*patterns]
+
+
+def _share(done: Callable[[], int], total: int, noun: str) -> tuple[Callable[[], str], Callable[[], float]]:
+    """Return the functions with which `Meter` shows a step of a known size."""
+    return lambda: f"{done():,} of {counted(total, noun)}", lambda: done() / max(total, 1)
 
 
 async def _check_access(client: Client) -> None:
@@ -170,14 +241,13 @@ async def _check_access(client: Client) -> None:
         parts_of(client).links.routes.trust.need_all_rights("import messages")
 
 
-async def _load(client: Client, staging: Staging, findings: Findings, meter: _Meter, *, is_export: bool) -> Loader:
-    async with client:
-        loader = Loader(client, staging, findings, is_export=is_export)
-        try:
-            meter.begin(lambda: f"checking: {loader.checked:,} of {counted(staging.session_count, 'session')}")
-            await loader.check(meter.tick)
-            meter.begin(lambda: f"storing: {loader.present + loader.stored:,} of {counted(staging.message_count, 'message')}")
-            await loader.store(meter.tick)
-        except Unavailable as error:
-            raise Unavailable(f"{error}; a repeated import stores only what is missing") from None
-    return loader
+def _previewed(session: str, message: StagedMessage) -> dict[str, Any]:
+    row: dict[str, Any] = {"session": session, "seq": message.seq, "sender": message.sender, "sent_at_us": message.sent_at_us}
+    if message.headers:
+        row["headers"] = unpack_headers(message.headers)
+    if message.body is None:
+        return row | {"edit": "erased"}
+    try:
+        return row | {"text": message.body.decode()}
+    except UnicodeDecodeError:
+        return row | {"body_base64": b64encode(message.body).decode()}

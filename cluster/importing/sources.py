@@ -2,136 +2,197 @@
 
 from __future__ import annotations
 
+import bz2
 import codecs
 import gzip
 import io
+import lzma
 import os
+import re
+import shutil
+import tempfile
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from itertools import chain
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import pyarrow as pa
-import pyarrow.parquet as pq
+from pyarrow import fs
 
-from trilogue.actors.protocol.errors import UsageError, counted
-from trilogue.actors.protocol.limits import MIB
+from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.text_files import detect_encoding
 from trilogue.cluster.export.formats import read_manifest
-from trilogue.cluster.export.manifest import is_read
+from trilogue.cluster.export.manifest import Manifest, is_read
 from trilogue.cluster.export.target import ExportTarget
-from trilogue.cluster.importing.rows import Findings, Microseconds, RowParser
-from trilogue.cluster.importing.text_tables import TITLE_LINES_MAX, Records, Unreadable, csv_records, json_records, lines_of
+from trilogue.cluster.importing.arrow_records import PARQUET, arrow_records, typed_format
+from trilogue.cluster.importing.columns import Columns
+from trilogue.cluster.importing.csv_records import TITLE_LINES_MAX, csv_records
+from trilogue.cluster.importing.dialects import DIALECTS
+from trilogue.cluster.importing.findings import Findings, Unreadable
+from trilogue.cluster.importing.folders import parts_in
+from trilogue.cluster.importing.json_records import START, json_records
+from trilogue.cluster.importing.reading import FileRecords, Reading
+from trilogue.cluster.importing.text_lines import lines_of, pieces_of
 
-BATCH_BYTES: Final = 8 * MIB
-BATCH_ROWS_MAX: Final = 1024
+START_BYTES: Final = 64
 _UNSUPPORTED: Final = {
     b"PK\x03\x04": "a ZIP archive or a spreadsheet: unpack it, or save it as CSV",
     b"\xd0\xcf\x11\xe0": "a spreadsheet: save it as CSV",
-    b"\x28\xb5\x2f\xfd": "compressed with zstd: decompress it first",
-    b"\xfd7zXZ": "compressed with xz: decompress it first",
-    b"BZh9": "compressed with bzip2: decompress it first",
+    b"Obj\x01": "an Avro file: convert it to Parquet",
+    b"SQLite format 3": "a database: write its messages to CSV or JSON",
+    b"PAR1": "a compressed Parquet file: decompress it first",
 }
-
-
-class InputFile(NamedTuple):
-    """The records of one file. Errors locate a record by `label` followed by the record's number."""
-
-    label: str
-    records: Records
+_DECOMPRESSORS: Final[dict[bytes, Callable[[Any], Any]]] = {
+    rb"\x1f\x8b": lambda file: gzip.GzipFile(fileobj=file),
+    rb"BZh[1-9](1AY&SY|\x17rE8P)": bz2.BZ2File,
+    rb"\xfd7zXZ": lzma.LZMAFile,
+    rb"\x28\xb5\x2f\xfd": lambda file: io.BufferedReader(pa.CompressedInputStream(file, "zstd")),
+    rb"\x04\x22\x4d\x18": lambda file: io.BufferedReader(pa.CompressedInputStream(file, "lz4")),
+}
+_DAMAGE: Final = (EOFError, OSError, zlib.error, lzma.LZMAError, pa.ArrowException)
+_JSON_NAME: Final = re.compile(r"\.(jsonl?|ndjson)(\.(gz|bz2|xz|zst|lz4))?$", re.IGNORECASE)
 
 
 class Source:
-    """An export (a directory or URL), or a single file. "-" is standard input."""
+    """An export, a folder or a file, on a disk or at a URL. "-" is standard input."""
 
-    def __init__(self, where: str, encoding: str | None, parser: RowParser, findings: Findings) -> None:
+    def __init__(self, where: str, encoding: str | None, dialect: str | None, columns: Columns, findings: Findings) -> None:
         if not where:
             raise UsageError("the path is empty: name an export or a file")
+        if dialect not in (None, *DIALECTS):
+            raise UsageError(f"there is no dialect {dialect!r}: the dialects are {', '.join(DIALECTS)}")
         try:
             self._encoding = encoding and codecs.lookup(encoding).name
             io.TextIOWrapper(io.BytesIO(), self._encoding)  # This refuses codecs that are not for text.
         except LookupError:
             raise UsageError(f"there is no text encoding {encoding!r}: name one such as utf-8 or cp1252") from None
         self._where = where
-        self._parser = parser
+        self._dialect = dialect
+        self._columns = columns
         self._findings = findings
-        self.is_export = "://" in where or os.path.isdir(where)
+        self._reading: Reading | None = None
+        self._file_count = 1
+        self._files_begun = 0
+        self.is_export = False
+        """True once `files` has found an export's manifest."""
 
-    def files(self) -> Iterator[InputFile]:
+    @property
+    def fraction(self) -> float:
+        """How much of the input is read, from 0 to 1."""
+        return 0 if self._reading is None else (self._files_begun - 1 + self._reading.fraction()) / self._file_count
+
+    def files(self) -> Iterator[FileRecords]:
         """Yield the files. The caller must finish each one before the next. Raises `Unreadable`, `UsageError` or `OSError`."""
-        if self.is_export:
-            yield from self._export_files()
+        where = self._where
+        if "://" not in where and not os.path.isdir(where):
+            with open(0 if where == "-" else where, "rb", closefd=where != "-") as file:
+                yield from self._file(file, self._begin(where, is_alone=True))
             return
-        with open(0 if self._where == "-" else self._where, "rb", closefd=self._where != "-") as file:
-            if file.peek(4).startswith(b"PAR1"):
-                yield InputFile("row", self._parquet_records(file, "the file"))
-            else:
-                yield InputFile("line", self._text_records(file))
+        target = _target(where)
+        kind = target.system.get_file_info(target.root).type if target.is_local else _remote_kind(target)
+        if kind == fs.FileType.File:
+            with io.BufferedReader(target.system.open_input_file(target.root)) as file:
+                yield from self._file(file, self._begin(target.root, is_alone=True))
+        elif (manifest := read_manifest(target)) is not None:
+            self.is_export = True
+            yield from self._export_files(target, manifest)
+        else:
+            yield from self._folder_files(target)
 
-    def _export_files(self) -> Iterator[InputFile]:
-        target = ExportTarget.open(self._where)
-        manifest = read_manifest(target)
-        if manifest is None:
-            raise UsageError(f"{self._where} has no manifest: name a directory that `trilogue export` wrote, or a local file")
+    def _begin(self, name: str, *, is_alone: bool, partition: dict[str, str | None] | None = None) -> Reading:
+        self._files_begun += 1
+        self._reading = Reading(self._columns, self._findings, name, is_alone, partition or {})
+        return self._reading
+
+    def _export_files(self, target: ExportTarget, manifest: Manifest) -> Iterator[FileRecords]:
         for path in sorted(filter(is_read, target.files() - manifest.names)):
             self._findings.note(f"{path} is not imported, because the export's manifest does not list it")
+        self._file_count = len(manifest.files)
         for entry in manifest.files:
             try:
                 file = target.open_input(entry.path)
             except FileNotFoundError:
                 raise Unreadable(entry.path, "this file of the export is missing: export into a new directory") from None
             with file:
-                yield InputFile(f"{entry.path}, row", self._parquet_records(file, entry.path, entry.rows))
+                reading = self._begin(entry.path, is_alone=False)
+                yield FileRecords(reading.at("row"), arrow_records(file, PARQUET, reading, entry.rows))
 
-    def _parquet_records(self, file: Any, name: str, expected_rows: int | None = None) -> Records:
+    def _folder_files(self, target: ExportTarget) -> Iterator[FileRecords]:
+        parts = parts_in(target.system, target.root, self._findings)
+        if not parts:
+            raise UsageError(f"{target.name} has no manifest and no data files: name an export, a folder of parts or a file")
+        self._file_count = len(parts)
+        for path, partition in parts:
+            with io.BufferedReader(target.open_input(path)) as file:
+                yield from self._file(file, self._begin(path, is_alone=False, partition=partition))
+
+    def _file(self, file: io.BufferedReader[Any], reading: Reading) -> Iterator[FileRecords]:
+        """Yield the file's records, or nothing for an empty file of a folder."""
+        if (kind := typed_format(file.peek(START_BYTES)[:START_BYTES])) is not None:
+            with _seekable(file) as seekable:
+                yield FileRecords(reading.at("row"), arrow_records(seekable, kind, reading))
+            return
+        if file.seekable():
+            start = file.tell()
+            size_bytes = max(file.seek(0, os.SEEK_END), 1)
+            file.seek(start)
+            reading.fraction = lambda: 1 if file.closed else file.tell() / size_bytes
+        pieces = self._pieces(file, reading)
+        top: list[str] = []
+        for piece in pieces:
+            top.append(piece)
+            if piece.strip() or len(top) > TITLE_LINES_MAX:
+                break
+        else:
+            if reading.is_alone:
+                raise Unreadable(reading.at(), "it is empty")
+            return
+        if _JSON_NAME.search(reading.name) or START.match(top[-1]):
+            yield json_records(top, pieces, reading)
+        else:
+            records = csv_records(lines_of(chain(top, pieces), reading), reading, self._dialect)
+            yield FileRecords(reading.at("line"), records, is_typed=False)
+
+    def _pieces(self, file: io.BufferedReader[Any], reading: Reading) -> Iterator[str]:
+        decompress = next((one for magic, one in _DECOMPRESSORS.items() if re.match(magic, file.peek(START_BYTES))), None)
         try:
-            parquet = pq.ParquetFile(file, buffer_size=MIB, pre_buffer=False, page_checksum_verification=True)
-            if expected_rows not in (None, rows := parquet.metadata.num_rows):
-                raise Unreadable(name, f"it has {counted(rows, 'row')}, but the manifest lists {expected_rows}")
-            wanted = [*dict.fromkeys(self._parser.layout(tuple(parquet.schema_arrow.names)).values())]
-            yield from enumerate(self._parquet_rows(parquet, wanted), 1)
-        except (pa.ArrowException, OSError) as error:
-            raise Unreadable(name, f"it is not readable as Parquet, and may be incomplete ({error})") from None
-        except (ValueError, OverflowError) as error:
-            raise Unreadable(name, error) from None
-
-    def _parquet_rows(self, parquet: Any, wanted: list[str]) -> Iterator[dict[str, Any]]:
-        for group in range(parquet.num_row_groups):
-            size = parquet.metadata.row_group(group)
-            batch_rows = min(BATCH_ROWS_MAX, 1 + BATCH_BYTES * size.num_rows // max(size.total_byte_size, 1))
-            for batch in parquet.iter_batches(batch_rows, [group], wanted, use_threads=False):
-                columns = [self._values(batch[name]) for name in wanted]
-                yield from (dict(zip(wanted, values, strict=True)) for values in zip(*columns, strict=True))
-
-    def _values(self, column: pa.Array) -> list[Any]:
-        if pa.types.is_dictionary(column.type):
-            column = column.dictionary_decode()
-        if pa.types.is_map(column.type):
-            return [None if pairs is None else dict(pairs) for pairs in column.to_pylist()]
-        if not pa.types.is_timestamp(column.type):
-            return [*column.to_pylist()]
-        if column.type.tz is None:
-            self._findings.note("times without a time zone were read as UTC", len(column))
-        times = column.cast(pa.timestamp("us", column.type.tz), safe=False).cast(pa.int64()).to_pylist()
-        return [None if time is None else Microseconds(time) for time in times]
-
-    def _text_records(self, file: io.BufferedReader) -> Records:
-        try:
-            stream: Any = gzip.GzipFile(fileobj=file) if file.peek(2).startswith(b"\x1f\x8b") else file
-            start = stream.peek(8)
+            stream = decompress(file) if decompress else file
+            start = stream.peek(START_BYTES)
             for magic, what in _UNSUPPORTED.items():
                 if start.startswith(magic):
-                    raise Unreadable("the file", f"it is {what}")
-            lines = lines_of(stream, self._encoding or detect_encoding(start))
-            top: list[str] = []
-            for line in lines:
-                top.append(line)
-                if line.strip() or len(top) > TITLE_LINES_MAX:
-                    break
-            else:
-                raise Unreadable("the file", "it is empty")
-            has_json_name = self._where.lower().removesuffix(".gz").endswith((".jsonl", ".ndjson", ".json"))
-            is_json = has_json_name or top[-1].lstrip().startswith(("{", "[{")) or top[-1].strip() == "["
-            yield from (json_records if is_json else csv_records)(chain(top, lines), self._parser, self._findings)
-        except (EOFError, zlib.error, gzip.BadGzipFile) as error:
-            raise Unreadable("the file", f"its gzip data is incomplete or damaged ({error})") from None
+                    raise Unreadable(reading.at(), f"it is {what}")
+            yield from pieces_of(stream, self._encoding or detect_encoding(start), reading)
+        except _DAMAGE as error:
+            if decompress is None:
+                raise
+            raise Unreadable(reading.at(), f"its compressed data is incomplete or damaged ({error})") from None
+
+
+def _target(where: str) -> ExportTarget:
+    if "://" not in where:
+        return ExportTarget.open(where)
+    try:
+        system, root = fs.FileSystem.from_uri(where)
+    except (pa.ArrowException, ValueError, ImportError) as error:
+        raise UsageError(f"{where} cannot be read ({error}): name a path, or a URL such as s3://bucket/folder") from None
+    return ExportTarget(system, root, where)
+
+
+def _remote_kind(target: ExportTarget) -> fs.FileType:
+    try:
+        return target.system.get_file_info(target.root).type
+    except OSError:  # Credentials that are limited to a folder's files may not look at the folder itself.
+        return fs.FileType.Directory
+
+
+@contextmanager
+def _seekable(file: io.BufferedReader[Any]) -> Iterator[Any]:
+    """Yield the file, or a temporary copy if it is a pipe."""
+    with ExitStack() as stack:
+        if file.seekable():
+            yield file
+        else:
+            copy = stack.enter_context(tempfile.TemporaryFile())
+            shutil.copyfileobj(file, copy)
+            yield copy

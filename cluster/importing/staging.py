@@ -3,8 +3,7 @@
 The input is read only once, so it may be a pipe, and later changes to it do no harm. SQLite removes the temporary file even
 after a crash. Rules:
 
-1. If a session's rows have seqs, the rows are sorted by seq. Rows without seqs get the seqs 1, 2, 3, … in the order of the
-   input.
+1. A session's rows are sorted (``ordering``). Rows without seqs then get the seqs 1, 2, 3, …
 2. A missing seq between two rows gets a *filler*, which is imported as an erased message.
 3. A message's *fingerprint* is a hash of that message and all earlier ones in its session. Two inputs therefore have the same
    fingerprint at a seq only if they have the same messages up to that seq.
@@ -22,19 +21,25 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, RELAYED
-from trilogue.cluster.importing.rows import Findings, Row
+from trilogue.cluster.importing.findings import Findings
+from trilogue.cluster.importing.ordering import choose_ordering
+from trilogue.cluster.importing.rows import Row
 
 IMPORT_SENDER: Final = "import"
 """The sender name for what the import itself adds: fillers for missing seqs, progress markers and edits (``loading``)."""
 FILLERS_PER_SESSION_MAX: Final = 100_000
 SESSIONS_PER_QUERY: Final = 1024
-_FINGERPRINT_BYTES: Final = (OUTBOX_ID_HEX_DIGITS - len(RELAYED)) // 2
+FINGERPRINT_BYTES: Final = (OUTBOX_ID_HEX_DIGITS - len(RELAYED)) // 2
+FILLED: Final = "missing seqs between a session's rows became erased messages"
 _TABLES: Final = """
     PRAGMA journal_mode = OFF;
     PRAGMA cache_size = -32768;
-    CREATE TABLE rows (file, number, session TEXT, seq, sender TEXT, is_written, sent_at_us, body, headers);
+    CREATE TABLE rows (file, number, session TEXT, seq, sender TEXT, is_written, sent_at_us, place, body, headers);
     CREATE TABLE messages (session TEXT, seq, fingerprint, row, PRIMARY KEY (session, seq)) WITHOUT ROWID;
-    CREATE TABLE sessions (name TEXT PRIMARY KEY, first_seq, last_seq, head) WITHOUT ROWID;
+    CREATE TABLE sessions (
+        name TEXT PRIMARY KEY, first_seq, last_seq, has_seqs,
+        done DEFAULT 0, head DEFAULT 0, shift DEFAULT 0, life DEFAULT 0, is_revived DEFAULT 0, was_completed DEFAULT 0
+    ) WITHOUT ROWID;
     CREATE TABLE edits (session TEXT, seq, PRIMARY KEY (session, seq)) WITHOUT ROWID;
 """
 _MESSAGES: Final = """
@@ -43,13 +48,28 @@ _MESSAGES: Final = """
 """
 
 
+class Plan(NamedTuple):
+    """What must be stored of a session (``planning``)."""
+
+    done: int  # The input's messages after this seq are missing in the system.
+    head: int = 0  # The session's last seq in the system.
+    shift: int = 0  # A message's seq in the system exceeds its seq in the input by this much.
+    life: int = 0
+    is_revived: bool = False
+    was_completed: bool = False  # True if an earlier life of the session has had the whole input.
+
+
+_PLAN: Final = ", ".join(f"{field} = ?" for field in Plan._fields)
+
+
 class StagedSession(NamedTuple):
-    """A session of the input. Its messages up to the seq `head` are already in the target system."""
+    """A session of the input. `has_seqs` is false if the import has numbered its rows."""
 
     name: str
     first_seq: int
     last_seq: int
-    head: int
+    has_seqs: bool
+    plan: Plan
 
 
 class StagedMessage(NamedTuple):
@@ -62,6 +82,11 @@ class StagedMessage(NamedTuple):
     sent_at_us: int | None
     body: bytes | None
     headers: bytes  # packed
+
+
+def filler(seq: int) -> StagedMessage:
+    """Return a filler for a seq below the input's first one."""
+    return StagedMessage(seq, b"", None, False, None, None, b"")
 
 
 class Staging:
@@ -84,23 +109,41 @@ class Staging:
         file = len(self._labels)
         self._labels.append(label)
         values = ((file, number, *row) for number, row in rows)
-        self._database.executemany("INSERT INTO rows VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", values)
+        columns = "file, number, session, seq, sender, is_written, sent_at_us, body, headers, place"
+        self._database.executemany(f"INSERT INTO rows ({columns}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", values)
 
-    def arrange(self, on_message: Callable[[], object]) -> None:
-        """Give every row its seq, and a hash of its session up to that row. Conflicting seqs are recorded as input errors."""
+    def drop_fractions(self, field: str) -> None:
+        """Change the ids such as 42.0 to 42, in the field "session" or "sender"."""
+        self._database.execute(
+            f"UPDATE rows SET {field} = substr({field}, 1, length({field}) - 2) WHERE {field} GLOB '*[0-9].0'"
+        )
+
+    def arrange(self, on_message: Callable[[], object], *, has_order: bool = False, trusts_seqs: bool = True) -> None:
+        """Give every row its seq, and a hash of its session up to that row. Conflicting seqs are recorded as input errors.
+
+        `choose_ordering` explains the options.
+        """
         database = self._database
-        database.execute("CREATE INDEX in_order ON rows (session, seq)")
+        database.execute("CREATE INDEX in_order ON rows (session, seq, place)")
+        ordering = choose_ordering(database, self._findings, has_order=has_order, trusts_seqs=trusts_seqs)
+        self._findings.check()
+        seq = "NULL" if ordering.drops_seqs else "seq"
+        order = ", ".join(key + " DESC" * ordering.is_reversed for key in ("session", "seq", "place", "rowid"))
         rows = database.execute(
-            "SELECT session, rowid, file, number, seq, sender, sent_at_us, body, headers FROM rows ORDER BY session, seq, rowid"
+            f"SELECT session, rowid, file, number, {seq}, sender, sent_at_us, body, headers FROM rows ORDER BY {order}"
         )
         for session, own in groupby(rows, itemgetter(0)):
             database.executemany("INSERT INTO messages VALUES (?, ?, ?, ?)", self._numbered(session, own, on_message))
-        database.execute("INSERT INTO sessions SELECT session, min(seq), max(seq), 0 FROM messages GROUP BY session")
+        has_seqs = f"(SELECT {seq} NOT NULL FROM rows WHERE rows.session = m.session LIMIT 1)"
+        database.execute(
+            "INSERT INTO sessions (name, first_seq, last_seq, has_seqs) "
+            f"SELECT session, min(seq), max(seq), {has_seqs} FROM messages m GROUP BY session"
+        )
         [(self.session_count,)] = database.execute("SELECT count(*) FROM sessions")
 
     def _numbered(self, session: str, rows: Iterable[Any], on_message: Callable[[], object]) -> Iterator[tuple[Any, ...]]:
-        # The import markers (``loading``) in existing logs depend on this hash, so it must never change.
-        chain = hashlib.blake2b(digest_size=_FINGERPRINT_BYTES)
+        # The import markers (``markers``) in existing logs depend on this hash, so it must never change.
+        chain = hashlib.blake2b(digest_size=FINGERPRINT_BYTES)
         last_seq = 0
         fillers = 0
         previous = ""
@@ -121,10 +164,10 @@ class Staging:
                 self._findings.problem(where, problem)
                 return
             if missing:
-                self._findings.note("missing seqs between a session's rows became erased messages", len(missing))
-            for filler in missing:
-                chain.update(msgpack.packb(filler))
-                yield session, filler, chain.digest(), None
+                self._findings.warn(FILLED, len(missing))
+            for missing_seq in missing:
+                chain.update(msgpack.packb(missing_seq))
+                yield session, missing_seq, chain.digest(), None
             chain.update(msgpack.packb((seq, sender, sent_at_us, body, headers)))
             yield session, seq, chain.digest(), rowid
             last_seq = seq
@@ -134,16 +177,21 @@ class Staging:
             on_message()
 
     def sessions(self) -> Iterator[StagedSession]:
-        """Yield the sessions in name order. `set_head` may be called meanwhile."""
+        """Yield the sessions in name order. `set_plan` may be called meanwhile."""
         query, above = "SELECT * FROM sessions WHERE name > ? ORDER BY name LIMIT ?", ""
         while page := self._database.execute(query, (above, SESSIONS_PER_QUERY)).fetchall():
-            sessions = list(map(StagedSession._make, page))
+            sessions = [StagedSession(name, first, last, has_seqs, Plan(*plan)) for name, first, last, has_seqs, *plan in page]
             yield from sessions
             above = sessions[-1].name
 
-    def set_head(self, session: str, head: int) -> None:
-        """Record that the system has the session's messages up to the seq `head`."""
-        self._database.execute("UPDATE sessions SET head = ? WHERE name = ?", (head, session))
+    def set_plan(self, session: str, plan: Plan) -> None:
+        """Record what must be stored of the session."""
+        self._database.execute(f"UPDATE sessions SET {_PLAN} WHERE name = ?", (*plan, session))
+
+    def message(self, session: str, seq: int) -> StagedMessage:
+        """Return one message."""
+        [found] = self._database.execute(f"{_MESSAGES} WHERE m.session = ? AND m.seq = ?", (session, seq))
+        return StagedMessage._make(found)
 
     def messages(self, session: str, after: int) -> Iterator[StagedMessage]:
         """Yield the session's messages after the seq `after`, in order."""
@@ -163,3 +211,20 @@ class Staging:
         """Yield the session's messages for which `add_edit` was called."""
         query = f"{_MESSAGES} WHERE m.session = ?1 AND m.seq IN (SELECT seq FROM edits WHERE session = ?1)"
         return map(StagedMessage._make, self._database.execute(query, (session,)))
+
+    def new_from(self, senders: str) -> Iterator[tuple[str, bytes | None]]:
+        """Yield (sender, body) in the sessions that get new messages, sorted by sender. `senders` is a glob pattern."""
+        query = """
+            SELECT sender, body FROM rows CROSS JOIN sessions ON name = session
+            WHERE sender GLOB ? AND done < last_seq ORDER BY sender
+        """
+        return self._database.execute(query, (senders,))
+
+    def first_rows(self, count: int) -> list[tuple[str, StagedMessage]]:
+        """Return (session, message) for the input's first rows that must be stored, with their seqs in the system."""
+        query = """
+            SELECT m.session, m.seq, shift FROM messages m CROSS JOIN sessions ON name = m.session
+            WHERE m.seq > done AND row NOT NULL ORDER BY row LIMIT ?
+        """
+        found = sorted(self._database.execute(query, (count,)))
+        return [(session, self.message(session, seq)._replace(seq=seq + shift)) for session, seq, shift in found]

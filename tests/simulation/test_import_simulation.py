@@ -17,8 +17,9 @@ from real_shells.world import BEGIN_S, Process
 from trilogue.actors.protocol.sequencing import placements, sequencer
 from trilogue.client import Client, ImportConflict, Unavailable
 from trilogue.cluster.files import SUPERVISOR
+from trilogue.cluster.importing.findings import Findings
 from trilogue.cluster.importing.loading import Loader
-from trilogue.cluster.importing.rows import Findings, Row
+from trilogue.cluster.importing.rows import Row
 from trilogue.cluster.importing.staging import Staging
 
 FIRST_SEQS = {"plain": 1, "trimmed": 3_000_000, "crowded": 7, "contested": 1}

@@ -129,15 +129,22 @@ def test_parquet_rows_are_sorted_by_seq_and_structs_become_json(system, session,
         ("session,sender,body,sent_at\n@,ann,x,01/02/2024\n", "line 2: sent_at is '01/02/2024'"),
         ("session,sender,body,seq\n@,ann,x,1\n@,ann,x,1\n", "line 3: seq 1 of session .* is also in line 2"),
         ("session,sender,body,seq\n@,ann,x,0\n", "line 2: seq is '0'"),
-        ("session,sender,body,seq\n@,ann,x,1\n@,ann,x,999999999\n", "line 3: .* at most 100,000 seqs may be missing"),
+        ("session,sender,body,seq\n@,ann,x,1\n@,ann,x,999999999\n", "999,999,997 seqs are missing between 2 rows"),
         (ROW + ROW[:20], "line 2: it is not valid JSON"),
         (ROW + "7\n" * 9, "line 2: it is not a JSON object; .* and 4 more problems"),
         (ROW + ROW.replace('"x"', "null"), "line 2: the body is null"),
         (ROW + ROW.replace('"x"', '"x", "body": "y"'), "line 2: the key 'body' occurs twice"),
         (ROW + ROW.replace('"x"', '"x", "seq": 5'), "line 2: .* has a seq, but line 1 has none"),
         (ROW + ROW.replace('"x"', '"\\ud800"'), "line 2: the body has a lone surrogate"),
-        (ROW + ROW.replace('"x"', '"x", "headers": {"k": 1}'), "line 2: the value of the header 'k' must be a str"),
-        (f"[{ROW}]", "line 1: this is one JSON document"),
+        (ROW + ROW.replace('"x"', '"x", "headers": ["k"]'), r"line 2: headers is \['k'\]"),
+        (f"[{ROW},\n{ROW}{ROW}]", "line 4: it is not valid JSON"),
+        (f"[{ROW},{ROW}", "line 3: it is not valid JSON"),
+        (f"[{ROW}, 7]", "object 2: it is not a JSON object"),
+        (ROW.replace('"ann"', "1.5"), "the sender is 1.5"),
+        (ROW.replace('"ann"', "1234567890123456789.0"), "a float that has lost digits"),
+        (ROW.replace('"ann"', '{"id": 1}'), "--column sender=COLUMN.FIELD"),
+        (ROW.replace('"ann"', "null"), "--default sender=VALUE"),
+        ("\x1f\x8b\x08", "compressed data is incomplete"),
         ("", "it is empty"),
         ("PK\x03\x04", "a spreadsheet"),
         ("PAR1 and no more", "not readable as Parquet"),
@@ -151,7 +158,20 @@ def test_bad_input_is_refused_with_its_cause_and_nothing_is_stored(system, sessi
     assert messages(system, session) == []
 
 
-@pytest.mark.parametrize("options", [{"columns": {"colour": "x"}}, {"encoding": "base64"}, {"exclude": "tmp-*"}, {}], ids=str)
-def test_invalid_options_and_a_directory_without_a_manifest_are_refused(system, tmp_path, options) -> None:
-    with pytest.raises(UsageError, match=r"no field|no text encoding|takes a list" if options else "has no manifest"):
+@pytest.mark.parametrize(
+    ("options", "cause"),
+    [
+        ({"columns": {"colour": "x"}}, "no field"),
+        ({"encoding": "base64"}, "no text encoding"),
+        ({"exclude": "tmp-*"}, "takes a list"),
+        ({"revive": "room"}, "takes a list"),
+        ({"defaults": {"seq": "1"}}, "cannot have the default"),
+        ({"dialect": "excel"}, "no dialect"),
+        ({"time_format": "dd/MM/yyyy"}, "not a strptime format"),
+        ({}, "has no manifest and no data files"),
+    ],
+    ids=str,
+)
+def test_invalid_options_and_an_empty_directory_are_refused(system, tmp_path, options, cause) -> None:
+    with pytest.raises(UsageError, match=cause):
         import_messages(tmp_path, **options)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 import tarfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -16,8 +17,9 @@ from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.sequencing.placements import placement_of
-from trilogue.client import Client, Forbidden, HistoryTrimmed, ImportConflict, InvalidImport, Rights, new_token
+from trilogue.client import Client, Forbidden, HistoryTrimmed, ImportConflict, InvalidImport, Rights, Unavailable, new_token
 from trilogue.client.client import parts_of
+from trilogue.client.connection.links import Links
 from trilogue.cluster import App, import_messages
 from trilogue.cluster.admin.verify.log_checker import Findings, PartitionChecker
 from trilogue.cluster.commands import cli
@@ -221,3 +223,33 @@ def test_invalid_placement_is_a_protocol_error(change) -> None:
     assert placement_of(valid, DEFAULT_LIMITS).first_seq == 9
     with pytest.raises(ProtocolError):
         placement_of([change.get(k, item) for k, item in enumerate(valid)], DEFAULT_LIMITS)
+
+
+def test_import_outlasts_an_outage_that_is_longer_than_a_requests_deadline(system, tmp_path, monkeypatch) -> None:
+    ask, failures = Links.ask, []
+
+    async def failing(links: Links, where: Any, read: Any, kind: MessageType, *items: Any, **options: Any) -> Any:
+        result = await ask(links, where, read, kind, *items, **options)
+        if kind == MessageType.PLACE and items not in failures:
+            failures.append(items)
+            raise Unavailable("the response was lost, and the deadline has passed")
+        return result
+
+    monkeypatch.setattr(Links, "ask", failing)
+    assert import_messages(written(tmp_path / "rows", *[("room", "a")] * 500)).stored == 500
+    assert bodies(system, "room") == ["a"] * 500
+
+
+def test_command_draws_bars_on_a_terminal_and_prints_a_dry_run(system, tmp_path, capsys, monkeypatch) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    monkeypatch.setenv("FORCE_COLOR", "1")
+    monkeypatch.setenv("TERM", "xterm")
+    (tmp_path / "token").write_text(system.token)
+    monkeypatch.setenv("TRILOGUE_TOKEN_FILE", str(tmp_path / "token"))
+    (path := tmp_path / "chat.tsv").write_text("sender\tbody\tsent_at\nann\ta\\nb\t20240131093000\n")
+    assert cli.run(["import", str(path), "--address", system.address, "--default", "session=room", "--dry-run"]) == 0
+    output = capsys.readouterr()
+    assert ("━" in output.err, "PostgreSQL" in output.err, bodies(system, "room")) == (True, True, [])
+    assert "session='room' seq=1 sender='ann' sent_at=2024-01-31T09:30:00+00:00 body='a\\nb'" in re.sub(
+        r"\x1b.*?m", "", output.out
+    )

@@ -1,0 +1,95 @@
+"""What an import tells its user about the input: bad rows, warnings and notes."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Final
+
+from trilogue.actors.protocol.errors import InvalidImport, counted
+
+PROBLEMS_SHOWN_MAX: Final = 5
+PROBLEMS_MAX: Final = 100
+"""Reading stops at this many bad rows, because the rest of the input probably has the same fault."""
+NOTES_MAX: Final = 50
+SESSIONS_SHOWN_MAX: Final = 5
+
+
+class Unreadable(Exception):
+    """The input cannot be read beyond this point. The arguments are the location and the cause."""
+
+
+@dataclass(slots=True)
+class _Note:
+    count: int = 0
+    sessions: list[str] = field(default_factory=list)  # If there are any, `count` counts sessions instead of rows.
+
+    def line(self, text: str) -> str:
+        if not self.sessions:
+            return f"{text} ({counted(self.count, 'row')})" if self.count else text
+        more = self.count - len(self.sessions)
+        return f"{text}: {', '.join(map(repr, self.sessions))}" + (f" and {more:,} more" if more else "")
+
+
+class Findings:
+    """The bad rows of an input, and notes on everything that is left out or assumed.
+
+    A *warning* is a note that the user must see before anything is stored.
+    """
+
+    def __init__(self, source: str) -> None:
+        self._source = source
+        self._problems: list[str] = []
+        self._problem_count = 0
+        self._notes: dict[str, _Note] = {}
+        self._unshown: list[str] = []
+
+    def problem(self, where: str, text: object) -> None:
+        """Record a bad row. Raises `InvalidImport` if there are too many to read on."""
+        self._problem_count += 1
+        if self._problem_count <= PROBLEMS_SHOWN_MAX:
+            self._problems.append(f"{where}: {text}")
+        if self._problem_count >= PROBLEMS_MAX:
+            self.check()
+
+    def note(self, text: str, rows: int = 0) -> None:
+        """Record a note. If the same note is repeated, its `rows` counts are summed."""
+        if text not in self._notes:
+            if len(self._notes) >= NOTES_MAX and not rows:
+                text = "there are more notes than are shown"
+            self._notes.setdefault(text, _Note())
+        self._notes[text].count += rows
+
+    def warn(self, text: str, rows: int = 0, *, session: str = "") -> None:
+        """Record a warning about some rows, or about a session. There must be only a bounded number of texts."""
+        if (note := self._notes.get(text)) is None:
+            note = self._notes[text] = _Note()
+            self._unshown.append(text)
+        if not session:
+            note.count += rows
+        elif session not in note.sessions:
+            note.count += 1
+            note.sessions = sorted([*note.sessions, session])[:SESSIONS_SHOWN_MAX]
+
+    def new_warnings(self) -> list[str]:
+        """Return the warnings that no earlier call has returned."""
+        texts, self._unshown = self._unshown, []
+        return [self._notes[text].line(text) for text in texts]
+
+    @property
+    def notes(self) -> list[str]:
+        """All notes and warnings, in the order of their first occurrence."""
+        return [note.line(text) for text, note in self._notes.items()]
+
+    def check(self) -> None:
+        """Raise `InvalidImport` if any row is bad."""
+        if self._problems:
+            text = "; ".join(self._problems)
+            if more := self._problem_count - len(self._problems):
+                text += f"; and {'at least ' if self._problem_count >= PROBLEMS_MAX else ''}{counted(more, 'more problem')}"
+            raise InvalidImport(f"{self._source}: {text}. Nothing was stored")
+
+
+def short(value: object) -> str:
+    """Return a value of the input as it is quoted in a message."""
+    text = repr(value)
+    return text if len(text) <= 60 else f"{text[:59]}…"

@@ -1,0 +1,91 @@
+"""Reads a message's headers from the shapes that other programs give them."""
+
+from __future__ import annotations
+
+import ast
+import json
+import re
+import warnings
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Any, Final
+
+from trilogue.actors.protocol.format.headers import HEADERS_BYTES_MAX, pack_headers
+from trilogue.cluster.importing.findings import Findings, short
+from trilogue.cluster.importing.values import is_null, json_of
+
+LITERAL_CHARACTERS_MAX: Final = 8 * HEADERS_BYTES_MAX
+_DUCKDB_WORD: Final = r"'(?:[^'\\]|\\.)*'|[^\s'\"{}\[\](),=:][^'\"{}\[\](),=:]*"
+_DUCKDB_PAIR: Final = re.compile(rf"({_DUCKDB_WORD})(?:=|: )({_DUCKDB_WORD})(?:, |\}}\Z)", re.DOTALL)
+
+
+def packed_headers(value: Any, findings: Findings) -> bytes:
+    """Return the packed headers. A null value is no header. Raises `ValueError` or `InvalidHeaders`."""
+    if is_null(value):
+        return b""
+    try:
+        pairs = [(_text(name), _text(one)) for name, one in _pairs(_parsed(value)) if not is_null(one)]
+    except UnicodeDecodeError:
+        raise ValueError("a header is binary, but must be text: encode it, or ignore all with --column headers=") from None
+    except (ValueError, TypeError, RecursionError):
+        fix = "write an object or a list of names and values, or ignore it with --column headers="
+        raise ValueError(f"headers is {short(value)}: {fix}") from None
+    if len(headers := dict(pairs)) < len(pairs):
+        findings.warn("a header's name occurs twice in a row, and only its last value is kept", 1)
+    return pack_headers(headers)
+
+
+def _parsed(value: Any) -> Any:
+    """Parse headers that are text: JSON, or a CSV field as DuckDB or pandas writes it."""
+    if not isinstance(value, str):
+        return value
+    text = value.strip()
+    with suppress(json.JSONDecodeError):
+        return json.loads(text or "null")
+    if len(text) > LITERAL_CHARACTERS_MAX:
+        raise ValueError
+    with suppress(SyntaxError, ValueError, MemoryError), warnings.catch_warnings(action="ignore"):
+        return ast.literal_eval(text)
+    pairs, at = [], 1
+    while at < len(text) and (pair := _DUCKDB_PAIR.match(text, at)):
+        pairs.append([*map(_duckdb_word, pair.groups())])
+        at = pair.end()
+    if not (text.startswith("{") and text.endswith("}") and at == len(text)):
+        raise ValueError
+    return pairs
+
+
+def _duckdb_word(word: str) -> str | None:
+    if word.startswith("'"):
+        return re.sub(r"\\(.)", r"\1", word[1:-1], flags=re.DOTALL)
+    return None if word == "NULL" else word
+
+
+def _pairs(value: Any) -> Iterable[tuple[Any, Any]]:
+    if value is None:
+        return ()
+    if isinstance(value, dict):
+        return value.items()
+    if not isinstance(value, list):
+        raise ValueError
+    if any(isinstance(item, list | tuple | dict) for item in value):
+        return map(_pair, value)
+    return zip(value[::2], value[1::2], strict=True)
+
+
+def _pair(item: Any) -> tuple[Any, Any]:
+    if isinstance(item, dict):
+        fields = {str(key).lower(): one for key, one in item.items()}
+        if {*fields} - {"value"} in ({"key"}, {"name"}):
+            return fields.get("key", fields.get("name")), fields.get("value")
+        [item] = item.items()
+    if not isinstance(item, list | tuple):
+        raise ValueError
+    name, value = item
+    return name, value
+
+
+def _text(value: Any) -> str:
+    if value is None:
+        raise ValueError
+    return value.decode() if isinstance(value, bytes) else value if isinstance(value, str) else json_of(value)

@@ -1,0 +1,76 @@
+"""The requests of an import. Each is safe to repeat, and is repeated for as long as a failover can take."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
+from typing import Any, Final, TypeVar
+
+from trilogue.actors.net.request_strategies import retry_until
+from trilogue.actors.protocol.errors import Unavailable, VersionMismatch
+from trilogue.actors.protocol.format.records import Properties, messages_of
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.messages import Message
+from trilogue.actors.protocol.sequencing.mutations import DELETE, Mutation, MutationOutcome, MutationResult
+from trilogue.actors.protocol.sequencing.placements import Placement
+from trilogue.client.client import Client, parts_of
+from trilogue.client.connection.queries import needs
+from trilogue.cluster.importing.staging import IMPORT_SENDER
+
+OUTAGE_S_MAX: Final = 120.0
+T = TypeVar("T")
+_NEEDS_PLACE: Final = needs(MessageType.PLACE, "imports")
+
+
+class Requests:
+    """Sends requests through an open client. All raise `Unavailable` if a partition is down for `OUTAGE_S_MAX`."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._parts = parts_of(client)
+
+    async def place(self, placement: Placement) -> MutationResult:
+        """Send a placement."""
+        ask = partial(self._parts.links.ask, placement.session, _read_result, MessageType.PLACE, placement, check=_NEEDS_PLACE)
+        try:
+            return await _patiently(ask)
+        except VersionMismatch as error:  # Waiting would not help.
+            raise Unavailable(str(error)) from None
+
+    async def probe(self, session: str, marker: str) -> MutationResult:
+        """Return the session's state. The outcome is DONE if it has the marker."""
+        return await self.place(Placement(session, marker, 0, 1, []))
+
+    async def has(self, session: str, marker: str) -> bool:
+        """Return whether the session has the marker."""
+        return (await self.probe(session, marker)).outcome == MutationOutcome.DONE
+
+    async def messages(self, session: str, after: int, upto: int) -> AsyncIterator[Message]:
+        """Yield the stored messages of this seq range. Raises `HistoryTrimmed`."""
+        while after < upto:
+            runs, _ = await _patiently(partial(self._parts.history.page, session, after, upto - after))
+            for run in runs:
+                for message in messages_of(run):
+                    after = message.seq
+                    yield message
+
+    async def edit(self, session: str, seq: int, body: bytes | None) -> None:
+        """Replace a message, or erase it if `body` is None."""
+        if body is None:
+            await _patiently(partial(self._client.erase, session, seq, sender=IMPORT_SENDER))
+        else:
+            await _patiently(partial(self._client.replace, session, seq, body, sender=IMPORT_SENDER))
+
+    async def delete(self, session: str, if_head: int) -> None:
+        """Delete the session, unless it has a later message than the seq `if_head`."""
+        await _patiently(partial(self._parts.mutations.once, Mutation(session, DELETE, if_head=if_head), IMPORT_SENDER))
+
+
+async def _patiently(once: Callable[[], Awaitable[T]]) -> T:
+    return await retry_until(asyncio.get_running_loop().time() + OUTAGE_S_MAX, once)
+
+
+def _read_result(item: Any) -> MutationResult:
+    outcome, seq, head, last_n, properties = item
+    return MutationResult(outcome, seq, head, last_n, Properties._make(properties))

@@ -1,0 +1,405 @@
+"""The files that other programs write are imported with the right values, or with a warning before anything is stored."""
+
+from __future__ import annotations
+
+import bz2
+import itertools
+import json
+import lzma
+import os
+import threading
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+from uuid import UUID
+
+import duckdb
+import pandas as pd
+import polars as pl
+import pyarrow as pa
+import pyarrow.orc
+import pyarrow.parquet as pq
+import pytest
+
+from trilogue.client import InvalidImport, TrilogueError
+from trilogue.cluster import import_messages
+from trilogue.testing import TestSystem
+
+BODIES = ["Grüße", '"To be', 'to be"', '"so"', "a,b;c|d", "a\tb", "two\nlines", "C:\\new", '{"k":"a\\"b"}', "", "\\N", "it's"]
+TIME_US = 1_706_693_400_000_000  # 2024-01-31T09:30:00Z
+ID = UUID("3f2b8c1e-9d4a-4e6f-8a7b-1c2d3e4f5a6b")
+_numbers = itertools.count()
+
+
+class Importing:
+    """Imports files into a new session, whose name replaces each @ in a text."""
+
+    def __init__(self, system: TestSystem, folder: Path) -> None:
+        self.client = system.client
+        self.session = f"room-{next(_numbers)}"
+        self.path = folder / "input"
+        self.warnings = ""
+
+    def run(self, text: str | None = None, **options: Any) -> list[Any]:
+        def progress(line: str) -> None:
+            if line.startswith("warning: ") and not self.client.heads([self.session])[self.session]:
+                self.warnings += line
+
+        if text is not None:
+            self.path.write_bytes(text.replace("@", self.session).encode())
+        self.report = import_messages(self.path, progress=progress, **options)
+        return self.client.history(self.session, limit=100_000)
+
+    def bodies(self, text: str | None = None, **options: Any) -> list[str]:
+        return [one.body.decode() for one in self.run(text, **options)]
+
+    def table(self, **columns: Any) -> list[Any]:
+        pq.write_table(pa.table({"session": [self.session], "sender": ["ann"], "body": ["x"], **columns}), self.path)
+        return self.run()
+
+
+def lines(*records: dict[str, Any]) -> str:
+    return "".join(json.dumps({"session": "@", "sender": "ann", "body": "x", **one}) + "\n" for one in records)
+
+
+@pytest.fixture(scope="module")
+def system() -> Iterator[TestSystem]:
+    with TestSystem() as system:
+        yield system
+
+
+@pytest.fixture
+def importing(system, tmp_path) -> Importing:
+    return Importing(system, tmp_path)
+
+
+def by_duckdb(options: str):
+    return lambda table, path: duckdb.connect().register("t", table).execute(f"copy t to '{path}' ({options})")
+
+
+WRITERS = {
+    "pandas csv": lambda table, path: table.to_pandas().to_csv(path),
+    "pandas tsv": lambda table, path: table.to_pandas().to_csv(path, sep="\t", index=False),
+    "pandas array": lambda table, path: table.to_pandas().to_json(path, orient="records", indent=1, date_format="iso"),
+    "pandas table": lambda table, path: table.to_pandas().to_json(path, orient="table"),
+    "pandas hive": lambda table, path: table.to_pandas().to_parquet(path, partition_cols=["session"]),
+    "polars tsv": lambda table, path: pl.from_arrow(table).write_csv(path, separator="\t"),
+    "polars array": lambda table, path: pl.from_arrow(table).write_json(path),
+    "polars ipc": lambda table, path: pl.from_arrow(table).write_ipc(path),
+    "duckdb pipes": by_duckdb("format csv, delimiter '|'"),
+    "duckdb zstd": by_duckdb("format csv, compression zstd"),
+    "duckdb hive csv": by_duckdb("format csv, partition_by (session, sender)"),
+    "pyarrow orc": lambda table, path: pyarrow.orc.write_table(table, path),
+}
+
+
+@pytest.mark.parametrize("writer", WRITERS)
+def test_a_table_is_imported_the_same_whichever_program_wrote_it(importing, writer) -> None:
+    importing.session += "/a b:ü"
+    times = pa.array([TIME_US + 1000 * k for k in range(len(BODIES))], pa.timestamp("us", "UTC"))
+    table = pa.table({"session": [importing.session] * len(BODIES), "sender": [42.0] * len(BODIES), "body": BODIES})
+    WRITERS[writer](table.append_column("sent_at", times), importing.path)
+    found = [(one.sender, one.body.decode(), one.sent_at_us) for one in importing.run()]
+    assert found == [("42", body, TIME_US + 1000 * k) for k, body in enumerate(BODIES)]
+
+
+TSV = "session\tsender\tbody\n"
+
+
+def tsv(*bodies: str) -> str:
+    return TSV + "".join(f"@\tann\t{body}\n" for body in bodies)
+
+
+@pytest.mark.parametrize(
+    ("text", "bodies", "warning"),
+    [
+        (tsv('"To be', "or not", 'to be"'), ['"To be', "or not", 'to be"'], ""),
+        (tsv('"so"', 'say "hi"'), ['"so"', 'say "hi"'], ""),
+        (tsv('"so" he said').replace("\t", "|"), ['"so" he said'], ""),
+        (tsv('"so"', "x"), ['"so"', "x"], "kept as text"),
+        (tsv('"so, yes"'), ["so, yes"], "were removed"),
+        (tsv('"say ""hi"""'), ['say "hi"'], ""),
+        (tsv("C:\\Users\\new", "dir\\"), ["C:\\Users\\new", "dir\\"], ""),
+        (tsv("two\\nlines", "C:\\\\new", "\\N", '"so"') + "\\.\n", ["two\nlines", "C:\\new", "", '"so"'], "PostgreSQL"),
+        (tsv("two\\\nlines", "a\\\tb"), ["two\nlines", "a\tb"], "PostgreSQL"),
+        (tsv('"say \\"hi\\""'), ['say "hi"'], ""),
+        ('session,sender,body\n@,a,"say \\"hi\\",\nC:\\\\"\n@,a,C:\\\\new\n', ['say "hi",\nC:\\', "C:\\\\new"], ""),
+        ('session,sender,body\n@,a,"a,C:\\"\n@,a,"\\\\"\n', ["a,C:\\", "\\\\"], ""),
+        ('session,sender,body\n@,a,"To be\nb,a,to be"\n', ["To be\nb,a,to be"], "look like rows"),
+    ],
+    ids=itertools.count(),
+)
+def test_the_dialect_of_delimited_text_is_recognized(importing, text, bodies, warning) -> None:
+    assert importing.bodies(text) == bodies
+    assert warning in importing.warnings
+    assert bool(importing.warnings) == bool(warning)
+
+
+def test_a_named_dialect_overrides_the_recognized_one(importing) -> None:
+    assert (importing.bodies(tsv("C:\\new"), dialect="plain"), importing.warnings) == (["C:\\new"], "")
+
+
+def test_the_name_of_a_spark_part_decides_about_its_backslashes(importing) -> None:
+    importing.path.mkdir()
+    (importing.path / f"part-00000-{ID}-c000.csv").write_text(f'session,sender,body\n{importing.session},a,"x,C:\\\\new"\n')
+    assert importing.bodies() == ["x,C:\\new"]
+
+
+@pytest.mark.parametrize(
+    "spelling",
+    [
+        "20240131093000", "202401310930", "20240131093000000", "20240131093000.0", "20240131T093000Z", "1.7066934e+18",
+        "1706693400.000000", "2024-01-31 09:30:00+00", "2024-01-31 15:00:00 +0530", "2024-01-31 09:30:00.000000 UTC",
+        "2024-01-31t09:30:00z", "2024-01-31 10:30:00 +0100 CET", "2024-01-31T10:30+01:00[Europe/Paris]", "2024/01/31 9:30",
+        "2024-01-31 04:30:00 America/New_York", "2024-01-31 01:30:00 PST", "Wed, 31 Jan 2024 09:30:00 GMT", "31.01.2024 09:30",
+        "Wed Jan 31 09:30:00 +0000 2024", "Wed Jan 31 09:30:00 2024", "Wed Jan 31 09:30:00 UTC 2024", "1/31/2024 9:30:00 AM",
+        "Wed Jan 31 2024 10:30:00 GMT+0100 (Central European Standard Time)", "January 31st, 2024 at 12:30 PM GMT+3",
+        "31-Jan-2024 09:30", "Jan 31, 2024, 12:30\u202fAM -09:00",
+    ],
+)  # fmt: skip
+def test_the_usual_spellings_of_a_time_are_read(importing, spelling) -> None:
+    assert [one.sent_at_us for one in importing.run(lines({"sent_at": spelling}))] == [TIME_US]
+
+
+@pytest.mark.parametrize(
+    ("spelling", "cause"),
+    [
+        ("01/02/2024 09:30", "the day or the month may be first"),
+        ("31/01/24 09:30", "its year is unclear"),
+        ("2024-01-31 09:30 IST", "'IST' is unknown or has several meanings"),
+        ("1.70669E+12", "a spreadsheet has rounded it"),
+        ("09:30", "write an ISO 8601 time"),
+        ("2024-02-31 09:30 UTC", "write an ISO 8601 time"),
+        ("1e99", "write an ISO 8601 time"),
+    ],
+)
+def test_an_unclear_time_is_refused(importing, spelling, cause) -> None:
+    with pytest.raises(InvalidImport, match=cause):
+        importing.run(lines({"sent_at": spelling}))
+
+
+def test_a_time_format_decides_an_unclear_time(importing) -> None:
+    found = importing.run(lines({"sent_at": 2401310930}), time_format="%y%m%d%H%M")
+    assert [one.sent_at_us for one in found] == [TIME_US]
+
+
+def test_an_unlikely_unix_time_gets_a_warning(importing) -> None:
+    importing.run(lines({"sent_at": 240131093000}))
+    assert "before 1990" in importing.warnings
+
+
+@pytest.mark.parametrize(
+    ("days", "columns", "bodies", "warning"),
+    [
+        ([3, 2, 2, 1], {}, "3210", "newest messages first"),
+        ([3, 2, 2, 1], {"order": ""}, "0123", ""),
+        ([1, 3, 2, 4], {}, "0123", "--column order=NAME"),
+        ([1, 3, 2, 2], {"order": "sent_at"}, "0231", ""),
+        ([1, 1, 2, 3], {}, "0123", ""),
+    ],
+)
+def test_rows_are_stored_oldest_first_or_the_user_is_warned(importing, days, columns, bodies, warning) -> None:
+    text = lines(*({"body": k, "sent_at": f"2024-01-0{day}"} for k, day in enumerate(days)))
+    assert "".join(importing.bodies(text, columns=columns)) == bodies
+    assert warning in importing.warnings
+    assert bool(importing.warnings) == bool(warning)
+
+
+@pytest.mark.parametrize(("own", "other"), [([50, 10, 30], [20, 40]), ([5, 3, 4], [1, 2])])
+def test_a_seq_that_counts_across_sessions_only_gives_the_order(importing, own, other) -> None:
+    text = lines(*({"seq": seq, "body": seq} for seq in own), *({"seq": seq, "session": "@-other"} for seq in other))
+    assert [(one.seq, int(one.body)) for one in importing.run(text)] == [*enumerate(sorted(own), 1)]
+    assert "counts across the sessions" in importing.warnings
+
+
+def test_seqs_that_would_need_a_flood_of_fillers_are_stored_only_on_request(importing) -> None:
+    text = lines({"seq": 1}, {"seq": 1500})
+    with pytest.raises(InvalidImport, match="1,498 seqs are missing between 2 rows"):
+        importing.run(text)
+    assert len(importing.run(text, columns={"seq": "seq"})) == 1500
+
+
+@pytest.mark.parametrize(
+    ("column", "name"),
+    [
+        (pa.array([ID.bytes], pa.uuid()), str(ID)),
+        (pa.array([ID.bytes], pa.binary(16)), str(ID)),
+        ([b"sixteen-letters!"], "sixteen-letters!"),
+        ([Decimal("12345678901234567890.00")], "12345678901234567890"),
+        ([42.0], "42"),
+        (["42.0"], "42.0"),
+    ],
+    ids=str,
+)
+def test_ids_and_seqs_may_have_other_types(importing, column, name) -> None:
+    assert [(one.seq, one.sender) for one in importing.table(sender=column, seq=[Decimal("1.00")])] == [(1, name)]
+
+
+def test_ids_in_csv_keep_their_text_unless_all_are_whole_floats(importing) -> None:
+    assert [one.sender for one in importing.run("session,sender,body\n@,1.0,x\n@,1.1,x\n")] == ["1.0", "1.1"]
+
+
+@pytest.mark.parametrize(
+    "headers",
+    [
+        {"a": "x y", "b": 1, "c": None},
+        [["a", "x y"], ["b", "1"]],
+        ["a", "x y", "b", "1", "c", None],
+        [{"key": "a", "value": "x y"}, {"key": "b", "value": "1"}],
+        [{"Name": "a", "Value": "x y"}, {"Name": "b", "Value": "1"}],
+        "[('a', 'x y'), ('b', '1')]",
+        "{a='x y', b=1}",
+        "{'a': x y, 'b': 1, 'c': NULL}",
+    ],
+    ids=str,
+)
+def test_headers_may_have_other_shapes(importing, headers) -> None:
+    assert [one.headers for one in importing.run(lines({"headers": headers}))] == [{"a": "x y", "b": "1"}]
+
+
+@pytest.mark.parametrize(
+    "column",
+    [[{"a": "x", "b": None}], [[{"key": "a", "value": b"x"}]], pa.array([[("a", b"x")]], pa.map_(pa.string(), pa.binary()))],
+    ids=range(3),
+)
+def test_typed_headers_are_read(importing, column) -> None:
+    assert [one.headers for one in importing.table(headers=column)] == [{"a": "x"}]
+
+
+def test_rows_may_lack_an_optional_field_but_some_row_must_have_a_named_one(importing) -> None:
+    text = lines({}, {"meta": {"k": "v"}})
+    with pytest.raises(InvalidImport, match="no column 'mtea'"):
+        importing.run(text, columns={"headers": "mtea"})
+    assert [one.headers for one in importing.run(text, columns={"headers": "meta"})] == [{}, {"k": "v"}]
+
+
+@pytest.mark.parametrize("row", ['{"room": "r", "sender": "a", "body": "x"}\n', "room,sender,body\n"])
+def test_a_wrong_column_is_reported_before_the_input_ends(importing, row) -> None:
+    def write() -> None:
+        with open(importing.path, "w") as pipe:
+            pipe.write(row * 1000)
+            pipe.flush()
+            ended.append(reported.wait(60))
+
+    os.mkfifo(importing.path)
+    reported, ended = threading.Event(), list[bool]()
+    (writer := threading.Thread(target=write)).start()
+    with pytest.raises(InvalidImport, match="no column 'session'"):
+        importing.run()
+    reported.set()
+    writer.join()
+    assert ended == [True]
+
+
+@pytest.mark.parametrize("padding", [0, 3_000_000])
+@pytest.mark.parametrize("indent", [None, 1])
+def test_the_export_of_a_chat_service_needs_no_reshaping(importing, indent, padding) -> None:
+    """With the padding, the document is too large to be parsed at once."""
+    messages = [{"author": {"name": "ann"}, "content": {"parts": [[1.5], "b"]}, "x": "." * padding}, {"x": "." * padding}]
+    document = {"channel": {"name": "@"}, "members": [{"name": "ann"}], "posts": messages, "count": 2}
+    columns = {"session": "channel.name", "sender": "author.name", "body": "content.parts.0"}
+    text = json.dumps(document, indent=indent).replace("1.5", "1.50")
+    found = importing.run(text, columns=columns, defaults={"sender": "system", "body": ""})
+    assert [(one.sender, b"".join(one.body.split())) for one in found] == [("ann", b"[1.50]"), ("system", b"")]
+
+
+def test_a_long_array_on_one_line_is_read_whole(importing) -> None:
+    bodies = [f"{k}" + '\\"ü' * (k % 700) for k in range(2000)]
+    text = json.dumps([{"user": 1.0, "text": body} for body in bodies])
+    assert importing.bodies(text, columns={"sender": "user"}, defaults={"session": importing.session}) == bodies
+
+
+def test_a_nested_column_of_a_table_is_a_field(importing) -> None:
+    meta = {"user": {"id": 7}, "at": datetime(2024, 1, 31, 9, 30, tzinfo=UTC)}
+    pq.write_table(pa.table({"session": [importing.session], "meta": [meta], "body": ["x"]}), importing.path)
+    with pytest.raises(InvalidImport, match=r"has no field 'user\.name'"):
+        importing.run(columns={"sender": "meta.user.name"})
+    found = importing.run(columns={"sender": "meta.user.id", "sent_at": "meta.at"})
+    assert [(one.sender, one.sent_at_us) for one in found] == [("7", TIME_US)]
+
+
+def test_the_parts_of_a_folder_are_read_in_order(importing) -> None:
+    folder = importing.path / f"session={importing.session}" / "sender=__HIVE_DEFAULT_PARTITION__"
+    folder.mkdir(parents=True)
+    pq.write_table(pa.table({"body": ["a"]}), folder / "part-2.parquet")
+    (folder / "part-10.json.bz2").write_bytes(bz2.compress(b'{"body": "b"}'))
+    (folder / "part-11.csv.xz").write_bytes(lzma.compress(b"body\nc\n"))
+    (folder / "part-12.json").touch()
+    (folder / ".part-2.parquet.crc").write_bytes(b"crc\0")
+    (importing.path / "_SUCCESS").touch()
+    assert (importing.bodies(defaults={"sender": "ann"}), importing.report.notes) == (["a", "b", "c"], ())
+    (folder / "part-13.json").write_text('{"body": "d"}\n{')
+    with pytest.raises(InvalidImport, match=r"part-13\.json, line 2"):
+        importing.run(defaults={"sender": "ann"})
+
+
+def test_a_table_whose_files_include_deleted_rows_is_refused(importing) -> None:
+    (importing.path / "_delta_log").mkdir(parents=True)
+    (importing.path / "_delta_log" / "0.json").touch()
+    with pytest.raises(InvalidImport, match="Delta"):
+        importing.run()
+
+
+REWRITERS = {
+    "pandas parquet": lambda source, path: pd.read_parquet(source).to_parquet(path),
+    "pandas csv": lambda source, path: pd.read_parquet(source).to_csv(path),
+    "polars parquet": lambda source, path: pl.read_parquet(source).write_parquet(path),
+    **{
+        f"duckdb {kind}": lambda source, path, kind=kind: duckdb.execute(f"copy (from '{source}') to '{path}' (format {kind})")
+        for kind in ("parquet", "csv", "json")
+    },
+}
+
+
+@pytest.mark.parametrize("has_text", [False, True])
+@pytest.mark.parametrize("rewriter", REWRITERS)
+def test_an_export_is_imported_after_another_program_has_rewritten_it(importing, tmp_path, rewriter, has_text) -> None:
+    bodies = ["Grüße 'a' \"b\" \\x41\n".encode(), b"\xff\x00", b"plain", b"b'x'"]
+    for k, body in enumerate(bodies):
+        importing.client.send(f"{importing.session}-old", body, headers={"a b": "it's, {x=y}", "k": ""} if k % 2 else None)
+    table = importing.client.table(f"{importing.session}-old")
+    table = table.set_column(0, "session", pa.array([importing.session] * len(bodies)))
+    if has_text and "text" not in table.column_names:
+        table = table.append_column("text", pa.array([None if b"\xff" in body else body.decode() for body in bodies]))
+    pq.write_table(table, tmp_path / "export.parquet")
+    REWRITERS[rewriter](tmp_path / "export.parquet", importing.path)
+    old = importing.client.history(f"{importing.session}-old")
+    assert [(one.body, one.headers, one.sent_at_us) for one in importing.run()] == [
+        (one.body, one.headers, one.sent_at_us) for one in old
+    ]
+    assert "differs" not in importing.warnings
+
+
+def test_a_dry_run_shows_the_first_rows_and_stores_nothing(importing) -> None:
+    text = lines({"sent_at": "2024-01-31T09:30Z", "headers": {"k": "v"}}, *[{"body": None, "body_base64": "/w=="}] * 20)
+    assert importing.run(text, dry_run=True) == []
+    report, same = importing.report, {"session": importing.session, "sender": "ann"}
+    assert (report.messages, report.stored, len(report.preview)) == (21, 0, 10)
+    assert report.preview[:2] == (
+        {**same, "seq": 1, "sent_at_us": TIME_US, "headers": {"k": "v"}, "text": "x"},
+        {**same, "seq": 2, "sent_at_us": None, "body_base64": "/w=="},
+    )
+
+
+def test_a_url_may_name_a_file(importing) -> None:
+    importing.path.write_text(lines({"session": importing.session}))
+    assert import_messages(importing.path.as_uri()).stored == 1
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "nope://AKIAEXAMPLE:secret/secret+key@bucket/x",
+        "nope://bucket/x?X-Amz-Signature=secretsecret&region=eu",
+        "file://user:secret%2Fsecret@/missing",
+        "file://FOLDER?token=secretsecret",
+        "file://FOLDER/input?token=secretsecret",
+    ],
+)
+def test_no_error_shows_a_secret_of_the_url(importing, tmp_path, url) -> None:
+    importing.path.write_text("no,header\n")
+    with pytest.raises((TrilogueError, OSError), match=r"\*\*\*") as error:
+        import_messages(url.replace("FOLDER", str(tmp_path)))
+    assert "secret" not in str(error.value).replace(str(tmp_path), "")

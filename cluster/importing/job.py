@@ -7,7 +7,7 @@ import sqlite3
 import time
 from base64 import b64encode
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import closing
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
@@ -26,8 +26,8 @@ from trilogue.cluster.importing.rows import Row, RowParser
 from trilogue.cluster.importing.sources import Source
 from trilogue.cluster.importing.staging import StagedMessage, Staging
 from trilogue.cluster.importing.times import TimeReader
-from trilogue.cluster.importing.urls import hiding_secrets, without_secrets
 from trilogue.cluster.terminal import run
+from trilogue.cluster.urls import shown_url, without_secrets
 
 PREVIEW_ROWS: Final = 10
 UNSEEN_COLUMN_ROWS: Final = 1_000
@@ -132,7 +132,7 @@ class ImportJob:
         self._options = options
         self._meter = meter
         self._revived = _patterns("revive", options.revive)
-        self._findings = findings = Findings("standard input" if options.source == "-" else without_secrets(options.source))
+        self._findings = findings = Findings("standard input" if options.source == "-" else shown_url(options.source))
         self._columns = Columns(options.columns, options.defaults, findings)
         times = TimeReader(options.time_format, findings)
         self._parser = RowParser(self._columns, times, _patterns("exclude", options.exclude), limits.body_bytes_max, findings)
@@ -145,7 +145,7 @@ class ImportJob:
         run(_check_access(new_client()))
         try:
             with closing(Staging(self._findings)) as staging:
-                with hiding_secrets(self._options.source):
+                with _hiding_secrets(self._options.source):
                     self._read(staging)
                 self._sort(staging)
                 loader = run(self._load(new_client(), staging))
@@ -222,6 +222,17 @@ class ImportJob:
             except Unavailable as error:
                 raise Unavailable(f"{error}; a repeated import stores only what is missing") from None
         return loader
+
+
+@contextmanager
+def _hiding_secrets(source: str) -> Iterator[None]:
+    """Remove the secrets of a URL from the errors of the block. Libraries quote the URL, or parts of it."""
+    try:
+        yield
+    except (TrilogueError, OSError) as error:
+        if shown_url(source) == source:
+            raise
+        raise type(error)(without_secrets(str(error), source)) from None
 
 
 def _patterns(argument: str, patterns: Iterable[str]) -> list[str]:

@@ -125,7 +125,8 @@ class Planner:
         if done < first_seq:
             is_empty = head == deleted or await self._requests.has(name, markers.reached(filler(done), head))
             if not is_empty or first_seq - 1 - done > FILLERS_PER_SESSION_MAX:
-                raise Conflict(f"already has messages up to seq {head}, and the input begins at seq {first_seq}")
+                hint = " (if it was deleted where the export was made, delete it here too)" * (self._is_copy and head > deleted)
+                raise Conflict(f"already has messages up to seq {head}, and the input begins at seq {first_seq}{hint}")
         elif done > (after := max(first_seq - 1, deleted - shift)):
             is_marked = await self._is_marked(session, done, shift)
             if shift or not is_marked:  # With a shift, the marker may be from an earlier life.

@@ -19,6 +19,8 @@ from trilogue.client.connection.queries import needs
 from trilogue.cluster.importing.staging import IMPORT_SENDER
 
 OUTAGE_S_MAX: Final = 120.0
+PAGE_MESSAGES_MAX: Final = 500
+"""Many sessions are compared at once, and all their pages must arrive within a request's timeout."""
 T = TypeVar("T")
 _NEEDS_PLACE: Final = needs(MessageType.PLACE, "imports")
 
@@ -49,7 +51,7 @@ class Requests:
     async def messages(self, session: str, after: int, upto: int) -> AsyncIterator[Message]:
         """Yield the stored messages of this seq range. Raises `HistoryTrimmed`."""
         while after < upto:
-            runs, _ = await _patiently(partial(self._parts.history.page, session, after, upto - after))
+            runs, _ = await _patiently(partial(self._parts.history.page, session, after, min(upto - after, PAGE_MESSAGES_MAX)))
             for run in runs:
                 for message in messages_of(run):
                     after = message.seq

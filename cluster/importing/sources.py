@@ -34,6 +34,7 @@ from trilogue.cluster.importing.folders import parts_in
 from trilogue.cluster.importing.json_records import START, json_records
 from trilogue.cluster.importing.reading import FileRecords, Reading
 from trilogue.cluster.importing.text_lines import lines_of, pieces_of
+from trilogue.cluster.urls import has_unescaped_secret
 
 START_BYTES: Final = 64
 _UNSUPPORTED: Final = {
@@ -172,6 +173,8 @@ class Source:
 def _target(where: str) -> ExportTarget:
     if "://" not in where:
         return ExportTarget.open(where)
+    if has_unescaped_secret(where):
+        raise UsageError(f"the secret in {where} has a /, ? or #: write these as %2F, %3F and %23")
     try:
         system, root = fs.FileSystem.from_uri(where)
     except (pa.ArrowException, ValueError, ImportError) as error:

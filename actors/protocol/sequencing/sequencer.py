@@ -389,6 +389,9 @@ class Sequencer:
         states = self._states
         session = placement.session
         size = placement.size_bytes
+        # An import probes all its sessions first. If that cached the new ones, each would need a lookup after its eviction.
+        if not placement.messages and states.is_new(session):
+            return [MutationDecidedEffect(source, Mutation(session), MutationResult(MutationOutcome.MISSING))]
         state = states.find(session)
         unknown = [one for one in placement.sender_ids if state is None or not (state.whole or one in state.last_n)]
         if state is None or unknown or session in states.awaited:

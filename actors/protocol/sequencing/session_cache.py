@@ -121,6 +121,10 @@ class SessionStates:
             state = self.hot[session] = SessionState(0, {}, True, True)
         return state
 
+    def is_new(self, session: str) -> bool:
+        """Return True only if the session has no record. Unlike `find`, this caches nothing."""
+        return session not in self.hot and session not in self.awaited and self.uncached.excludes(session)
+
     def park(
         self, session: str, sender_id: str, source: Source, item: Any, size_bytes: int, keys: Iterable[str | None] = ()
     ) -> None:

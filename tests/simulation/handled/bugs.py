@@ -53,7 +53,7 @@ BUGS = {
         18, Dispatcher, "_sent", "self.effects.append(write)", "self._responded(handled)"
     ),
     "a send is numbered when it leaves": Bug(1, Dispatcher, "_send", "= send\n", "= send[0], self.now_us, 1, send[3]\n"),
-    "forgotten numbers begin at 1 again": Bug(7, HandlerCommit, "sending", "else number", "else 1"),
+    "forgotten numbers begin at 1 again": Bug(7, HandlerCommit, "_numbering", "if number == 1 else number", ""),
     "an operator drops the sends": Bug(246, HandlerCommit, "paused", "_replace(", "_replace(sends=(), "),
     "no second alarm is set": Bug(86, Dispatcher, "_begin_next", "commit.timers and not commit.alarm_us", "False"),
     "a trimmed commit is not looked up again": Bug(262, PartitionAccess, "newest", "if head != heads[session]", "if False"),

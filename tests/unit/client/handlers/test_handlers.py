@@ -340,7 +340,7 @@ async def test_messages_trimmed_before_they_were_handled_park_the_session(system
 
 @in_system
 async def test_a_send_whose_number_is_already_taken_parks_its_session(system: System) -> None:
-    await parts_of(system.client).writes.write("out", "@g/s", 1, b"of another past", f"{1:032x}")
+    await parts_of(system.client).writes.write("out", "@g/s", 1, b"of another past", f"{1 << 62:032x}")
     async with system.working(app := app_of()):
         await handled(system, app, b"a")
         with pytest.raises(SessionParked, match="'out' refuses"):

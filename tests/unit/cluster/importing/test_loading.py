@@ -16,7 +16,9 @@ import pytest
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.actors.protocol.sequencing.placements import placement_of
+from trilogue.actors.protocol.sequencing.mutations import MutationOutcome
+from trilogue.actors.protocol.sequencing.placements import Placement, placement_of
+from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.client import Client, Forbidden, HistoryTrimmed, ImportConflict, InvalidImport, Rights, Unavailable, new_token
 from trilogue.client.client import parts_of
 from trilogue.client.connection.links import Links
@@ -253,3 +255,10 @@ def test_command_draws_bars_on_a_terminal_and_prints_a_dry_run(system, tmp_path,
     assert "session='room' seq=1 sender='ann' sent_at=2024-01-31T09:30:00+00:00 body='a\\nb'" in re.sub(
         r"\x1b.*?m", "", output.out
     )
+
+
+def test_probing_new_sessions_leaves_nothing_in_the_sequencers_cache() -> None:
+    sequencer = Sequencer(0, 1, DEFAULT_LIMITS)
+    sequencer.uncached_names.page_read([], None)
+    [decided] = sequencer.place("source", Placement("room", MARKER, 0, 1, []), 1)
+    assert (decided.answer.outcome, decided.answer.head, sequencer.hot_sessions) == (MutationOutcome.MISSING, 0, 0)

@@ -149,7 +149,9 @@ class Columns:
 
     def _no_column(self, field: str, names: Sequence[str]) -> str:
         shown = ", ".join(map(short, names[:COLUMNS_SHOWN_MAX])) or "none"
-        text = f"there is no column {self.named.get(field) or field!r} (found: {shown}): name it with --column {field}=NAME"
+        is_taken = field not in self.named and field in map(_normal, self.named.values())
+        what = f"left for the {field}" if is_taken else repr(self.named.get(field) or field)
+        text = f"there is no column {what} (found: {shown}): name it with --column {field}=NAME"
         return f"{text}, or give a value with --default {field}=VALUE" if field in REQUIRED else text
 
 

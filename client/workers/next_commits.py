@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from trilogue.client.durable.commits import (
-    HandlerCommit, Parked,
+    HandlerCommit,
+    Parked,
 )
 from trilogue.client.durable.trails import with_timer
 from trilogue.client.workers.effects import (

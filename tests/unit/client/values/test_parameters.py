@@ -72,7 +72,6 @@ class Order(pydantic.BaseModel):
         (Annotated[list[str], BeforeValidator(str.split, json_schema_input_type=str)], "a b", ["a", "b"]),
         (pydantic.HttpUrl, "http://localhost", pydantic.HttpUrl("http://localhost/")),
     ],
-    ids=str,
 )
 def test_a_validator_is_applied_once(call, hint, value, expected):
     assert repr(call(method_of(hint), value)) == repr(expected)
@@ -88,7 +87,6 @@ def test_a_validator_is_applied_once(call, hint, value, expected):
         (Annotated[list[int] | None, Field(min_length=1)], []),
         (pydantic.StrictInt, True),
     ],
-    ids=str,
 )
 def test_a_refused_value_is_invalid_arguments(call, hint, value):
     with pytest.raises(InvalidArguments, match=r"Actor\.echo: value"):

@@ -242,7 +242,9 @@ def test_a_dataset_after_a_cursor_has_exactly_the_later_messages(opened):
 def test_deleted_sessions_stay_deleted_and_continue_with_the_next_seq(opened):
     assert [(one.session, one.first_seq) for one in opened.client.sessions("deleted*")] == [("deleted-and-reused", 3)]
     with pytest.raises(HistoryTrimmed):
-        opened.client.history("deleted")
+        opened.client.history("deleted", after=0)
+    assert opened.client.history("deleted") == []
+    assert [one.body for one in opened.client.history("deleted-and-reused")] == [b"a new life"]
     assert opened.client.send("deleted", b"today").seq == 3
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
+from functools import partial
 from typing import Any, TypedDict
 
 from trilogue.actors.net.connection import Refused
@@ -68,6 +69,10 @@ def machines_of(status: SystemStatus) -> list[MachineStatus]:
     return found
 
 
+def _notice_deadline() -> float:
+    return asyncio.get_running_loop().time() + DEFAULT_LIMITS.ray_notice_ms / 1000
+
+
 async def request_supervisor(system: LocatedSystem, message_type: MessageType, *items: Any) -> Any:
     """Send a request to the leading Supervisor, and retry if that Supervisor exits or moves.
 
@@ -85,7 +90,7 @@ async def request_supervisor(system: LocatedSystem, message_type: MessageType, *
 
     await check_system_responds(system)
     try:
-        return await retry_until(asyncio.get_running_loop().time() + DEFAULT_LIMITS.ray_notice_ms / 1000, once)
+        return await retry_until(_notice_deadline(), once)
     except Refused as refusal:
         raise Unavailable(refusal.text) from None
 
@@ -104,7 +109,9 @@ async def drain_machine(
     try:
         async with asyncio.timeout(timeout_s):
             while True:
-                found = next(one for one in machines_of(await gather(system)) if one["machine"] == machine)
+                # All the actors that this command knows may be moving, or may be too busy to respond at once.
+                status = await retry_until(_notice_deadline(), partial(gather, system))
+                found = next(one for one in machines_of(status) if one["machine"] == machine)
                 if undo or found["state"] == "empty":
                     return found
                 actors, copies = counted(len(found["actors"]), "actor"), counted(found["copies"], "partition")

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from typing import Any
+from unittest import mock
 
 import pytest
 
+from trilogue.client import Unavailable
+from trilogue.cluster.admin import nodes
 from trilogue.cluster.admin.nodes import machines_of
 from trilogue.cluster.config.placement import drained, undrained
 from trilogue.cluster.files import ClusterRecord
@@ -38,6 +42,18 @@ def test_a_draining_machine_is_reported_as_empty_only_once_it_has_no_actors_and_
     one, _, gone = machines_of(status([ONE, GONE], ["store-2"]))
     assert one["state"] == "being emptied"
     assert (gone["state"], gone["missing"], gone["copies"]) == ("empty", [], 0)
+
+
+def test_a_drain_waits_while_no_actor_responds_but_not_forever(monkeypatch) -> None:
+    def drain(responses) -> str:
+        monkeypatch.setattr(nodes, "gather", mock.AsyncMock(side_effect=responses))
+        return asyncio.run(nodes.drain_machine(mock.Mock(), GONE, undo=False, timeout_s=3600, progress=print))["state"]
+
+    monkeypatch.setattr(nodes, "request_supervisor", mock.AsyncMock())
+    silence = Unavailable("nothing answers")
+    assert drain([status([GONE], ["store-3"]), silence, silence, status([GONE], ["store-2"])]) == "empty"
+    with pytest.raises(Unavailable, match="nothing answers"):
+        drain(silence)
 
 
 def test_a_drained_ipv6_machine_is_not_empty_while_it_has_actors():

@@ -214,6 +214,7 @@ class ImportJob:
             try:
                 meter.begin("checking", *_share(lambda: loader.checked, staging.session_count, "session"))
                 await loader.check(meter.tick)
+                await loader.warn_about_deleted(self._source.deletions(), meter.tick)
                 warn_about_workers(staging, findings, meter.tick)
                 meter.warn(findings.new_warnings())
                 if not self._options.dry_run:

@@ -9,7 +9,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from itertools import chain
 from time import time_ns
 from typing import Final
@@ -30,6 +30,10 @@ from trilogue.cluster.importing.staging import FILLED, IMPORT_SENDER, StagedMess
 
 SESSIONS_AT_ONCE: Final = 64
 PLACEMENT_BYTES: Final = 256 * KIB
+_DELETED_AT_SOURCE: Final = (
+    "these sessions were deleted where the export was made, but have messages here. An import deletes nothing, so run "
+    "`trilogue delete` or `trilogue forget` for them"
+)
 
 
 class Loader:
@@ -61,6 +65,13 @@ class Loader:
         """Find the seq at which the import of each session must start. Raises `ImportConflict`."""
         await self._for_each_session(self._check_session, on_step)
         self._raise_conflicts("Nothing was stored: import into a new system, or leave these sessions out with --exclude")
+
+    async def warn_about_deleted(self, deletions: Iterable[tuple[str, int]], on_step: Callable[[], object]) -> None:
+        """Name the sessions that may still have messages which the export has lost to a deletion."""
+        for session, seq in deletions:
+            if await self._requests.has_upto(session, seq):
+                self._findings.warn(_DELETED_AT_SOURCE, session=session)
+            on_step()
 
     async def store(self, on_step: Callable[[], object]) -> None:
         """Store the messages that the system lacks. Raises `ImportConflict` after the other sessions are complete."""

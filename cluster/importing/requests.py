@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from trilogue.actors.net.request_strategies import retry_until
-from trilogue.actors.protocol.errors import Unavailable, VersionMismatch
+from trilogue.actors.protocol.errors import HistoryTrimmed, Unavailable, VersionMismatch
 from trilogue.actors.protocol.format.records import Properties, messages_of
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.messages import Message
@@ -56,6 +56,14 @@ class Requests:
                 for message in messages_of(run):
                     after = message.seq
                     yield message
+
+    async def has_upto(self, session: str, seq: int) -> bool:
+        """Return whether the session has a readable message with at most this seq."""
+        try:
+            return bool(await _patiently(partial(self._client.history, session, after=0, limit=1)))
+        except HistoryTrimmed as trimmed:
+            head = (await _patiently(partial(self._client.heads, [session])))[session]
+            return trimmed.first_available <= min(seq, head)
 
     async def edit(self, session: str, seq: int, body: bytes | None) -> None:
         """Replace a message, or erase it if `body` is None."""

@@ -22,8 +22,8 @@ from pyarrow import fs
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.text_files import detect_encoding
-from trilogue.cluster.export.formats import read_manifest
-from trilogue.cluster.export.manifest import Manifest, is_read
+from trilogue.cluster.export.formats import read_manifest, read_ranges
+from trilogue.cluster.export.manifest import Manifest, deletions_in, is_read
 from trilogue.cluster.export.target import ExportTarget
 from trilogue.cluster.importing.arrow_records import PARQUET, arrow_records, typed_format
 from trilogue.cluster.importing.columns import Columns
@@ -75,8 +75,12 @@ class Source:
         self._reading: Reading | None = None
         self._file_count = 1
         self._files_begun = 0
-        self.is_export = False
+        self._export: tuple[ExportTarget, Manifest] | None = None
+
+    @property
+    def is_export(self) -> bool:
         """True once `files` has found an export's manifest."""
+        return self._export is not None
 
     @property
     def fraction(self) -> float:
@@ -96,10 +100,21 @@ class Source:
             with io.BufferedReader(target.system.open_input_file(target.root)) as file:
                 yield from self._file(file, self._begin(target.root, is_alone=True))
         elif (manifest := read_manifest(target)) is not None:
-            self.is_export = True
+            self._export = target, manifest
             yield from self._export_files(target, manifest)
         else:
             yield from self._folder_files(target)
+
+    def deletions(self) -> Iterator[tuple[str, int]]:
+        """Yield (session, last deleted seq) for the deletions that have removed rows from the export. Call `files` first."""
+        if self._export is None:
+            return
+        target, manifest = self._export
+        for entry in manifest.files:
+            try:
+                yield from deletions_in(read_ranges(target, entry)).items()
+            except (OSError, pa.ArrowInvalid):
+                self._findings.note("some of the export's metadata is unreadable, so its deleted sessions are not all known")
 
     def _begin(self, name: str, *, is_alone: bool, partition: dict[str, str | None] | None = None) -> Reading:
         self._files_begun += 1

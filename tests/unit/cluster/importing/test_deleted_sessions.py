@@ -132,6 +132,26 @@ def test_an_export_does_not_revive_a_session(room, tmp_path, form) -> None:
     assert "not imported again" in report.notes[0]
 
 
+@pytest.mark.parametrize("how", ["delete", "forget"])
+def test_a_second_import_names_the_sessions_that_only_the_source_has_deleted(room, tmp_path, how) -> None:
+    def export_source() -> None:
+        located = LocatedSystem(room.system.address.split(","), room.system.token, None)
+        asyncio.run(export(located, str(tmp_path / "export"), ExportSelection([], None, 0), lambda _: None))
+
+    for session in ("kept", "only there", "in both"):
+        room.client.send(session, b"private")
+    export_source()
+    with TestSystem() as target:
+        assert import_messages(tmp_path / "export").notes == ()
+        for client, session in ((room.client, "only there"), (room.client, "in both"), (target.client, "in both")):
+            getattr(client, how)(session)
+        export_source()
+        [note] = import_messages(tmp_path / "export").notes
+        assert (note.startswith("these sessions were deleted"), note.endswith(": 'only there'")) == (True, True)
+    with TestSystem():
+        assert import_messages(tmp_path / "export").notes == ()
+
+
 @pytest.mark.parametrize("placement", [2, 3])
 def test_an_interrupted_import_into_a_deleted_session_resumes_even_after_a_trim(room, monkeypatch, placement) -> None:
     room.load("ab")

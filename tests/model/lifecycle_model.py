@@ -1,0 +1,109 @@
+"""What a system must hold after sends, edits, deletions, retention, imports and moves. It imports nothing from trilogue."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import dataclass, field, replace
+from itertools import count
+
+CALL = b"(a call)"
+"""Stands for the body of a call, whose format the model does not know."""
+EXPIRING = "log"
+_IDENTITIES = count(1)
+
+
+@dataclass(frozen=True)
+class Row:
+    sender: str
+    body: bytes | None  # None if the message is erased.
+    amount: int = 0  # What a call adds to its actor's balance.
+    identity: int = field(default_factory=lambda: next(_IDENTITIES))  # A restore reuses seqs, but never these.
+
+
+@dataclass
+class Session:
+    head: int = 0
+    first: int = 1  # The first seq that is neither deleted nor trimmed.
+    deleted: int = 0
+    rows: dict[int, Row] = field(default_factory=dict)  # Trimmed rows stay, because an export may have them.
+    keys: dict[str, int] = field(default_factory=dict)
+    files: set[str] = field(default_factory=set)
+
+    def readable(self) -> dict[int, Row]:
+        return {seq: row for seq, row in self.rows.items() if seq >= self.first}
+
+    def balance(self, upto: float = float("inf")) -> int:
+        return sum(row.amount for seq, row in self.rows.items() if seq <= upto)
+
+
+Rows = dict[tuple[str, int], Row]
+
+
+class Model:
+    def __init__(self) -> None:
+        self.sessions: dict[str, Session] = defaultdict(Session)
+        self.positions: dict[str, int] = {}
+
+    def append(self, name: str, row: Row, key: str | None = None) -> int:
+        """Store the row and its handler's mail, and return the row's seq."""
+        session = self.sessions[name]
+        session.head += 1
+        session.rows[session.head] = row
+        if key:
+            session.keys[key] = session.head
+        if name == "order":
+            self._mail(row)
+        return session.head
+
+    def _mail(self, order: Row) -> None:
+        self.append("mail", Row("@shop/order", order.body))
+
+    def edit(self, name: str, seq: int, body: bytes | None) -> None:
+        rows = self.sessions[name].rows
+        rows[seq] = replace(rows[seq], body=body)
+
+    def delete(self, name: str) -> None:
+        old = self.sessions[name]
+        self.sessions[name] = Session(head=old.head, first=old.head + 1, deleted=old.head, files=old.files)
+
+    def expire(self, kept: int) -> None:
+        session = self.sessions[EXPIRING]
+        session.first = max(session.first, session.head - kept + 1)
+
+    def import_file(self, name: str, file: str, rows: list[tuple[str, bytes]]) -> bool:
+        """Return False for a conflict. Different files have no row in common."""
+        session = self.sessions[name]
+        if file in session.files:
+            return True
+        if session.head > session.deleted:
+            return False
+        session.files.add(file)
+        for sender, body in rows:
+            self.append(name, Row(sender, body))
+        return True
+
+    def readable(self) -> Rows:
+        return {(name, seq): row for name, session in self.sessions.items() for seq, row in session.readable().items()}
+
+    def unread(self) -> dict[str, int]:
+        sessions = self.sessions
+        return {name: max(0, sessions[name].head - max(seq, sessions[name].deleted)) for name, seq in self.positions.items()}
+
+    def exported(self, earlier: Rows) -> Rows:
+        """Return the rows of an export that had the rows `earlier`. It keeps trimmed messages, but not deleted ones."""
+        kept = {(name, seq): self.sessions[name].rows.get(seq) for name, seq in earlier}
+        return {place: row for place, row in kept.items() if row} | self.readable()
+
+    def moved(self, exported: Rows) -> Model:
+        """Return the model of a new system that has imported an export of this one, and has then started its workers."""
+        new = Model()
+        new.positions = self.positions
+        for (name, seq), row in sorted(exported.items()):
+            session = new.sessions[name]
+            if not session.head:
+                session.first, session.head = seq, seq - 1
+            session.rows |= {missing: Row("import", None) for missing in range(session.head + 1, seq)}
+            session.rows[seq], session.head = row, seq
+        for order in new.sessions["order"].rows.values():
+            new._mail(order)
+        return new

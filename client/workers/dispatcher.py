@@ -317,7 +317,9 @@ class Dispatcher:
         if not runs and handled.head > commit.cursor:
             self._read_after(handled, commit.cursor)
             return True
-        timer, runs = self._next_events(handled, commit, runs)
+        timer = ""
+        if commit.timers or commit.steps or commit.steps_timer or commit.parked is not None:  # Most sessions have none.
+            timer, runs = self._next_events(handled, commit, runs)
         if timer or runs:
             self._call(handled, commit, timer, () if timer else runs)
         elif commit.timers and not commit.alarm_us:
@@ -364,7 +366,8 @@ class Dispatcher:
                 self._give_up_after_deaths(effect)
                 return
         handled.is_called, handled.called_us = True, self.now_us
-        self._note_call_seqs(handled, commit)
+        if commit.call_seqs or handled.call_seqs:
+            self._note_call_seqs(handled, commit)
         self.effects.append(effect)
 
     def _note_call_seqs(self, handled: HandledSession, commit: HandlerCommit) -> None:

@@ -82,6 +82,40 @@ class Host(Protocol):
 class HandlerCall:
     """One call of a handler. `RunningCall` documents the public attributes."""
 
+    # Without slots, CPython gives each object with this many attributes a dictionary of its own, which slows every call.
+    __slots__ = (
+        "_awaited",
+        "_awaited_positions",
+        "_claimed_at",
+        "_done_forgets",
+        "_done_sends",
+        "_done_state",
+        "_effect",
+        "_log",
+        "_steps",
+        "chain",
+        "cursor",
+        "event",
+        "expressions",
+        "forgets",
+        "handled",
+        "host",
+        "is_answered",
+        "is_async",
+        "is_outdated",
+        "is_over",
+        "limits",
+        "outcome",
+        "own_sender",
+        "results",
+        "runner",
+        "sender_id",
+        "sends",
+        "sends_bytes",
+        "session",
+        "timers",
+    )
+
     event: Event
 
     def __init__(self, effect: CallHandlerEffect, host: Host) -> None:
@@ -338,7 +372,7 @@ class HandlerCall:
         sends, self._done_sends = self._done_sends, []
         results, self.results = self.results, {}
         results.pop(self.cursor + 1, None)  # The event may have failed after its method returned.
-        timers = self.timers.finished()
+        timers = self.timers.finished() if self.timers.is_used else self._effect.commit.timers
         result = CallResult(self.cursor, self._done_state, timers, self._steps, self._effect.timer, sends, results, failure)
         if self._awaited is not None:
             positions, self._awaited_positions = self._awaited_positions, []

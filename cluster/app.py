@@ -303,7 +303,7 @@ def start_workers(
     options: dict[str, Any] = {"connect_timeout_s": math.inf} if waits else {}
     thread = WorkerThread(group, known.client(**options) if known else Client(**options))
     try:
-        thread.ready.result()
+        thread.wait_until_ready()
     except BaseException:
         thread.stop()
         raise

@@ -7,6 +7,7 @@ import logging
 import os
 import socket
 import threading
+from concurrent import futures
 from concurrent.futures import Future
 from typing import Final
 
@@ -21,6 +22,7 @@ from trilogue.client.workers.worker import HandlerWorker
 logger = logging.getLogger("trilogue.client.handlers.worker")  # Programs configure the handlers' loggers by name.
 
 OUTAGE_NOTICE_S: Final = 5.0
+SIGNAL_LOOK_S: Final = 0.5
 
 
 class WorkerThread:
@@ -57,9 +59,13 @@ class WorkerThread:
             self._loop.call_soon_threadsafe(stop)
             retired.wait(timeout_s)
 
+    def wait_until_ready(self) -> None:
+        """Wait until the worker has started, and raise its error if it failed."""
+        _wait_for(self.ready)
+
     def wait(self) -> None:
         """Wait until the worker has stopped, and raise its error if it failed."""
-        self.ended.result()
+        _wait_for(self.ended)
 
     def _run(self) -> None:
         work = self._loop.create_task(self._work())
@@ -94,3 +100,10 @@ class WorkerThread:
     def _on_ready(self) -> None:
         self.cluster = parts_of(self._worker.client).links.routes.cluster
         self.ready.set_result(None)
+
+
+def _wait_for(future: Future[None]) -> None:
+    # A thread that starts a step's thread can receive the process's signal. Python handles it only when the main thread wakes.
+    while not future.done():
+        futures.wait([future], SIGNAL_LOOK_S)
+    future.result()

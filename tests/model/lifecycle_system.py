@@ -17,7 +17,7 @@ import pyarrow.parquet as pq
 from lifecycle_model import CALL
 
 from asgi import AsgiRequest
-from trilogue.actors.config import SessionConfig
+from trilogue.actors.config import SessionConfig, StoreConfig
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client import Client, HistoryTrimmed
@@ -85,6 +85,7 @@ class System:
             in_process,
             InProcessActors=lambda count, token, **_: actors(count, token),
             SessionConfig=partial(SessionConfig, limits=Limits(retention_look_ms=20)),
+            StoreConfig=partial(StoreConfig, limits=Limits(journal_file_bytes=8 << 20)),  # Each backup copies whole files.
         ):
             self.test = TestSystem(partitions=partitions, timeout_s=DEADLINE_S)
         self.client = self.test.client

@@ -149,8 +149,10 @@ def anomalies_between(logs: Sequence[ActorLog], issued: Collection[str], beats: 
                 wanted[f"{tag}>"] += 1
             elif tag.endswith(">") and tag[:-1] in askers:
                 value = log.returned_by(tag)
-                text = DEATHS if log.was_given_up(seq) else f" {tag}#"
-                errors = [one.tag for one in askers[tag[:-1]].calls.values() if one.method == "failed" and text in one.tag]
+                reported = [one.tag for one in askers[tag[:-1]].calls.values() if one.method == "failed"]
+                # The last of four workers may have survived, and then the method has raised its own error.
+                errors = [one for one in reported if f" {tag}#" in one]
+                errors += [one for one in reported if DEATHS in one and log.was_given_up(seq)]
                 wanted[f"replied {value}" if value else errors[0] if errors else f"failed {tag}"] += 1
     if stored != wanted:
         yield f"messages: missing {[*(wanted - stored)]}, unexpected {[*(stored - wanted)]}"
